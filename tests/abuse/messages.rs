@@ -462,7 +462,8 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     };
     // A feed number from the future makes a call wait, so only one request has one.
     let (namespace, seen) = (objects.info().id.0, None);
-    let keys = |key: &'static str| v1::ObjectKeys { shard: SHARD, namespace, keys: vec![key.into()], seen };
+    let keys =
+        |key: &'static str| v1::ObjectKeys { shard: SHARD, namespace, keys: vec![key.into()], seen, recheck: true };
 
     let describe = v1::DescribeObjectsRequest { seen: known.changes.and_then(|changes| changes.at) };
     send_with_mutants(shard, "/quarry.v1.Objects/DescribeObjects", &describe, seed).await;
@@ -483,6 +484,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         copies: 1,
         content_type: "a/b".to_owned(),
         seen,
+        needs_check: true,
     };
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");

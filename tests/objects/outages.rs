@@ -54,6 +54,30 @@ async fn uploads_outlast_an_outage_and_resume_by_themselves() {
 }
 
 #[tokio::test]
+async fn a_put_during_an_outage_keeps_its_pages_beyond_its_hold_and_a_clash_becomes_a_conflict() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site_with(backend, |spec| spec.hold(Duration::from_millis(1))).await;
+        site.store.put("taken", "theirs").await;
+        site.store.set_down(true);
+        // A put with a short timeout does not wait for the origin, and shows the outage to the following ones.
+        let hasty = site.objects.with_options(ObjectOptions::new().timeout(Duration::from_secs(4)));
+        eventually(PATIENCE, "a put goes on unchecked", async || hasty.create("first").await.ok().map(drop)).await;
+        for key in ["free", "taken"] {
+            assert_eq!(site.put(key, SMALL).await.hold_left, None);
+            site.assert_reads(key, SMALL).await;
+        }
+
+        site.store.set_down(false);
+        site.assert_uploads("free", SMALL).await;
+        site.wait_for("taken", UploadState::Conflict).await;
+        site.assert_reads("taken", SMALL).await;
+        assert_eq!(site.store.get("taken").await.unwrap(), "theirs");
+    };
+    join_all(Backend::CLOUDS.map(check)).await;
+}
+
+#[tokio::test]
 async fn wrong_credentials_are_refused_before_any_byte_moves_and_appear_in_no_message() {
     let clouds = join_all(Backend::CLOUDS.map(Cloud::refusing)).await;
     let rig = Setup { clouds, ..Setup::default() }.start().await;

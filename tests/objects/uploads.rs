@@ -67,6 +67,19 @@ async fn a_persist_resolves_a_conflict_once_the_foreign_blob_is_gone() {
 }
 
 #[tokio::test]
+async fn a_persist_uploads_an_object_again_that_has_vanished_from_the_origin() {
+    let rig = Rig::shared().await;
+    for backend in Backend::ALL {
+        let site = rig.site(backend).await;
+        let version = site.put("key", SMALL).await.version;
+        site.assert_uploads("key", SMALL).await;
+        site.store.remove("key").await;
+        assert_eq!(site.persist("key").await.unwrap().version, version);
+        site.assert_uploads("key", SMALL).await;
+    }
+}
+
+#[tokio::test]
 async fn an_upload_that_the_origin_refuses_has_failed_until_a_persist_succeeds() {
     let rig = Rig::shared().await;
     for backend in Backend::CLOUDS {

@@ -184,6 +184,7 @@ def delete(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Lite
     """Deletes the object here and in the origin. Returns `None` if the key does not exist.
 
     After "pending" the cluster is still removing it from the origin, and refuses puts of the key until then.
+    If the origin refuses the delete, this raises `OriginError`, and the cluster keeps trying.
     """
     with about(key):
         return (yield from step(self._with(timeout=timeout).delete(key)))

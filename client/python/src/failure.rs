@@ -231,7 +231,7 @@ impl From<ObjectError> for Exception {
             ObjectError::Expired { .. } | ObjectError::Lost { .. } => Kind::Lost,
             ObjectError::Corrupt { .. } => Kind::Integrity,
             _ if retryable => Kind::Unavailable,
-            ObjectError::Origin(_) => Kind::Origin,
+            ObjectError::Origin(_) | ObjectError::DeleteRefused { .. } => Kind::Origin,
             _ => Kind::Refused,
         };
         Self { retryable, ..Self::new(kind, error) }

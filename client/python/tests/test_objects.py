@@ -211,6 +211,13 @@ def test_persist_has_a_result_per_key(objects: Objects, origin: Path) -> None:
     assert objects.persist([]) == []
 
 
+def test_a_persist_uploads_an_object_again_that_the_origin_has_lost(objects: Objects, origin: Path) -> None:
+    version = objects.put("key", b"ours", wait_for_origin=True).version
+    (origin / "key").unlink()
+    assert [(stat.version, stat.state) for stat in objects.persist("key")] == [(version, "uploaded")]
+    assert (origin / "key").read_bytes() == b"ours"
+
+
 def test_a_wait_for_a_slow_upload_ends_with_the_object_stored(client: Client) -> None:
     slow = client.create_objects(uuid.uuid4().hex, upload_rate=64 << 10)
     with pytest.raises(qs.UploadTimeoutError, match="is stored") as late:

@@ -28,6 +28,9 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
         if !matches!(lookup.record, Some(Record::Tombstone { version, .. }) if version == deleted) {
             return Ok(Deletion::Done);
         }
+        if let Some(cause) = lookup.refusal {
+            return Err(ObjectError::DeleteRefused { key, cause });
+        }
         let pause = poll_pause(began.elapsed());
         if Instant::now() + pause >= deadline || shards.session.is_closing() {
             break;

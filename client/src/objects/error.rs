@@ -87,6 +87,15 @@ pub enum ObjectError {
         /// The last error of the delete, or empty.
         detail: String,
     },
+    /// The object is gone from the cluster, but the origin refused to remove it. The cluster keeps trying, and the key
+    /// stays taken meanwhile.
+    #[error("{key} is deleted in the cluster, but not in the origin: {cause}")]
+    DeleteRefused {
+        /// The key.
+        key: ObjectKey,
+        /// The origin's refusal.
+        cause: OriginFailure,
+    },
     /// The shard ended the put's session and freed its pages.
     #[error("the put of {key} has ended: its session expired, or its object was deleted; put it again")]
     SessionEnded {

@@ -41,7 +41,7 @@ use get::page_reader::PageReader;
 use limit::Limit;
 use list::Bookmarks;
 use origin::Origin;
-use put::source::FileWindow;
+use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
 use shards::{Lookup, Shards};
@@ -87,11 +87,13 @@ struct ObjectNamespace {
     info: NamespaceInfo,
     policy: ObjectPolicy,
     bookmarks: Bookmarks,
+    outage: Outage,
 }
 
 impl Objects {
     fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy) -> Self {
-        let namespace = Arc::new(ObjectNamespace { info, policy, bookmarks: Bookmarks::default() });
+        let namespace =
+            Arc::new(ObjectNamespace { info, policy, bookmarks: Bookmarks::default(), outage: Outage::default() });
         Self { shared, namespace, options: Arc::default() }
     }
 
@@ -171,9 +173,12 @@ impl Objects {
 
     /// Begins a put. Several puts of one key may be open, and the first to finish wins.
     ///
+    /// If the origin stays unavailable for some seconds, the put goes on unchecked. Its object then gets no hold, and
+    /// comes into conflict if the origin turns out to have the key.
+    ///
     /// # Errors
     /// [`ObjectError::Exists`] if the cluster or the origin has the key; [`ObjectError::DeletePending`] if a delete of
-    /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin cannot be queried or may not be written.
+    /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin refuses the check or may not be written.
     pub async fn create(&self, key: impl AsRef<[u8]>) -> Result<ObjectWriter, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("create_object", async { ObjectWriter::open(self, key?).await }).await
@@ -231,6 +236,8 @@ impl Objects {
 
     /// Starts the uploads that are manual or have failed, and waits at most `timeout` until the origin has the objects.
     ///
+    /// An uploaded object that the origin has lost is uploaded again, if it still has its pages.
+    ///
     /// Returns one result per key, in order. An object that only the origin has counts as persisted. The usual errors
     /// are [`ObjectError::NotFound`], [`ObjectError::NotUploaded`] and [`ObjectError::UploadTimeout`].
     pub async fn persist(&self, keys: &[ObjectKey], timeout: Duration) -> Vec<Result<ObjectStat, ObjectError>> {
@@ -244,6 +251,7 @@ impl Objects {
     ///
     /// # Errors
     /// [`ObjectError::OnlyInOrigin`] if the cluster has no record of writing the origin's object;
+    /// [`ObjectError::DeleteRefused`] if the origin refuses to remove it;
     /// [`ObjectError::Indeterminate`] if the shard's reply was lost.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deletion, ObjectError> {
         let key = ObjectKey::new(key);
@@ -268,7 +276,7 @@ impl Objects {
         key: &ObjectKey,
         limit: Limit,
     ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
-        let Lookup { record, mark } = self.shards().stat(key, limit.step()).await?;
+        let Lookup { record, mark, .. } = self.shards().stat(key, limit.step()).await?;
         let stat = match record {
             Some(Record::Object(stat)) if stat.state == Some(UploadState::Uploaded) && !stat.cached => {
                 Some(Box::pin(self.origin().revalidate(stat, mark, limit.step())).await?)

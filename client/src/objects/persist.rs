@@ -4,11 +4,12 @@ use super::{
     Objects,
     error::ObjectError,
     limit::{Limit, poll_pause},
-    shards::Lookup,
+    shards::{Lookup, Query},
     types::{ObjectStat, Record},
 };
 use crate::error::CallError;
 use futures::{StreamExt as _, future::join_all, stream};
+use quarry_proto::v1;
 use quarry_wire::{
     ids::ShardId,
     object::{OBJECTS_PER_CALL_MAX, ObjectKey, UploadState},
@@ -65,14 +66,14 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
         let round_began = Instant::now();
         // Even a zero timeout leaves time to start the uploads and to report their states.
         let cutoff = end.max(limit.after(session.options.attempt_timeout));
-        let mut groups: BTreeMap<(ShardId, bool), Vec<&mut Wait>> = BTreeMap::new();
+        let mut groups: BTreeMap<(ShardId, Query), Vec<&mut Wait>> = BTreeMap::new();
         for wait in waits.iter_mut().filter(|wait| wait.result.is_none()) {
-            groups.entry((shards.shard_of(&wait.key), wait.needs_start())).or_default().push(wait);
+            groups.entry((shards.shard_of(&wait.key), wait.query())).or_default().push(wait);
         }
         let mut calls = Vec::new();
-        for ((shard, start), waits) in &mut groups {
+        for ((shard, query), waits) in &mut groups {
             for batch in waits.chunks_mut(OBJECTS_PER_CALL_MAX) {
-                calls.push(Box::pin(poll(objects, *shard, *start, batch, limit, cutoff)));
+                calls.push(Box::pin(poll(objects, *shard, *query, batch, limit, cutoff)));
             }
         }
         stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).count().await;
@@ -94,11 +95,11 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
 }
 
 /// Queries `shard` for one batch, and the origin for the keys that are unknown or were uploaded before this call.
-async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
+async fn poll(objects: &Objects, shard: ShardId, query: Query, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
     let shards = objects.shards();
     let deadline = limit.step().min(cutoff);
     let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();
-    let lookups = match shards.look_up(shard, &keys, start, deadline).await {
+    let lookups = match shards.look_up(shard, &keys, query, deadline).await {
         Ok(lookups) => lookups,
         Err(error) => {
             for wait in batch {
@@ -109,7 +110,7 @@ async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut 
         }
     };
     let mut heads = Vec::new();
-    for (wait, Lookup { record, mark }) in batch.iter_mut().zip(lookups) {
+    for (wait, Lookup { record, mark, .. }) in batch.iter_mut().zip(lookups) {
         let uploaded = match record {
             None if wait.seen.is_none() && objects.policy().origin.is_some() => None,
             Some(Record::Object(stat)) if wait.seen.is_none() && stat.state == Some(UploadState::Uploaded) => {
@@ -121,13 +122,41 @@ async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut 
             }
         };
         heads.push(async move {
-            match objects.origin().stat_fresh(&wait.key, mark, limit.step().min(cutoff)).await {
-                Ok(found) => wait.confirm(uploaded, found),
-                Err(error) => wait.fail(error, false),
+            if let Err(error) = check_origin(objects, wait, uploaded, mark, limit.step().min(cutoff)).await {
+                wait.fail(error, false);
             }
         });
     }
     join_all(heads).await;
+}
+
+/// Asks the origin for the key, and has the shard upload an object again that only the journals still have.
+async fn check_origin(
+    objects: &Objects,
+    wait: &mut Wait,
+    uploaded: Option<ObjectStat>,
+    mark: Option<v1::MissMark>,
+    deadline: Instant,
+) -> Result<(), ObjectError> {
+    let mut found = objects.origin().stat_fresh(&wait.key, mark, deadline).await?;
+    if found.is_none() && uploaded.as_ref().is_some_and(|stat| stat.cached) {
+        let shards = objects.shards();
+        let keys = [&wait.key];
+        let mut lookups = shards.look_up(shards.shard_of(&wait.key), &keys, Query::Recheck, deadline).await?;
+        match lookups.pop().and_then(|lookup| lookup.record) {
+            // The second upload has already ended, or the shard has not started one.
+            Some(Record::Object(stat)) if stat.state == Some(UploadState::Uploaded) => {
+                found = objects.origin().stat_fresh(&wait.key, mark, deadline).await?;
+            }
+            record => {
+                wait.seen = uploaded;
+                wait.observe(record);
+                return Ok(());
+            }
+        }
+    }
+    wait.confirm(uploaded, found);
+    Ok(())
 }
 
 impl Wait {
@@ -135,8 +164,9 @@ impl Wait {
         Self { key, seen, error: None, result: None }
     }
 
-    fn needs_start(&self) -> bool {
-        self.seen.as_ref().is_none_or(|stat| stat.state == Some(UploadState::Manual))
+    fn query(&self) -> Query {
+        let needs_start = self.seen.as_ref().is_none_or(|stat| stat.state == Some(UploadState::Manual));
+        if needs_start { Query::Persist } else { Query::Stat }
     }
 
     fn observe(&mut self, record: Option<Record>) {
@@ -185,7 +215,6 @@ impl Wait {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_proto::v1;
     use quarry_wire::version::{HybridClock, Version};
 
     fn after(observed: &[(u64, UploadState)]) -> Result<ObjectStat, ObjectError> {

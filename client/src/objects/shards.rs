@@ -1,6 +1,6 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
-use super::types::Record;
+use super::{error::OriginFailure, types::Record};
 use crate::{
     error::{CallError, untrusted},
     session::{
@@ -31,6 +31,18 @@ pub(crate) struct Lookup {
     pub(crate) record: Option<Record>,
     /// Orders a following read of the origin after the shard's deletes.
     pub(crate) mark: Option<v1::MissMark>,
+    /// For a tombstone, the origin's refusal of the delete.
+    pub(crate) refusal: Option<OriginFailure>,
+}
+
+/// What a lookup does besides reading the records.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Query {
+    Stat,
+    /// Starts the uploads.
+    Persist,
+    /// Also starts those of uploaded objects that the origin no longer has.
+    Recheck,
 }
 
 impl Shards {
@@ -62,35 +74,37 @@ impl Shards {
     }
 
     pub(crate) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
-        let call = |shard| async move { self.look_up(shard, &[key], false, deadline).await };
+        let call = |shard| async move { self.look_up(shard, &[key], Query::Stat, deadline).await };
         Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
     }
 
-    /// Looks up `keys`, which fit one call to `shard`. With `persist`, also starts their uploads.
+    /// Looks up `keys`, which fit one call to `shard`.
     pub(crate) async fn look_up(
         &self,
         shard: ShardId,
         keys: &[&ObjectKey],
-        persist: bool,
+        query: Query,
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
+        let persist = query != Query::Stat;
         let send = |link, request| async move {
             let mut objects = control::objects(link);
             if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
         };
         let method = if persist { "PersistObjects" } else { "StatObjects" };
-        let request = self.keys(shard, keys);
+        let request = v1::ObjectKeys { recheck: query == Query::Recheck, ..self.keys(shard, keys) };
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
         if reply.items.len() != keys.len() {
             return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
         }
         let decode = |(key, item): (&&ObjectKey, v1::stat_objects_reply::Item)| {
+            let refusal = item.info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
             let record = item.info.map(Record::decode).transpose()?;
             if record.as_ref().is_some_and(|record| record.key() != *key) {
                 return Err(untrusted(&format!("the result for {key} describes another object")));
             }
-            Ok(Lookup { record, mark: reply.mark })
+            Ok(Lookup { record, mark: reply.mark, refusal })
         };
         keys.iter().zip(reply.items).map(decode).collect()
     }
@@ -136,7 +150,7 @@ impl Shards {
 
     fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
         let keys = keys.iter().copied().map(key_bytes).collect();
-        v1::ObjectKeys { shard: shard.0, namespace: self.namespace.0, keys, seen: self.seen() }
+        v1::ObjectKeys { shard: shard.0, namespace: self.namespace.0, keys, seen: self.seen(), recheck: false }
     }
 }
 

@@ -32,6 +32,8 @@ pub struct ObjectStat {
     pub copies: u8,
     /// Whether the journals hold its pages. Otherwise reads go to the origin.
     pub cached: bool,
+    /// The first page that no journal holds any more, although `cached` is true. A listing omits this.
+    pub lost_page: Option<u32>,
     /// The time until its hold ends, if it has one.
     pub hold_left: Option<Duration>,
     /// The progress of the upload in bytes.
@@ -55,7 +57,7 @@ pub struct ObjectPage {
 pub enum Deletion {
     /// The object is gone from the cluster and from the origin. The key can be used again.
     Done,
-    /// The object is gone from the cluster, which is still removing it from the origin.
+    /// The object is gone from the cluster, which is still removing it from the origin. The origin has not refused.
     Pending,
     /// There was no such object.
     NotFound,
@@ -122,6 +124,7 @@ impl Record {
             etag: non_empty(info.etag),
             copies: u8::try_from(info.copies).unwrap_or(u8::MAX),
             cached: info.has_pages,
+            lost_page: info.lost_page,
             hold_left: info.hold_left_ms.map(Duration::from_millis),
             uploaded_bytes: info.uploaded_bytes,
             detail: info.detail,
@@ -154,6 +157,7 @@ impl ObjectStat {
             etag: Some(object.etag),
             copies: 0,
             cached: false,
+            lost_page: None,
             hold_left: None,
             uploaded_bytes: object.length,
             detail: String::new(),

@@ -38,6 +38,12 @@ impl OriginError {
         Self::new(Cause::Unreachable, format!("the call to {node} failed: {}", error.summary()))
     }
 
+    /// The origin's reply, if it is a refusal that needs an operator.
+    pub(super) fn refusal(&self) -> Option<v1::OriginFailure> {
+        let Cause::Origin(kind) = self.cause else { return None };
+        self.cause.is_lasting().then(|| v1::OriginFailure { kind: kind.into(), why: format!("{:.512}", self.why) })
+    }
+
     /// Fails if a reply has a failure.
     pub(super) fn check(failure: Option<v1::OriginFailure>) -> Result<(), Self> {
         failure.map_or(Ok(()), |failure| Err(failure.into()))

@@ -33,7 +33,7 @@ use crate::{
     config::ObjectsConfig,
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     members::upgrade::Upgrader,
-    shard::HostedShard,
+    shard::{HostedShard, objects::REQUESTED_MAX},
 };
 use alarms::Alarms;
 use attempt::Attempt;
@@ -44,7 +44,7 @@ use quarry_meta_state::{
     shard::objects::{ObjectId, ObjectRecord, OriginRules},
 };
 use quarry_raft::Term;
-use quarry_wire::{ids::NamespaceId, units::LogTime};
+use quarry_wire::{ids::NamespaceId, object::ObjectPolicy, units::LogTime};
 use queue::{Outcome, Queue, Start};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,6 +111,7 @@ impl Uploader {
                 && self.groups.directory.read(Directory::is_objects_enabled)
             {
                 self.lead(term, alarms).await;
+                shard.objects.refused_deletes.clear();
             }
         }
     }
@@ -121,6 +122,8 @@ impl Uploader {
         let mut attempts = Attempts::default();
         let mut lost = LostPages::default();
         let mut poll_at = Instant::now();
+        let failed = shard.hosted.read_linearized(poll_at + PROPOSAL_TIMEOUT, |state, _| failed_deletes(state)).await;
+        shard.objects.request(failed.unwrap_or_else(|_| shard.hosted.read(failed_deletes)));
         while let Ok(log_now) = shard.hosted.log_now()
             && shard.hosted.leads().is_ok_and(|current| current == term)
         {
@@ -195,12 +198,23 @@ impl Uploader {
 
     /// The rules of a namespace's origin, and its limit of parts per node.
     fn settings(&self, namespace: NamespaceId) -> Option<(OriginRules, u32)> {
-        let ObjectsConfig { request_ttl, clock_margin, .. } = self.config;
         self.groups.directory.read(|directory| {
             let policy = directory.object_policy(namespace)?;
-            Some((OriginRules { kind: policy.origin.as_ref()?.kind(), request_ttl, clock_margin }, policy.upload_parts))
+            Some((origin_rules(&self.config, policy)?, policy.upload_parts))
         })
     }
+}
+
+/// The rules of a namespace's origin, if it has one.
+pub(crate) fn origin_rules(config: &ObjectsConfig, policy: &ObjectPolicy) -> Option<OriginRules> {
+    let ObjectsConfig { request_ttl, clock_margin, .. } = *config;
+    Some(OriginRules { kind: policy.origin.as_ref()?.kind(), request_ttl, clock_margin })
+}
+
+/// The tombstones whose last attempt failed. The log does not say which of them the origin refused.
+fn failed_deletes(state: &Shard) -> Vec<ObjectId> {
+    let checks = state.object_namespaces().flat_map(|namespace| state.due_checks(namespace).take(REQUESTED_MAX));
+    checks.filter(|record| record.manifest.is_none() && record.failures > 0).map(|record| record.id.clone()).collect()
 }
 
 /// Runs one attempt outside any queue, so the log records every failure.
@@ -230,6 +244,11 @@ impl Attempts {
             Err(Err(_)) => return,
         };
         self.running.remove(&start.id);
+        if work == Work::Checks {
+            let refusal = if let Outcome::Failed { failure, .. } = &outcome { failure.refusal() } else { None };
+            let is_tombstone = |state: &Shard| state.object_version(&start.id).is_some_and(|it| it.manifest.is_none());
+            shard.objects.refused_deletes.set(&start.id, refusal.filter(|_| shard.hosted.read(is_tombstone)));
+        }
         let queue = self.queues.get_mut(&id).expect("a queue with a running attempt is kept");
         if let Some(OriginError { why, .. }) = queue.finish(Instant::now(), start, outcome) {
             tracing::warn!(shard = shard.id.0, %namespace, ?work, why, "origin request failed: retrying with backoff");

@@ -2,6 +2,7 @@
 
 use parking_lot::Mutex;
 use quarry_meta_state::shard::objects::ObjectId;
+use quarry_proto::v1::OriginFailure;
 use std::{collections::BTreeMap, mem};
 use tokio::sync::Notify;
 
@@ -15,9 +16,15 @@ pub(crate) struct ObjectWork {
     pub(crate) wake: Notify,
     /// The staged bytes of each running upload.
     staged: Mutex<BTreeMap<ObjectId, u64>>,
+    pub(crate) refused_deletes: RefusedDeletes,
     /// Held while an eviction is proposed.
     pub(crate) evicting: tokio::sync::Mutex<()>,
 }
+
+/// The tombstones whose last attempt the origin refused. Only the leader has any, and a new leader finds them again by
+/// repeating the failed attempts.
+#[derive(Default)]
+pub(crate) struct RefusedDeletes(Mutex<BTreeMap<ObjectId, OriginFailure>>);
 
 /// Reports the progress of one upload until it is dropped.
 pub(crate) struct Progress<'a> {
@@ -48,6 +55,29 @@ impl ObjectWork {
 
     pub(crate) fn staged_bytes_total(&self) -> u64 {
         self.staged.lock().values().sum()
+    }
+}
+
+impl RefusedDeletes {
+    pub(crate) fn set(&self, id: &ObjectId, refusal: Option<OriginFailure>) {
+        match refusal {
+            Some(refusal) => self.0.lock().insert(id.clone(), refusal),
+            None => self.0.lock().remove(id),
+        };
+    }
+
+    pub(crate) fn get(&self, id: &ObjectId) -> Option<OriginFailure> {
+        self.0.lock().get(id).cloned()
+    }
+
+    /// Their number, and the cause of the first.
+    pub(crate) fn summary(&self) -> (u64, String) {
+        let refused = self.0.lock();
+        (refused.len() as u64, refused.values().next().map(|refusal| refusal.why.clone()).unwrap_or_default())
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
     }
 }
 

@@ -47,7 +47,10 @@ async fn create(cluster: &Cluster, name: &str, quota_bytes: u64) -> Result<v1::C
 
 impl Fixture {
     async fn start(metas: u64, quota_bytes: u64) -> Self {
-        let cluster = Cluster::blank_of(metas, 1, |_| {}).await;
+        Self::on(Cluster::blank_of(metas, 1, |_| {}).await, quota_bytes).await
+    }
+
+    async fn on(cluster: Cluster, quota_bytes: u64) -> Self {
         cluster.bootstrap().await;
         let writer = Writer::new(&create(&cluster, "saved", quota_bytes).await.unwrap().namespace.unwrap());
         let store = Arc::default();
@@ -106,7 +109,7 @@ impl Fixture {
 
     async fn keys(&self, key: &str) -> v1::ObjectKeys {
         let keys = vec![key.to_owned().into()];
-        v1::ObjectKeys { shard: 1, namespace: self.writer.namespace.0, keys, seen: self.seen().await }
+        v1::ObjectKeys { shard: 1, namespace: self.writer.namespace.0, keys, seen: self.seen().await, recheck: false }
     }
 
     async fn stat(&self, key: &str) -> Option<v1::ObjectInfo> {
@@ -158,7 +161,7 @@ async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
     let renewed = cluster.call_leader(async |node: &Node| node.objects().renew_object(session.clone()).await).await;
     assert_eq!(renewed.unwrap().ttl_ms, 0);
     let mut objects = cluster.nodes[0].objects();
-    let keys = v1::ObjectKeys { shard: 1, namespace, keys: vec!["a".into()], seen: None };
+    let keys = v1::ObjectKeys { shard: 1, namespace, keys: vec!["a".into()], ..Default::default() };
     assert_malformed(&refusal(objects.persist_objects(keys).await), "namespace");
     assert_eq!(objects.objects_status(v1::ObjectsStatusRequest {}).await.unwrap().into_inner().shards, []);
     assert_eq!(folder_version(), 1);
@@ -383,4 +386,62 @@ async fn an_uploaded_object_loses_its_pages_to_the_quota_or_with_one_lost_page()
     for key in ["damaged", "new"] {
         assert_eq!(fixture.wait_for(key, |info| !info.has_pages).await.state(), UploadState::Uploaded);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_origin_that_reports_an_evicted_object_absent_frees_its_key_and_only_from_version_9() {
+    for is_updated in [false, true] {
+        let cluster = Cluster::blank_of(1, 1, if is_updated { as_updated } else { |_| {} }).await;
+        let fixture = Fixture::on(cluster, u64::from(PAGE_SLOT)).await;
+        for key in ["evicted", "cached"] {
+            fixture.put(key, 1, UploadMode::Auto).await;
+            fixture.wait_uploaded(key).await;
+        }
+        let is_taken = async |key| {
+            let opened = fixture.open(&fixture.open_request(key, UploadMode::Auto).await).await.unwrap();
+            assert!(matches!(opened, Opened::Exists(_) | Opened::TtlMs(_)), "{opened:?}");
+            matches!(opened, Opened::Exists(_))
+        };
+        assert!(is_taken("evicted").await);
+        fixture.store.lock().objects.clear();
+        for failure in [Kind::NoContainer, Kind::Unavailable] {
+            fixture.store.lock().failure = Some(failure);
+            assert!(is_taken("evicted").await, "{failure:?}");
+        }
+        fixture.store.lock().failure = None;
+        assert!(is_taken("cached").await);
+        if is_updated {
+            assert!(is_taken("evicted").await);
+        } else {
+            until("the key to be free", async || (!is_taken("evicted").await).then_some(())).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_reports_a_refused_delete_until_the_origin_allows_it() {
+    let mut fixture = Fixture::start(3, 0).await;
+    fixture.put("a", 0, UploadMode::Auto).await;
+    fixture.wait_uploaded("a").await;
+    fixture.store.lock().failure = Some(Kind::Denied);
+    fixture.delete("a").await;
+    let is_refused = |info: &v1::ObjectInfo| info.refusal.as_ref().is_some_and(|it| it.kind() == Kind::Denied);
+    fixture.wait_for("a", is_refused).await;
+    let leader = fixture.cluster.leader(1).await;
+    fixture.cluster.node(leader).kill();
+    fixture.wait_for("a", is_refused).await;
+    let shows = async |refused_deletes| {
+        let mut found = 0;
+        for node in fixture.cluster.running() {
+            let status = node.objects().objects_status(v1::ObjectsStatusRequest {}).await.ok()?.into_inner();
+            found += status.shards.first()?.refused_deletes;
+        }
+        (found == refused_deletes).then_some(())
+    };
+    until("the refusal in the status", async || shows(1).await).await;
+
+    fixture.store.lock().failure = None;
+    fixture.delete("a").await;
+    fixture.wait_gone("a").await;
+    until("a status without refusals", async || shows(0).await).await;
 }

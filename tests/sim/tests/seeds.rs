@@ -99,7 +99,8 @@ fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin
     let faults = ["server error", "denied", "slow", "cut short", "lost reply", "stale list", "late request"];
     let leaders = ["deposed uploader", "paused uploader", "waited for a lease", "request refused as late"];
     let results = ["uploaded", "failed", "conflict", "expired", "tombstone ended", "read of the origin", "cache hit"];
-    let mut missing = [&origins[..], &faults, &leaders, &results].concat();
+    let vanished = ["vanished with pages", "vanished without pages"];
+    let mut missing = [&origins[..], &faults, &leaders, &results, &vanished].concat();
     for seed in 0..20 {
         let report = run_without_violations(Scenario::Objects, seed);
         missing.retain(|event| !report.coverage.contains_key(*event));

@@ -217,6 +217,8 @@ const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data 
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
 const EXISTS_HINT: &str = "an object is created once: choose another key, or delete it first with quarry rm";
 const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
+const DELETE_REFUSED_HINT: &str =
+    "allow the delete in the origin; the cluster tries again every minute, and quarry rm does so at once";
 
 /// Hint for a full local disk.
 const DISK_HINT: &str =
@@ -381,6 +383,7 @@ impl From<ObjectError> for Failure {
             },
             ObjectError::UploadTimeout { .. } => (Code::Unavailable, Some(UPLOAD_HINT)),
             ObjectError::DeletePending { .. } => (Code::Unavailable, Some(DELETE_PENDING_HINT)),
+            ObjectError::DeleteRefused { .. } => (Code::Error, Some(DELETE_REFUSED_HINT)),
             ObjectError::Waiting { .. } => (Code::Unavailable, Some(WAITING_HINT)),
             ObjectError::Origin(failure) if failure.kind == OriginFailureKind::Unavailable => {
                 (Code::Unavailable, Some(ORIGIN_HINT))

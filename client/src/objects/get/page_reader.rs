@@ -122,7 +122,9 @@ impl PageReader {
     /// The current manifest of this version.
     async fn stat_again(&self, limit: Limit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
         match self.objects.shards().stat(&self.stat.key, limit.step()).await? {
-            Lookup { record: Some(Record::Object(now)), mark } if now.version == self.stat.version => Ok((now, mark)),
+            Lookup { record: Some(Record::Object(now)), mark, .. } if now.version == self.stat.version => {
+                Ok((now, mark))
+            }
             _ => Err(ObjectError::Deleted { key: self.stat.key.clone() }),
         }
     }

@@ -23,7 +23,7 @@ use quarry_wire::{
 };
 use tokio::time::{Instant, timeout_at};
 
-const REMOVED: &str = "another program has removed it from the origin: delete the key to use it again";
+const REMOVED: &str = "another program has removed it from the origin: put it again, or delete the key";
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin<'a> {

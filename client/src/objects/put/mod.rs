@@ -16,6 +16,7 @@
 //! while other pages are stored, so that a large object does not fail because its pages queue for memory.
 
 pub(crate) mod ledger;
+pub(crate) mod outage;
 pub(crate) mod page_writer;
 pub(crate) mod session;
 pub(crate) mod source;

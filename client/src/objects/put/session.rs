@@ -2,6 +2,7 @@
 //!
 //! A shard ignores the abort of a published session, so no order of lost replies and aborts harms an object.
 
+use super::outage::Outage;
 use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
@@ -51,11 +52,23 @@ impl Keeper {
 }
 
 impl PutSession {
-    /// Opens the session. Waits until `deadline` for a pending delete of the key and for an unavailable origin.
-    pub(crate) async fn open(&self, options: &ObjectOptions, deadline: Instant) -> Result<(), ObjectError> {
+    /// Opens the session. Waits until `deadline` for a pending delete of the key, and for an unavailable origin as long
+    /// as `outage` says.
+    pub(crate) async fn open(
+        &self,
+        options: &ObjectOptions,
+        outage: &Outage,
+        deadline: Instant,
+    ) -> Result<(), ObjectError> {
+        let began = Instant::now();
+        let wait_end = outage.wait_end(began, deadline, self.shards.session.options.attempt_timeout);
         let attempt = || async {
-            match self.send_open(options, deadline).await? {
-                open_object_reply::Outcome::TtlMs(_) => Ok(Ok(())),
+            let (outcome, is_unchecked) = self.send_open(options, Instant::now() < wait_end, deadline).await?;
+            match outcome {
+                open_object_reply::Outcome::TtlMs(_) => {
+                    outage.record_open(Instant::now(), is_unchecked);
+                    Ok(Ok(()))
+                }
                 open_object_reply::Outcome::Exists(info) => Ok(Err(self.taken(Record::decode(info)?))),
                 open_object_reply::Outcome::InOrigin(_) => {
                     Ok(Err(ObjectError::Exists { key: self.key.clone(), version: None }))
@@ -63,7 +76,6 @@ impl PutSession {
                 open_object_reply::Outcome::OriginFailure(it) => Ok(Err(OriginFailure::from_message(it).into())),
             }
         };
-        let began = Instant::now();
         let mut last = None;
         loop {
             let error: ObjectError = match attempt().await {
@@ -80,11 +92,13 @@ impl PutSession {
         }
     }
 
+    /// Returns the outcome, and whether the session opened without a check of the origin.
     async fn send_open(
         &self,
         options: &ObjectOptions,
+        needs_check: bool,
         deadline: Instant,
-    ) -> Result<open_object_reply::Outcome, CallError> {
+    ) -> Result<(open_object_reply::Outcome, bool), CallError> {
         let control = self.shards.control();
         let call = |shard: ShardId| async move {
             let make = |request| v1::OpenObjectRequest {
@@ -95,11 +109,12 @@ impl PutSession {
                 copies: options.copies.map_or(0, Into::into),
                 content_type: options.content_type.clone(),
                 seen: self.shards.seen(),
+                needs_check,
             };
             let send = |link, request| async move { control::objects(link).open_object(request).await };
             let reply = control.command_over(shard.0, "OpenObject", Duplicate::Harmless, make, deadline, send).await?;
             control.record_reply(shard.0, reply.applied_ms, None);
-            reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
+            reply.outcome.map(|outcome| (outcome, reply.unchecked)).ok_or_else(|| untrusted("the reply has no outcome"))
         };
         self.shards.routed(&self.key, call).await
     }

@@ -48,7 +48,7 @@ impl ObjectWriter {
         let options = &objects.options;
         options.check(objects.policy())?;
         let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
-        session.open(options, objects.limit()?.step()).await?;
+        session.open(options, &objects.namespace.outage, objects.limit()?.step()).await?;
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
         Ok(Self {

@@ -1,7 +1,9 @@
 //! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
+//! Both use `vanished` for uploaded objects that the origin may have lost.
 
 mod records;
 mod sessions;
+mod vanished;
 
 use super::{
     control::{

@@ -9,6 +9,7 @@ use crate::{
     },
     shard::HostedShard,
 };
+use futures::future::try_join_all;
 use quarry_meta_state::{
     Shard,
     shard::objects::{ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord},
@@ -54,7 +55,15 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::StatObjectsReply, Refusal> {
         use UploadState::{Conflict, Expired, Failed, Manual, Pending};
+        let rechecks = request.recheck;
         let keys = self.keys(request, deadline).await?;
+        if rechecks {
+            let record = |key| keys.shard.hosted.read(|state| state.object(keys.namespace, key).cloned());
+            let records: Vec<_> = keys.keys.iter().filter_map(record).collect();
+            // After a failed HEAD the object stays uploaded, and the caller asks the origin itself.
+            let checks: Vec<_> = records.iter().map(|record| self.recheck(keys.shard, record, deadline)).collect();
+            try_join_all(checks).await?;
+        }
         let read = |state: &Shard, _| {
             let in_states = |states: &[UploadState]| -> Vec<ObjectId> {
                 let records = keys.keys.iter().filter_map(|key| state.object(keys.namespace, key));
@@ -86,7 +95,12 @@ impl ObjectsService {
             other => return Err(unexpected_outcome(&other)),
         };
         let deleted = |(key, version): (ObjectKey, &Option<_>)| Some(ObjectId { namespace, key, version: (*version)? });
-        shard.objects.request(keys.into_iter().zip(&versions).filter_map(deleted));
+        let deleted: Vec<ObjectId> = keys.into_iter().zip(&versions).filter_map(deleted).collect();
+        // The cause of an earlier refusal may be gone. The requested attempt shows whether it is.
+        for id in &deleted {
+            shard.objects.refused_deletes.set(id, None);
+        }
+        shard.objects.request(deleted);
         let items = versions.into_iter().map(|version| delete_objects_reply::Item { version: version.map(Into::into) });
         Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0 })
     }
@@ -130,7 +144,12 @@ impl ObjectsService {
     async fn stat_keys(&self, keys: &Keys<'_>, deadline: Instant) -> Result<v1::StatObjectsReply, Refusal> {
         let Keys { shard, namespace, ref keys, seen } = *keys;
         let read = |state: &Shard, now| {
-            let item = |key| Item { info: state.object(namespace, key).map(|record| info(shard, record, now)) };
+            let describe = |record: &ObjectRecord| v1::ObjectInfo {
+                refusal: shard.objects.refused_deletes.get(&record.id),
+                lost_page: state.lost_page(&record.id),
+                ..info(shard, record, now)
+            };
+            let item = |key| Item { info: state.object(namespace, key).map(|record| describe(record)) };
             let mark = v1::MissMark { shard: shard.id.0, deletes: Some(state.removals().into()) };
             (keys.iter().map(item).collect(), mark, state.log_time().0)
         };
@@ -182,6 +201,7 @@ pub(crate) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
         objects,
         bytes,
     };
+    let (refused_deletes, delete_refusal) = shard.objects.refused_deletes.summary();
     Some(v1::ShardObjects {
         shard: shard.id.0,
         applied,
@@ -191,5 +211,7 @@ pub(crate) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
         oldest_due_ms: age(totals.oldest_due),
         oldest_tombstone_ms: age(totals.oldest_tombstone),
         staged_bytes: shard.objects.staged_bytes_total(),
+        refused_deletes,
+        delete_refusal,
     })
 }

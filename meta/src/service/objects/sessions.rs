@@ -19,7 +19,7 @@ use quarry_proto::{
     convert::required,
     objects,
     refusal::Refusal,
-    v1::{self, open_object_reply::Outcome as Opened, publish_object_reply as published},
+    v1::{self, open_object_reply::Outcome as Opened, origin_failure::Kind, publish_object_reply as published},
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -29,6 +29,15 @@ use quarry_wire::{
     version::Version,
 };
 use tokio::time::Instant;
+
+/// The result of checking a put's key.
+enum KeyCheck {
+    Passed,
+    /// The shard does not know the key, and the origin is unavailable. The upload will find any clash.
+    Unanswered,
+    /// The call ends without a new session.
+    Reply(Opened),
+}
 
 impl ObjectsService {
     pub(crate) async fn open(
@@ -41,49 +50,61 @@ impl ObjectsService {
         let request_id = request_id(request.request, 0)?;
         check_version(object.version.clock, self.config.wall.now_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
-        let terms = object_terms(request, &policy)?;
-        if terms.upload != UploadMode::Never
-            && let Some(outcome) = self.find_existing(shard, &object, deadline).await?
-        {
-            return Ok(v1::OpenObjectReply {
-                outcome: Some(outcome),
-                applied_ms: shard.hosted.read(Shard::log_time).0,
-            });
-        }
+        let needs_check = request.needs_check;
+        let mut terms = object_terms(request, &policy)?;
+        let unchecked = match self.check_key(shard, &object, terms.upload, needs_check, deadline).await? {
+            KeyCheck::Passed => false,
+            KeyCheck::Unanswered => true,
+            KeyCheck::Reply(outcome) => {
+                let applied_ms = shard.hosted.read(Shard::log_time).0;
+                return Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms, unchecked: false });
+            }
+        };
+        // The outage or a conflict may outlast any hold, and the journals have the only copy until the upload.
+        terms.hold = terms.hold.filter(|_| !unchecked);
         let done = shard.propose_object(ObjectCommand::Open { request: request_id, object, terms }, deadline).await?;
-        let outcome = match done.outcome {
-            Ok(_) => Opened::TtlMs(millis(SESSION_TTL)),
-            Err(ObjectRefusal::Exists(record)) => Opened::Exists(info(shard, &record, done.at)),
+        let (outcome, unchecked) = match done.outcome {
+            Ok(_) => (Opened::TtlMs(millis(SESSION_TTL)), unchecked),
+            Err(ObjectRefusal::Exists(record)) => (Opened::Exists(info(shard, &record, done.at)), false),
             Err(refusal) => return Err(refused(refusal, done.at)),
         };
-        Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0 })
+        Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0, unchecked })
     }
 
-    /// Checks the key in the shard and then in the origin. Returns what prevents the put.
-    async fn find_existing(
+    /// Checks the key in the shard and then in the origin.
+    async fn check_key(
         &self,
         shard: &HostedShard,
         object: &ObjectId,
+        upload: UploadMode,
+        needs_check: bool,
         deadline: Instant,
-    ) -> Result<Option<Opened>, Refusal> {
-        let read = |state: &Shard, now| {
-            let known = state.object(object.namespace, &object.key).map(|record| info(shard, record, now));
-            (known, state.session_end(object).is_some())
+    ) -> Result<KeyCheck, Refusal> {
+        let known = shard.hosted.read(|state| state.object(object.namespace, &object.key).cloned());
+        if let Some(record) = known.filter(|record| !record.has_pages())
+            && let Some(failure) = Box::pin(self.recheck(shard, &record, deadline)).await?
+            && needs_check
+            && matches!(failure.cause, Cause::Origin(Kind::Unavailable) | Cause::Unreachable)
+        {
+            return not_checked(failure);
+        }
+        if upload == UploadMode::Never {
+            return Ok(KeyCheck::Passed);
+        }
+        let read = |state: &Shard, now| match state.object(object.namespace, &object.key) {
+            Some(record) => Some(Opened::Exists(info(shard, record, now))),
+            // An earlier attempt of this call has opened the session, perhaps unchecked. Its terms must stay.
+            None => state.session_end(object).map(|end| Opened::TtlMs(millis(end.since(now)))),
         };
-        match shard.hosted.read_linearized(deadline, read).await? {
-            (Some(known), _) => return Ok(Some(Opened::Exists(known))),
-            // An earlier attempt of this call has passed the check.
-            (None, true) => return Ok(None),
-            (None, false) => {}
+        if let Some(outcome) = shard.hosted.read_linearized(deadline, read).await? {
+            return Ok(KeyCheck::Reply(outcome));
         }
         match self.origins.head(object, true, reply_deadline(deadline)).await {
-            Ok((_, reply)) => Ok(reply.object.map(Opened::InOrigin)),
-            Err(OriginError { cause: Cause::Origin(kind), why }) => {
-                Ok(Some(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why })))
+            Ok((_, reply)) => Ok(reply.object.map_or(KeyCheck::Passed, |it| KeyCheck::Reply(Opened::InOrigin(it)))),
+            Err(failure) if failure.cause == Cause::Origin(Kind::Unavailable) && !needs_check => {
+                Ok(KeyCheck::Unanswered)
             }
-            Err(OriginError { why, .. }) => {
-                Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY))
-            }
+            Err(failure) => not_checked(failure),
         }
     }
 
@@ -158,6 +179,14 @@ impl ObjectsService {
         let key = self.key(shard, namespace, &session.key)?;
         shard.hosted.leads()?;
         Ok((shard, ObjectId { namespace, key, version }))
+    }
+}
+
+/// Ends an open whose HEAD has failed.
+fn not_checked(OriginError { cause, why }: OriginError) -> Result<KeyCheck, Refusal> {
+    match cause {
+        Cause::Origin(kind) => Ok(KeyCheck::Reply(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why }))),
+        _ => Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY)),
     }
 }
 

@@ -54,7 +54,11 @@ fn read_through(rules: &Scenario, state: &State) -> impl Iterator<Item = Blob> {
 /// Ends all faults, lets one leader work, and tells whether the record is final then.
 fn settles(rules: &Scenario, mut state: State) -> bool {
     use Step::*;
+    let has_vanished = |state: &State| rules.has_rechecks && state.store.blob.is_none();
     let steps: &[Step] = match state.shard.record {
+        Record::Uploaded if has_vanished(&state) => {
+            &[HeadUploaded, ReportVanished, Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report]
+        }
         Record::Absent | Record::Manual | Record::Uploaded => return true,
         Record::Pending | Record::Uploading => &[Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report],
         Record::Expired | Record::Conflict => &[Recheck, Head, Report],
@@ -68,7 +72,8 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
         }
     }
     match state.shard.record {
-        Record::Absent | Record::Uploaded => true,
+        Record::Absent => true,
+        Record::Uploaded => !has_vanished(&state),
         Record::Expired | Record::Conflict => !state.store.blob.is_some_and(|blob| blob.has_version(state.shard.life)),
         Record::Manual | Record::Pending | Record::Uploading | Record::Tombstone => false,
     }

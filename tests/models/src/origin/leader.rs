@@ -37,6 +37,8 @@ pub(super) enum Task {
     },
     Aborted(Life),
     FoundNothing(Life),
+    /// A HEAD has not found an uploaded object, and the record has not changed since.
+    Missed(Life),
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -54,6 +56,9 @@ pub(super) enum Step {
     Report,
     /// A persist asks for another HEAD for an object that is expired or in conflict.
     Recheck,
+    /// A put or a persist asks for a HEAD for an uploaded object.
+    HeadUploaded,
+    ReportVanished,
     Abort,
     EndTombstone,
     /// The leader crashes or stops waiting.
@@ -93,6 +98,13 @@ impl Leader<'_> {
             (Step::Recheck, Task::Idle) if matches!(record, Record::Expired | Record::Conflict) => {
                 Some(Task::Verifying(self.shard.life))
             }
+            (Step::HeadUploaded, Task::Idle) if record == Record::Uploaded => {
+                self.store.lock()?;
+                let keeps_record = self.shard.has_pages;
+                require(keeps_record || !self.shard.must_wait(rules) || rules.has(Mutant::VanishedIgnoresLeases))?;
+                self.store.blob.is_none().then_some(Task::Missed(self.shard.life))
+            }
+            (Step::ReportVanished, Task::Missed(life)) => self.shard.vanish(rules, life).map(|()| Task::Idle),
             (Step::Abort, Task::Idle) if record == Record::Tombstone => {
                 if let Some(upload) = self.shard.upload {
                     self.store.abort(rules, upload);

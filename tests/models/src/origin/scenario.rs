@@ -16,6 +16,8 @@ pub(super) struct Scenario {
     pub(super) has_reads: bool,
     /// The shard may return to a backup from just after the publish.
     pub(super) has_restores: bool,
+    /// Uploaded objects may be evicted, and a put or a persist has the leader check that the origin still has them.
+    pub(super) has_rechecks: bool,
     pub(super) mutant: Option<Mutant>,
 }
 
@@ -66,4 +68,7 @@ pub(super) enum Mutant {
     FillTakesNewestRemovals,
     RestoreForgetsThatUploadBegan,
     RestoreForgetsLeases,
+    UploadedIsFinal,
+    VanishedIgnoresLeases,
+    VanishedIgnoresRevision,
 }

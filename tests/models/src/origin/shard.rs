@@ -106,6 +106,17 @@ impl Shard {
         Some(())
     }
 
+    /// Records that a HEAD has missed an uploaded object. With pages it is due again, and without it frees its key.
+    pub(super) fn vanish(&mut self, rules: &Scenario, life: Life) -> Option<()> {
+        require(life == self.life && self.record == Record::Uploaded && !rules.has(Mutant::UploadedIsFinal))?;
+        if self.has_pages {
+            self.record = Record::Pending;
+        } else {
+            self.remove();
+        }
+        Some(())
+    }
+
     pub(super) fn take_lease(&mut self, rules: &Scenario, leader: usize, request: Request) -> Option<()> {
         match request {
             Request::Commit { life, upload } => {

@@ -59,6 +59,7 @@ impl State {
     /// Applies `action` regardless of the scenario's bounds. A disabled action may leave the state half changed.
     pub(super) fn apply(&mut self, rules: &Scenario, action: Action) -> Option<()> {
         let Self { shard, store, tasks, .. } = self;
+        let before = (shard.record, shard.has_pages);
         match action {
             Action::Put => shard.publish(Record::Pending)?,
             Action::PutManual => shard.publish(Record::Manual)?,
@@ -118,6 +119,10 @@ impl State {
                 self.cached = Some(Fill { removals, ..fill });
             }
         }
+        // The shard refuses the report of a HEAD that preceded a change of the record.
+        if before != (self.shard.record, self.shard.has_pages) && !rules.has(Mutant::VanishedIgnoresRevision) {
+            self.tasks = self.tasks.map(|task| if matches!(task, Task::Missed(_)) { Task::Idle } else { task });
+        }
         self.is_robbed &= self.shard.is_live();
         Some(())
     }
@@ -141,11 +146,15 @@ impl Model for Scenario {
         actions.extend((1..=self.lives).flat_map(|life| [Action::LatePart(life), Action::LateDelete(life)]));
         actions.extend((0..=self.uploads.max(self.lives)).map(Action::LateCommit));
         actions.extend(self.strangers.iter().copied().map(Action::StrangerPuts));
-        let optional: [(bool, &[Action]); 4] = [
+        let rechecks =
+            (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
+        let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();
+        let optional: [(bool, &[Action]); 5] = [
             (!self.strangers.is_empty(), &[Action::StrangerDeletes]),
             (self.has_holds, &[Action::PutManual, Action::Persist, Action::EndHold]),
             (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
             (self.has_restores, &[Action::Restore]),
+            (self.has_rechecks, &rechecks),
         ];
         actions.extend(optional.into_iter().filter(|(is_on, _)| *is_on).flat_map(|(_, more)| more));
         actions

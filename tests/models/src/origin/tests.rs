@@ -17,6 +17,7 @@ const AZURE: Scenario = Scenario {
     has_holds: false,
     has_reads: false,
     has_restores: false,
+    has_rechecks: false,
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
@@ -101,6 +102,16 @@ fn a_restored_shard_assumes_an_upload_with_an_unanswered_commit() {
     let mutants = [(RestoreForgetsThatUploadBegan, RESURRECTED), (RestoreForgetsLeases, RESURRECTED)];
     for scenario in [AZURE, S3] {
         verify(Scenario { has_restores: true, ..scenario }, &mutants);
+    }
+}
+
+#[test]
+fn an_object_that_vanished_is_uploaded_again_or_frees_its_key() {
+    let mutants =
+        [(UploadedIsFinal, STUCK), (VanishedIgnoresLeases, RESURRECTED), (VanishedIgnoresRevision, RESURRECTED)];
+    for scenario in [AZURE, S3, FOLDER] {
+        let lives = if is_long_form() { 2 } else { 1 };
+        verify(Scenario { lives, has_rechecks: true, strangers: &[Blob::Foreign], ..scenario }, &mutants);
     }
 }
 

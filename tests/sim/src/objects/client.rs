@@ -1,6 +1,6 @@
 //! A client of objects. It also plays the holders that attest a page, and the data node that reads through.
 //!
-//! An open does not ask the origin, which only makes conflicts more frequent.
+//! An open asks the origin only about an uploaded object. Other puts go on unchecked, as in an outage.
 
 use super::{
     KEYS, OBJECTS, key,
@@ -26,7 +26,7 @@ use quarry_raft::sim;
 use quarry_wire::{
     frame::FrameKind,
     ids::{Ordinal, SlotIndex},
-    object::{ObjectKey, UploadMode},
+    object::{ObjectKey, UploadMode, UploadState},
     units::{SlotCount, SlotSize},
 };
 use std::{
@@ -50,6 +50,14 @@ pub(super) struct Fill {
 
 /// The read-through cache of the data node that all clients choose.
 pub(super) type Cache = Rc<RefCell<BTreeMap<ObjectKey, Fill>>>;
+
+/// The result of a HEAD for an uploaded object.
+#[derive(PartialEq, Eq)]
+pub(super) enum Recheck {
+    /// The key has no uploaded object, or its name is taken in the origin.
+    Nothing,
+    Vanished,
+}
 
 pub(super) struct ObjectClient {
     world: Rc<World>,
@@ -80,6 +88,7 @@ impl ObjectClient {
     }
 
     async fn put(&mut self, key: ObjectKey) -> Option<()> {
+        self.recheck(&key).await;
         let shard = shard_of(&key);
         let object = ObjectId { namespace: OBJECTS, key, version: self.client.version() };
         let upload = match sim::roll(10) {
@@ -135,8 +144,31 @@ impl ObjectClient {
     }
 
     async fn persist(&mut self, key: &ObjectKey) -> Option<()> {
+        self.recheck(key).await;
         let record = self.stat(key).await?.0?;
         propose(&mut self.client, shard_of(key), ObjectCommand::Persist(vec![record.id.clone()])).await.map(drop)
+    }
+
+    /// Plays the leader, which checks for a put or a persist that the origin still has an uploaded object.
+    pub(super) async fn recheck(&mut self, key: &ObjectKey) -> Option<Recheck> {
+        let shard = shard_of(key);
+        let read = |state: &Shard| (state.object(OBJECTS, key).cloned(), state.log_time());
+        let (record, sent_at) = self.world.leading(shard)?.read_shard(shard, read);
+        let Some(record) = record.filter(|it| it.state() == Some(UploadState::Uploaded)) else {
+            return Some(Recheck::Nothing);
+        };
+        let (origin_ms, None) = self.link.read(|origin| origin.head(key)).await.ok()? else {
+            return Some(Recheck::Nothing);
+        };
+        let rules = self.link.origin().rules;
+        // Log time stands still in an idle shard, but only a restore leaves leases that depend on it.
+        if let Some(command) = record.judge_absent(sent_at, origin_ms, &rules) {
+            if self.link.injects("paused recheck", 100) {
+                pause(200, 3_500).await;
+            }
+            propose(&mut self.client, shard, command).await;
+        }
+        Some(Recheck::Vanished)
     }
 
     async fn stat(&mut self, key: &ObjectKey) -> Option<(Option<Arc<ObjectRecord>>, Ordinal)> {

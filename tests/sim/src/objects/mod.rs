@@ -25,14 +25,14 @@ use crate::{
     run::{self, FAULT_DURATION, Mutant},
     world::{SHARDS, World},
 };
-use client::ObjectClient;
+use client::{ObjectClient, Recheck};
 use link::Link;
 use origin::Origin;
 use quarry_meta_state::{
     RequestId, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, Policy},
     shard::{
-        ShardOutcome,
+        ColdCommand, ShardCommand, ShardOutcome,
         objects::{ObjectCommand, ObjectResult},
     },
 };
@@ -87,6 +87,7 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
     let client = |number| ObjectClient::new(number, world, log, &link, &cache);
     let mut workers: Vec<_> = (1..=CLIENTS).map(|number| spawn_local(client(number).work())).collect();
     workers.push(spawn_local(stranger(link.clone(), Rc::clone(log))));
+    workers.push(spawn_local(lifecycle_rule(link.clone(), Rc::clone(log))));
     if world.has_raft() {
         inject_faults(world, profile, Instant::now() + FAULT_DURATION).await;
     } else {
@@ -103,6 +104,15 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
     }
     settle(world, "uploads and deletes", |shard| is_idle(shard, &link)).await;
     let mut cleaner = client(CLIENTS + 1);
+    let until = Instant::now() + SETTLE;
+    for number in 0..KEYS {
+        while !world.checks.has_violation() && cleaner.recheck(&key(number)).await != Some(Recheck::Nothing) {
+            if Instant::now() >= until {
+                world.checks.violation(format!("Everything ends: {} has vanished, but stays uploaded", key(number)));
+            }
+            pause(250, 250).await;
+        }
+    }
     for number in 0..KEYS {
         while !world.checks.has_violation() && cleaner.delete(&key(number)).await.is_none() {}
     }
@@ -134,6 +144,7 @@ async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
             }
             pause(50, 50).await;
         }
+        client.propose(shard, ShardCommand::Cold(ColdCommand::Enable)).await;
     }
     Ok(())
 }
@@ -146,6 +157,14 @@ async fn stranger(link: Link, log: Rc<ClientLog>) {
         link.origin().create_foreign(&key);
         pause(50, 600).await;
         link.origin().remove_as_stranger(&key, sim::chance(100));
+    }
+}
+
+/// Removes objects regardless of their writer, so that uploaded ones vanish.
+async fn lifecycle_rule(link: Link, log: Rc<ClientLog>) {
+    while !log.stop.get() {
+        pause(300, 1_500).await;
+        link.origin().remove_as_stranger(&key(sim::roll(KEYS)), true);
     }
 }
 

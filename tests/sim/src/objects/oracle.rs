@@ -2,7 +2,7 @@
 //!
 //! | invariant | meaning |
 //! | --- | --- |
-//! | *Create once* | only a delete ends a life, and the origin stores a version only with that version's bytes |
+//! | *Create once* | a life ends only if it is deleted or vanishes; the origin stores a version only with its bytes |
 //! | *Deleted stays deleted* | once its record is gone, the origin never holds a version; no later read returns it |
 //! | *Only deleted objects are removed* | Quarry removes neither a stranger's object nor a live one |
 //! | *States are true* | `uploaded` and `conflict` follow what the origin held |
@@ -91,9 +91,17 @@ impl Oracle {
     ) -> Vec<Result<&'static str, String>> {
         let mut findings = Vec::new();
         let deleted: BTreeSet<&ObjectKey> = commands.iter().flat_map(deleted_keys).collect();
+        let vanished: BTreeSet<&ObjectId> = commands.iter().filter_map(vanished_object).collect();
         for old in before.list_objects(OBJECTS, b"", None) {
             let new = after.object_version(&old.id);
-            if let Some(manifest) = &old.manifest
+            let has_vanished = vanished.contains(&old.id) && old.state() == Some(UploadState::Uploaded);
+            if has_vanished && new.is_some_and(|new| new.wants_upload()) {
+                findings.push(Ok("vanished with pages"));
+            }
+            if has_vanished && new.is_none() && !old.has_pages() {
+                self.life(&old.id).deleted_at = Some(sim::now());
+                findings.push(Ok("vanished without pages"));
+            } else if let Some(manifest) = &old.manifest
                 && new.is_none_or(|new| new.manifest.is_none())
             {
                 let verdict = self.delete(&old.id, manifest, deleted.contains(&old.id.key), after.log_time());
@@ -147,6 +155,11 @@ impl Oracle {
     fn life(&mut self, id: &ObjectId) -> &mut Life {
         self.lives.get_mut(&id.version).expect("the oracle saw the publish")
     }
+}
+
+fn vanished_object(command: &ShardCommand) -> Option<&ObjectId> {
+    let ShardCommand::Durable(DurableCommand::Object(command)) = command else { return None };
+    if let ObjectCommand::Vanished { object, .. } = &**command { Some(object) } else { None }
 }
 
 fn deleted_keys(command: &ShardCommand) -> &[ObjectKey] {

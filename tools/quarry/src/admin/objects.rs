@@ -48,8 +48,11 @@ impl ObjectCounts {
         rows.sort_by_key(|row| row.applied);
         let mut shards = BTreeMap::<u32, v1::ShardObjects>::new();
         for mut row in rows {
-            // Only the leader knows the progress, and a follower may have been asked later.
+            // Only the leader knows the progress and the refusals, and a follower may have been asked later.
             row.staged_bytes = row.staged_bytes.max(shards.get(&row.shard).map_or(0, |older| older.staged_bytes));
+            if let Some(older) = shards.remove(&row.shard).filter(|older| older.refused_deletes > row.refused_deletes) {
+                (row.refused_deletes, row.delete_refusal) = (older.refused_deletes, older.delete_refusal);
+            }
             shards.insert(row.shard, row);
         }
         Ok(Self { shards: shards.into_values().collect() })
@@ -67,7 +70,13 @@ impl ObjectCounts {
             let (objects, _) = count(&self.shards, &[state]);
             (objects > 0).then(|| format!("{} in state {state}: {advice}", plural(objects, "object")))
         });
-        found.collect()
+        found.chain(self.refused_deletes()).collect()
+    }
+
+    fn refused_deletes(&self) -> Option<String> {
+        let cause = &self.shards.iter().find(|shard| shard.refused_deletes > 0)?.delete_refusal;
+        let deletes = plural(self.shards.iter().map(|shard| shard.refused_deletes).sum::<u64>(), "delete");
+        Some(format!("the origin refused {deletes} and may still hold the objects; the cluster keeps trying: {cause}"))
     }
 
     /// One JSON object per shard.
@@ -87,6 +96,7 @@ impl ObjectCounts {
                 "oldest_due_ms": shard.oldest_due_ms,
                 "sessions": shard.sessions,
                 "tombstones": shard.tombstones,
+                "refused_deletes": shard.refused_deletes,
                 "oldest_tombstone_ms": shard.oldest_tombstone_ms,
             })
         };
@@ -152,6 +162,15 @@ mod tests {
         let problems = counts.problems();
         let found: Vec<_> = problems.iter().filter_map(|it| it.split(':').next()).collect();
         assert_eq!(found, ["expired", "conflict", "failed"].map(|state| format!("2 objects in state {state}")));
+    }
+
+    #[test]
+    fn the_leaders_refused_deletes_are_a_problem_even_if_a_follower_is_ahead() {
+        let mut leader = reply(8, 0, &[]);
+        (leader.shards[0].refused_deletes, leader.shards[0].delete_refusal) = (100, "403".into());
+        let [problem] =
+            ObjectCounts::merge(vec![Ok(leader), Ok(reply(9, 0, &[]))]).unwrap().problems().try_into().unwrap();
+        assert!(problem.starts_with("the origin refused 100 deletes") && problem.ends_with("403"), "{problem}");
     }
 
     #[test]

@@ -342,11 +342,16 @@ async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
 }
 
 #[tokio::test]
-async fn an_uploaded_object_that_another_program_changed_is_not_persisted_and_reads_follow_the_origin() {
+async fn an_uploaded_object_that_another_program_removed_is_stored_again_and_a_replaced_one_is_left_alone() {
     let saved = Saved::new("--upload manual --revalidate 1h").await;
     saved.0.file("file", b"ours");
     saved.run("cp file quarry://saved/cached --wait-origin", 0);
-    fs::remove_file(saved.in_origin("cached")).unwrap();
+    for line in ["persist cached", "cp file quarry://saved/cached --wait-origin"] {
+        fs::remove_file(saved.in_origin("cached")).unwrap();
+        saved.run(line, 0);
+        assert_eq!(fs::read(saved.in_origin("cached")).unwrap(), b"ours", "{line}");
+    }
+    fs::write(saved.in_origin("cached"), b"theirs").unwrap();
     saved.refuses("persist cached", 4, "replaced or removed");
     saved.refuses("cp file quarry://saved/cached --wait-origin", 4, "replaced or removed");
     assert_eq!(saved.run("get cached", 0).stdout, b"ours");
@@ -363,6 +368,23 @@ async fn an_uploaded_object_that_another_program_changed_is_not_persisted_and_re
     assert_eq!(saved.run("get -n small replaced", 0).stdout, b"theirs");
     assert!(text(&saved.run("stat -n small removed", 0).stdout).contains("has removed it from the origin"));
     saved.refuses("get -n small removed", 4, "replaced or removed");
+    assert_eq!(saved.rows("cp large quarry://small/removed", 0)[0]["already_there"], false);
+    assert!(saved.run("get -n small removed", 0).stdout == pattern(3 << 20));
+}
+
+#[tokio::test]
+async fn a_delete_that_the_origin_refuses_fails_with_the_cause_and_degrades_the_cluster() {
+    let saved = Saved::new("").await;
+    saved.0.file("file", b"ours");
+    saved.run("cp file quarry://saved/key --wait-origin", 0);
+    fs::rename(saved.path("cluster/origin"), saved.path("moved")).unwrap();
+    saved.refuses("rm key --timeout 60s", 1, "not in the origin: the origin's bucket, container or folder does not");
+    saved.shows("doctor", ["the origin refused 1 delete", "cluster/origin"]).await;
+
+    fs::rename(saved.path("moved"), saved.path("cluster/origin")).unwrap();
+    let rm = || saved.command("rm key").output().unwrap();
+    eventually("the delete to end", || (code(&rm()) == 3).then_some(())).await;
+    assert!(!saved.in_origin("key").exists());
 }
 
 #[tokio::test]

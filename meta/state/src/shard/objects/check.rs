@@ -56,7 +56,8 @@ impl Shard {
         })
     }
 
-    /// A manifest keeps its contents, stays uploaded, and keeps its pages until its upload or the end of its hold.
+    /// A manifest keeps its contents, and keeps its pages until its upload or the end of its hold. It stays uploaded
+    /// unless it has the pages for another upload.
     pub(in crate::shard) fn check_objects_step(&self, before: &Self) -> Result<(), Violation> {
         Violation::unless(self.removals() >= before.removals(), Invariant::EpochsMonotonic, || {
             "the count of removals decreased".to_owned()
@@ -69,7 +70,9 @@ impl Shard {
                     let is_uploaded = new.state == UploadState::Uploaded;
                     let may_lose_pages = is_uploaded || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
-                        && (is_uploaded || old.state != UploadState::Uploaded)
+                        && (is_uploaded
+                            || old.state != UploadState::Uploaded
+                            || old.has_pages && self.is_cold_enabled())
                         && (new.has_pages == old.has_pages || old.has_pages && may_lose_pages)
                 }
             };

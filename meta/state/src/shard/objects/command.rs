@@ -1,4 +1,4 @@
-//! The commands of state version 8 and their outcomes.
+//! The commands about objects and their outcomes.
 
 use super::{LeaseId, ObjectRecord, OriginRequest};
 use crate::{
@@ -128,6 +128,14 @@ pub enum ObjectCommand {
     },
     /// Frees the pages of uploaded objects. Other objects are skipped.
     Evict(Vec<ObjectId>),
+    /// States that the origin no longer has an uploaded object. With pages it becomes pending, and without them it is
+    /// removed. This is a command of state version 9, and raises the shard to it.
+    Vanished {
+        /// The object.
+        object: ObjectId,
+        /// The revision that the record had before the HEAD.
+        revision: u64,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {

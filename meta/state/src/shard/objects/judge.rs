@@ -5,7 +5,7 @@
 //! only a HEAD does.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
-use quarry_wire::{units::LogTime, version::Version};
+use quarry_wire::{object::UploadState, units::LogTime, version::Version};
 use std::time::Duration;
 
 /// The longest pause between HEADs while a request may still land. It bounds how long a late commit goes unnoticed.
@@ -66,6 +66,18 @@ impl ObjectRecord {
             (_, Some(found)) => end(UploadEnd::Conflict(describe(found))),
             (_, None) => NextStep::Upload,
         }
+    }
+
+    /// The command after a HEAD that found nothing under the key of an uploaded object. `self` must have been read
+    /// before the HEAD, which was sent at `sent_at` and is dated `origin_ms`.
+    ///
+    /// A record without pages stays while an unanswered commit may still put the object back: no delete could remove
+    /// that object afterwards.
+    #[must_use]
+    pub fn judge_absent(&self, sent_at: LogTime, origin_ms: u64, rules: &OriginRules) -> Option<ObjectCommand> {
+        let is_safe = self.has_pages() || self.leases.wait(rules, origin_ms, sent_at).is_zero();
+        (self.state() == Some(UploadState::Uploaded) && is_safe)
+            .then(|| ObjectCommand::Vanished { object: self.id.clone(), revision: self.revision })
     }
 
     /// The command that follows a HEAD which did not find the object.

@@ -115,6 +115,10 @@ impl Shard {
                 objects.iter().for_each(|object| self.evict_pages(object));
                 Ok(ObjectOutcome::Done)
             }
+            ObjectCommand::Vanished { object, revision } => {
+                self.cold.since.get_or_insert(self.now);
+                self.record_vanished(&object, revision).map(done)
+            }
         };
         // The command may have ended the upload that a hold was waiting for.
         self.end_object_holds();

@@ -123,6 +123,17 @@ impl Shard {
         pages.filter_map(move |page| self.objects.table.owner_of(&(namespace, page.anchor, page.version)))
     }
 
+    /// The first page of an object that has no copy.
+    #[must_use]
+    pub fn lost_page(&self, id: &ObjectId) -> Option<u32> {
+        let first = id.key.page(id.version, 0);
+        let key = first.to_key();
+        // A proper prefix of the first page's key precedes all pages of the object, and follows those of earlier ones.
+        let before = Key::new(key.as_bytes().split_last()?.1).ok()?;
+        let lost = PageKey::parse(self.durable.catalog.next_lost(id.namespace, before)?)?;
+        ((lost.anchor, lost.version) == (first.anchor, first.version)).then_some(lost.number)
+    }
+
     /// Locates a run of an object's pages, such as one part. `None` for a page that the catalog does not list.
     pub fn locate_pages(
         &self,

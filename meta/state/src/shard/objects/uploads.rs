@@ -6,6 +6,7 @@
 //! pending, uploading, failed ─────────── end ─────────────> pending, failed, conflict or uploaded
 //! conflict, expired ──────────────────── a HEAD finds it ─> uploaded
 //! manual, pending, failed ────────────── the hold ends ───> expired
+//! uploaded ───────────────────────────── it has vanished ─> pending, or removed if it has no pages
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
 //! uploaded. It waits while the object is uploading.
@@ -69,6 +70,19 @@ impl Shard {
             UploadEnd::Pending { after, detail } => retry(&mut record, UploadState::Pending, after, detail),
             UploadEnd::Failed { after, detail } => retry(&mut record, UploadState::Failed, after, detail),
         }
+        self.store(record);
+        Ok(())
+    }
+
+    pub(super) fn record_vanished(&mut self, id: &ObjectId, revision: u64) -> Result<(), ObjectRefusal> {
+        let mut record = self.edit(id, |it| it.state() == Some(UploadState::Uploaded) && it.revision == revision)?;
+        if !record.has_pages() {
+            self.remove_record(id);
+            return Ok(());
+        }
+        record.enter(UploadState::Pending, self.now);
+        record.manifest_mut().etag = String::new();
+        record.make_due(self.now);
         self.store(record);
         Ok(())
     }

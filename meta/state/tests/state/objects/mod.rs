@@ -7,3 +7,4 @@ mod restores;
 mod sessions;
 mod tombstones;
 mod uploads;
+mod vanished;

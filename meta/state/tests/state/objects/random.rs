@@ -3,7 +3,7 @@
 //! The fixture checks the invariants and a snapshot round trip after every command. After every step, the history also
 //! compares the indexed queries with a scan. The simulator checks the protocol against an origin.
 
-use super::fixture::{BULK, LENGTH, NODES, PAGE_SLOT, Store, failed, found, id, pending, terms, uploaded};
+use super::fixture::{BULK, LENGTH, NODES, PAGE_SLOT, Store, failed, found, id, pending, rules, terms, uploaded};
 use crate::bench::{SPACE, cases};
 use proptest::{
     prelude::Rng as _,
@@ -16,6 +16,7 @@ use quarry_meta_state::{
 use quarry_wire::{
     ids::NodeId,
     object::{OriginKind, UploadMode, UploadState},
+    units::LogTime,
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -108,8 +109,11 @@ impl History {
     fn head(&mut self, id: &ObjectId) {
         let (kind, seen) =
             (self.pick(&[OriginKind::Folder, OriginKind::S3]), (self.roll(4) == 0).then(|| uploaded(id)));
-        if self.store.exists(id)
-            && let NextStep::Propose(command) = self.store.judge(id, kind, self.store.at, seen)
+        let Some(record) = self.store.shard.object_version(id) else { return };
+        let at = self.store.at;
+        let vanished = record.judge_absent(LogTime(at), at, &rules(kind)).filter(|_| seen.is_none());
+        if let NextStep::Propose(command) =
+            vanished.map_or_else(|| self.store.judge(id, kind, at, seen), NextStep::Propose)
         {
             self.delayed.push(command.clone());
             if self.roll(4) > 0 {
@@ -143,6 +147,7 @@ impl History {
         assert_eq!(ids(shard.due_checks(SPACE)), scan(&|it| it.is_abandoned() && it.due_at.is_some()));
         assert_eq!(ids(shard.evictable_objects(SPACE)), scan(&is_cached));
         assert_eq!(ids(shard.objects_with_lost_pages(SPACE)), scan(&|it| holders(&it.id).iter().any(Vec::is_empty)));
+        assert_eq!(ids(shard.objects_with_lost_pages(SPACE)), scan(&|it| shard.lost_page(&it.id) == Some(0)));
         let totals = shard.object_totals();
         assert_eq!(totals.tombstones, scan(&|it| it.manifest.is_none()).len() as u64);
         for state in UploadState::ALL {

@@ -1,6 +1,7 @@
 //! The commands on objects: `cp`, `persist`, `origin check`, and the value commands in a namespace of objects.
 
 mod copy;
+mod existing;
 mod input;
 mod location;
 mod metadata;

@@ -7,6 +7,7 @@ use super::{
         progress::{Progress, REFRESH_INTERVAL},
         tally::Tally,
     },
+    existing::confirm,
     input::{Input, Source},
     output::{Output, prepare},
     requested::Requested,
@@ -185,7 +186,7 @@ impl Transfers {
             Err(error) => return Err(error.into()),
         };
         let found = if self.skip_same { objects.stat(&key).await? } else { None };
-        let Some((checksum, mut stat)) = found.and_then(|stat| Some((stat.checksum?, stat))) else {
+        let Some((checksum, stat)) = found.and_then(|stat| Some((stat.checksum?, stat))) else {
             return Err(exists);
         };
         if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
@@ -199,9 +200,10 @@ impl Transfers {
             let message = format!("the object {key} exists with the same bytes, but {difference}");
             return Err(exists.about(|_| message));
         }
-        if let Some(timeout) = self.wait_origin {
-            stat = objects.persist(&[key], timeout).await.pop().expect("persist has a result for each key")?;
-        }
+        let stat = match confirm(&objects, stat, self.wait_origin).await {
+            Err(error @ ObjectError::Changed { .. }) => return Err(exists.about(|it| format!("{it}, but {error}"))),
+            result => result?,
+        };
         Ok(Copied { bytes: stat.length, stat, already: true })
     }
 

@@ -1,0 +1,44 @@
+//! Checks that the origin still has an uploaded object. Another program or a lifecycle rule may have removed it.
+
+use super::ObjectsService;
+use crate::{
+    datanodes::holders::reply_deadline,
+    objects::{OriginError, origin_rules},
+    shard::HostedShard,
+};
+use quarry_meta_state::{Shard, shard::objects::ObjectRecord};
+use quarry_proto::refusal::Refusal;
+use quarry_wire::object::UploadState;
+use tokio::time::Instant;
+
+impl ObjectsService {
+    /// If `record` is uploaded and the origin lacks it, uploads it again, or frees its key if it has no pages. Does
+    /// nothing before state version 9. Returns the failure of the HEAD, which changes nothing.
+    ///
+    /// `record` may be stale, because the command names its revision.
+    pub(super) async fn recheck(
+        &self,
+        shard: &HostedShard,
+        record: &ObjectRecord,
+        deadline: Instant,
+    ) -> Result<Option<OriginError>, Refusal> {
+        let id = &record.id;
+        let rules = self.groups.directory.read(|it| origin_rules(&self.settings, it.object_policy(id.namespace)?));
+        let applies = record.state() == Some(UploadState::Uploaded) && shard.hosted.read(Shard::is_cold_enabled);
+        let Some(rules) = rules.filter(|_| applies) else { return Ok(None) };
+        let sent_at = shard.hosted.log_now()?;
+        let reply = match self.origins.head(id, false, reply_deadline(deadline)).await {
+            Ok((_, reply)) => reply,
+            Err(failure) => return Ok(Some(failure)),
+        };
+        if reply.object.is_none()
+            && let Some(command) = record.judge_absent(sent_at, reply.origin_ms, &rules)
+            && shard.propose_object(command, deadline).await?.outcome.is_ok()
+        {
+            let (namespace, version, has_pages) = (id.namespace, id.version, record.has_pages());
+            tracing::info!(shard = shard.id.0, %namespace, %version, has_pages, "object is gone from the origin");
+            shard.objects.request(has_pages.then(|| id.clone()));
+        }
+        Ok(None)
+    }
+}
