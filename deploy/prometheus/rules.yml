@@ -219,6 +219,13 @@ groups:
           summary: "{{ $value }} durable values in shard {{ $labels.shard }} of {{ $labels.cluster }} have too few copies"
           description: "Repair has not caught up for 30 minutes: it lacks a target, or repair.rate is too low."
           runbook_url: docs/operate/alerts.md#quarrydurablevaluesunderreplicated
+      - alert: QuarryHistoryLost
+        expr: "max by (cluster, shard) (quarry_meta_history_witnesses) > 0"
+        labels: { severity: critical }
+        annotations:
+          summary: "Shard {{ $labels.shard }} of {{ $labels.cluster }} has lost acknowledged changes"
+          description: "The meta nodes' folders were rolled back. Put the current ones back, or accept the loss."
+          runbook_url: docs/operate/alerts.md#quarryhistorylost
       - alert: QuarryOrphans
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_orphans)) > 0"
         for: 1h

@@ -326,6 +326,7 @@ tests:
       - { series: 'quarry_meta_durable_values{cluster="a", shard="1", state="waiting"}', values: 2x70 }
       - { series: 'quarry_meta_durable_values{cluster="a", shard="1", state="under_replicated"}', values: 2x70 }
       - { series: 'quarry_meta_grants_live{cluster="a", shard="1"}', values: 0x70 }
+      - { series: 'quarry_meta_history_witnesses{cluster="a", shard="1"}', values: 2x70 }
       - { series: 'quarry_meta_orphans{cluster="a", shard="1"}', values: 2x70 }
       - { series: 'quarry_datanode_journal_state{cluster="a", instance="d1", state="failed"}', values: 1x70 }
       - { series: 'quarry_datanode_journal_state{cluster="a", instance="d2", state="slow"}', values: 1x70 }
@@ -338,9 +339,9 @@ tests:
       - { series: 'quarry_meta_durable_values{cluster="b", shard="1", state="under_replicated"}', values: 20x70 }
       - { series: 'quarry_meta_grants_live{cluster="b", shard="1"}', values: 1x70 }
     promql_expr_test:
-      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Durable|Journal|Orphans).*"})
+      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Durable|History|Journal|Orphans).*"})
         eval_time: 65m
-        exp_samples: [{ labels: '{cluster="a"}', value: 8 }]
+        exp_samples: [{ labels: '{cluster="a"}', value: 9 }]
 
   - name: objects alert in cluster a until they are dealt with, but not for the ordinary backlog of cluster b
     interval: 1m

@@ -28,7 +28,7 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{
         GrantRequest, Resolved, Settings, ShardCommand, ShardOutcome,
-        durable::{Report, StaleReport, Terms, Verdict},
+        durable::{Report, StaleReport, Terms, Testimony, Verdict},
         plan::Bounds,
     },
 };
@@ -260,10 +260,14 @@ impl SimMeta {
         &self,
         shard: ShardId,
         report: Report,
+        testimony: Option<Testimony>,
         deadline: Instant,
     ) -> Result<Result<Vec<Verdict>, StaleReport>, Refusal> {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
+        if let Some(testimony) = &testimony {
+            service::durability::positions::judge(shard, testimony, &report.offered, deadline).await?;
+        }
         service::answer_report(shard, report, deadline).await
     }
 

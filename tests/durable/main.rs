@@ -8,6 +8,7 @@ mod commands;
 mod commits;
 mod crashes;
 mod disks;
+mod history;
 mod repair;
 mod restores;
 mod support;

@@ -100,6 +100,7 @@ impl Heartbeats {
                 .collect(),
             seen: seen.map(Into::into),
             journal: Some(upkeep::status(&self.journal)),
+            positions: self.reporter.positions.brief(),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };

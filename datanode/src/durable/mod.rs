@@ -5,6 +5,7 @@
 //! | `folder` | opening and closing the journal under the folder lock |
 //! | `offer` | deciding what to report to a shard, without I/O |
 //! | `reporter` | driving the offer dialogues |
+//! | `positions` | storing a position in each shard's history |
 //! | `writes` | journaling the frames of a commit |
 //! | `reads` | streaming pages to readers and to other nodes |
 //! | `chunks` | splitting a page into a stream |
@@ -20,6 +21,7 @@ pub(crate) mod fetch;
 pub(crate) mod folder;
 pub(crate) mod loads;
 pub mod offer;
+pub(crate) mod positions;
 pub(crate) mod reads;
 pub(crate) mod repairs;
 pub(crate) mod reporter;

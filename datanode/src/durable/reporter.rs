@@ -5,7 +5,10 @@
 
 use crate::{
     cluster::{meta_client::with_timeout, sync::ClusterSync},
-    durable::offer::{Dialogue, PageIndex, Reply, Report, Step},
+    durable::{
+        offer::{Dialogue, PageIndex, Reply, Report, Step},
+        positions::Positions,
+    },
     journal::Journal,
     memory::store::Store,
     service::refusals,
@@ -42,6 +45,7 @@ pub(crate) struct Reporter {
     journal: Journal,
     store: Arc<Store>,
     cluster: Arc<ClusterSync>,
+    pub(crate) positions: Arc<Positions>,
     session: Mutex<Option<Arc<Session>>>,
     /// The sequence number of the last request.
     sequence: AtomicU64,
@@ -76,9 +80,15 @@ struct SharedDialogue {
 }
 
 impl Reporter {
-    pub(crate) fn new(node: NodeId, journal: Journal, store: Arc<Store>, cluster: Arc<ClusterSync>) -> Self {
+    pub(crate) fn new(
+        node: NodeId,
+        journal: Journal,
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        positions: Positions,
+    ) -> Self {
         let (session, sequence, damage_reported) = Default::default();
-        Self { node, journal, store, cluster, session, sequence, damage_reported }
+        Self { node, journal, store, cluster, positions: Arc::new(positions), session, sequence, damage_reported }
     }
 
     /// Sends a report to each of `shards`.
@@ -123,8 +133,12 @@ impl Reporter {
         }
     }
 
-    /// Runs one session after another, until cancelled.
+    /// Runs one session after another and stores the positions, until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.run_sessions(), Arc::clone(&self.positions).run());
+    }
+
+    async fn run_sessions(&self) {
         loop {
             self.wait_for(|| self.store.lock().registered()).await;
             if self.scope().is_none() && self.has_history() {
@@ -197,6 +211,7 @@ impl Reporter {
                 offered: report.offered.iter().map(Into::into).collect(),
                 forgotten: report.forgotten.iter().map(Into::into).collect(),
                 dropped: report.dropped.iter().map(Into::into).collect(),
+                position: self.positions.get(shard),
             };
             let client = metas.durability(&address);
             Box::pin(async move {
@@ -209,7 +224,11 @@ impl Reporter {
                 }
             })
         });
-        parse_reply(call.await.map_err(|error| error.to_string())?.into_inner())
+        let mut reply = call.await.map_err(|error| error.to_string())?.into_inner();
+        if let Some(position) = reply.position.take() {
+            self.positions.replace(position);
+        }
+        parse_reply(reply)
     }
 
     /// Whether the journal has pages, or an earlier session may have left an inventory unfinished.

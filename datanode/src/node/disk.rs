@@ -110,7 +110,7 @@ fn lock(path: &Path) -> Result<File, DataNodeError> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
-fn read(path: &Path) -> Result<Option<Vec<u8>>, DataNodeError> {
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, DataNodeError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -122,6 +122,17 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, DataNodeError> {
 fn replace(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
     quarry_crashsafe::replace_via(path, &path.with_extension("aside"), bytes)
         .map_err(|error| failed(error.operation, &error.path)(error.source))
+}
+
+/// Replaces a file with a single flush. A power cut may bring back the old contents, but never a part of the new.
+#[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
+pub(crate) fn replace_lazily(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
+    use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
+    let temp = path.with_extension("aside");
+    let synced = rustix::fs::OFlags::DSYNC.bits().cast_signed();
+    let file = OpenOptions::new().create(true).truncate(true).write(true).custom_flags(synced).open(&temp);
+    file.and_then(|mut file| file.write_all(bytes)).map_err(failed("cannot write", &temp))?;
+    fs::rename(&temp, path).map_err(failed("cannot rename to", path))
 }
 
 fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataNodeError {

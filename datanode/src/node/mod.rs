@@ -17,8 +17,8 @@ use crate::{
     commit::{Coordinator, confirm::Attestor},
     copies::{damage::DamageChecker, moves::Mover, own_slab::OwnSlabs, replenish::Replenisher},
     durable::{
-        folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
-        writes::PageWriter,
+        folder::OpenFolder, loads::Loader, positions::Positions, reads::PageReader, repairs::Repairer,
+        reporter::Reporter, upkeep, writes::PageWriter,
     },
     journal::JournalConfig,
     memory::{claims::Claims, lock_budget::LockBudget, regions::Registrar, store::Store},
@@ -117,7 +117,7 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origins, page_cache, provider, memories } = prepared;
+        let Prepared { config, folder, positions, scrub_rate, origins, page_cache, provider, memories } = prepared;
         let journal = folder.journal().clone();
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -136,7 +136,8 @@ impl DataNode {
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::new(trust.clone());
         let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
-        let reporter = Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster)));
+        let reporter =
+            Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster), positions));
         let pages = PageWriter::new(journal.clone(), Arc::clone(&store), Arc::clone(&reporter));
         let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), pages, Arc::clone(&meters)));
         let probe = DataProbe::new(
@@ -307,6 +308,7 @@ impl Drop for DataNode {
 struct Prepared {
     config: DataNodeConfig,
     folder: OpenFolder,
+    positions: Positions,
     /// Bytes per second; `None` if the scrub is off.
     scrub_rate: Option<NonZeroU64>,
     origins: OriginConfig,
@@ -318,6 +320,7 @@ struct Prepared {
 impl Prepared {
     fn of(mut config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
         let folder = OpenFolder::open(&config, journal)?;
+        let positions = Positions::open(&config.data_dir);
         let page_cache = Arc::new(PageCache::open(&config.data_dir, origins.cache_bytes, folder.journal().clone()));
         let provider = match &config.provider {
             Some(name) => Provider::named(name)?,
@@ -336,7 +339,7 @@ impl Prepared {
         };
         let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origins, page_cache, provider, memories })
+        Ok(Self { config, folder, positions, scrub_rate, origins, page_cache, provider, memories })
     }
 }
 

@@ -32,6 +32,10 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     fn next_deadline(&self) -> Option<LogTime>;
     /// The command that only advances log time.
     fn tick() -> Self::Command;
+    /// The command that must precede all others of a term whose random ID is `id`, until it is applied.
+    fn opening(&self, _id: u64) -> Option<Self::Command> {
+        None
+    }
     /// Plans the requests of one entry stamped `at`. Returns one result per request.
     fn plan(&self, at: LogTime, plan_requests: &[Self::PlanRequest]) -> Vec<Result<Self::Command, Self::Error>>;
     /// The wire form of an error.
@@ -102,6 +106,9 @@ impl Replicated for Shard {
     }
     fn tick() -> ShardCommand {
         ShardCommand::Tick { horizon: None }
+    }
+    fn opening(&self, id: u64) -> Option<ShardCommand> {
+        self.plan_branch(id).map(ShardCommand::History)
     }
     fn plan(&self, at: LogTime, plan_requests: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
         grants::plan(self, at, plan_requests)

@@ -105,6 +105,7 @@ impl<S: Replicated> Proposer<S> {
             buffered_bytes: 0,
             plan_requests: VecDeque::new(),
             planning: false,
+            term_id: None,
             in_flight: FuturesUnordered::new(),
             sizes: metrics::proposal_commands(group.id()),
         };
@@ -160,6 +161,8 @@ struct Driver<S: Replicated> {
     plan_requests: VecDeque<Submission<S>>,
     /// Whether an entry with planned commands is in flight.
     planning: bool,
+    /// The last term that needed a random ID, and that ID.
+    term_id: Option<(Term, u64)>,
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
     /// Commands per entry.
     sizes: Histogram,
@@ -239,8 +242,8 @@ impl<S: Replicated> Driver<S> {
         };
         let (at, planned) = self.plan(term, now, &keeper, plan_requests);
         // Planned commands go first: they are small, and a plan is valid only for this entry.
-        let mut entry: Vec<EncodedCommand<S>> = planned;
-        let has_planned = !entry.is_empty();
+        let has_planned = !planned.is_empty();
+        let mut entry: Vec<EncodedCommand<S>> = self.opening(term).into_iter().chain(planned).collect();
         let mut bytes = ENTRY_OVERHEAD + entry.iter().map(|ready| ready.command.len()).sum::<usize>();
         while let Some(ready) = self.buffered.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
             self.buffered_bytes -= ready.command.len();
@@ -254,6 +257,17 @@ impl<S: Replicated> Driver<S> {
         if !entry.is_empty() {
             self.dispatch(term, at, entry, has_planned);
         }
+    }
+
+    /// The command that opens `term`. Every entry repeats it until it is applied, because any of them may be the first.
+    fn opening(&mut self, term: Term) -> Option<EncodedCommand<S>> {
+        let known = self.term_id.filter(|(of, _)| *of == term).map(|(_, id)| id);
+        let opening = |id| self.group.with(|machine, _| machine.state().opening(id));
+        // A group that needs no ID draws none.
+        let id = known.or_else(|| opening(0).map(|_| random_id()))?;
+        let command = opening(id);
+        self.term_id = Some((term, id));
+        encode_or_refuse(&command?, None, oneshot::channel().0)
     }
 
     /// Returns the stamp of the next entry and the commands planned for it.
@@ -339,6 +353,16 @@ impl<S: Replicated> Driver<S> {
             refuse(submission.reply, refusal.clone());
         }
     }
+}
+
+/// Random and not zero.
+#[expect(clippy::disallowed_methods, reason = "a seeded ID would repeat after a rollback")]
+fn random_id() -> u64 {
+    #[cfg(feature = "sim")]
+    if quarry_raft::sim::is_active() {
+        return quarry_raft::sim::draw().max(1);
+    }
+    rand::random::<u64>().max(1)
 }
 
 /// The term that this node leads in, once it has applied what earlier leaders committed.

@@ -8,6 +8,7 @@ const VALUES: &str = "quarry_meta_durable_values";
 const ORPHANS: &str = "quarry_meta_orphans";
 const ORDERS: &str = "quarry_meta_forget_orders";
 const RECOVERING: &str = "quarry_meta_recovering_holders";
+const WITNESSES: &str = "quarry_meta_history_witnesses";
 const EXPIRED: &str = "quarry_meta_expired_values_total";
 const LOADS: &str = "quarry_meta_loads_total";
 const LOADED_BYTES: &str = "quarry_meta_loaded_bytes_total";
@@ -34,6 +35,11 @@ pub(super) fn describe() {
         RECOVERING,
         Unit::Count,
         "Live holders that have not finished an inventory. Reported by the shard's leader, 0 elsewhere."
+    );
+    describe_gauge!(
+        WITNESSES,
+        Unit::Count,
+        "Data nodes that know history which the shard has lost. Reported by the shard's leader, 0 elsewhere."
     );
     describe_counter!(
         EXPIRED,
@@ -94,6 +100,7 @@ pub(super) fn set_gauges(shard: ShardId, census: &Census) {
     }
     gauge!(ORPHANS, "shard" => id.clone()).set(census.orphans as f64);
     gauge!(ORDERS, "shard" => id.clone()).set(census.orders as f64);
+    gauge!(WITNESSES, "shard" => id.clone()).set(census.witnesses.len() as f64);
     gauge!(RECOVERING, "shard" => id).set(census.recovering.len() as f64);
     // Export the counters before their first event.
     loaded(shard, 0, 0, SlotSize(0));

@@ -185,6 +185,8 @@ fn durable_status(state: &Shard) -> Option<v1::DurableStatus> {
         orders: census.orders,
         expired: census.expired,
         recovering: census.recovering.iter().map(|node| node.0).collect(),
+        witnesses: census.witnesses.iter().map(|node| node.0).collect(),
+        halted: state.is_halted(),
     })
 }
 

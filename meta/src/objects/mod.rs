@@ -109,6 +109,7 @@ impl Uploader {
             }
             if let Ok(term) = shard.hosted.leads()
                 && self.groups.directory.read(Directory::is_objects_enabled)
+                && !shard.hosted.read(Shard::is_halted)
             {
                 self.lead(term, alarms).await;
                 shard.objects.refused_deletes.clear();
@@ -116,7 +117,7 @@ impl Uploader {
         }
     }
 
-    /// Runs until `term` ends.
+    /// Runs until `term` ends or the shard halts.
     async fn lead(&self, term: Term, mut alarms: Alarms) {
         let shard = self.shard();
         let mut attempts = Attempts::default();
@@ -126,6 +127,7 @@ impl Uploader {
         shard.objects.request(failed.unwrap_or_else(|_| shard.hosted.read(failed_deletes)));
         while let Ok(log_now) = shard.hosted.log_now()
             && shard.hosted.leads().is_ok_and(|current| current == term)
+            && !shard.hosted.read(Shard::is_halted)
         {
             if poll_at <= Instant::now() {
                 alarms.observe(Instant::now(), log_now, &shard.hosted.read(Shard::object_totals));

@@ -12,7 +12,7 @@
 
 mod admin;
 pub(crate) mod control;
-mod durability;
+pub(crate) mod durability;
 mod gate;
 pub(crate) mod messages;
 mod objects;

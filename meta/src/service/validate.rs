@@ -62,6 +62,7 @@ pub(crate) fn keys_of_shard(
     if keys.len() > KEYS_PER_CALL_MAX {
         return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, keys.len()));
     }
+    shard.check_history(namespace)?;
     let mut parsed = Vec::with_capacity(keys.len());
     for bytes in keys {
         parsed.push(key_of_shard(groups, shard, namespace, bytes)?);

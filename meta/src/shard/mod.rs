@@ -31,10 +31,10 @@ use quarry_meta_state::{
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_raft::Term;
-use quarry_wire::ids::{FeedNumber, GrantId, ShardId};
+use quarry_wire::ids::{FeedNumber, GrantId, NamespaceId, ShardId};
 use reclaim::ReclaimState;
 use slab_leases::SlabLeases;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 
 /// Maximum victims in one eviction command.
@@ -81,6 +81,17 @@ impl HostedShard {
         }
         let position = self.hosted.read(Shard::feed_position);
         Err(rpc::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), rpc::RETRY))
+    }
+
+    /// Refuses a call about a durable namespace while the shard is halted, because its answer may be out of date.
+    pub(crate) fn check_history(&self, namespace: NamespaceId) -> Result<(), Refusal> {
+        let is_cache = |state: &Shard| state.namespace(namespace).is_some() && !state.is_durable(namespace);
+        if !self.hosted.read(|state| state.is_halted() && !is_cache(state)) {
+            return Ok(());
+        }
+        let why =
+            format!("{} is halted, because the meta nodes' folders were rolled back: see raft-admin health", self.id);
+        Err(rpc::not_ready(why, Duration::from_secs(1)))
     }
 
     /// Proposes a command of state version 8 and waits until it is applied.

@@ -126,7 +126,13 @@ impl DataNode {
 
     pub(crate) fn heartbeat(&self) -> v1::HeartbeatRequest {
         let region = v1::RegionLife { region: Some(self.region().into()), incarnation: Some(self.incarnation.into()) };
-        v1::HeartbeatRequest { node: self.id.0, regions: vec![region], seen: None, journal: self.journal.clone() }
+        v1::HeartbeatRequest {
+            node: self.id.0,
+            regions: vec![region],
+            seen: None,
+            journal: self.journal.clone(),
+            ..Default::default()
+        }
     }
 
     /// Sends heartbeats to every node until [`DataNode::stop_heartbeats`].

@@ -88,7 +88,8 @@ fn with<R>(work: impl FnOnce(&mut World) -> R) -> R {
 }
 
 /// Whether this thread is in a simulated world.
-pub(crate) fn is_active() -> bool {
+#[must_use]
+pub fn is_active() -> bool {
     WORLD.with_borrow(Option::is_some)
 }
 

@@ -7,7 +7,7 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{
         GrantRequest, ShardCommand, ShardOutcome,
-        durable::{Report, StaleReport, Terms, Verdict},
+        durable::{Report, StaleReport, Terms, Testimony, Verdict},
     },
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
@@ -69,11 +69,12 @@ impl Meta {
         &self,
         shard: ShardId,
         report: Report,
+        testimony: Option<Testimony>,
         deadline: Instant,
     ) -> Result<Result<Vec<Verdict>, StaleReport>, Refusal> {
         match self {
-            Self::Replica(meta) => meta.report(shard, report, deadline).await,
-            Self::Unreplicated(meta) => Ok(meta.borrow_mut().report(shard, report)),
+            Self::Replica(meta) => meta.report(shard, report, testimony, deadline).await,
+            Self::Unreplicated(meta) => Ok(meta.borrow_mut().report(shard, report, testimony)),
         }
     }
 

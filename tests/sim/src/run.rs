@@ -86,6 +86,8 @@ pub enum Mutant {
     StaleFill,
     /// Leaders give leases that eviction does not know of.
     UnrecordedLeases,
+    /// Data nodes do not name their position in a shard's history.
+    NoPositions,
 }
 
 impl Mutant {
@@ -100,6 +102,7 @@ impl Mutant {
                 Scenario::Objects
             }
             Self::UnrecordedLeases => Scenario::Eviction,
+            Self::NoPositions => Scenario::Rollback,
             _ => Scenario::Journals,
         }
     }
@@ -120,6 +123,8 @@ pub enum Scenario {
     Uploads,
     /// Like `cache`, while slabs are evicted with a quarantine that counts from their own leases.
     Eviction,
+    /// Like `journals`, and at the end the shards are rolled back to an older copy.
+    Rollback,
 }
 
 impl Scenario {
@@ -245,13 +250,13 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
         cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
     } else {
         let phases = async {
-            if matches!(scenario, Scenario::Journals | Scenario::Objects) {
+            if matches!(scenario, Scenario::Journals | Scenario::Objects | Scenario::Rollback) {
                 world.start_unreplicated();
             }
             if matches!(scenario, Scenario::Objects | Scenario::Uploads) {
                 objects::scenario(&world, profile, &log).await;
             } else {
-                durable::scenario(&world, profile, &log).await;
+                durable::scenario(&world, profile, &log, scenario != Scenario::Journals).await;
             }
         };
         LocalSet::new().run_until(phases).await;

@@ -7,7 +7,7 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{
         GrantRequest, Settings, ShardCommand, ShardOutcome,
-        durable::{DurableCommand, DurableOutcome, Report, StaleReport, Terms, Verdict},
+        durable::{DurableCommand, DurableOutcome, HistoryCommand, Report, StaleReport, Terms, Testimony, Verdict},
         plan::Bounds,
     },
 };
@@ -43,6 +43,9 @@ impl Unreplicated {
     /// Lends the free extents in turn, forwards the feed and advances log time. Shards sometimes lag behind the feed.
     pub(crate) fn tick(&mut self) {
         let ids: Vec<ShardId> = self.shards.keys().copied().collect();
+        if self.shards.values().all(Shard::keeps_history) && sim::chance(10) {
+            self.begin_branches();
+        }
         let lendable = self.directory.unlent();
         let extents: Vec<_> = self.directory.extents().collect();
         for ((extent, owner, _), &shard) in extents.into_iter().zip(ids.iter().cycle()) {
@@ -57,6 +60,13 @@ impl Unreplicated {
             } else if self.shards[&id].next_deadline().is_some_and(|at| at <= now()) {
                 self.apply(id, ShardCommand::Tick { horizon: None });
             }
+        }
+    }
+
+    /// Acts as a new leader of every shard.
+    pub(crate) fn begin_branches(&mut self) {
+        for id in Vec::from_iter(self.shards.keys().copied()) {
+            self.apply(id, ShardCommand::History(HistoryCommand::Begin { id: sim::draw() }));
         }
     }
 
@@ -98,7 +108,17 @@ impl Unreplicated {
         }
     }
 
-    pub(crate) fn report(&mut self, shard: ShardId, report: Report) -> Result<Vec<Verdict>, StaleReport> {
+    pub(crate) fn report(
+        &mut self,
+        shard: ShardId,
+        report: Report,
+        testimony: Option<Testimony>,
+    ) -> Result<Vec<Verdict>, StaleReport> {
+        let state = &self.shards[&shard];
+        let stray = report.offered.iter().map(|it| &it.name).find(|name| state.is_stray(report.node, name)).cloned();
+        if let Some(testimony) = testimony.map(|it| Testimony { stray, ..it }).filter(|it| state.must_judge(it)) {
+            self.apply(shard, ShardCommand::History(HistoryCommand::Judge(Box::new(testimony))));
+        }
         if let Some(answer) = self.shards[&shard].answer_unlogged(&report) {
             return answer;
         }

@@ -88,6 +88,17 @@ fn durable_values_survive_every_kind_of_disk_fault() {
 }
 
 #[test]
+fn a_rollback_halts_the_shard_and_erases_no_page() {
+    let mut reports = (0..10).map(|seed| run_without_violations(Scenario::Rollback, seed));
+    assert!(reports.any(|it| it.coverage.contains_key("rollback")), "no seed reached the rollback");
+}
+
+#[test]
+fn a_data_node_that_names_no_position_is_found() {
+    assert_detected(Mutant::NoPositions, MUTANT_SEEDS, "has erased");
+}
+
+#[test]
 fn the_same_seed_is_the_same_history_of_the_journals() {
     let trace = || run_without_violations(Scenario::Journals, 12).trace;
     assert_eq!(trace(), trace());

@@ -2,6 +2,7 @@
 //!
 //! `status` and `health` query all current meta nodes, starting from the cluster file, and work without a leader.
 
+mod adoption;
 mod check;
 mod evacuation;
 mod hash;

@@ -2,7 +2,7 @@
 //!
 //! The commands work through one reply at a time, so their memory does not grow with the number of orphans.
 
-use crate::{ClusterArgs, survey::Survey};
+use crate::{ClusterArgs, adoption::Adopter, survey::Survey};
 use clap::{Args, Subcommand};
 use quarry::{
     admin::regions,
@@ -22,7 +22,13 @@ pub(crate) enum OrphanCommand {
     /// List orphans with their size, holders, version, namespace and key.
     List(Selection),
     /// Make the newest selected orphan of each key its current value. A newer current value is never replaced.
-    Adopt(Choice),
+    Adopt {
+        #[command(flatten)]
+        choice: Choice,
+        /// Copy the orphans into this durable namespace; by default, the one of the name that they were written to.
+        #[arg(long, value_name = "NAME", requires = "namespace")]
+        into: Option<String>,
+    },
     /// Permanently delete orphans from the journals.
     Discard {
         #[command(flatten)]
@@ -38,7 +44,7 @@ pub(crate) struct Selection {
     /// Select only this key.
     #[arg(requires = "namespace")]
     key: Option<OsString>,
-    /// Select only this namespace: its name, or its number if the backup lacks it.
+    /// Select only this namespace: the name that the orphans were written to, or its number.
     #[arg(long, short)]
     namespace: Option<String>,
     /// Select only this version of the key.
@@ -60,12 +66,12 @@ pub(crate) struct Choice {
 }
 
 pub(crate) async fn run(command: OrphanCommand, format: Format) -> Result<ExitCode, Failure> {
-    let (selection, decision) = match &command {
-        OrphanCommand::List(selection) => (selection, None),
-        OrphanCommand::Adopt(choice) => (&choice.selection, Some(Decision::Adopt)),
-        OrphanCommand::Discard { choice, yes } => (&choice.selection, yes.then_some(Decision::Discard)),
+    let (selection, decision, into) = match &command {
+        OrphanCommand::List(selection) => (selection, None, None),
+        OrphanCommand::Adopt { choice, into } => (&choice.selection, Some(Decision::Adopt), into.as_deref()),
+        OrphanCommand::Discard { choice, yes } => (&choice.selection, yes.then_some(Decision::Discard), None),
     };
-    let Tally { selected, handled, refused } = visit(selection, decision, format).await?;
+    let Tally { selected, handled, refused } = visit(selection, decision, into, format).await?;
     if selected == 0 && selection.key.is_some() {
         return Err(Failure::new(Code::NotFound, "there is no such orphan").hint("see raft-admin orphan list"));
     }
@@ -94,14 +100,24 @@ struct Tally {
 }
 
 /// Applies `decision` to the selected orphans of all shards, and prints a line for each.
-async fn visit(selection: &Selection, decision: Option<Decision>, format: Format) -> Result<Tally, Failure> {
+async fn visit(
+    selection: &Selection,
+    decision: Option<Decision>,
+    into: Option<&str>,
+    format: Format,
+) -> Result<Tally, Failure> {
     let key = selection.key.as_deref().map(|key| selection.form.read(key)).transpose()?;
     let survey = Survey::take(&selection.target).await?;
-    let namespaces = regions::newest(&survey.trust, &survey.metas, selection.target.timeout).await?.namespaces;
-    let names: BTreeMap<u32, String> = namespaces.into_iter().map(|it| (it.id, it.name)).collect();
-    let namespace = selection.namespace.as_deref().map(|name| namespace_id(&names, name)).transpose()?;
-    let filter = Filter { namespace, key, version: selection.version.clone() };
+    let directory = regions::newest(&survey.trust, &survey.metas, selection.target.timeout).await?;
+    let names: BTreeMap<u32, String> = directory.namespaces.iter().map(|it| (it.id, it.name.clone())).collect();
+    if let Some(name) = into.filter(|name| !has_name(&names, name)) {
+        return Err(no_namespace(name).hint("create it with quarry namespace create"));
+    }
+    let filter =
+        Filter { names: &names, namespace: selection.namespace.as_deref(), key, version: selection.version.clone() };
     let printer = Printer { names: &names, form: &selection.form, format, decision };
+    let (target, nodes) = (&selection.target, &directory.data_nodes[..]);
+    let mut decider = Decider { survey: &survey, target, nodes, names: &names, into, adopter: None };
     let mut tally = Tally::default();
     for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
         let mut cursor = None;
@@ -118,9 +134,8 @@ async fn visit(selection: &Selection, decision: Option<Decision>, format: Format
             }
             for chunk in orphans.chunks(ORPHANS_PER_CALL_MAX) {
                 let refusals = match decision {
-                    Some(decision) => {
-                        survey.durability.decide(shard, decision, chunk.iter().map(Orphan::id).collect()).await?
-                    }
+                    Some(Decision::Adopt) => decider.adopt(shard, chunk).await?,
+                    Some(decision) => decider.decide(shard, decision, chunk.iter().map(Orphan::id).collect()).await?,
                     None => vec![String::new(); chunk.len()],
                 };
                 for (orphan, refusal) in chunk.iter().zip(&refusals) {
@@ -131,13 +146,65 @@ async fn visit(selection: &Selection, decision: Option<Decision>, format: Format
             }
         }
     }
-    Ok(tally)
+    if let Some(adopter) = decider.adopter {
+        adopter.close().await;
+    }
+    match filter.namespace {
+        Some(name) if tally.selected == 0 && !has_name(&names, name) && name.parse::<u32>().is_err() => {
+            Err(no_namespace(name))
+        }
+        Some(_) | None => Ok(tally),
+    }
 }
 
-fn namespace_id(names: &BTreeMap<u32, String>, name: &str) -> Result<u32, Failure> {
-    let named = names.iter().find(|(_, it)| *it == name).map(|(id, _)| *id);
-    let unnamed = name.parse().ok().filter(|id| !names.contains_key(id));
-    named.or(unnamed).ok_or_else(|| Failure::new(Code::NotFound, format!("there is no namespace {name:?}")))
+fn has_name(names: &BTreeMap<u32, String>, name: &str) -> bool {
+    names.values().any(|it| it == name)
+}
+
+fn no_namespace(name: &str) -> Failure {
+    Failure::new(Code::NotFound, format!("there is no namespace {name:?}"))
+}
+
+/// Carries out decisions. Each method returns one refusal per orphan, which is empty on success.
+struct Decider<'a> {
+    survey: &'a Survey,
+    target: &'a ClusterArgs,
+    nodes: &'a [v1::DataNodeInfo],
+    names: &'a BTreeMap<u32, String>,
+    into: Option<&'a str>,
+    /// Connected for the first copy, because it needs the roles and the fabric of a writer.
+    adopter: Option<Adopter>,
+}
+
+impl Decider<'_> {
+    async fn decide(&self, shard: u32, decision: Decision, ids: Vec<v1::OrphanId>) -> Result<Vec<String>, Failure> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.survey.durability.decide(shard, decision, ids).await?)
+    }
+
+    async fn adopt(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
+        let (mut copied, mut in_place, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        for orphan in orphans {
+            let Some(into) = orphan.copy_target(self.names, self.into) else {
+                in_place.push(orphan.id());
+                results.push(None);
+                continue;
+            };
+            let adopter = match &mut self.adopter {
+                Some(adopter) => adopter,
+                none => none.insert(Adopter::connect(self.target, self.nodes).await?),
+            };
+            let result =
+                adopter.copy(&self.survey.durability, (&orphan.key, orphan.version), &orphan.pages, into).await;
+            copied.extend(result.is_ok().then(|| orphan.id()));
+            results.push(Some(result.err().unwrap_or_default()));
+        }
+        self.decide(shard, Decision::Discard, copied).await?;
+        let mut refusals = self.decide(shard, Decision::Adopt, in_place).await?.into_iter();
+        Ok(results.into_iter().filter_map(|result| result.or_else(|| refusals.next())).collect())
+    }
 }
 
 /// Keeps the last of each key's ascending versions. The final key may continue in the next reply, so its candidate
@@ -152,16 +219,30 @@ fn newest_of_each_key(undecided: &mut Option<Orphan>, orphans: Vec<Orphan>, is_l
     newest
 }
 
-#[derive(PartialEq, Eq, Debug)]
+#[derive(PartialEq, Debug)]
 struct Orphan {
     namespace: u32,
     key: Key,
     version: Version,
     bytes: u64,
     nodes: Vec<u64>,
+    pages: Vec<v1::HeldPage>,
+    /// Set unless it belongs to the namespace that has its number: the name that it was written to, empty if unknown.
+    foreign: Option<String>,
 }
 
 impl Orphan {
+    /// The name of the namespace that it was written to.
+    fn written_to<'a>(&'a self, names: &'a BTreeMap<u32, String>) -> Option<&'a str> {
+        self.foreign.as_ref().or_else(|| names.get(&self.namespace)).map(String::as_str).filter(|it| !it.is_empty())
+    }
+
+    /// The namespace that an adoption copies it into; `None` if its shard adopts or refuses it.
+    fn copy_target<'a>(&'a self, names: &'a BTreeMap<u32, String>, into: Option<&'a str>) -> Option<&'a str> {
+        let own = self.written_to(names);
+        into.or(own).filter(|name| has_name(names, name) && (self.foreign.is_some() || own != Some(*name)))
+    }
+
     fn id(&self) -> v1::OrphanId {
         let key = self.key.as_bytes().to_vec().into();
         v1::OrphanId { namespace: self.namespace, key, version: Some(self.version.into()) }
@@ -179,19 +260,23 @@ impl TryFrom<v1::Orphan> for Orphan {
             version: Version::try_from(id.version.unwrap_or_default()).map_err(Failure::error)?,
             bytes: orphan.payload_bytes,
             nodes: orphan.nodes,
+            pages: orphan.pages,
+            foreign: orphan.foreign.then_some(orphan.written_to),
         })
     }
 }
 
-struct Filter {
-    namespace: Option<u32>,
+struct Filter<'a> {
+    names: &'a BTreeMap<u32, String>,
+    namespace: Option<&'a str>,
     key: Option<Key>,
     version: Option<String>,
 }
 
-impl Filter {
+impl Filter<'_> {
     fn matches(&self, orphan: &Orphan) -> bool {
-        self.namespace.is_none_or(|it| it == orphan.namespace)
+        let is_number = |it: &str| it.parse() == Ok(orphan.namespace) && !has_name(self.names, it);
+        self.namespace.is_none_or(|it| orphan.written_to(self.names) == Some(it) || is_number(it))
             && self.key.as_ref().is_none_or(|it| *it == orphan.key)
             && self.version.as_ref().is_none_or(|it| *it == orphan.version.to_string())
     }
@@ -205,7 +290,8 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    fn row(&self, Orphan { namespace, key, version, bytes, nodes }: &Orphan, refusal: &str) -> String {
+    fn row(&self, orphan: &Orphan, refusal: &str) -> String {
+        let Orphan { namespace, key, version, bytes, nodes, .. } = orphan;
         let refusal = (!refusal.is_empty()).then_some(refusal);
         let state = match self.decision {
             _ if refusal.is_some() => "refused",
@@ -213,7 +299,7 @@ impl Printer<'_> {
             Some(Decision::Discard) => "discarded",
             Some(Decision::Unspecified) | None => "orphan",
         };
-        let name = self.names.get(namespace);
+        let name = orphan.written_to(self.names);
         if self.format == Format::Json {
             let fields = json!({
                 "state": state,
@@ -226,7 +312,7 @@ impl Printer<'_> {
             });
             return self.form.json(key, fields).to_string();
         }
-        let name = name.cloned().unwrap_or_else(|| namespace.to_string());
+        let name = name.map_or_else(|| namespace.to_string(), str::to_owned);
         let nodes = nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
         let why = refusal.map(|why| format!("\n  {why}")).unwrap_or_default();
         format!("{state} {bytes:>10}  {nodes}  {version}  {name}  {}{why}", self.form.text(key))
@@ -241,7 +327,15 @@ mod tests {
 
     fn orphan(namespace: u32, key: &str, clock: u64) -> Orphan {
         let version = Version { clock: HybridClock(clock), writer: WriterId([0; 16]) };
-        Orphan { namespace, key: Key::new(key.as_bytes()).unwrap(), version, bytes: 5, nodes: vec![101, 102] }
+        Orphan {
+            namespace,
+            key: Key::new(key.as_bytes()).unwrap(),
+            version,
+            bytes: 5,
+            nodes: vec![101, 102],
+            pages: Vec::new(),
+            foreign: None,
+        }
     }
 
     #[test]
@@ -262,12 +356,24 @@ mod tests {
             )
             .is_ok()
         };
-        for words in ["list", "adopt --all", "adopt -n kv --all", "discard -n kv k --version 1@2 --yes"] {
+        for words in [
+            "list",
+            "adopt --all",
+            "adopt -n kv --all",
+            "adopt -n 7 --all --into kv",
+            "discard -n kv k --version 1@2 --yes",
+        ] {
             assert!(parses(words), "{words}");
         }
-        for words in
-            ["adopt", "discard --yes", "discard -n kv", "adopt k", "adopt -n kv k --all", "discard --all --version 1"]
-        {
+        for words in [
+            "adopt",
+            "discard --yes",
+            "discard -n kv",
+            "adopt k",
+            "adopt --all --into kv",
+            "adopt -n kv k --all",
+            "discard --all --version 1",
+        ] {
             assert!(!parses(words), "{words}");
         }
     }
@@ -278,9 +384,23 @@ mod tests {
         let printer = Printer { names: &names, form: &KeyForm::default(), format: Format::Text, decision: None };
         assert!(printer.row(&orphan(1, "a\n", 1), "").ends_with("  kv  a\\x0a"));
         assert!(printer.row(&orphan(7, "a", 1), "").ends_with("  7  a"));
+    }
+
+    #[test]
+    fn an_orphan_is_selected_and_adopted_by_the_name_that_it_was_written_to() {
+        let names = BTreeMap::from([(1, "beta".to_owned()), (2, "alpha".to_owned())]);
+        let [own, moved, gone, unknown] = [None, Some("alpha"), Some("gamma"), Some("")]
+            .map(|name| Orphan { foreign: name.map(str::to_owned), ..orphan(1, "a", 1) });
+        let all = [&own, &moved, &gone, &unknown];
+        let selected =
+            |name| all.map(|it| Filter { names: &names, namespace: Some(name), key: None, version: None }.matches(it));
+        assert_eq!(selected("beta"), [true, false, false, false]);
+        assert_eq!(selected("alpha"), [false, true, false, false]);
+        assert_eq!(selected("1"), [true; 4]);
+        assert_eq!(all.map(|it| it.copy_target(&names, None)), [None, Some("alpha"), None, None]);
         assert_eq!(
-            ["kv", "7", "1", "other"].map(|name| namespace_id(&names, name).ok()),
-            [Some(1), Some(7), None, None]
+            all.map(|it| it.copy_target(&names, Some("beta"))),
+            [None, Some("beta"), Some("beta"), Some("beta")]
         );
     }
 }

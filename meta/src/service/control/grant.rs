@@ -83,6 +83,7 @@ impl Allocator {
     ) -> Result<v1::GrantReply, Refusal> {
         let shard = self.groups.shard(ShardId(request.shard))?;
         shard.hosted.leads()?;
+        shard.check_history(NamespaceId(request.namespace))?;
         shard.catch_up(request.seen, deadline).await?;
         let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
         let grant_request = GrantRequest {

@@ -222,6 +222,7 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
     let namespace = NamespaceId(request.namespace);
+    shard.check_history(namespace)?;
     if request.items.len() > KEYS_PER_CALL_MAX {
         return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }

@@ -49,6 +49,7 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     shard.hosted.leads()?;
     let owner = convert::writer_id(&request.owner)?;
     let namespace = NamespaceId(request.namespace);
+    shard.check_history(namespace)?;
     if request.keys.len() > KEYS_PER_PIN_MAX {
         return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
     }

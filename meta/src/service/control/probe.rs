@@ -52,6 +52,7 @@ pub(crate) async fn list(
 ) -> Result<v1::ListReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     let namespace = NamespaceId(request.namespace);
+    shard.check_history(namespace)?;
     let (after, limit) = list_bounds(&request)?;
     groups.directory.read(|directory| check_values(directory, namespace))?;
     let read = |state: &Shard| {

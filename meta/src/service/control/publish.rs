@@ -138,6 +138,7 @@ impl<'a> Batch<'a> {
             return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant_id} belongs to another writer") }));
         }
         let namespace = grant.as_ref().map(|grant| grant.namespace);
+        namespace.map_or(Ok(()), |namespace| shard.check_history(namespace))?;
         let entries = entries(config, groups, shard, namespace, writer, request.entries)?;
         let publish = Publish { grant: grant_id, entries, attested: Vec::new() };
         let Some(grant) = grant else { return Ok(Self { shard, publish, statements: Vec::new() }) };

@@ -1,6 +1,7 @@
 //! The `Durability` service. This file handles `Locate` and `Evacuate`; the other calls have their own modules.
 
 pub(crate) mod orphans;
+pub(crate) mod positions;
 pub(crate) mod reports;
 
 use super::{

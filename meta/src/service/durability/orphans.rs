@@ -13,7 +13,7 @@ use quarry_meta_state::{
     Shard,
     shard::{
         ShardCommand, ShardOutcome,
-        durable::{DurableCommand, DurableOutcome, Orphan, OrphanDecision, OrphanRefusal, VersionId},
+        durable::{DurableCommand, DurableOutcome, Orphan, OrphanDecision, OrphanRefusal, VersionId, WrittenTo},
     },
 };
 use quarry_proto::{
@@ -27,8 +27,8 @@ use quarry_wire::{
 };
 use tokio::time::Instant;
 
-/// Maximum orphans per reply.
-const LISTED_MAX: usize = 1024;
+/// Maximum orphans per reply. Each repeats its key for every page.
+const LISTED_MAX: usize = 256;
 
 pub(crate) async fn list(
     groups: &Groups,
@@ -37,7 +37,7 @@ pub(crate) async fn list(
 ) -> Result<v1::ListOrphansReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     let after = request.after.map(|id| parse(groups, shard, id)).transpose()?;
-    let read = |state: &Shard| state.orphans(after).take(LISTED_MAX).map(message).collect();
+    let read = |state: &Shard| state.orphans(after).take(LISTED_MAX).map(|it| message(state, it)).collect();
     Ok(v1::ListOrphansReply { orphans: at_one_index(groups, shard, None, deadline, read).await? })
 }
 
@@ -58,8 +58,15 @@ pub(crate) async fn decide(
     if count > ORPHANS_PER_CALL_MAX {
         return Err(rpc::too_large("orphans", ORPHANS_PER_CALL_MAX, count));
     }
-    let versions = request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;
-    let outcomes = if at_one_index(groups, shard, None, deadline, Shard::is_durable_enabled).await? {
+    let mut versions: Vec<_> =
+        request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;
+    versions.iter().try_for_each(|id| shard.check_history(id.namespace))?;
+    let doubt = |state: &Shard, id| (decision == OrphanDecision::Adopt).then(|| foreign_refusal(state, id)).flatten();
+    let read = |state: &Shard| (state.is_durable_enabled(), versions.iter().map(|id| doubt(state, id)).collect());
+    let (is_enabled, doubts): (bool, Vec<Option<String>>) = at_one_index(groups, shard, None, deadline, read).await?;
+    let mut is_doubted = doubts.iter().map(Option::is_some);
+    versions.retain(|_| is_doubted.next() == Some(false));
+    let outcomes = if is_enabled {
         let command = ShardCommand::Durable(DurableCommand::DecideOrphans { decision, versions });
         match shard.hosted.propose(command, deadline).await?.outcome {
             ShardOutcome::Durable(DurableOutcome::DecideOrphans(outcomes)) => outcomes,
@@ -70,8 +77,27 @@ pub(crate) async fn decide(
         vec![if decision == OrphanDecision::Adopt { Err(OrphanRefusal::Unknown) } else { Ok(()) }; count]
     };
     tracing::info!(shard = shard.id.0, ?decision, versions = outcomes.iter().flatten().count(), "orphans decided");
-    let refusals = outcomes.iter().map(|outcome| outcome.err().map(|why| why.to_string()).unwrap_or_default());
-    Ok(v1::DecideOrphansReply { refusals: refusals.collect() })
+    let mut refusals = outcomes.iter().map(|outcome| outcome.err().map(|why| why.to_string()).unwrap_or_default());
+    let refusals = doubts.into_iter().filter_map(|doubt| doubt.or_else(|| refusals.next())).collect();
+    Ok(v1::DecideOrphansReply { refusals })
+}
+
+/// Why an orphan must not become a value of the namespace that has its number.
+fn foreign_refusal(state: &Shard, id: &VersionId) -> Option<String> {
+    if !state.has_orphan(id) {
+        return None;
+    }
+    let number = id.namespace.0;
+    let adopt = format!("raft-admin orphan adopt --namespace {number} --all --into NAME");
+    match state.written_to(id.namespace) {
+        WrittenTo::Same => None,
+        WrittenTo::Named(name) => {
+            Some(format!("it was written to the namespace {name}: create that one, or name another with {adopt}"))
+        }
+        WrittenTo::Unknown => {
+            Some(format!("the cluster cannot tell which namespace had the number {number}: name it with {adopt}"))
+        }
+    }
 }
 
 fn parse(groups: &Groups, shard: &HostedShard, id: v1::OrphanId) -> Result<VersionId, Refusal> {
@@ -80,8 +106,21 @@ fn parse(groups: &Groups, shard: &HostedShard, id: v1::OrphanId) -> Result<Versi
     Ok(VersionId { namespace, key, version: required("version", id.version)?.try_into()? })
 }
 
-fn message(Orphan { id, payload_bytes, nodes, .. }: Orphan) -> v1::Orphan {
+fn message(state: &Shard, Orphan { id, payload_bytes, nodes, pages, .. }: Orphan) -> v1::Orphan {
+    let (foreign, written_to) = match state.written_to(id.namespace) {
+        WrittenTo::Same => (false, String::new()),
+        WrittenTo::Named(name) => (true, name),
+        WrittenTo::Unknown => (true, String::new()),
+    };
+    let pages = pages.iter().map(|(node, page)| v1::HeldPage { node: node.0, page: Some(page.into()) }).collect();
     let key = id.key.as_bytes().to_vec().into();
     let id = v1::OrphanId { namespace: id.namespace.0, key, version: Some(id.version.into()) };
-    v1::Orphan { id: Some(id), payload_bytes, nodes: nodes.into_iter().map(|node| node.0).collect() }
+    v1::Orphan {
+        id: Some(id),
+        payload_bytes,
+        nodes: nodes.into_iter().map(|node| node.0).collect(),
+        pages,
+        foreign,
+        written_to,
+    }
 }

@@ -1,5 +1,6 @@
 //! `ReportPages`: one step of a data node's offer dialogue. A report that changes nothing costs no log entry.
 
+use super::positions;
 use crate::{
     groups::Groups,
     members::upgrade::Upgrader,
@@ -30,7 +31,7 @@ use tokio::time::Instant;
 pub(crate) async fn report_pages(
     groups: &Groups,
     upgrader: &Upgrader,
-    request: v1::ReportPagesRequest,
+    mut request: v1::ReportPagesRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::ReportPagesReply, Refusal> {
@@ -39,15 +40,25 @@ pub(crate) async fn report_pages(
     caller.is_node(Role::DataNode, node, "ReportPages")?;
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
+    let testimony = request.position.take().map(|position| positions::testimony(node, position)).transpose()?;
     let report = parse(request)?;
-    shard.catch_up(seen, deadline).await?;
     upgrader.ensure_durable(shard, deadline).await?;
+    // This comes first, because a rolled-back shard may never reach the feed position that the node has seen.
+    if let Some(testimony) = &testimony {
+        positions::judge(shard, testimony, &report.offered, deadline).await?;
+    }
+    shard.catch_up(seen, deadline).await?;
     let Ok(verdicts) = answer(shard, report, deadline).await? else {
         return Ok(v1::ReportPagesReply { stale: true, ..Default::default() });
     };
     let verdicts = verdicts.into_iter().map(|it| verdict(it).into()).collect();
-    let (orders, inventory_due) = shard.hosted.read(|state| (orders(state, node), state.is_inventory_due(node)));
-    Ok(v1::ReportPagesReply { stale: false, verdicts, orders, inventory_due })
+    Ok(shard.hosted.read(|state| v1::ReportPagesReply {
+        stale: false,
+        verdicts,
+        orders: orders(state, node),
+        inventory_due: state.is_inventory_due(node),
+        position: positions::next(state, node, testimony.map(|it| it.position)),
+    }))
 }
 
 pub(crate) async fn answer(

@@ -70,6 +70,7 @@ impl ObjectsService {
     ) -> Result<(&HostedShard, ObjectPolicy), Refusal> {
         let shard = self.groups.shard(ShardId(shard))?;
         shard.hosted.leads()?;
+        shard.check_history(namespace)?;
         self.catch_up(seen, deadline).await?;
         let policy = self.groups.directory.read(|directory| {
             check_namespace(directory, namespace)?;

@@ -178,6 +178,7 @@ impl ObjectsService {
         let namespace = NamespaceId(session.namespace);
         let key = self.key(shard, namespace, &session.key)?;
         shard.hosted.leads()?;
+        shard.check_history(namespace)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
 }

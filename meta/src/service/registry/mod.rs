@@ -16,6 +16,7 @@ use crate::{
     },
     groups::Groups,
     service::{
+        durability::positions,
         messages,
         rpc::{self, not_bootstrapped, unexpected_outcome},
     },
@@ -244,7 +245,8 @@ fn heartbeat(
         let is_duplicate = void.len() == reported && directory.regions_of(node).any(|region| region.state.up);
         Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
-    let report_to = if request.journal.is_some() { awaiting_report(groups, node) } else { Vec::new() };
+    let report_to =
+        if request.journal.is_some() { awaiting_report(groups, node, &request.positions) } else { Vec::new() };
     if counts {
         liveness.record_heartbeat(node, Instant::now());
         liveness.record_journal(node, request.journal);
@@ -260,12 +262,15 @@ fn heartbeat(
     })
 }
 
-/// The shards that have orders for `node` or need its inventory, according to the local replicas.
-fn awaiting_report(groups: &Groups, node: NodeId) -> Vec<u32> {
-    let awaiting = groups
-        .shards
-        .iter()
-        .filter(|shard| shard.hosted.read(|state| state.is_inventory_due(node) || state.orders(node).next().is_some()));
+/// The shards that have orders for `node` or need its inventory or position, according to the local replicas.
+fn awaiting_report(groups: &Groups, node: NodeId, held: &[v1::HistoryPosition]) -> Vec<u32> {
+    let awaits = |state: &quarry_meta_state::Shard| {
+        let held = held.iter().find(|it| it.shard == state.id().0);
+        state.is_inventory_due(node)
+            || state.orders(node).next().is_some()
+            || held.is_some_and(|held| state.awaits_position(node, positions::parse(held)))
+    };
+    let awaiting = groups.shards.iter().filter(|shard| shard.hosted.read(awaits));
     awaiting.map(|shard| shard.id.0).collect()
 }
 

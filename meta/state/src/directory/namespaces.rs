@@ -101,7 +101,7 @@ pub enum NamespaceRefusal {
     },
 }
 
-fn floor_of(generation: Generation) -> u32 {
+pub(crate) fn floor_of(generation: Generation) -> u32 {
     generation.0.saturating_sub(1).saturating_mul(NAMESPACES_PER_GENERATION)
 }
 

@@ -1,6 +1,6 @@
 //! Shard commands and their outcomes; `refusal` has the errors. An entry has the same outcome on every replica.
 
-use super::durable::{DurableCommand, DurableOutcome};
+use super::durable::{DurableCommand, DurableOutcome, HistoryCommand};
 use super::{
     ColdCommand, CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal,
     PinMiss, PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
@@ -124,6 +124,8 @@ pub enum ShardCommand {
     Durable(DurableCommand),
     /// A command of state version 9.
     Cold(ColdCommand),
+    /// A command of state version 9 about the shard's history.
+    History(HistoryCommand),
 }
 
 /// The result of a [`ShardCommand`].
@@ -172,6 +174,8 @@ pub enum ShardOutcome {
     Durable(DurableOutcome),
     /// Result of [`ColdCommand::Enable`].
     Enabled,
+    /// Result of `History`.
+    History,
 }
 
 /// The effect of evicting a slab.

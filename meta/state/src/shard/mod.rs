@@ -50,7 +50,7 @@ pub use copies::re_sign::ReSignedBatch;
 pub use copies::replenish;
 use copies::replenish::Losses;
 pub use copies::revoked::RevokedValue;
-use durable::{Durable, Terms};
+use durable::{Durable, History, Terms};
 pub use eviction::candidates::SlabUse;
 use eviction::cold::Cold;
 pub use eviction::cold::{ColdCommand, ColdVictim};
@@ -220,12 +220,15 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     cold: Cold,
+    /// Snapshots store this field separately, and only from version 9.
+    #[serde(skip)]
+    history: History,
 }
 
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
-    type Cold = (Durable, Objects, Cold);
+    type Cold = (Durable, Objects, Cold, History);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -236,11 +239,11 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold))
+        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold, &self.history))
     }
 
-    fn cold_extended(self, (durable, objects, cold): Self::Cold) -> Self {
-        Self { durable, objects, cold, ..self }
+    fn cold_extended(self, (durable, objects, cold, history): Self::Cold) -> Self {
+        Self { durable, objects, cold, history, ..self }
     }
 }
 
@@ -286,6 +289,7 @@ impl Shard {
             durable: Durable::default(),
             objects: Objects::default(),
             cold: Cold::default(),
+            history: History::default(),
         }
     }
 
@@ -322,6 +326,7 @@ impl Shard {
             }
             ShardCommand::Durable(command) => self.apply_durable(command),
             ShardCommand::Cold(command) => self.apply_cold(command),
+            ShardCommand::History(command) => self.apply_history(command),
         }
     }
 

@@ -345,7 +345,7 @@ impl Planner<'_> {
     /// Locations for `bytes` on up to `most` nodes. Each pick is the best-ranked node among those that share the least
     /// with the earlier picks' failure domains.
     fn places_where(&self, bytes: u64, most: usize, may_take: impl Fn(&Room) -> bool) -> Vec<Proposed> {
-        let number = self.shard.sequence_last + 1 + self.grants;
+        let number = self.shard.grants_issued() + 1 + self.grants;
         let with_space = self.nodes.iter().filter(|(_, room)| room.bytes >= bytes && may_take(room));
         let mut ranked: Vec<_> =
             with_space.map(|(node, room)| (score(number, *node, room.bytes), *node, room)).collect();

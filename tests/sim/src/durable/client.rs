@@ -82,7 +82,12 @@ impl DurableClient {
     /// Writes an existing version again, as a put that no history records.
     pub(super) async fn rewrite(&mut self, key: Key, version: Version) -> Option<()> {
         let grant = self.grant(key.shard(NAMESPACE, SHARDS), SlotCount(1)).await?;
-        let (publish, _) = self.journal(&grant, SlotIndex(0), key, version, Mode::Replace).await?;
+        self.write(&grant, SlotIndex(0), key, version).await
+    }
+
+    /// Like [`Self::rewrite`], under an existing grant.
+    pub(super) async fn write(&mut self, grant: &Grant, slot: SlotIndex, key: Key, version: Version) -> Option<()> {
+        let (publish, _) = self.journal(grant, slot, key, version, Mode::Replace).await?;
         self.client.publish(grant.id.shard, &publish).await.map(drop)
     }
 
@@ -104,7 +109,7 @@ impl DurableClient {
         Some(())
     }
 
-    async fn grant(&mut self, shard: ShardId, slots: SlotCount) -> Option<Grant> {
+    pub(super) async fn grant(&mut self, shard: ShardId, slots: SlotCount) -> Option<Grant> {
         let copies = *values::pick(&[None, None, Some(1), Some(3)])?;
         let terms = Terms { copies, hold: None, bulk: sim::chance(400) };
         // The leader's view of the journals is sometimes out of date.

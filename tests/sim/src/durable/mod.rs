@@ -10,6 +10,7 @@
 //! | `client` | puts, gets and loads |
 //! | `repair` | the driver of the repair planner |
 //! | `chaos` | faults of data nodes |
+//! | `rollback` | an older copy replaces the shards |
 //! | `settle`, `refill` | checks after the faults end |
 
 mod chaos;
@@ -19,6 +20,7 @@ pub(crate) mod ledger;
 mod node;
 mod refill;
 mod repair;
+mod rollback;
 mod settle;
 mod store;
 mod values;
@@ -26,6 +28,7 @@ mod values;
 use crate::{
     chaos::{FaultProfile, inject_faults},
     client::{Client, ClientLog},
+    meta::Meta,
     run::{self, FAULT_DURATION, Mutant},
     world::World,
 };
@@ -34,7 +37,7 @@ use cluster::Cluster;
 use quarry_datanode::journal;
 use quarry_meta_state::{
     directory::Policy,
-    shard::{ShardCommand, durable::DurableCommand},
+    shard::{ColdCommand, ShardCommand, durable::DurableCommand},
 };
 use quarry_raft::sim;
 use quarry_wire::grant::Class;
@@ -46,20 +49,21 @@ use tokio::{
 
 const CLIENTS: u8 = 3;
 
-/// Runs the scenario until its end or its first violation. Requires a `LocalSet`.
-pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
-    let mut phases = Box::pin(run_phases(world, profile, log));
+/// Runs the scenario until its end or its first violation. Requires a `LocalSet`. The shards have state version 9
+/// if `keeps_history`, and else 7.
+pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, keeps_history: bool) {
+    let mut phases = Box::pin(run_phases(world, profile, log, keeps_history));
     while !world.checks.has_violation() && timeout(Duration::from_millis(100), &mut phases).await.is_err() {}
 }
 
-async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, keeps_history: bool) {
     journal::Mutant::inject(match world.mutant() {
         Some(Mutant::ReplayPastDamage) => Some(journal::Mutant::ReplayPastDamage),
         Some(Mutant::CheckpointAhead) => Some(journal::Mutant::CheckpointAhead),
         Some(Mutant::NoCleaningReserve) => Some(journal::Mutant::NoReserve),
         _ => None,
     });
-    let cluster = match start(world).await {
+    let cluster = match start(world, keeps_history).await {
         Ok(cluster) => cluster,
         Err(why) => return world.checks.violation(format!("bootstrap failed: {why}")),
     };
@@ -78,6 +82,10 @@ async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog
     for number in 0..values::KEYS {
         reader.check_readable(number).await;
     }
+    rollback::check_no_witness(&cluster);
+    if keeps_history && !world.checks.has_violation() {
+        rollback::check_rollback(&cluster, reader).await;
+    }
     for node in cluster.nodes().take_while(|_| !world.checks.has_violation()) {
         let (mut journal, disk) = node.store.borrow_mut().take_journal().expect("all nodes have recovered");
         if let Err(why) = refill::check(&mut journal, &disk) {
@@ -87,12 +95,19 @@ async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog
 }
 
 /// Starts a cluster with a durable namespace and three or four data nodes.
-async fn start(world: &Rc<World>) -> Result<Rc<Cluster>, String> {
+async fn start(world: &Rc<World>, keeps_history: bool) -> Result<Rc<Cluster>, String> {
     let ids: Vec<u64> = (11..14 + sim::roll(2)).collect();
     run::bootstrap_with(world, &ids, Policy::new(Class::Durable, 2)).await?;
     for shard in World::shards() {
         let enable = ShardCommand::Durable(DurableCommand::Enable);
         Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enable durable values")?;
+        if keeps_history {
+            let enable = ShardCommand::Cold(ColdCommand::Enable);
+            Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enter version 9")?;
+        }
+    }
+    if keeps_history && let Some(Meta::Unreplicated(meta)) = world.metas().next() {
+        meta.borrow_mut().begin_branches();
     }
     let cluster = Rc::new(Cluster::start(world, &ids));
     for shard in World::shards() {

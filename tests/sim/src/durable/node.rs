@@ -15,7 +15,7 @@ use quarry_datanode::{
 use quarry_meta_state::{
     Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
-    shard::durable::{InventoryStep, Report, Verdict},
+    shard::durable::{InventoryStep, Position, Report, Testimony, Verdict},
 };
 use quarry_proto::refusal::Refusal;
 use quarry_raft::sim;
@@ -45,6 +45,8 @@ pub(super) struct DataNode {
     /// Whether messages of this node may be lost, late or duplicated.
     pub(super) is_flaky: Cell<bool>,
     world: Rc<World>,
+    /// The last position received from each shard. It survives restarts.
+    positions: RefCell<BTreeMap<ShardId, Position>>,
     session: RefCell<Option<Rc<Session>>>,
 }
 
@@ -66,6 +68,7 @@ impl DataNode {
             store: store.into(),
             is_flaky: true.into(),
             world: Rc::clone(world),
+            positions: RefCell::default(),
             session: None.into(),
         });
         spawn_local(Rc::clone(&node).run_sessions());
@@ -115,6 +118,10 @@ impl DataNode {
             self.report_dropped(&session, name.clone());
         }
         payload
+    }
+
+    fn position(&self, shard: ShardId) -> Option<Position> {
+        self.positions.borrow().get(&shard).copied().filter(|_| self.world.mutant() != Some(Mutant::NoPositions))
     }
 
     fn has_glitch(&self, per_mille: u64) -> bool {
@@ -186,14 +193,20 @@ impl DataNode {
     async fn send_heartbeats(self: Rc<Self>, session: Rc<Session>, shard: ShardId) {
         let node = self.id;
         let own = session.incarnation;
-        let read = move |state: &Shard| {
+        let read = move |state: &Shard, held: Option<Position>| {
             let region = state.region(RegionId { node, index: RegionIndex(0) });
             let has_ended = region.is_some_and(|it| it.incarnation > own || (it.incarnation == own && !it.up));
-            (has_ended, state.is_inventory_due(node) || state.orders(node).next().is_some())
+            let is_behind = held.is_some_and(|held| state.awaits_position(node, held));
+            (has_ended, is_behind || state.is_inventory_due(node) || state.orders(node).next().is_some())
         };
         loop {
             sleep(HEARTBEAT).await;
-            match self.world.call(any_node(), |meta, _| async move { Ok(meta.read_shard(shard, read)) }).await {
+            let held = self.position(shard);
+            match self
+                .world
+                .call(any_node(), |meta, _| async move { Ok(meta.read_shard(shard, |it| read(it, held))) })
+                .await
+            {
                 Ok((true, _)) => return session.ended.cancel(),
                 Ok((_, true)) => session.dialogue(shard).prompt(),
                 Ok(_) | Err(_) => {}
@@ -228,17 +241,20 @@ impl DataNode {
         report: &offer::Report,
     ) -> Option<Reply> {
         self.transmit().await?;
+        let held = self.position(shard);
         let attempt = |meta, deadline| {
             let request = session.request(self.id, report);
             let is_late = self.has_glitch(100);
             if is_late {
-                spawn_local(deliver_late(Rc::clone(&self.world), shard, request.clone()));
+                spawn_local(deliver_late(Rc::clone(&self.world), shard, request.clone(), held));
             }
             let is_only_late = is_late && sim::chance(500);
-            async move { if is_only_late { Ok(None) } else { answer(meta, shard, request, deadline).await } }
+            async move { if is_only_late { Ok(None) } else { answer(meta, shard, request, held, deadline).await } }
         };
         let reply = client.call_with_retry(shard, attempt).await?.ok()?;
-        self.transmit().await.and(reply)
+        let (reply, position) = self.transmit().await.and(reply)?;
+        self.positions.borrow_mut().extend(position.map(|it| (shard, it)));
+        Some(reply)
     }
 }
 
@@ -293,27 +309,39 @@ fn now() -> NodeTime {
     NodeTime(sim::now())
 }
 
-/// The leader's reply; `None` if the report is stale.
-async fn answer(meta: Meta, shard: ShardId, report: Report, deadline: Instant) -> Result<Option<Reply>, Refusal> {
+/// The leader's reply and the node's next position; `None` if the report is stale.
+async fn answer(
+    meta: Meta,
+    shard: ShardId,
+    report: Report,
+    held: Option<Position>,
+    deadline: Instant,
+) -> Result<Option<(Reply, Option<Position>)>, Refusal> {
     let node = report.node;
-    let Ok(verdicts) = meta.report(shard, report, deadline).await? else { return Ok(None) };
+    let testimony = held.map(|position| Testimony { node, position, names: BTreeMap::new(), stray: None });
+    let Ok(verdicts) = meta.report(shard, report, testimony, deadline).await? else { return Ok(None) };
     let verdicts = verdicts.into_iter().map(|verdict| match verdict {
         Verdict::Keep => offer::Verdict::Keep,
         Verdict::Forget => offer::Verdict::Forget,
         Verdict::Undecided => offer::Verdict::Undecided,
     });
-    Ok(Some(meta.read_shard(shard, |state| Reply {
-        verdicts: verdicts.collect(),
-        orders: state.orders(node).cloned().collect(),
-        inventory_due: state.is_inventory_due(node),
+    Ok(Some(meta.read_shard(shard, |state| {
+        (
+            Reply {
+                verdicts: verdicts.collect(),
+                orders: state.orders(node).cloned().collect(),
+                inventory_due: state.is_inventory_due(node),
+            },
+            state.next_position(node, held),
+        )
     })))
 }
 
 /// Delivers a report whose sender no longer waits for the reply, and may have restarted.
-async fn deliver_late(world: Rc<World>, shard: ShardId, report: Report) {
+async fn deliver_late(world: Rc<World>, shard: ShardId, report: Report, held: Option<Position>) {
     sleep(sim::between(Duration::ZERO, Duration::from_secs(3))).await;
     world.checks.count("late report");
     Client::internal(&world)
-        .call_with_retry(shard, |meta, deadline| answer(meta, shard, report.clone(), deadline))
+        .call_with_retry(shard, |meta, deadline| answer(meta, shard, report.clone(), held, deadline))
         .await;
 }

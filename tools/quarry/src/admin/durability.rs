@@ -1,15 +1,20 @@
 //! Admin calls about durable values. Each goes to the leader of one shard and is idempotent.
 
 use crate::admin::{
-    CallError, Calls,
+    CallError, Calls, call,
     members::{call_leader, request},
 };
 use quarry_cluster::{LeaderSearch, Leaders};
-use quarry_proto::v1::{self, decide_orphans_request::Decision, durability_client::DurabilityClient};
-use quarry_trust::Trust;
+use quarry_proto::v1::{
+    self, decide_orphans_request::Decision, durability_client::DurabilityClient, journal_client::JournalClient,
+};
+use quarry_trust::{Expect, Trust};
 use std::{collections::BTreeSet, future::Future, time::Duration};
 use tokio::time::Instant;
 use tonic::{Response, Status};
+
+/// The slowest transfer of a page that does not time out.
+const READ_BYTES_PER_MS_MIN: u64 = 4_000;
 
 /// Calls shard leaders, and remembers them between calls.
 pub struct Durability {
@@ -70,6 +75,28 @@ impl Durability {
             DurabilityClient::new(calls).decide_orphans(request(message.clone(), timeout)).await
         };
         Ok(self.call(shard, decide).await?.refusals)
+    }
+
+    /// Reads `page` from the data node at `address`. Returns `None` unless the bytes have the page's length and CRC.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn read_page(&self, address: &str, page: &v1::Page) -> Result<Option<Vec<u8>>, CallError> {
+        let timeout = self.timeout + Duration::from_millis(page.payload_bytes / READ_BYTES_PER_MS_MIN);
+        let read = |calls| async move {
+            let message = request(v1::ReadPageRequest { name: page.name.clone() }, timeout);
+            let mut parts = JournalClient::new(calls).read_page(message).await?.into_inner();
+            let mut bytes = Vec::new();
+            while let Some(part) = parts.message().await? {
+                bytes.extend_from_slice(&part.chunk);
+                if part.missing || bytes.len() as u64 > page.payload_bytes {
+                    return Ok(Response::new(None));
+                }
+            }
+            Ok(Response::new(Some(bytes)))
+        };
+        let bytes = call(&self.trust, Expect::DATA_NODE, address, timeout, read).await?;
+        Ok(bytes.filter(|it| it.len() as u64 == page.payload_bytes && crc32c::crc32c(it) == page.payload_crc))
     }
 
     async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(

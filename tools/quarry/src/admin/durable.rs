@@ -3,7 +3,7 @@
 use crate::{machine::size, output::plural};
 use quarry_proto::v1::{self, journal_status::State};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A put is acknowledged before its last copy joins. Each open grant excuses this many under-replicated values, so
 /// that writes do not make the health flap.
@@ -50,6 +50,11 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
     } else {
         "with too few copies: repair needs another serving data node with journal space; see raft-admin status"
     };
+    let orphans = if shards.iter().any(|it| it.reply.generation == 1) {
+        "left by an earlier cluster or by rolled-back meta folders: put the current folders back or restore a backup, or else adopt or discard each; see raft-admin orphan list"
+    } else {
+        "left by a restore: adopt or discard each; see raft-admin orphan list"
+    };
     let counts = [
         (
             sum(|it| it.status.lost),
@@ -62,14 +67,32 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
             "waiting for a holder: start the missing data nodes on their own folders",
         ),
         (sum(|it| it.in_need_of_repair()), "durable value", repair),
-        (sum(|it| it.status.orphans), "orphan", "left by a restore: adopt or discard each; see raft-admin orphan list"),
+        (sum(|it| it.status.orphans), "orphan", orphans),
     ];
-    let values = counts.into_iter().filter(|(count, ..)| *count > 0);
+    // The remedies for these counts would be wrong after a rollback.
+    let rollback = rollback(shards);
+    let values = counts.into_iter().filter(|(count, ..)| *count > 0 && rollback.is_none());
     let values = values.map(|(count, noun, rest)| format!("{} {rest}", plural(count, noun)));
     let failed = journals(nodes).filter(|(_, it)| it.state() == State::Failed).map(|(node, it)| {
         format!("the journal of data node {node} has failed ({}): fix its disk, then restart the node", it.fault)
     });
-    values.chain(failed).collect()
+    rollback.iter().cloned().chain(values).chain(failed).collect()
+}
+
+/// The finding that shards have lost history.
+fn rollback(shards: &[DurableShard<'_>]) -> Option<String> {
+    let witnesses: BTreeSet<u64> = shards.iter().flat_map(|it| &it.status.witnesses).copied().collect();
+    let witnesses: Vec<String> = witnesses.iter().map(u64::to_string).collect();
+    let refusing = match shards.iter().filter(|it| it.status.halted).count() {
+        0 => String::new(),
+        count => format!(", and durable values and objects are refused in {}", plural(count, "shard")),
+    };
+    (!witnesses.is_empty()).then(|| {
+        format!(
+            "the meta nodes' folders were rolled back, and lack changes that data nodes have seen ({}); nothing is erased{refusing}: put the current folders back, or accept the loss with raft-admin snapshot save and snapshot restore, and then adopt the orphans",
+            witnesses.join(", ")
+        )
+    })
 }
 
 /// The findings about journals that the cluster works around, each with its remedy.
@@ -115,6 +138,8 @@ pub fn shard_json(it: &v1::DurableStatus) -> Value {
         "orders": it.orders,
         "expired": it.expired,
         "recovering": it.recovering,
+        "witnesses": it.witnesses,
+        "halted": it.halted,
     })
 }
 

@@ -288,7 +288,7 @@ impl Planner<'_> {
 
     fn rank(&self, node: NodeId) -> u128 {
         let unlent = self.limits.lendable.get(&node).copied().unwrap_or(0);
-        score(self.shard.sequence_last + 1, node, self.room(node).free + unlent)
+        score(self.shard.grants_issued() + 1, node, self.room(node).free + unlent)
     }
 
     fn room(&self, node: NodeId) -> Room {

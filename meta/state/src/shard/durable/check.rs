@@ -18,6 +18,7 @@ impl Shard {
         }
         Violation::unless(recounted == durable.catalog, Invariant::IndexAgrees, || "catalog totals".to_owned())?;
         self.check_catalog()?;
+        self.check_history()?;
         self.check_resident_values()?;
         for (id, pages) in &durable.orphans {
             let is_kept = !pages.is_empty() && pages.iter().all(|it| !self.is_ordered(it.copy.node, &it.name(id)));

@@ -89,9 +89,10 @@ impl Shard {
         }
     }
 
-    /// The pages that `node` must forget.
+    /// The pages that `node` must forget. There are none while the shard has lost history.
     pub fn orders(&self, node: NodeId) -> impl Iterator<Item = &PageName> {
-        self.durable.holders.get(&node).into_iter().flat_map(|holder| holder.orders.keys())
+        let holder = self.durable.holders.get(&node).filter(|_| !self.has_lost_history());
+        holder.into_iter().flat_map(|holder| holder.orders.keys())
     }
 
     pub(super) fn is_ordered(&self, node: NodeId, name: &PageName) -> bool {
@@ -171,5 +172,6 @@ impl Shard {
     pub(in crate::shard) fn abandon_journal(&mut self, node: NodeId) {
         self.unlist_before(node, u32::MAX);
         self.durable.holders.remove(&node);
+        self.history.retire(node);
     }
 }

@@ -11,6 +11,8 @@
 //! | `writes` | grants and commits |
 //! | `reports` | the offer dialogue |
 //! | `orphans` | pages that a restored shard does not know |
+//! | `history` | noticing that the state was rolled back |
+//! | `names` | the namespace that an orphan was written to |
 //! | `loads` | copying pages back into memory |
 //! | `repair` | planning new copies |
 //! | `read` | availability of values |
@@ -22,8 +24,10 @@
 mod catalog;
 mod check;
 mod command;
+mod history;
 mod holders;
 mod loads;
+mod names;
 mod orphans;
 mod read;
 mod repair;
@@ -36,7 +40,10 @@ pub use command::{
     DurableCommand, DurableOutcome, InventoryStep, OrphanDecision, OrphanRefusal, Report, StaleReport, Terms, Verdict,
     VersionId,
 };
+pub(super) use history::History;
+pub use history::{BRANCHES_MAX, HistoryCommand, Position, Testimony};
 pub use loads::{LoadLimits, PlannedLoad};
+pub use names::{NAMES_MAX, WrittenTo};
 pub use orphans::Orphan;
 pub use read::{Availability, Census, HeldPages, JournaledCopy, Located};
 pub use repair::{PlannedRepair, RepairLimits};
@@ -95,7 +102,9 @@ impl Shard {
                 DurableOutcome::Done
             }
             DurableCommand::DecideOrphans { decision, versions } => {
-                DurableOutcome::DecideOrphans(versions.iter().map(|id| self.decide_orphan(id, decision)).collect())
+                let outcomes = versions.iter().map(|id| self.decide_orphan(id, decision)).collect();
+                self.forget_names_if_decided();
+                DurableOutcome::DecideOrphans(outcomes)
             }
             DurableCommand::Object(command) => DurableOutcome::Object(self.apply_object(*command)),
         };
@@ -120,6 +129,7 @@ impl Shard {
             self.retire(resident);
         }
         let Some(value) = self.durable.catalog.remove(key) else { return };
+        self.history.record_change();
         for copy in &value.copies {
             self.order_forget(copy.node, value.page(key, copy).name);
         }

@@ -43,6 +43,8 @@ pub struct Orphan {
     pub payload_bytes: u64,
     /// The nodes that hold it.
     pub nodes: BTreeSet<NodeId>,
+    /// Its pages, each with its holder.
+    pub pages: Vec<(NodeId, Page)>,
 }
 
 impl Shard {
@@ -53,13 +55,21 @@ impl Shard {
             id: id.clone(),
             payload_bytes: pages[0].content.payload_bytes,
             nodes: pages.iter().map(|page| page.copy.node).collect(),
+            pages: pages.iter().map(|it| (it.copy.node, Page { name: it.name(id), content: it.content })).collect(),
         })
+    }
+
+    /// Whether this version is an orphan.
+    #[must_use]
+    pub fn has_orphan(&self, id: &VersionId) -> bool {
+        self.durable.orphans.contains_key(id)
     }
 
     /// Whether the shard lacks the history to judge a page of a version that is not current.
     pub(super) fn is_orphan(&self, node: NodeId, name: &PageName) -> bool {
         let id = VersionId::from(name);
-        self.durable.orphans.contains_key(&id)
+        self.has_lost_history()
+            || self.durable.orphans.contains_key(&id)
             || !self.is_own_grant(node, name.grant) && !self.durable.removed.contains_key(&id)
     }
 
@@ -68,6 +78,7 @@ impl Shard {
         let is_issued =
             shard == self.id && sequence.generation == self.generation && sequence.number <= self.sequence_last;
         is_issued
+            && !self.may_have_skipped(sequence.number)
             && (!self.is_restored() || self.has_heard(node) && self.durable.holders[&node].own_grants_from <= sequence)
     }
 
@@ -84,12 +95,12 @@ impl Shard {
         self.durable.enabled && self.is_restored() && !self.has_heard(node)
     }
 
-    fn is_restored(&self) -> bool {
+    pub(super) fn is_restored(&self) -> bool {
         self.generation != self.settings.generation
     }
 
     /// Whether `node` has finished an inventory in this generation.
-    fn has_heard(&self, node: NodeId) -> bool {
+    pub(super) fn has_heard(&self, node: NodeId) -> bool {
         self.durable.holders.get(&node).is_some_and(|holder| holder.own_grants_from.generation == self.generation)
     }
 
@@ -108,6 +119,9 @@ impl Shard {
     }
 
     pub(super) fn list_orphan(&mut self, node: NodeId, page: &Page) {
+        if !self.is_listed_orphan(node, &page.name) {
+            self.doubt_name(node, page.name.namespace);
+        }
         self.unlist_orphan(node, &page.name);
         let copy = self.confirmed_copy(node, &page.name);
         self.durable.orphans.or_default((&page.name).into()).push(OrphanPage { copy, content: page.content });
@@ -183,6 +197,7 @@ impl Shard {
         let key = (id.namespace, id.key.clone());
         self.remove_value(&key);
         self.durable.catalog.insert(key, value);
+        self.history.record_change();
         Ok(())
     }
 
@@ -192,9 +207,13 @@ impl Shard {
     }
 
     pub(super) fn forget_removed_if_all_recovered(&mut self) {
-        // The regions of a forgotten node have length zero.
-        if self.regions.values().all(|it| it.bytes == 0 || self.is_recovered(it.region.node)) {
+        if self.are_all_recovered() {
             self.durable.removed.clear();
         }
+    }
+
+    pub(super) fn are_all_recovered(&self) -> bool {
+        // The regions of a forgotten node have length zero.
+        self.regions.values().all(|it| it.bytes == 0 || self.is_recovered(it.region.node))
     }
 }

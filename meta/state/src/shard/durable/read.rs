@@ -76,6 +76,8 @@ pub struct Census {
     pub recovering: BTreeSet<NodeId>,
     /// Holders that are down.
     pub down: BTreeSet<NodeId>,
+    /// Nodes that know history which the shard has lost.
+    pub witnesses: BTreeSet<NodeId>,
 }
 
 /// The effect of losing one node.
@@ -128,6 +130,7 @@ impl Shard {
             expired: durable.expired,
             recovering,
             down,
+            witnesses: self.witnesses().clone(),
             ..Census::default()
         };
         for (Spread { wanted, copies }, count) in durable.catalog.spreads() {

@@ -95,7 +95,7 @@ impl Shard {
         // While the journals are full, every plan visits every value, so this check precedes the hashing.
         room.iter().find(|(node, free)| fits(**node, **free))?;
         // The grant number varies the choices between plans, so that one faulty node cannot block a repair.
-        let draw = self.sequence_last ^ u64::from(value.content.payload_crc);
+        let draw = self.grants_issued() ^ u64::from(value.content.payload_crc);
         let confirmed = || value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round));
         let source =
             confirmed().filter(|it| !avoid.contains(&it.node)).max_by_key(|it| plan::score(draw, it.node, 1))?;

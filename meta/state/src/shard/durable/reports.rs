@@ -28,7 +28,7 @@ impl Shard {
             return None;
         }
         let verdict = |page| match self.rule(report.node, page) {
-            Ruling::Unchanged(verdict) => Some(verdict),
+            Ruling::Unchanged(verdict) => Some(self.withhold(verdict)),
             Ruling::List | Ruling::ListOrphan | Ruling::Order => None,
         };
         report.offered.iter().map(verdict).collect::<Option<_>>().map(Ok)
@@ -53,7 +53,12 @@ impl Shard {
             self.unlist_page(node, name);
             self.stop_awaiting(node, name);
         }
-        let verdicts = report.offered.iter().map(|page| self.apply_offer(node, page)).collect();
+        let verdicts = report.offered.iter().map(|page| {
+            self.note_offered_grant(page.name.grant);
+            let verdict = self.apply_offer(node, page);
+            self.withhold(verdict)
+        });
+        let verdicts = verdicts.collect();
         let holder = self.holder_mut(node);
         if report.inventory == Some(InventoryStep::End) && holder.inventory == Inventory::Running {
             holder.inventory = Inventory::Done;
@@ -68,6 +73,11 @@ impl Shard {
     fn is_current(&self, &Report { node, incarnation, sequence, .. }: &Report) -> bool {
         self.journal_incarnation(node) == Some(incarnation)
             && self.durable.holders.get(&node).is_none_or(|holder| holder.last_report < (incarnation, sequence))
+    }
+
+    /// Delays a forget while the shard has lost history.
+    fn withhold(&self, verdict: Verdict) -> Verdict {
+        if verdict == Verdict::Forget && self.has_lost_history() { Verdict::Undecided } else { verdict }
     }
 
     fn apply_offer(&mut self, node: NodeId, page: &Page) -> Verdict {
@@ -104,7 +114,7 @@ impl Shard {
         }
         if let Some(value) = self.value_of(name).filter(|value| value.content == *content) {
             let others = value.copies.iter().filter(|it| it.node != node && self.is_counted(it.node, it.round));
-            if others.count() >= usize::from(value.wanted) {
+            if others.count() >= usize::from(value.wanted) && !self.has_lost_history() {
                 return Ruling::Order;
             }
             return match value.copy_on(node).filter(|own| own.round == self.round_of(node)) {

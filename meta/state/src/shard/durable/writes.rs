@@ -107,6 +107,7 @@ impl Shard {
             copies,
         };
         self.durable.catalog.insert(key, value);
+        self.history.record_change();
         self.settle_bulk_slot(id, entry.slot, holders);
     }
 

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use quarry_wire::{
-    grant::Grant,
+    grant::{Class, Grant},
     ids::{ExtentId, FeedNumber, Generation, LendNumber, NodeId, Ordinal, RegionId, SlotIndex, WriterId},
     limits::extent_bytes,
 };
@@ -54,6 +54,10 @@ impl Shard {
             FeedChange::NewGeneration => self.begin_generation(generation),
             FeedChange::Namespace(namespace) => {
                 let copies = namespace.policy.copies;
+                // A new position tells the data nodes the name.
+                if namespace.policy.class == Class::Durable && !self.namespaces.contains_key(&namespace.id) {
+                    self.history.record_change();
+                }
                 if self.namespaces.insert(namespace.id, namespace).is_some_and(|old| old.policy.copies < copies) {
                     self.losses.record();
                 }
@@ -146,6 +150,7 @@ impl Shard {
             region.up = false;
         }
         self.begin_object_generation();
+        self.history.begin_generation();
     }
 
     /// Discards the contents of `extents`: frees their slots immediately and removes keys that have no other copy.

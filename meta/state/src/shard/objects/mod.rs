@@ -173,6 +173,9 @@ impl Shard {
         record.revision += 1;
         let record = Arc::new(record);
         let old = self.objects.table.insert(Arc::clone(&record));
+        if old.is_none() {
+            self.history.record_change();
+        }
         if record.has_pages() {
             self.durable.catalog.set_unuploaded(record.id.put(), record.awaits_upload());
         } else if old.as_ref().is_some_and(|old| old.has_pages()) {

@@ -212,7 +212,11 @@ impl Cluster {
 
     /// Starts the next generation from `backup`. All nodes register, but none has begun its inventory.
     pub(super) fn restore(&mut self, backup: &[u8]) {
-        let generation = Generation(self.shard.generation().0 + 1);
+        self.restore_as(backup, Generation(self.shard.generation().0 + 1));
+    }
+
+    /// Like [`Cluster::restore`], in a generation that the cluster may have had before.
+    pub(super) fn restore_as(&mut self, backup: &[u8], generation: Generation) {
         self.shard = Shard::decode(backup).unwrap();
         self.follow(generation, [FeedChange::NewGeneration]);
         let (shard, lend) = (self.shard.id(), LendNumber::new(generation, 1));

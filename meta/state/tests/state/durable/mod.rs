@@ -2,6 +2,7 @@
 
 mod encoding;
 mod fixture;
+mod history;
 mod memory;
 mod orphans;
 mod random;

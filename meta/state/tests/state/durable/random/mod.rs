@@ -16,7 +16,7 @@ use quarry_meta_state::{
     directory::{Labels, Standing},
     shard::{
         CommitEntry,
-        durable::{OrphanDecision, Report, Terms},
+        durable::{OrphanDecision, Report, Terms, Testimony},
     },
 };
 use quarry_wire::{
@@ -37,6 +37,8 @@ struct Journal {
     pages: BTreeMap<PageName, Page>,
     /// The pages that the running inventory has yet to offer.
     inventory: Option<Vec<PageName>>,
+    /// Every position that the node has stored, oldest first.
+    positions: Vec<Testimony>,
 }
 
 /// A journaled put. Its attestations may be published at any time.
@@ -56,6 +58,8 @@ struct History {
     cluster: Cluster,
     journals: BTreeMap<u64, Journal>,
     clock: u64,
+    /// `None` in a history of state version 7.
+    term: Option<u64>,
     puts: Vec<Put>,
     applied: BTreeSet<PageName>,
     /// Granted moves and loads.
@@ -76,6 +80,7 @@ impl History {
             cluster: Cluster::new(NODES.len() as u64, 2),
             journals: NODES.map(|node| (node, Journal::default())).into(),
             clock: 0,
+            term: seed.is_multiple_of(2).then_some(0),
             puts: Vec::new(),
             applied: BTreeSet::new(),
             transfers: Vec::new(),
@@ -111,6 +116,7 @@ impl History {
     }
 
     fn check(&mut self) {
+        assert!(self.cluster.shard.witnesses().is_empty(), "a false alarm");
         for key in KEYS.map(key) {
             if self.current.get(&key).and_then(|it| it.1).is_some_and(|end| end <= self.cluster.at) {
                 self.set_current(&key, None);
@@ -162,6 +168,7 @@ fn random_histories_neither_lose_nor_resurrect_nor_leak() {
         eprintln!("seed {seed}");
         let mut history = History::new(seed);
         for step in 0..STEPS {
+            history.exchange_position();
             history.step();
             history.check();
             if step % 25 == 0 {

@@ -68,6 +68,24 @@ impl History {
         Some(())
     }
 
+    /// May change the leader. A node then names its position, or an earlier one in a delayed report, and may store the
+    /// next.
+    pub(super) fn exchange_position(&mut self) -> Option<()> {
+        let term = self.term?;
+        if self.below(10) == 0 {
+            self.term = Some(term + 1);
+            self.cluster.elect(term + 1);
+        }
+        let (node, age, is_reply_lost) = (self.one_of(&NODES), self.one_of(&[0, 0, 0, 1, 3]), self.below(4) == 0);
+        let journal = self.journals.get_mut(&node).unwrap();
+        if let Some(held) = journal.positions.iter().nth_back(age) {
+            self.cluster.testify(held, &journal.pages.values().collect::<Vec<_>>());
+        }
+        let next = self.cluster.receive(node, journal.positions.last());
+        journal.positions.extend(next.filter(|_| age == 0 && !is_reply_lost));
+        Some(())
+    }
+
     /// Takes a grant and journals up to three pages on most of its holders.
     fn write(&mut self) -> Option<()> {
         let terms = Terms {
