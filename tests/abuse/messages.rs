@@ -462,8 +462,14 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     };
     // A feed number from the future makes a call wait, so only one request has one.
     let (namespace, seen) = (objects.info().id.0, None);
-    let keys =
-        |key: &'static str| v1::ObjectKeys { shard: SHARD, namespace, keys: vec![key.into()], seen, recheck: true };
+    let keys = |key: &'static str| v1::ObjectKeys {
+        shard: SHARD,
+        namespace,
+        keys: vec![key.into()],
+        seen,
+        recheck: true,
+        awaited: true,
+    };
 
     let describe = v1::DescribeObjectsRequest { seen: known.changes.and_then(|changes| changes.at) };
     send_with_mutants(shard, "/quarry.v1.Objects/DescribeObjects", &describe, seed).await;
@@ -561,7 +567,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let page = Some(v1::Page { name, payload_bytes: 7, ..Default::default() });
     let pages = vec![v1::stage_part_request::Source { holders: vec![v1::HeldPage { node: NODE.0, page }] }];
     let (target, not_after_ms) = (Some(target), u64::MAX / 2);
-    let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages };
+    let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages, urgent: true };
     send_with_mutants(node, "/quarry.v1.Origins/StagePart", &stage, seed).await;
     let commit = v1::CommitUploadRequest { target: target.clone(), receipts: vec!["0".to_owned()], not_after_ms };
     send_with_mutants(node, "/quarry.v1.Origins/CommitUpload", &commit, seed).await;

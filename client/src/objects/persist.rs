@@ -166,7 +166,7 @@ impl Wait {
 
     fn query(&self) -> Query {
         let needs_start = self.seen.as_ref().is_none_or(|stat| stat.state == Some(UploadState::Manual));
-        if needs_start { Query::Persist } else { Query::Stat }
+        if needs_start { Query::Persist } else { Query::Await }
     }
 
     fn observe(&mut self, record: Option<Record>) {

@@ -39,6 +39,8 @@ pub(crate) struct Lookup {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Query {
     Stat,
+    /// Keeps the uploads urgent, because the caller waits for them.
+    Await,
     /// Starts the uploads.
     Persist,
     /// Also starts those of uploaded objects that the origin no longer has.
@@ -86,13 +88,14 @@ impl Shards {
         query: Query,
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
-        let persist = query != Query::Stat;
+        let persist = matches!(query, Query::Persist | Query::Recheck);
         let send = |link, request| async move {
             let mut objects = control::objects(link);
             if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
         };
         let method = if persist { "PersistObjects" } else { "StatObjects" };
-        let request = v1::ObjectKeys { recheck: query == Query::Recheck, ..self.keys(shard, keys) };
+        let (recheck, awaited) = (query == Query::Recheck, query == Query::Await);
+        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, keys) };
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
         if reply.items.len() != keys.len() {
@@ -150,7 +153,14 @@ impl Shards {
 
     fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
         let keys = keys.iter().copied().map(key_bytes).collect();
-        v1::ObjectKeys { shard: shard.0, namespace: self.namespace.0, keys, seen: self.seen(), recheck: false }
+        v1::ObjectKeys {
+            shard: shard.0,
+            namespace: self.namespace.0,
+            keys,
+            seen: self.seen(),
+            recheck: false,
+            awaited: false,
+        }
     }
 }
 

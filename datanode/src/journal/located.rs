@@ -1,4 +1,4 @@
-//! Reads a page without the journal's locks, for threads of low priority.
+//! Reads a page without the journal's locks, for the upload threads.
 
 use super::{
     contents::Contents,

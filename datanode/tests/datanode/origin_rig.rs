@@ -101,7 +101,7 @@ impl Object {
             v1::stage_part_request::Source { holders: holders.iter().map(held).collect() }
         };
         let pages = Layout::new(self.target.length).unwrap().part(number).map(source).collect();
-        v1::StagePartRequest { target: Some(self.target.clone()), number, pages }
+        v1::StagePartRequest { target: Some(self.target.clone()), number, pages, urgent: false }
     }
 }
 

@@ -238,7 +238,8 @@ impl MetaNode {
             Arc::clone(&gate),
         ));
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
-        let origins = Arc::new(Origins::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness)));
+        let share = objects.unuploaded_percent;
+        let origins = Arc::new(Origins::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness), share));
         spawn_object_tasks(objects, &groups, &origins, &journals, &upgrader, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),

@@ -8,6 +8,7 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
+    space::journals::unuploaded_share,
 };
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -47,14 +48,21 @@ pub(crate) struct Origins {
     liveness: Arc<NodeLiveness>,
     /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
     holders: Holders,
+    /// The share of a journal that may await an upload.
+    unuploaded_percent: u8,
     turn: AtomicUsize,
     part_slots: Mutex<BTreeMap<(NamespaceId, NodeId), Weak<Semaphore>>>,
 }
 
 impl Origins {
-    pub(crate) fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
+    pub(crate) fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        unuploaded_percent: u8,
+    ) -> Self {
         let holders = Holders::new(config, Arc::clone(&groups));
-        Self { groups, liveness, holders, turn: AtomicUsize::new(0), part_slots: Mutex::default() }
+        Self { groups, liveness, holders, unuploaded_percent, turn: AtomicUsize::new(0), part_slots: Mutex::default() }
     }
 
     /// Sends a HEAD for the object's key. Returns the node that sent it, and the reply.
@@ -153,6 +161,17 @@ impl Origins {
             .directory
             .read(|directory| directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect());
         up.difference(&self.silent_nodes()).copied().collect()
+    }
+
+    /// Whether pages that await an upload fill half of their share of the journal of `node`.
+    pub(super) fn is_backlogged(&self, node: NodeId) -> bool {
+        let shards = self.groups.shards.iter();
+        let used: u64 = shards.map(|shard| shard.hosted.read(|state| state.unuploaded_bytes(node))).sum();
+        self.liveness.journal(node).is_some_and(|status| {
+            // The file system may leave the journal less than the share.
+            let size = status.free_bytes.saturating_add(status.reserved_bytes).saturating_add(status.live_bytes);
+            used >= unuploaded_share(&status, self.unuploaded_percent).min(size) / 2
+        })
     }
 
     pub(super) fn silent_nodes(&self) -> BTreeSet<NodeId> {

@@ -131,7 +131,7 @@ impl Staging<'_> {
             let Some((node, slots)) = self.origins.least_busy(self.id.namespace, candidates, self.upload_parts) else {
                 return Err(OriginError::new(Cause::Unreachable, "no data node is available to contact the origin"));
             };
-            let message = v1::StagePartRequest { target: Some(target.clone()), number, pages };
+            let message = v1::StagePartRequest { target: Some(target.clone()), number, pages, urgent: false };
             let send = async {
                 let _slot = slots.acquire().await;
                 self.send(node, message).await
@@ -157,11 +157,12 @@ impl Staging<'_> {
     }
 
     /// Repeats the call for as long as the node asks for that.
-    async fn send(&self, node: NodeId, message: v1::StagePartRequest) -> Result<String, OriginError> {
+    async fn send(&self, node: NodeId, mut message: v1::StagePartRequest) -> Result<String, OriginError> {
         let number = message.number;
         let waiting =
             |why: &str| OriginError::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"));
         loop {
+            message.urgent = self.shard.objects.is_awaited() || self.origins.is_backlogged(node);
             let deadline = Instant::now() + CALL_TIMEOUT;
             let call = self.origins.call(node, message.clone(), deadline, |mut client, request| async move {
                 client.stage_part(request).await

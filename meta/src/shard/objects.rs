@@ -3,11 +3,13 @@
 use parking_lot::Mutex;
 use quarry_meta_state::shard::objects::ObjectId;
 use quarry_proto::v1::OriginFailure;
-use std::{collections::BTreeMap, mem};
-use tokio::sync::Notify;
+use std::{collections::BTreeMap, mem, time::Duration};
+use tokio::{sync::Notify, time::Instant};
 
 /// Maximum requests that wait for the uploader. Further objects wait for their turn in the shard's own queue.
 pub(crate) const REQUESTED_MAX: usize = 4096;
+/// How long a caller counts as waiting for an upload after its last poll. Clients pause for at most 5 s.
+const AWAITED_TTL: Duration = Duration::from_secs(6);
 
 /// The requests to the uploader of one shard, and its progress.
 #[derive(Default)]
@@ -17,6 +19,8 @@ pub(crate) struct ObjectWork {
     /// The staged bytes of each running upload.
     staged: Mutex<BTreeMap<ObjectId, u64>>,
     pub(crate) refused_deletes: RefusedDeletes,
+    /// When a caller last polled for an upload that it waits for.
+    awaited_at: Mutex<Option<Instant>>,
     /// Held while an eviction is proposed.
     pub(crate) evicting: tokio::sync::Mutex<()>,
 }
@@ -39,6 +43,15 @@ impl ObjectWork {
         let room = REQUESTED_MAX - requested.len();
         requested.extend(objects.into_iter().take(room));
         self.wake.notify_one();
+    }
+
+    pub(crate) fn record_awaited(&self) {
+        *self.awaited_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether a caller waits for an upload. All uploads are then urgent, because that one may queue behind them.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.awaited_at.lock().is_some_and(|at| at.elapsed() < AWAITED_TTL)
     }
 
     pub(crate) fn take_requested(&self) -> Vec<ObjectId> {

@@ -109,7 +109,13 @@ impl Fixture {
 
     async fn keys(&self, key: &str) -> v1::ObjectKeys {
         let keys = vec![key.to_owned().into()];
-        v1::ObjectKeys { shard: 1, namespace: self.writer.namespace.0, keys, seen: self.seen().await, recheck: false }
+        v1::ObjectKeys {
+            shard: 1,
+            namespace: self.writer.namespace.0,
+            keys,
+            seen: self.seen().await,
+            ..Default::default()
+        }
     }
 
     async fn stat(&self, key: &str) -> Option<v1::ObjectInfo> {
@@ -369,6 +375,25 @@ async fn unuploaded_pages_are_limited_to_their_share_and_uploaded_ones_yield_to_
         .await;
     fixture.wait_for("a", |info| !info.has_pages).await;
     assert!(fixture.stat("b").await.unwrap().has_pages);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_are_urgent_while_half_of_the_share_is_used_or_a_caller_waits() {
+    let mut fixture = Fixture::start(1, 0).await;
+    fixture.store.lock().parts_allowed = Some(0);
+    fixture.put("a", 1, UploadMode::Auto).await;
+    for (mebibytes, urgent) in [(12, false), (9, true), (12, false)] {
+        let status = v1::JournalStatus { capacity_bytes: mebibytes << 20, ..writable(12 << 20) };
+        fixture.node.set_status(&fixture.cluster, status).await;
+        until("the part's urgency", async || (fixture.store.lock().urgent == Some(urgent)).then_some(())).await;
+    }
+    let keys = v1::ObjectKeys { awaited: true, ..fixture.keys("a").await };
+    until("an urgent part", async || {
+        let stat = async |node: &Node| node.objects().stat_objects(keys.clone()).await;
+        fixture.cluster.call_leader(stat).await.unwrap();
+        fixture.store.lock().urgent.filter(|urgent| *urgent)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,8 @@ pub(crate) struct Store {
     pub(crate) begun: u32,
     /// The numbers of all parts that were staged, in order.
     pub(crate) staged: Vec<u32>,
+    /// Whether the last call to stage a part was urgent.
+    pub(crate) urgent: Option<bool>,
     pub(crate) heads: u32,
     /// Fails every HEAD.
     pub(crate) failure: Option<Kind>,
@@ -80,7 +82,8 @@ impl Origins for Gateway {
     }
 
     async fn stage_part(&self, request: Request<v1::StagePartRequest>) -> Reply<v1::StagePartReply> {
-        let (store, v1::StagePartRequest { target, number, .. }) = (&mut *self.0.lock(), request.into_inner());
+        let (store, v1::StagePartRequest { target, number, urgent, .. }) = (&mut *self.0.lock(), request.into_inner());
+        store.urgent = Some(urgent);
         let outcome = match store.uploads.get_mut(&target.unwrap().upload_id) {
             None => stage_part_reply::Outcome::Failure(failure(Kind::PartsMissing)),
             Some(_) if store.parts_allowed.is_some_and(|it| number >= it) => {

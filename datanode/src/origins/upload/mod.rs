@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `staging` | admitting and supervising the uploads of parts |
 //! | `part` | streaming one part from the journal and from other holders |
-//! | `background` | the low-priority threads that parts run on |
+//! | `background` | the threads that parts run on |
 //! | `rate_limiter` | limiting the bytes per second, without I/O |
 //! | `throttle` | slowing parts down while reads need the CPU |
 

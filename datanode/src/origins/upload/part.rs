@@ -113,7 +113,7 @@ impl PageSources {
         cluster: Arc<ClusterSync>,
         trust: Trust,
     ) -> Self {
-        // Client channels send no keepalive pings, whose short timeout a thread of low priority would miss.
+        // Client channels send no keepalive pings, whose short timeout a busy upload thread could miss.
         let peers = Channels::for_client(trust, HOLDER_TIMEOUT);
         Self { node, journal, reader, cluster, peers, main: Handle::current() }
     }

@@ -1,10 +1,11 @@
 //! Slows uploads down while they would take CPU time from reads.
 //!
-//! With a socket provider, the node's CPU serves every read. A low priority does not protect those reads on a host
-//! without spare cores: an upload's system calls and interrupts delay them anyway. The throttle counts the reader
-//! endpoints' wake-ups, so reads that need no CPU do not trigger it.
+//! With a socket provider, the node's CPU serves every read. The throttle counts the reader endpoints' wake-ups, so
+//! reads that need no CPU do not trigger it.
+//!
+//! Uploads must keep a quarter of their idle rate, which depends on the origin and is not configured anywhere. The
+//! throttle therefore has no rate of its own: see [`Pauses`]. It is off while the leader waits for an urgent part.
 
-use super::rate_limiter::RateLimiter;
 use crate::{memory::store::Store, origins::metrics};
 use parking_lot::Mutex;
 use std::{
@@ -19,11 +20,12 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
-/// The node's rate while it is throttled. It keeps the p99 of reads within a fifth on two cores.
-const BYTES_PER_SECOND: u64 = 4 << 20;
-/// A chunk that is due sooner goes at once. Each wake-up delays a read, so chunks leave in bursts.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// Uploads pause at most once per period.
+const PERIOD: Duration = Duration::from_millis(200);
+/// Uploads pause only after 1/N of their best period's bytes. A third leaves a margin above the promised quarter.
+const BEST_PARTS: u64 = 3;
 /// The node counts as serving reads from this many wake-ups per second.
 const WAKE_UPS_PER_SECOND_MIN: f64 = 1_000.0;
 /// One core for the uploads and one for bursts of reads. This is an estimate: only two-core hosts were measured.
@@ -42,8 +44,19 @@ pub(crate) struct Throttle {
     /// Only the main runtime locks this.
     last: Mutex<Sample>,
     is_on: AtomicBool,
+    /// The calls that wait for an urgent part.
+    urgent: TaskTracker,
     /// Only the background threads lock this.
-    limiter: Mutex<RateLimiter>,
+    pauses: Mutex<Pauses>,
+}
+
+/// Decides when uploads pause. They always run for the first half of a period, and beyond it until they have sent a
+/// third of the most that any period has seen. The first rule holds before the idle rate is known, and the second
+/// when the reads leave them little CPU.
+struct Pauses {
+    began: Instant,
+    sent_bytes: u64,
+    best_bytes: u64,
 }
 
 /// Cumulative counters at one time.
@@ -59,8 +72,13 @@ impl Throttle {
     pub(crate) fn new(store: Arc<Store>) -> Self {
         let last = Sample::take(&store);
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
-        let limiter = Mutex::new(RateLimiter::new(last.at, Some(BYTES_PER_SECOND)));
-        Self { store, cores, last: Mutex::new(last), is_on: AtomicBool::new(false), limiter }
+        let pauses = Mutex::new(Pauses::new(last.at));
+        Self { store, cores, last: Mutex::new(last), is_on: AtomicBool::new(false), urgent: TaskTracker::new(), pauses }
+    }
+
+    /// Lifts the throttle until the token is dropped. That covers all parts, because an urgent one queues behind them.
+    pub(crate) fn lift(&self) -> TaskTrackerToken {
+        self.urgent.token()
     }
 
     /// Keeps the throttle up to date. Each running part polls this on the main runtime, so an idle node samples nothing.
@@ -77,7 +95,7 @@ impl Throttle {
         if last.at.elapsed() >= interval() {
             let now = Sample::take(&self.store);
             let is_on = is_contended(std::mem::replace(&mut *last, now), now, self.cores);
-            if is_on {
+            if is_on && self.urgent.is_empty() {
                 metrics::throttled(HOLD.as_secs());
             }
             self.is_on.store(is_on, Ordering::Relaxed);
@@ -87,11 +105,26 @@ impl Throttle {
 
     /// Admits a chunk, and returns when it may be sent.
     pub(crate) fn admit(&self, now: Instant, bytes: usize) -> Instant {
-        if !self.is_on.load(Ordering::Relaxed) {
-            return now;
+        let may_pause = self.is_on.load(Ordering::Relaxed) && self.urgent.is_empty();
+        self.pauses.lock().admit(now, bytes as u64, may_pause)
+    }
+}
+
+impl Pauses {
+    const fn new(now: Instant) -> Self {
+        Self { began: now, sent_bytes: 0, best_bytes: 0 }
+    }
+
+    fn admit(&mut self, now: Instant, bytes: u64, may_pause: bool) -> Instant {
+        if now >= self.began + PERIOD {
+            (self.began, self.sent_bytes) = (now, 0);
         }
-        let due = self.limiter.lock().admit(now, bytes);
-        if due < now + PAUSE_MIN { now } else { due }
+        if may_pause && now >= self.began + PERIOD / 2 && self.sent_bytes >= self.best_bytes / BEST_PARTS {
+            return self.began + PERIOD;
+        }
+        self.sent_bytes += bytes;
+        self.best_bytes = self.best_bytes.max(self.sent_bytes);
+        now
     }
 }
 
@@ -102,7 +135,7 @@ impl Sample {
     }
 }
 
-/// The host's CPU time that is idle, waits for a disk, or runs user code at a low priority as uploads do.
+/// The host's CPU time that is idle, waits for a disk, or runs user code at a low priority.
 fn spare_ticks(proc_stat: &str) -> Option<u64> {
     let fields: Vec<&str> = proc_stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().collect();
     let [_user, nice, _system, idle, iowait, ..] = fields[..] else { return None };
@@ -133,6 +166,30 @@ mod tests {
         assert!(!after_a_second(1_499, Some(1_000), 2), "few reads");
         assert!(!after_a_second(0, Some(1_000), 2), "a new read key restarts the count");
         assert!(after_a_second(1_500, None, 2) && !after_a_second(1_500, None, 3));
+    }
+
+    /// Sends chunks that take `chunk_ms` each for ten seconds from `now`, and returns their number.
+    fn chunks_sent(pauses: &mut Pauses, now: &mut Instant, chunk_ms: u64, may_pause: bool) -> u64 {
+        let (end, mut chunks) = (*now + Duration::from_secs(10), 0);
+        while *now < end {
+            *now = pauses.admit(*now, 256 << 10, may_pause) + Duration::from_millis(chunk_ms);
+            chunks += 1;
+        }
+        chunks
+    }
+
+    #[test]
+    fn throttled_uploads_keep_a_quarter_of_any_idle_rate() {
+        for chunk_ms in [1, 7, 30] {
+            let mut now = Instant::now();
+            let mut pauses = Pauses::new(now);
+            let mut send = |chunk_ms, may_pause| chunks_sent(&mut pauses, &mut now, chunk_ms, may_pause);
+            let (first, idle) = (send(chunk_ms, true), send(chunk_ms, false));
+            assert_eq!(idle, 10_000_u64.div_ceil(chunk_ms));
+            assert!((idle / 2..idle * 4 / 5).contains(&first), "{first} of {idle} before the idle rate is known");
+            let starved = send(3 * chunk_ms, true);
+            assert!(starved >= idle / 4, "{starved} of {idle} with a third of the CPU");
+        }
     }
 
     #[test]

@@ -40,13 +40,28 @@ struct Keys<'a> {
     seen: Option<v1::Ordinal>,
 }
 
+impl Keys<'_> {
+    /// Makes the shard's uploads urgent if one of these objects is due.
+    fn record_awaited(&self) {
+        let is_due = |state: &Shard, key| state.object(self.namespace, key).is_some_and(|it| it.wants_upload());
+        if self.shard.hosted.read(|state| self.keys.iter().any(|key| is_due(state, key))) {
+            self.shard.objects.record_awaited();
+        }
+    }
+}
+
 impl ObjectsService {
     pub(crate) async fn stat(
         &self,
         request: v1::ObjectKeys,
         deadline: Instant,
     ) -> Result<v1::StatObjectsReply, Refusal> {
-        self.stat_keys(&self.keys(request, deadline).await?, deadline).await
+        let is_awaited = request.awaited;
+        let keys = self.keys(request, deadline).await?;
+        if is_awaited {
+            keys.record_awaited();
+        }
+        self.stat_keys(&keys, deadline).await
     }
 
     pub(crate) async fn persist(
@@ -73,7 +88,10 @@ impl ObjectsService {
             (in_states(&[Manual, Failed, Conflict, Expired]), in_states(&[Pending]))
         };
         let (stopped, pending) = keys.shard.hosted.read_linearized(deadline, read).await?;
-        if !stopped.is_empty() {
+        if stopped.is_empty() {
+            keys.record_awaited();
+        } else {
+            keys.shard.objects.record_awaited();
             let done = keys.shard.propose_object(ObjectCommand::Persist(stopped.clone()), deadline).await?;
             done.outcome.map_err(|refusal| refused(refusal, done.at))?;
         }

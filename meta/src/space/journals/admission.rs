@@ -83,7 +83,7 @@ impl Candidates {
         let mut reasons = Vec::new();
         for (node, report) in &mut self.reports {
             let JournalReport::Status(status) = report else { continue };
-            let share = status.capacity_bytes / 100 * u64::from(percent);
+            let share = unuploaded_share(status, percent);
             let used = unuploaded[node];
             let room = share.saturating_sub(used);
             // Open grants may hold values or stay unused, so they shrink a slab but do not refuse it.
@@ -137,6 +137,11 @@ impl Candidates {
             terminal,
         })
     }
+}
+
+/// The bytes of a journal that may await an upload.
+pub(crate) fn unuploaded_share(status: &v1::JournalStatus, percent: u8) -> u64 {
+    status.capacity_bytes / 100 * u64::from(percent)
 }
 
 fn reason(node: NodeId, report: &JournalReport) -> String {

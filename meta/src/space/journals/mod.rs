@@ -6,7 +6,7 @@
 mod admission;
 mod pressure;
 
-pub(crate) use admission::{Admission, Candidates};
+pub(crate) use admission::{Admission, Candidates, unuploaded_share};
 pub(crate) use pressure::Shortfalls;
 
 use crate::{

@@ -59,7 +59,6 @@ impl Unit {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Aim {
     RatioAtLeast(f64),
-    RatioAtMost(f64),
     ValueAtMost(f64),
     ValueAtLeast(f64),
 }
@@ -77,7 +76,6 @@ impl fmt::Display for Verdict {
         let outcome = if self.met { "met" } else { "missed" };
         match self.aim {
             Aim::RatioAtLeast(least) => write!(f, "ratio >= {least:.2}: {outcome}"),
-            Aim::RatioAtMost(most) => write!(f, "ratio <= {most:.2}: {outcome}"),
             Aim::ValueAtMost(most) => write!(f, "value <= {}: {outcome}", number(most)),
             Aim::ValueAtLeast(least) => write!(f, "value >= {}: {outcome}", number(least)),
         }
@@ -153,7 +151,6 @@ impl Row {
     pub(crate) fn aiming(self, aim: Aim) -> Self {
         let met = match aim {
             Aim::RatioAtLeast(least) => self.ratio.is_some_and(|ratio| ratio >= least),
-            Aim::RatioAtMost(most) => self.ratio.is_some_and(|ratio| ratio <= most),
             Aim::ValueAtMost(most) => self.value <= most,
             Aim::ValueAtLeast(least) => self.value >= least,
         };
