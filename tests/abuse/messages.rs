@@ -496,6 +496,9 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");
     send_mutants(shard, "/quarry.v1.Objects/OpenObject", &open, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
+    let phase = v1::reserve_room_request::Phase::Waiting.into();
+    let reserve = v1::ReserveRoomRequest { session: Some(session.clone()), length: 7, stored_bytes: 1, phase };
+    send_with_mutants(directory, "/quarry.v1.Objects/ReserveRoom", &reserve, seed).await;
     // The session has no pages, so only a length of 0 could publish it.
     let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);

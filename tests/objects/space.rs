@@ -2,11 +2,11 @@
 
 use crate::{
     rig::{FIRST, Rig, Setup},
-    site::{PAGE, PATIENCE, SMALL, Site, content},
+    site::{PAGE, PATIENCE, SMALL, Site, assert_fails, content},
     store::Backend,
 };
-use quarry_client::{ObjectError, ObjectOptions, PutError, UploadMode};
-use quarry_tests::{memory::peak_resident, rounds::rounds};
+use quarry_client::{ObjectError, ObjectOptions, ObjectsSpec, Progress, PutError, UploadMode};
+use quarry_tests::{LocalSpec, memory::peak_resident, rounds::rounds};
 use std::process::Stdio;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
@@ -120,6 +120,54 @@ async fn unuploaded_objects_are_capped_and_never_evicted() {
         site.persist(key).await.unwrap();
     }
     site.put_manual("after", PAGE).await;
+}
+
+/// The share has eight pages. Each put fits alone, and no two fit together.
+#[tokio::test]
+async fn puts_of_known_length_take_turns_and_one_that_can_never_fit_moves_no_byte() {
+    let config = &[("journal.size", "128MiB"), ("objects.unuploaded_share", "26")];
+    let change = |spec: &mut LocalSpec| (spec.raft.shards, spec.node_silence_ms) = (2, 120_000);
+    let rig = Setup { config, change, ..Setup::default() }.start().await;
+    let site = rig.site(Backend::Folder).await;
+    let other = rig.client().await.objects(&site.objects.info().name).await.unwrap();
+    let keys = ["a", "b", "c"];
+    let [a, b, c] = keys.map(|key| content(key, 7 * PAGE));
+    tokio::try_join!(site.objects.put("a", a), other.put("b", b), other.put("c", c)).unwrap();
+    for key in keys {
+        site.assert_uploads(key, 7 * PAGE).await;
+    }
+
+    let limited = rig.site_with(Backend::Folder, |spec| spec.quota_bytes(8 * PAGE as u64)).await;
+    for (site, pages, limit) in [(&site, 9, "unuploaded_share"), (&limited, 3, "quota")] {
+        let progress = Progress::new();
+        let objects = site.objects.with_options(ObjectOptions::new().progress(progress.clone()));
+        assert_fails!(
+            objects.put("large", vec![0; pages * PAGE]).await,
+            ObjectError::Put(PutError::NoSpace { resource, retry_after: None })
+                if resource.contains("can never fit") && resource.contains(limit) && !resource.contains("delete")
+        );
+        assert_eq!(progress.bytes(), 0);
+    }
+}
+
+/// Without an origin, the whole journal is the limit. It holds fewer than twelve pages.
+#[tokio::test]
+async fn the_younger_of_two_streams_gives_way_when_they_fill_the_journals() {
+    let change = |spec: &mut LocalSpec| spec.node_silence_ms = 120_000;
+    let rig = Setup { config: &[("journal.size", "48MiB")], change, ..Setup::default() }.start().await;
+    let client = rig.client().await;
+    let objects = client.create_objects(ObjectsSpec::new("streams")).await.unwrap();
+    let (mut older, younger) = (objects.create("older").await.unwrap(), objects.create("younger").await.unwrap());
+    for number in 0..6 {
+        younger.write_page(number, vec![1; PAGE]).await.unwrap();
+    }
+    older.write(&content("older", 7 * PAGE)).await.unwrap();
+    older.finish().await.unwrap();
+    assert_fails!(
+        younger.finish().await,
+        ObjectError::Put(PutError::NoSpace { resource, retry_after: Some(_) }) if resource.contains("gave way")
+    );
+    assert!(objects.get("older").await.unwrap() == Some(content("older", 7 * PAGE)));
 }
 
 #[tokio::test]

@@ -123,8 +123,7 @@ impl Objects {
         let key = ObjectKey::new(key);
         let bytes = bytes.into();
         self.call("put_object", async {
-            put::ledger::check_length(bytes.len() as u64)?;
-            let mut writer = ObjectWriter::open(self, key?).await?;
+            let mut writer = ObjectWriter::open(self, key?, Some(bytes.len() as u64)).await?;
             writer.append_bytes(bytes).await?;
             writer.publish().await
         })
@@ -142,7 +141,7 @@ impl Objects {
     ) -> Result<ObjectStat, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("put_object", async {
-            let mut writer = ObjectWriter::open(self, key?).await?;
+            let mut writer = ObjectWriter::open(self, key?, self.options.expected_length).await?;
             writer.append_reader(reader).await?;
             writer.publish().await
         })
@@ -163,8 +162,8 @@ impl Objects {
     ) -> Result<ObjectStat, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("put_object", async {
-            let window = FileWindow::open(file, range, self.limit()?.step()).await?;
-            let mut writer = ObjectWriter::open(self, key?).await?;
+            let window = FileWindow::open(file, range.clone(), self.limit()?.step()).await?;
+            let mut writer = ObjectWriter::open(self, key?, Some(range.end - range.start)).await?;
             writer.append_file(&window).await?;
             writer.publish().await
         })
@@ -181,7 +180,7 @@ impl Objects {
     /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin refuses the check or may not be written.
     pub async fn create(&self, key: impl AsRef<[u8]>) -> Result<ObjectWriter, ObjectError> {
         let key = ObjectKey::new(key);
-        self.call("create_object", async { ObjectWriter::open(self, key?).await }).await
+        self.call("create_object", async { ObjectWriter::open(self, key?, self.options.expected_length).await }).await
     }
 
     /// Opens an object for reading; `None` if neither the cluster nor the origin has it.

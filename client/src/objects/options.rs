@@ -109,6 +109,7 @@ pub struct ObjectOptions {
     pub(crate) upload: Option<UploadMode>,
     pub(crate) hold: Option<Duration>,
     pub(crate) content_type: String,
+    pub(crate) expected_length: Option<u64>,
     pub(crate) progress: Option<Progress>,
     pub(crate) timeout: Option<Duration>,
 }
@@ -147,6 +148,13 @@ impl ObjectOptions {
     /// Sets the content type: up to 256 printable ASCII characters.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = content_type.into();
+        self
+    }
+
+    /// Announces the length of a put by [`create`](crate::Objects::create) or
+    /// [`put_reader`](crate::Objects::put_reader), so that it reserves room as other puts do. The object may differ.
+    pub const fn expected_length(mut self, bytes: u64) -> Self {
+        self.expected_length = Some(bytes);
         self
     }
 

@@ -245,7 +245,7 @@ impl MetaNode {
             Arc::clone(&config),
             Arc::clone(&groups),
             Arc::clone(&liveness),
-            journals,
+            Arc::clone(&journals),
             Arc::clone(&upgrader),
         ));
         let durability = DurabilityService::new(
@@ -264,6 +264,8 @@ impl MetaNode {
             allocator: Arc::clone(&allocator),
             upgrader: Arc::clone(&upgrader),
             origins,
+            journals,
+            reservations: parking_lot::Mutex::default(),
         };
         let control = ControlService::new(
             Arc::clone(&gate),

@@ -138,7 +138,7 @@ pub(crate) const fn is_stale_plan(refusal: &GrantRefusal) -> bool {
 const MEMORY: &str = "memory of data nodes";
 
 /// Prefix of `NoSpace::resource` for an exhausted quota.
-const QUOTA: &str = "quota of namespace";
+pub(super) const QUOTA: &str = "quota of namespace";
 
 /// The `NoSpace::resource` of a shard that waits for extents from other shards.
 pub(crate) fn awaiting_other_shards(shard: ShardId) -> String {
@@ -216,7 +216,11 @@ fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u
     if needed > limit {
         text += "; it can never fit: raise the quota, or put a smaller value";
     } else if state.holds_objects(request.namespace) {
-        text += if comes_back { "; uploads make room" } else { "; persist or delete objects to make room" };
+        text += if comes_back {
+            "; uploads make room"
+        } else {
+            "; persist the objects that await an upload, or raise the quota"
+        };
     } else if state.is_durable(request.namespace) {
         text += if comes_back { "; open grants return their unused slots" } else { "; delete values to make room" };
     } else if comes_back {

@@ -92,9 +92,7 @@ impl Failure {
             Code::Unavailable => {
                 Some("quarry doctor --cluster FILE shows which processes respond; --timeout waits longer".to_owned())
             }
-            Code::NoSpace => Some(
-                "quarry top shows what is free; delete values, or add data nodes unless a quota is full".to_owned(),
-            ),
+            Code::NoSpace => Some("quarry top shows what is free; add data nodes unless a quota is full".to_owned()),
             Code::Error | Code::Usage | Code::NotFound | Code::Conflict => None,
         };
         Self { code, message: message.to_string(), hint }
@@ -215,7 +213,8 @@ const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm de
 /// Hints for objects.
 const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data node";
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
-const EXISTS_HINT: &str = "an object is created once: choose another key, or delete it first with quarry rm";
+const EXISTS_HINT: &str =
+    "an object is created once: choose another key; quarry rm frees this one, but also deletes it from the origin";
 const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
 const DELETE_REFUSED_HINT: &str =
     "allow the delete in the origin; the cluster tries again every minute, and quarry rm does so at once";

@@ -69,6 +69,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Objects/CreateObjectNamespace", &[Admin]),
     ("/quarry.v1.Objects/DescribeObjects", ALL_ROLES),
     ("/quarry.v1.Objects/OpenObject", &[Writer]),
+    ("/quarry.v1.Objects/ReserveRoom", &[Writer]),
     ("/quarry.v1.Objects/GrantPages", &[Writer]),
     ("/quarry.v1.Objects/RenewObject", &[Writer]),
     ("/quarry.v1.Objects/AbortObject", &[Writer]),

@@ -36,7 +36,9 @@ pub(crate) struct PageWriter {
     copies: u8,
     progress: Option<Progress>,
     ledger: Mutex<Ledger>,
-    stored_pages: AtomicU64,
+    stored_bytes: AtomicU64,
+    /// Rises with every progress that starts the deadlines of the pages anew.
+    steps: AtomicU64,
     tasks: TaskTracker,
     pub(crate) halt: Arc<Halt>,
 }
@@ -74,7 +76,8 @@ impl PageWriter {
             copies: options.copies.unwrap_or(0),
             progress: options.progress.clone(),
             ledger: Mutex::default(),
-            stored_pages: AtomicU64::new(0),
+            stored_bytes: AtomicU64::new(0),
+            steps: AtomicU64::new(0),
             tasks: TaskTracker::new(),
             halt: Arc::default(),
         }
@@ -87,7 +90,9 @@ impl PageWriter {
         source: Source,
         limit: Limit,
     ) -> Result<JoinHandle<()>, ObjectError> {
-        let permit = self.halt.guard(self.shared.objects.admit_page(slot_bytes(source.len()), limit)).await?;
+        // The wait counts as busy, because the stalled pages of another put may hold all permits.
+        let admit = self.tasks.track_future(self.shared.objects.admit_page(slot_bytes(source.len()), limit));
+        let permit = self.halt.guard(admit).await?;
         let permit = match permit {
             Ok(permit) => permit,
             Err(error) => {
@@ -118,19 +123,34 @@ impl PageWriter {
         self.ledger.lock().total()
     }
 
-    /// Retries until the deadline, which starts anew whenever the put has stored another page.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether a page is in flight or waits for the client's budget.
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
+    /// Records progress, so that the waiting pages do not time out.
+    pub(crate) fn extend_deadlines(&self) {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+        self.shared.objects.record_stored_page();
+    }
+
+    /// Retries until the deadline, which starts anew after any progress.
     async fn store(&self, number: u32, source: &Source, limit: Limit) -> Result<(), ObjectError> {
         let mut deadline = limit.step();
         let mut crc = None;
         let mut attempts = 0;
         loop {
-            let stored = self.stored_pages.load(Ordering::Relaxed);
+            let steps = self.steps.load(Ordering::Relaxed);
             let error = match self.attempt(number, source, &mut crc, deadline).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
             tracing::debug!(key = %self.session.key, number, %error, "page not stored");
-            if self.stored_pages.load(Ordering::Relaxed) != stored {
+            if self.steps.load(Ordering::Relaxed) != steps {
                 deadline = limit.step();
             }
             let pause = retry::pause(attempts);
@@ -141,8 +161,8 @@ impl PageWriter {
             attempts += 1;
         }
         self.ledger.lock().stored(number, crc.expect("the page was filled"));
-        self.stored_pages.fetch_add(1, Ordering::Relaxed);
-        self.shared.objects.record_stored_page();
+        self.stored_bytes.fetch_add(source.len() as u64, Ordering::Relaxed);
+        self.extend_deadlines();
         metrics::record_page_put(source.len() as u64);
         if let Some(progress) = &self.progress {
             progress.add(source.len() as u64);

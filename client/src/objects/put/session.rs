@@ -224,7 +224,7 @@ impl PutSession {
     }
 
     /// Pauses before another attempt. Returns false if that attempt would be short of time.
-    async fn pause(&self, began: Instant, deadline: Instant) -> bool {
+    pub(super) async fn pause(&self, began: Instant, deadline: Instant) -> bool {
         let pause = poll_pause(began.elapsed());
         let has_time = Instant::now() + 2 * pause < deadline && !self.shards.session.is_closing();
         if has_time {
@@ -245,7 +245,7 @@ impl PutSession {
         }
     }
 
-    fn message(&self, shard: ShardId) -> v1::ObjectSession {
+    pub(super) fn message(&self, shard: ShardId) -> v1::ObjectSession {
         let namespace = self.shards.namespace.0;
         let version = Some(self.version.into());
         v1::ObjectSession { shard: shard.0, namespace, key: key_bytes(&self.key), version }

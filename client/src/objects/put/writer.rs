@@ -1,11 +1,16 @@
 //! The handle of one put. It divides its input into pages and publishes them.
 
 use super::{
+    ledger::check_length,
     page_writer::PageWriter,
+    room,
     session::{Keeper, PutSession},
     source::{FileWindow, Source},
 };
-use crate::objects::{Objects, error::ObjectError, limit::Limit, persist, types::ObjectStat};
+use crate::{
+    objects::{Objects, error::ObjectError, limit::Limit, persist, types::ObjectStat},
+    session::calls::Scope,
+};
 use bytes::{BufMut as _, Bytes};
 use quarry_wire::{
     object::{ObjectKey, PAGE_PAYLOAD_BYTES},
@@ -19,6 +24,7 @@ use std::{
     },
 };
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::task::AbortOnDropHandle;
 
 #[expect(clippy::cast_possible_truncation, reason = "a page has less than 4 MiB")]
 const PAGE_BYTES: usize = PAGE_PAYLOAD_BYTES as usize;
@@ -34,6 +40,8 @@ pub struct ObjectWriter {
     pages: Arc<PageWriter>,
     /// `None` once the session needs no abort.
     keeper: Option<Keeper>,
+    /// Runs [`room::report`] until all pages are stored.
+    reporter: AbortOnDropHandle<()>,
     /// The start of page `next`; shorter than a page between calls.
     buffer: Vec<u8>,
     next: u32,
@@ -43,17 +51,27 @@ pub struct ObjectWriter {
 }
 
 impl ObjectWriter {
-    pub(crate) async fn open(objects: &Objects, key: ObjectKey) -> Result<Self, ObjectError> {
+    /// Opens a put, and waits for room if its `length` is known.
+    pub(crate) async fn open(objects: &Objects, key: ObjectKey, length: Option<u64>) -> Result<Self, ObjectError> {
         let shared = &objects.shared;
         let options = &objects.options;
         options.check(objects.policy())?;
+        length.map(check_length).transpose()?;
         let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
         session.open(options, &objects.namespace.outage, objects.limit()?.step()).await?;
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
+        let keeper = pages.session.keep(move |error| halt.fail(error));
+        // A put of one page holds no room while it waits, so it saves the round trip.
+        let reserved = length.filter(|length| *length > PAGE_PAYLOAD_BYTES);
+        if let Some(length) = reserved {
+            pages.halt.guard(Box::pin(room::reserve(&pages, length, objects.limit()?))).await??;
+        }
+        let report = Scope::current().run(room::report(Arc::clone(&pages), reserved.unwrap_or(0)));
         Ok(Self {
             objects: objects.clone(),
-            keeper: Some(pages.session.keep(move |error| halt.fail(error))),
+            keeper: Some(keeper),
+            reporter: AbortOnDropHandle::new(shared.runtime.spawn(report)),
             pages,
             buffer: Vec::new(),
             next: 0,
@@ -175,6 +193,7 @@ impl ObjectWriter {
             self.flush(limit).await?;
         }
         let (length, checksum) = self.pages.drain().await?;
+        self.reporter.abort();
         let result = self.pages.session.publish(length, checksum, limit.step()).await;
         // A publish that is still on its way may succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {

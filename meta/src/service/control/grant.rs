@@ -174,7 +174,8 @@ impl Allocator {
             })?;
         }
         self.upgrader.ensure_durable(shard, deadline).await?;
-        let mut candidates = self.journals.candidates(shard, policy, slot_size, deadline).await?;
+        let for_pages = matches!(contents, Contents::Pages { .. });
+        let mut candidates = self.journals.candidates(shard, policy, slot_size, for_pages, deadline).await?;
         if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
             self.journals.limit_unuploaded(&mut candidates, policy, percent)?;
         }

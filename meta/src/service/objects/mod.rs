@@ -1,7 +1,8 @@
 //! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
-//! Both use `vanished` for uploaded objects that the origin may have lost.
+//! Both use `vanished` for uploaded objects that the origin may have lost. `room` shares the journals among puts.
 
 mod records;
+mod room;
 mod sessions;
 mod vanished;
 
@@ -20,8 +21,12 @@ use crate::{
     objects::Origins,
     service::rpc::{self, unexpected_outcome},
     shard::HostedShard,
-    space::grants::request_refused,
+    space::{
+        grants::request_refused,
+        journals::{Journals, Reservations},
+    },
 };
+use parking_lot::Mutex;
 use quarry_meta_state::shard::objects::ObjectRefusal;
 use quarry_proto::{
     convert::{self, required},
@@ -47,6 +52,8 @@ pub(crate) struct ObjectsService {
     pub(crate) allocator: Arc<Allocator>,
     pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) origins: Arc<Origins>,
+    pub(crate) journals: Arc<Journals>,
+    pub(crate) reservations: Mutex<Reservations>,
 }
 
 impl ObjectsService {
@@ -158,6 +165,15 @@ impl Objects for ObjectsService {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
         self.gate.call(self.open(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn reserve_room(
+        &self,
+        request: Request<v1::ReserveRoomRequest>,
+    ) -> Result<Response<v1::ReserveRoomReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.reserve(request.into_inner(), caller, deadline)).await
     }
 
     async fn grant_pages(&self, request: Request<v1::GrantWithRequest>) -> Result<Response<v1::GrantReply>, Status> {

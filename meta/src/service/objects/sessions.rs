@@ -172,13 +172,24 @@ impl ObjectsService {
         caller: &Caller,
         method: &str,
     ) -> Result<(&HostedShard, ObjectId), Refusal> {
+        let (shard, object) = self.own_session(session, caller, method)?;
+        shard.hosted.leads()?;
+        shard.check_history(object.namespace)?;
+        Ok((shard, object))
+    }
+
+    /// Parses a session of the caller.
+    pub(super) fn own_session(
+        &self,
+        session: v1::ObjectSession,
+        caller: &Caller,
+        method: &str,
+    ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let version = Version::try_from(required("version", session.version)?)?;
         caller.is_writer(version.writer, method)?;
         let shard = self.groups.shard(ShardId(session.shard))?;
         let namespace = NamespaceId(session.namespace);
         let key = self.key(shard, namespace, &session.key)?;
-        shard.hosted.leads()?;
-        shard.check_history(namespace)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
 }

@@ -18,9 +18,9 @@ use std::{
 };
 
 /// Prefix of `NoSpace::resource` if too few journals accept a slab.
-const JOURNALS: &str = "journals of data nodes";
+pub(super) const JOURNALS: &str = "journals of data nodes";
 /// Prefix of `NoSpace::resource` if too few journals have room in their share for pages that await an upload.
-const UNUPLOADED: &str = "journal share of unuploaded objects";
+pub(super) const UNUPLOADED: &str = "journal share of unuploaded objects";
 /// A slab takes at most 1/N of a journal's free space, so that concurrent writers can fill the journal completely.
 const ROOM_PARTS: u64 = 8;
 /// Maximum nodes described in a refusal, which must fit in a gRPC trailer.
@@ -96,7 +96,8 @@ impl Candidates {
         if !self.is_short(policy) {
             return Ok(());
         }
-        let advice = if may_free { "wait for uploads" } else { "persist or delete objects" };
+        let advice =
+            if may_free { "wait for other puts and uploads" } else { "persist the objects that await an upload" };
         let reasons = reasons.join(", ");
         Err(Refusal::NoSpace(v1::NoSpace {
             resource: format!("{UNUPLOADED} ({reasons}; {advice}, or raise journal.size or objects.unuploaded_share)"),
@@ -152,7 +153,7 @@ fn reason(node: NodeId, report: &JournalReport) -> String {
             format!("the journal of {node} has failed, check its disk and restart it: {:.200}", status.fault)
         }
         JournalReport::Status(_) => {
-            format!("the journal of {node} is full, delete values, raise journal.size or free its file system")
+            format!("the journal of {node} is full, raise journal.size, free its file system or add data nodes")
         }
     }
 }

@@ -2,12 +2,19 @@
 //!
 //! Heartbeats report the free space, so it can be out of date. The leader therefore queries the data nodes before it
 //! refuses a grant: a put that follows a delete must find the freed space.
+//!
+//! `reservations` shares the space among the puts of objects, by the `budget`s that `outlook` measures.
 
 mod admission;
+mod budget;
+mod outlook;
 mod pressure;
+mod reservations;
 
 pub(crate) use admission::{Admission, Candidates, unuploaded_share};
+pub(crate) use budget::check_fits;
 pub(crate) use pressure::Shortfalls;
+pub(crate) use reservations::{Outlook, Put, Reservations, Verdict};
 
 use crate::{
     datanodes::{
@@ -47,15 +54,24 @@ pub(crate) struct Journals {
     holders: Arc<Holders>,
     /// When each node's last answered query began. Locked during a round, so that waiting grants share the next one.
     queried_at: Mutex<BTreeMap<NodeId, Instant>>,
+    /// When a grant without room last found that other puts hold some.
+    rivals_seen_at: parking_lot::Mutex<Option<Instant>>,
     pub(crate) pressure: Pressure,
 }
 
 impl Journals {
     pub(crate) fn new(groups: Arc<Groups>, liveness: Arc<NodeLiveness>, holders: Arc<Holders>) -> Self {
-        Self { groups, liveness, holders, queried_at: Mutex::default(), pressure: Pressure::default() }
+        Self {
+            groups,
+            liveness,
+            holders,
+            queried_at: Mutex::default(),
+            rivals_seen_at: parking_lot::Mutex::default(),
+            pressure: Pressure::default(),
+        }
     }
 
-    /// The journals that may hold a slab with this policy and slot size.
+    /// The journals that may hold a slab with this policy and slot size. A slab `for_pages` waits for rival puts.
     ///
     /// # Errors
     /// [`Refusal`] if too few of them accept a slot.
@@ -64,6 +80,7 @@ impl Journals {
         shard: &HostedShard,
         policy: Policy,
         slot_size: SlotSize,
+        for_pages: bool,
         deadline: Instant,
     ) -> Result<Candidates, Refusal> {
         let reported = self.reported(shard, slot_size);
@@ -73,6 +90,7 @@ impl Journals {
             return Ok(reported);
         }
         let refusing: BTreeSet<NodeId> = reported.refusing().map(|(node, _)| node).collect();
+        let has_rivals = for_pages && self.has_rival_puts();
         // An order that a node acknowledges during the query may be missing from both its reply and the later state.
         let mut uncertain = self.with_orders(&refusing);
         uncertain.extend(self.refresh(refusing.clone(), deadline).await);
@@ -81,6 +99,8 @@ impl Journals {
         if !fresh.is_short(policy) {
             return Ok(fresh);
         }
+        // A journal that has filled during the query was not checked for room that may return.
+        uncertain.extend(fresh.refusing().map(|(node, _)| node).filter(|node| has_rivals || !refusing.contains(node)));
         let reclaimable = self.with_reclaimable_objects(&refusing);
         self.pressure.demand(&reclaimable, fresh.cost, Instant::now());
         // An eviction between the two checks has left orders.

@@ -107,7 +107,7 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
         let room = it.free_bytes.saturating_add(it.reserved_bytes);
         if it.state() != State::Failed && room < it.capacity_bytes / 100 * ROOM_PERCENT_MIN {
             warnings.push(format!(
-                "{journal} has {} left: delete values, raise journal.size, free its file system or add data nodes",
+                "{journal} has {} left: raise journal.size, free its file system or add data nodes",
                 size(room)
             ));
         }

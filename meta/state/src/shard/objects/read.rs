@@ -1,6 +1,6 @@
 //! Queries about objects. Each one reads an index, so its cost depends on its result and not on the shard's size.
 
-use super::{ObjectId, ObjectRecord, table::lowest_key};
+use super::{ObjectId, ObjectRecord, ObjectTerms, table::lowest_key};
 use crate::shard::{Shard, durable::Located};
 use quarry_wire::{
     ids::{NamespaceId, NodeId, Ordinal},
@@ -80,6 +80,24 @@ impl Shard {
     #[must_use]
     pub fn session_end(&self, id: &ObjectId) -> Option<LogTime> {
         self.objects.sessions.get(id).map(|session| session.end)
+    }
+
+    /// The options of an open session.
+    #[must_use]
+    pub fn session_terms(&self, id: &ObjectId) -> Option<&ObjectTerms> {
+        self.objects.sessions.get(id).map(|session| &session.terms)
+    }
+
+    /// Whether any open session has stored a page.
+    #[must_use]
+    pub fn has_session_with_pages(&self) -> bool {
+        self.objects.sessions.by_put().keys().any(|put| self.durable.catalog.pages_of(*put).next().is_some())
+    }
+
+    /// The bytes of all copies of the pages that can be evicted, now or after an upload that is due.
+    #[must_use]
+    pub fn reclaimable_object_bytes(&self, namespace: NamespaceId) -> u64 {
+        self.objects.table.usage(namespace).reclaimable_bytes
     }
 
     /// Lazily lists the manifests and tombstones whose keys start with `prefix` and follow `after`, in byte order.

@@ -26,7 +26,7 @@ const LARGEST: Layout = Layout::new(OBJECT_BYTES_MAX).expect("the limit is a val
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Session {
     pub(super) id: ObjectId,
-    terms: ObjectTerms,
+    pub(super) terms: ObjectTerms,
     pub(super) end: LogTime,
 }
 

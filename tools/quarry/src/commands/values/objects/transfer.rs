@@ -179,6 +179,7 @@ impl Transfers {
         let inherits = self.requested.content_type.is_none();
         let inherited = inherited.filter(|text| inherits && quarry_wire::object::is_content_type(text));
         let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
+        let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
         let objects = objects.with_options(options.progress(self.stored.clone()));
         let exists = match write(&mut input, &objects, &key, &self.is_interrupted).await? {
             Ok(stat) => return Ok(Copied { bytes: stat.length, stat, already: false }),

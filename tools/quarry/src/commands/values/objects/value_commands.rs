@@ -31,7 +31,7 @@ pub(in crate::commands::values) async fn put(
     format: Format,
 ) -> Result<(), Failure> {
     if args.replace {
-        let hint = "delete the object with quarry rm, then put it again";
+        let hint = "choose another key; quarry rm frees this one, but also deletes the object from the origin";
         return Err(Failure::usage("--replace does not apply to objects, which are never overwritten").hint(hint));
     }
     let single = args.key.is_some();

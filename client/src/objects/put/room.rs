@@ -1,0 +1,88 @@
+//! A put's part in sharing the journals' room: it reserves a known length, reports its progress, and gives way.
+//!
+//! The directory leader decides. A leader of an older release does not, and the put then proceeds without it.
+
+use super::page_writer::PageWriter;
+use crate::{
+    error::{CallError, PutError, untrusted},
+    objects::{
+        error::{ObjectError, is_transient, is_unimplemented, refuse_unimplemented},
+        limit::Limit,
+    },
+    session::control::{self, DIRECTORY},
+};
+use quarry_proto::v1::{
+    self,
+    reserve_room_reply::{Outcome, Proceed},
+    reserve_room_request::Phase,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// Interval of a running put's reports. A shorter put sends none.
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
+
+/// Waits until the put may store `length` bytes. The timeout starts anew while the puts and uploads ahead advance.
+pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: Limit) -> Result<(), ObjectError> {
+    let (began, mut deadline) = (Instant::now(), limit.step());
+    let mut last = None;
+    loop {
+        let wait = match send(pages, length, Phase::Waiting, deadline).await {
+            Ok(Outcome::Proceed(_)) => return Ok(()),
+            Ok(Outcome::Wait(wait)) => wait,
+            Ok(Outcome::GiveWay(resource)) => return Err(no_space(resource)),
+            // At the deadline, report the previous reply: it names the cause, and the timeout does not.
+            Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| error.into())),
+            Err(error) => return Err(error.into()),
+        };
+        if wait.advancing {
+            deadline = limit.step();
+        }
+        let error = no_space(wait.resource);
+        if !pages.session.pause(began, deadline).await {
+            return Err(error);
+        }
+        last = Some(error);
+    }
+}
+
+/// Reports the put's progress until it must give way, and then ends it. `length` is 0 without a reservation.
+pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
+    let session = &pages.session;
+    let deadline = || Instant::now() + session.shards.session.options.attempt_timeout;
+    let resource = loop {
+        let (stored_bytes, was_busy) = (pages.stored_bytes(), pages.is_busy());
+        if pages.halt.guard(sleep(REPORT_PERIOD)).await.is_err() {
+            return;
+        }
+        let is_stalled = was_busy && pages.stored_bytes() == stored_bytes;
+        match send(&pages, length, if is_stalled { Phase::Stalled } else { Phase::Writing }, deadline()).await {
+            Ok(Outcome::GiveWay(resource)) => break resource,
+            Ok(Outcome::Wait(wait)) if wait.advancing => pages.extend_deadlines(),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(key = %session.key, %error, "progress not reported"),
+        }
+    };
+    pages.halt.fail(no_space(resource));
+    // The application may not call its writer for a long time.
+    if let Err(error) = session.abort(deadline()).await {
+        tracing::debug!(key = %session.key, %error, "session not aborted");
+    }
+}
+
+async fn send(pages: &PageWriter, length: u64, phase: Phase, deadline: Instant) -> Result<Outcome, CallError> {
+    let (shards, key) = (&pages.session.shards, &pages.session.key);
+    let session = Some(pages.session.message(shards.shard_of(key)));
+    let request = v1::ReserveRoomRequest { session, length, stored_bytes: pages.stored_bytes(), phase: phase.into() };
+    let send =
+        |link, request| async move { control::objects(link).reserve_room(request).await.map_err(refuse_unimplemented) };
+    match Box::pin(shards.control().call_leader_over(DIRECTORY, "ReserveRoom", &request, deadline, send)).await {
+        Ok(reply) => reply.outcome.ok_or_else(|| untrusted("the reply has no outcome")),
+        Err(CallError::Refused(refusal)) if is_unimplemented(&refusal) => Ok(Outcome::Proceed(Proceed {})),
+        Err(error) => Err(error),
+    }
+}
+
+fn no_space(resource: String) -> ObjectError {
+    PutError::NoSpace { resource, retry_after: Some(REPORT_PERIOD) }.into()
+}
