@@ -13,4 +13,5 @@ mod repair;
 mod restores;
 mod support;
 mod upgrade;
+mod voters;
 mod writes;
