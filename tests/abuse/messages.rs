@@ -540,7 +540,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let (objects, stat) = uploaded_object(&fixture).await;
     let (namespace, key, etag) = (objects.info().id.0, Bytes::from_static(b"k"), stat.etag.clone().unwrap());
 
-    let mark = Some(v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal { generation: 1, number: 1 }) });
+    let mark = Some(v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal { generation: 1, number: 1 }), tag: 1 });
     let request = v1::StatOriginRequest { namespace, key: key.clone(), mark, fresh: false };
     send_with_mutants(node, "/quarry.v1.Origins/StatOrigin", &request, seed).await;
     let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, page: 0 };

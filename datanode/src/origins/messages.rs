@@ -56,7 +56,7 @@ pub(crate) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal>
 
 pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
     let mark = required("mark", mark)?;
-    Ok(MissMark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into() })
+    Ok(MissMark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into(), tag: mark.tag })
 }
 
 pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {

@@ -223,7 +223,7 @@ impl Node {
 
     /// Asks as a reader whose shard has seen `deletes` deletes.
     pub(crate) async fn stat(&self, key: &str, deletes: u64) -> Result<Option<v1::OriginObject>, Kind> {
-        let mark = v1::MissMark { shard: 1, deletes: Some(v1::Ordinal { generation: 1, number: deletes }) };
+        let mark = v1::MissMark { shard: 1, deletes: Some(v1::Ordinal { generation: 1, number: deletes }), tag: 0 };
         let request = v1::StatOriginRequest {
             namespace: NAMESPACE.0,
             key: key.to_owned().into(),

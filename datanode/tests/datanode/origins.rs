@@ -173,7 +173,7 @@ async fn many_readers_cause_one_request_for_the_policy_the_metadata_and_each_pag
 }
 
 #[tokio::test]
-async fn metadata_serves_no_caller_with_a_newer_mark_and_a_miss_is_not_cached() {
+async fn metadata_serves_no_caller_with_another_mark_and_a_miss_is_not_cached() {
     let rig = Rig::start(|_| {}).await;
     let a = rig.node(10).await;
     assert_eq!(a.stat("key", 5).await, Ok(None));
@@ -181,7 +181,7 @@ async fn metadata_serves_no_caller_with_a_newer_mark_and_a_miss_is_not_cached() 
     let first = a.stat("key", 5).await.unwrap();
     assert!(first.is_some());
     fs::remove_file(rig.path("origin/saved/key")).unwrap();
-    assert_eq!(a.stat("key", 4).await.unwrap(), first);
+    assert_eq!(a.stat("key", 5).await.unwrap(), first);
     assert_eq!(a.stat("key", 6).await, Ok(None));
     assert_eq!(a.stat("key", 5).await, Ok(None));
 }

@@ -266,6 +266,7 @@ impl MetaNode {
             origins,
             journals,
             reservations: parking_lot::Mutex::default(),
+            mark_secret: rand::random(),
         };
         let control = ControlService::new(
             Arc::clone(&gate),

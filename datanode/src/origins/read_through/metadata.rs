@@ -1,7 +1,10 @@
 //! Decides when an origin's earlier reply about a key may serve another caller. No I/O.
 //!
 //! A caller queries the origin after a miss in its shard. If the shard has removed a tombstone since the reply
-//! was requested, the reply may describe the deleted object. The caller's [`MissMark`] is then higher than the reply's.
+//! was requested, the reply may describe the deleted object. The caller's [`MissMark`] then differs from the reply's.
+//!
+//! Marks come from callers, unverified. A reply therefore serves only its own mark, never a lower one, and the tag keeps
+//! a caller from using a mark before the shard has issued it.
 
 use super::lru::Lru;
 use quarry_origin::Stored;
@@ -18,13 +21,8 @@ const ENTRY_BYTES: u64 = 1 << 10;
 pub(crate) struct MissMark {
     pub(crate) shard: ShardId,
     pub(crate) deletes: Ordinal,
-}
-
-impl MissMark {
-    /// Whether a reply that was requested with this mark may serve a caller with the mark `caller`.
-    pub(crate) fn covers(self, caller: Self) -> bool {
-        self.shard == caller.shard && self.deletes >= caller.deletes
-    }
+    /// 0 if the meta node or the client is of an older release.
+    pub(crate) tag: u64,
 }
 
 /// When and for whom a request was sent.
@@ -44,11 +42,11 @@ impl<K> Default for MetadataCache<K> {
 }
 
 impl<K: Ord> MetadataCache<K> {
-    /// The object and origin time of a request that was sent less than `age_max` before `caller` and covers it.
+    /// The object and origin time of a request that was sent less than `age_max` before `caller`, with its mark.
     pub(crate) fn get(&mut self, key: &K, caller: Requested, age_max: Duration) -> Option<(Stored, u64)> {
         let (requested, object, origin_ms) = self.0.get(key)?;
         let is_fresh = caller.at.saturating_duration_since(requested.at) < age_max;
-        (is_fresh && requested.mark.covers(caller.mark)).then(|| (object.clone(), *origin_ms))
+        (is_fresh && requested.mark == caller.mark).then(|| (object.clone(), *origin_ms))
     }
 
     /// Records the reply to a head request, unless a later request has overtaken it.
@@ -84,15 +82,16 @@ mod tests {
     }
 
     fn requested(at: Instant, shard: u32, number: u64) -> Requested {
-        Requested { at, mark: MissMark { shard: ShardId(shard), deletes: Ordinal { number, ..Ordinal::default() } } }
+        let deletes = Ordinal { number, ..Ordinal::default() };
+        Requested { at, mark: MissMark { shard: ShardId(shard), deletes, tag: 0 } }
     }
 
     #[test]
-    fn a_reply_serves_only_callers_whose_mark_it_covers_until_it_is_too_old() {
+    fn a_reply_serves_only_callers_with_its_mark_until_it_is_too_old() {
         let (mut cache, start) = (MetadataCache::default(), Instant::now());
         cache.record("key", requested(start, 1, 7), Some(&object("a")), 0);
         let mut serves = |at, shard, number| cache.get(&"key", requested(at, shard, number), AGE_MAX).is_some();
-        assert!(serves(start, 1, 7) && serves(start + AGE_MAX / 2, 1, 6));
+        assert!(serves(start, 1, 7) && serves(start + AGE_MAX / 2, 1, 7) && !serves(start, 1, 6));
         assert!(!serves(start, 1, 8) && !serves(start, 2, 0) && !serves(start + AGE_MAX, 1, 7));
         assert_eq!(cache.get(&"key", requested(start, 1, 7), Duration::ZERO), None);
     }

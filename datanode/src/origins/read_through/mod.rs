@@ -96,11 +96,9 @@ impl ReadThrough {
         if let Some(head) = self.cached_head(&namespace, &key, mark) {
             return Ok(messages::head_reply(head));
         }
-        let scope = namespace.scope;
-        let fits =
-            |flight: &(Scope, ObjectKey, MissMark)| (flight.0, &flight.1) == (scope, &key) && flight.2.covers(mark);
-        let head = Arc::clone(self).head(namespace, key.clone(), mark);
-        let (head, is_shared) = self.heads.join((scope, key.clone(), mark), fits, head, deadline).await;
+        let flight = (namespace.scope, key.clone(), mark);
+        let head = Arc::clone(self).head(namespace, key, mark);
+        let (head, is_shared) = self.heads.join(flight.clone(), |running| *running == flight, head, deadline).await;
         if is_shared {
             metrics::metadata_lookup(Lookup::Shared);
         }

@@ -1,6 +1,7 @@
 //! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
 //! Both use `vanished` for uploaded objects that the origin may have lost. `room` shares the journals among puts.
 
+mod mark;
 mod records;
 mod room;
 mod sessions;
@@ -54,6 +55,8 @@ pub(crate) struct ObjectsService {
     pub(crate) origins: Arc<Origins>,
     pub(crate) journals: Arc<Journals>,
     pub(crate) reservations: Mutex<Reservations>,
+    /// Keys the tags of miss marks. It never leaves this process.
+    pub(crate) mark_secret: [u8; 16],
 }
 
 impl ObjectsService {

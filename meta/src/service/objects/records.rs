@@ -1,6 +1,6 @@
 //! The calls about manifests and tombstones. The reads share read-index rounds with `Resolve`.
 
-use super::{ObjectsService, refused};
+use super::{ObjectsService, mark::miss_mark, refused};
 use crate::{
     service::{
         messages,
@@ -168,7 +168,7 @@ impl ObjectsService {
                 ..info(shard, record, now)
             };
             let item = |key| Item { info: state.object(namespace, key).map(|record| describe(record)) };
-            let mark = v1::MissMark { shard: shard.id.0, deletes: Some(state.removals().into()) };
+            let mark = miss_mark(&self.mark_secret, shard.id, state.removals().into());
             (keys.iter().map(item).collect(), mark, state.log_time().0)
         };
         let (items, mark, applied_ms) = shard.hosted.read_linearized(deadline, read).await?;
