@@ -7,6 +7,7 @@
 mod leaders;
 mod load;
 mod lost_folders;
+mod outdated;
 mod recovery;
 mod restarts;
 mod snapshots;

@@ -10,6 +10,7 @@
 //! or from a URL: `quarry://meta-1:7100,meta-2:7100,meta-3:7100?uuid=0011..&root=..&credentials=..`.
 //! Both forms reject unknown keys.
 
+use super::cluster_file;
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{ids::ClusterUuid, keyring::Keyring, signed::PublicKey};
 use serde::Deserialize;
@@ -154,12 +155,18 @@ impl Cluster {
         }
     }
 
-    /// Reads a cluster file.
+    /// Reads a cluster file. A client of this cluster reads the file again when meta nodes fail, and takes new
+    /// addresses from it, unless the caller has changed `metas`.
     ///
     /// # Errors
     /// [`ClusterError`] if the file is unreadable or invalid.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ClusterError> {
-        let path = path.as_ref();
+        let cluster = Self::read(path.as_ref())?;
+        cluster_file::remember(&cluster, path.as_ref());
+        Ok(cluster)
+    }
+
+    pub(super) fn read(path: &Path) -> Result<Self, ClusterError> {
         let text =
             std::fs::read_to_string(path).map_err(|source| ClusterError::File { path: path.to_owned(), source })?;
         let mut cluster = Self::from_toml(&text)?;

@@ -1,6 +1,7 @@
 //! The client handle: connecting, namespace management, statistics and shutdown.
 
 pub(crate) mod cluster;
+pub(crate) mod cluster_file;
 pub(crate) mod host;
 pub(crate) mod shared;
 
@@ -95,13 +96,21 @@ impl Client {
     /// Opens a namespace by name.
     ///
     /// # Errors
-    /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist.
+    /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist. Only the directory's leader
+    /// can tell that.
     pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
         let deadline = self.session().deadline()?;
         if let Some(found) = self.cached_namespace(name) {
             return Ok(found);
         }
-        calls::call(self.session(), "namespace", self.session().control.describe(deadline)).await?;
+        let control = &self.session().control;
+        let refresh = async {
+            // Any replica can show that a namespace exists, because none is ever removed.
+            control.describe(deadline).await?;
+            let is_known = control.view().read().namespace(name).is_some();
+            if is_known { Ok(()) } else { control.describe_confirmed(deadline).await }
+        };
+        calls::call(self.session(), "namespace", refresh).await?;
         let unknown = || CallError::UnknownNamespace { what: name.to_owned() };
         self.cached_namespace(name).ok_or_else(|| unknown().into())
     }
@@ -156,10 +165,10 @@ impl Client {
     /// Lists all namespaces, sorted by name.
     ///
     /// # Errors
-    /// [`NamespaceError::Call`] if the cluster does not answer.
+    /// [`NamespaceError::Call`] if the directory has no leader, because another node's list may be outdated.
     pub async fn list_namespaces(&self) -> Result<Vec<NamespaceInfo>, NamespaceError> {
         let session = self.session();
-        calls::call(session, "list_namespaces", session.control.describe(session.deadline()?)).await?;
+        calls::call(session, "list_namespaces", session.control.describe_confirmed(session.deadline()?)).await?;
         Ok(session.control.view().read().namespaces().cloned().collect())
     }
 

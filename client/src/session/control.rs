@@ -6,6 +6,7 @@
 use crate::{
     client::{
         cluster::Cluster,
+        cluster_file::ConfiguredMetas,
         host::{Clock, Entropy},
     },
     error::CallError,
@@ -23,6 +24,7 @@ use quarry_cluster::{
     AttemptError, AttemptFailure, AttemptLimit, Caller, Channels, LeaderSearch, Leaders, Link, with_timeout,
 };
 use quarry_proto::{
+    confirmation::demand_majority,
     refusal::Refusal,
     v1::{
         self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
@@ -88,7 +90,7 @@ pub(crate) fn stripes(link: Link) -> StripesClient<Link> {
 /// The control-plane client: channels, cached leaders and the cluster view.
 #[derive(Debug)]
 pub(crate) struct Control {
-    cluster: Cluster,
+    configured: ConfiguredMetas,
     /// Timeout of one attempt.
     attempt: Duration,
     clock: Arc<dyn Clock>,
@@ -119,7 +121,7 @@ impl Control {
         // Start at a random meta node to spread the load.
         let next_meta = AtomicUsize::new(usize::try_from(entropy.bits() % 1024).expect("below 1024"));
         Ok(Self {
-            cluster,
+            configured: ConfiguredMetas::new(cluster),
             attempt: options.attempt_timeout,
             clock,
             entropy,
@@ -230,7 +232,7 @@ impl Control {
     /// The meta nodes that the cluster reported, or the configured ones if it has reported none.
     fn metas(&self) -> Vec<String> {
         let described: Vec<String> = self.view.read().metas().map(str::to_owned).collect();
-        if described.is_empty() { self.cluster.metas.clone() } else { described }
+        if described.is_empty() { self.configured.addresses() } else { described }
     }
 
     /// One attempt at one meta node.
@@ -337,6 +339,17 @@ impl Control {
             DescribeError::Call(fault) => fault.into_error(&call.contacted.unreachable()),
             DescribeError::Rejected(error) => error,
         })
+    }
+
+    /// Like [`Control::describe`], but the view then has every change that was acknowledged before the call.
+    pub(crate) async fn describe_confirmed(&self, deadline: Instant) -> Result<(), CallError> {
+        let request = v1::DescribeRequest { seen: self.view.read().seen() };
+        let send = |link, mut request: Request<v1::DescribeRequest>| async move {
+            demand_majority(request.metadata_mut());
+            meta(link).describe(request).await
+        };
+        let reply = Box::pin(self.call_leader_over(DIRECTORY, "Describe", &request, deadline, send)).await?;
+        self.apply_describe(reply)
     }
 
     fn apply_describe(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
@@ -525,7 +538,7 @@ impl<'a> MetaCall<'a> {
     }
 
     fn rotated_candidates(&self) -> Vec<String> {
-        let mut candidates = self.control.view.read().candidates(&self.control.cluster.metas);
+        let mut candidates = self.control.view.read().candidates(&self.control.configured.addresses());
         let offset = self.offset.get_or_init(|| self.control.next_meta.fetch_add(1, Ordering::Relaxed));
         let first = offset % candidates.len();
         candidates.rotate_left(first);
@@ -543,6 +556,7 @@ impl Caller<Fault> for MetaCall<'_> {
     }
 
     fn record(&mut self, address: &str, fault: &Fault) {
+        self.control.configured.reread();
         self.contacted.record(address, fault);
         let summary = self.contacted.summary(self.group, &self.control.metas());
         let error = summary.map_or_else(|| fault.to_string(), |summary| format!("{summary}; {fault}"));
@@ -564,6 +578,7 @@ impl Caller<DescribeError> for MetaCall<'_> {
     }
 
     fn record(&mut self, address: &str, error: &DescribeError) {
+        self.control.configured.reread();
         if let DescribeError::Call(fault) = error {
             self.contacted.record(address, fault);
         }

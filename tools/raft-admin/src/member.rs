@@ -335,6 +335,7 @@ async fn query_status(
 async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (_, answers) = query_status(target).await?;
     let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    admin::lag::warn(&admin::lag::unconfirmed_groups(&replies), format);
     let groups = replies.iter().map(|reply| reply.groups.len()).max().unwrap_or(0);
     let view = directory_view(&replies);
     let in_progress = view.and_then(|it| it.change_under_way.as_ref());
@@ -388,6 +389,7 @@ async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
     let view = directory_view(&replies);
     let in_progress = view.and_then(|it| it.change_under_way.as_ref());
     let done = view.and_then(|it| it.change_done.as_ref());
+    admin::lag::warn(&admin::lag::unconfirmed_groups(&replies), format);
     line(match format {
         Format::Json => json!({ "under_way": in_progress.map(as_json), "done": done.map(as_json) }).to_string(),
         Format::Text => match (in_progress, done) {

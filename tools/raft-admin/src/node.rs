@@ -212,6 +212,7 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
     let leader = |group| admin::leader_of(replies.iter().copied(), group).map(|node| node.0);
     let view = replies.iter().find(|it| Some(it.node) == leader(admin::DIRECTORY)).or_else(|| replies.first());
     let Some(view) = view else { return Err(admin::no_reply_failure(&answers)) };
+    admin::lag::warn(&admin::lag::unconfirmed_groups(&replies), format);
     let late_after_ms = admin::late_after_ms(view);
     // Use only the rows from each shard's leader.
     let space: Vec<&v1::SpaceStatus> =

@@ -149,6 +149,10 @@ async fn visit(
     if let Some(adopter) = decider.adopter {
         adopter.close().await;
     }
+    if tally.selected == 0 {
+        // A lagging node may not know that a shard has durable values.
+        survey.warn_of_lag(format);
+    }
     match filter.namespace {
         Some(name) if tally.selected == 0 && !has_name(&names, name) && name.parse::<u32>().is_err() => {
             Err(no_namespace(name))

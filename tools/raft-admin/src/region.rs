@@ -38,7 +38,7 @@ pub(crate) async fn run(command: RegionCommand, format: Format) -> Result<ExitCo
 
 async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = crate::configured_metas(target)?;
-    let known = known(target, &trust, &metas).await?;
+    let known = Known::of(regions::current(&trust, &metas, target.timeout, format).await?);
     line(match format {
         Format::Json => as_json(&known).to_string(),
         Format::Text => as_text(&known),

@@ -3,7 +3,7 @@
 use crate::ClusterArgs;
 use quarry::{
     admin::{self, durability::Durability, durable::DurableShard},
-    exit::Failure,
+    exit::{Failure, Format},
 };
 use quarry_proto::v1;
 use quarry_trust::Trust;
@@ -27,6 +27,11 @@ impl Survey {
 
     pub(crate) fn durable_shards(&self) -> Vec<DurableShard<'_>> {
         DurableShard::all(&self.replies)
+    }
+
+    /// Warns if the replies may be outdated.
+    pub(crate) fn warn_of_lag(&self, format: Format) {
+        admin::lag::warn(&admin::lag::unconfirmed_groups(&Vec::from_iter(&self.replies)), format);
     }
 
     /// Whether `node` is a known data node that is not decommissioned.

@@ -36,7 +36,7 @@ pub(crate) enum RevocationCommand {
 pub(crate) async fn certificate(command: CertificateCommand, format: Format) -> Result<ExitCode, Failure> {
     let CertificateCommand::List(target) = command;
     let (metas, trust) = crate::configured_metas(&target)?;
-    let newest = regions::newest(&trust, &metas, target.timeout).await?;
+    let newest = regions::current(&trust, &metas, target.timeout, format).await?;
     let (certificates, number) = revocations::certificates(&newest);
     line(match format {
         Format::Json => {

@@ -1,10 +1,12 @@
-//! The `quarry-confirmation` header, by which a `Resolve` accepts the leader lease in place of a read-index round.
+//! The `quarry-confirmation` header, by which a `Resolve` accepts the leader lease in place of a read-index round,
+//! and a `Describe` demands such a round.
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// The header's name.
 pub const HEADER: &str = "quarry-confirmation";
 const LEADER_LEASE: &str = "leader-lease";
+const MAJORITY: &str = "majority";
 
 /// How a shard leader establishes that it still leads before it answers a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,6 +31,17 @@ impl Confirmation {
             headers.insert(HEADER, MetadataValue::from_static(LEADER_LEASE));
         }
     }
+}
+
+/// Makes a `Describe` fail at any node but the directory's confirmed leader. An older server ignores this.
+pub fn demand_majority(headers: &mut MetadataMap) {
+    headers.insert(HEADER, MetadataValue::from_static(MAJORITY));
+}
+
+/// Whether a call has the header of [`demand_majority`].
+#[must_use]
+pub fn is_majority_demanded(headers: &MetadataMap) -> bool {
+    headers.get(HEADER).is_some_and(|value| value == MAJORITY)
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use quarry_meta_state::{
     shard::{ColdCommand, DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms},
 };
 use quarry_proto::{
-    confirmation::Confirmation,
+    confirmation::{Confirmation, is_majority_demanded},
     convert,
     refusal::Refusal,
     v1::{self, control_server::Control},
@@ -77,7 +77,16 @@ impl ControlService {
 #[tonic::async_trait]
 impl Control for ControlService {
     async fn describe(&self, request: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
-        self.gate.call(async { describe(&self.config, &self.groups, request.into_inner()) }).await
+        let deadline = self.gate.deadline(&request);
+        self.gate
+            .call(async {
+                if is_majority_demanded(request.metadata()) {
+                    self.groups.ensure_bootstrapped()?;
+                    self.groups.directory.read_linearized(deadline, |_, _| ()).await?;
+                }
+                describe(&self.config, &self.groups, request.into_inner())
+            })
+            .await
     }
 
     async fn create_namespace(

@@ -7,6 +7,7 @@ mod checkup;
 pub mod durability;
 pub mod durable;
 mod health;
+pub mod lag;
 pub mod members;
 mod objects;
 mod outsiders;

@@ -3,9 +3,12 @@
 //! The list comes from the most up-to-date meta node. A rotation goes to the data node, which replies once the old key
 //! is invalid and the directory has recorded the new one.
 
-use crate::admin::{CallError, call};
+use crate::{
+    admin::{CallError, DIRECTORY, call, lag, members},
+    exit::Format,
+};
 use quarry_fabric::FabricAddress;
-use quarry_proto::v1;
+use quarry_proto::{confirmation::demand_majority, v1};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
     ids::{FeedNumber, NodeId},
@@ -82,6 +85,30 @@ pub fn reader_address(record: &RegionRecord) -> String {
 /// The last [`CallError`] if none answered.
 pub async fn known(trust: &Trust, metas: &[String], deadline: Duration) -> Result<Known, CallError> {
     newest(trust, metas, deadline).await.map(Known::of)
+}
+
+/// Fetches the directory's state from its leader. Without one, it warns and returns the [`newest`] state.
+///
+/// # Errors
+/// The last [`CallError`] if no meta node answered.
+pub async fn current(
+    trust: &Trust,
+    metas: &[String],
+    deadline: Duration,
+    format: Format,
+) -> Result<v1::Changes, CallError> {
+    let confirmed = members::call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
+        let mut request = members::request(v1::DescribeRequest { seen: None }, timeout);
+        demand_majority(request.metadata_mut());
+        v1::control_client::ControlClient::new(calls)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .describe(request)
+            .await
+    });
+    match confirmed.await {
+        Ok(reply) => Ok(reply.changes.unwrap_or_default()),
+        Err(_) => newest(trust, metas, deadline).await.inspect(|_| lag::warn(&[DIRECTORY], format)),
+    }
 }
 
 /// Fetches the directory's state from all meta nodes concurrently and returns the newest.

@@ -59,6 +59,7 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
                 }
             }
         }
+        admin::lag::warn(&now.unconfirmed_groups, format);
         if args.once {
             return Ok(());
         }
@@ -75,6 +76,7 @@ struct Reading {
     journals: BTreeMap<String, v1::JournalStatus>,
     durable: Vec<v1::DurableStatus>,
     objects: Result<ObjectCounts, admin::CallError>,
+    unconfirmed_groups: Vec<u32>,
 }
 
 async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
@@ -86,6 +88,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
     let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();
+    let unconfirmed_groups = admin::lag::unconfirmed_groups(&Vec::from_iter(answers.iter().flatten()));
     let replies = metas.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
     let objects = ObjectCounts::fetch(trust, replies, CALL_TIMEOUT).await;
     for (address, answer) in metas.into_iter().zip(answers) {
@@ -109,7 +112,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         };
         processes.insert(address, ("datanode", node, scraped));
     }
-    Ok(Reading { at: Instant::now(), processes, journals, durable, objects })
+    Ok(Reading { at: Instant::now(), processes, journals, durable, objects, unconfirmed_groups })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
@@ -344,6 +347,7 @@ mod tests {
     #[test]
     fn an_unreachable_process_gets_an_error_row() {
         let reading = |process| Reading {
+            unconfirmed_groups: Vec::new(),
             at: Instant::now(),
             processes: BTreeMap::from([("m:1".to_owned(), process)]),
             journals: BTreeMap::new(),
