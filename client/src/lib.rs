@@ -56,7 +56,7 @@ pub use namespace::pins::Pin;
 pub use namespace::put_options::PutOptions;
 pub use namespace::reserve::{Reserved, ReservedMany};
 pub use objects::{
-    Deletion, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects,
+    Deletion, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects,
     ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, Progress,
 };
 pub use options::{Options, with_deadline};

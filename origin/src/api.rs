@@ -97,12 +97,13 @@ pub struct ListRequest<'a> {
     pub limit: u32,
 }
 
-/// One page of a listing. Directories and names that are not valid keys are left out. It may be short or empty
-/// although keys follow.
+/// One page of a listing. It has no directories, and may be short or empty although keys follow.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     /// The objects in byte order of their keys.
     pub entries: Vec<Entry>,
+    /// The other names of this page, in byte order. Those after the last entry may appear again on the next page.
+    pub left_out: Vec<LeftOut>,
     /// `None` if no keys follow.
     pub resume: Option<String>,
 }
@@ -116,6 +117,15 @@ pub struct Entry {
     pub etag: String,
     /// Its length in bytes.
     pub length: u64,
+}
+
+/// A listed name that Quarry cannot read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeftOut {
+    /// The name, without the origin's prefix.
+    pub name: String,
+    /// The reason.
+    pub why: String,
 }
 
 /// The object that an upload creates.

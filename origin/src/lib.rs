@@ -10,6 +10,7 @@ mod check;
 mod cloud;
 mod common;
 mod folder;
+mod names;
 mod s3;
 mod settings;
 

@@ -5,6 +5,7 @@
 mod crashes;
 mod deletes;
 mod life;
+mod listings;
 mod marks;
 mod outages;
 mod proxy;

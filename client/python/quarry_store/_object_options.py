@@ -61,6 +61,7 @@ class Terms:
     content_type: str | None = None
     wait_for_origin: bool | Seconds | None = None
     timeout: float | None = None
+    cluster_only: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.wait_for_origin, bool):

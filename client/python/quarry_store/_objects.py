@@ -5,6 +5,7 @@ import mmap
 import operator
 import os
 import re
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from stat import S_ISREG
@@ -190,6 +191,11 @@ def delete(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Lite
         return (yield from step(self._with(timeout=timeout).delete(key)))
 
 
+def _warn_of(left_out: Iterable[tuple[str, str]]) -> None:
+    for name, why in left_out:
+        warnings.warn(f"the origin's object {name!r} is left out: {why}", RuntimeWarning, stacklevel=3)
+
+
 class Objects(_Base):
     """A namespace of objects. Threads may share it. A `timeout` bounds each step of a transfer, in seconds."""
 
@@ -217,18 +223,25 @@ class Objects(_Base):
         for span in opened.chunks(opened.clip(start, end)):
             yield complete(opened.read(span))
 
-    def scan(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[ObjectStat]:
-        """Yields the objects of the cluster and the origin whose keys start with `prefix`, in byte order."""
-        native, after = self._with(timeout=timeout), None
+    def scan(
+        self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None
+    ) -> Iterator[ObjectStat]:
+        """Yields the objects of the cluster and the origin whose keys start with `prefix`, in byte order.
+
+        `cluster_only` does not ask the origin, and so works while that is down. Each of the origin's objects that
+        Quarry cannot read causes a `RuntimeWarning`.
+        """
+        native, after = self._native.with_options(Terms(timeout=timeout, cluster_only=cluster_only)), None
         while True:
-            entries, after = native.list(prefix, after).wait()
+            entries, left_out, after = native.list(prefix, after).wait()
+            _warn_of(left_out)
             yield from (ObjectStat(**fields) for fields in entries)
             if after is None:
                 return
 
-    def list(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[str]:
+    def list(self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None) -> Iterator[str]:
         """Yields the keys of `scan`."""
-        return (entry.key for entry in self.scan(prefix, timeout=timeout))
+        return (entry.key for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))
 
 
 class AsyncObjects(_Base):
@@ -258,17 +271,20 @@ class AsyncObjects(_Base):
         for span in opened.chunks(opened.clip(start, end)):
             yield await complete_async(opened.read(span))
 
-    async def scan(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[ObjectStat]:
+    async def scan(
+        self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None
+    ) -> AsyncIterator[ObjectStat]:
         """See `Objects.scan`."""
-        native = self._with(timeout=timeout)
+        native = self._native.with_options(Terms(timeout=timeout, cluster_only=cluster_only))
         after: str | None = None
         while True:
-            entries, after = await run(native.list(prefix, after))
+            entries, left_out, after = await run(native.list(prefix, after))
+            _warn_of(left_out)
             for fields in entries:
                 yield ObjectStat(**fields)
             if after is None:
                 return
 
-    def list(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[str]:
+    def list(self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None) -> AsyncIterator[str]:
         """See `Objects.list`."""
-        return (entry.key async for entry in self.scan(prefix, timeout=timeout))
+        return (entry.key async for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))

@@ -347,6 +347,18 @@ def test_a_forked_child_leaves_the_put_of_its_parent_intact(cluster: LocalCluste
     assert objects.get("key") == b"before after"
 
 
+def test_a_listing_warns_of_unreadable_names_and_can_skip_the_origin(objects: Objects, origin: Path) -> None:
+    objects.put("ours", b"ours", wait_for_origin=True)
+    for name in ["notes.", "line\nbreak"]:
+        (origin / name).write_bytes(b"theirs")
+    with pytest.warns(RuntimeWarning, match="break' is left out"):
+        assert list(objects.list()) == ["notes.", "ours"]
+    assert objects.get("notes.") == b"theirs"
+    with pytest.raises(qs.InvalidArgumentError, match="ends with a dot"):
+        objects.put("new.", b"")
+    assert list(objects.list(cluster_only=True)) == ["ours"]
+
+
 def test_a_get_starts_over_if_the_origins_object_was_replaced(objects: Objects, origin: Path) -> None:
     origin.mkdir(exist_ok=True)
     (origin / "key").write_bytes(bytes(2 * PAGE))

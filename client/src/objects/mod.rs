@@ -27,7 +27,7 @@ pub use get::object::Object;
 pub use get::stream::ObjectStream;
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
-pub use types::{Deletion, ObjectPage, ObjectStat, OriginCheck, OriginStep};
+pub use types::{Deletion, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep};
 
 use crate::{
     client::shared::Shared,
@@ -188,7 +188,7 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Origin`] if the origin cannot be queried; [`ObjectError::Expired`] if the object's bytes are gone.
     pub async fn open(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = ObjectKey::for_reading(key);
         self.call("open_object", async { self.open_key(&key?).await }).await
     }
 
@@ -197,7 +197,7 @@ impl Objects {
     /// # Errors
     /// As for [`open`](Self::open) and [`Object::read`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = ObjectKey::for_reading(key);
         self.call("get_object", async {
             let key = key?;
             match self.get_once(&key).await {
@@ -213,17 +213,19 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Origin`] if the cluster does not know the key and the origin cannot be queried.
     pub async fn stat(&self, key: impl AsRef<[u8]>) -> Result<Option<ObjectStat>, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = ObjectKey::for_reading(key);
         self.call("stat_object", async { Ok(self.find(&key?, self.limit()?).await?.0) }).await
     }
 
     /// Lists the objects of the cluster and the origin whose keys start with `prefix` and sort after `after`.
     ///
     /// `limit` is clamped to the range 1 to 1,000. A short page is not necessarily the last: check
-    /// [`ObjectPage::after`]. There is no common snapshot across shards, the origin or pages.
+    /// [`ObjectPage::after`]. There is no common snapshot across shards, the origin or pages. The origin's
+    /// objects that Quarry cannot read are named in [`ObjectPage::left_out`].
     ///
     /// # Errors
     /// [`ObjectError::Origin`] or [`ObjectError::Call`] if the origin or a shard does not answer.
+    /// [`ObjectOptions::cluster_only`] lists without the origin.
     pub async fn list(
         &self,
         prefix: impl AsRef<[u8]>,
@@ -282,6 +284,7 @@ impl Objects {
             }
             Some(Record::Object(stat)) => Some(stat),
             Some(Record::Tombstone { .. }) => None,
+            None if self.options.cluster_only => None,
             None => self.stat_origin(key, mark, limit.step()).await?,
         };
         Ok((stat, mark))

@@ -112,6 +112,7 @@ pub struct ObjectOptions {
     pub(crate) expected_length: Option<u64>,
     pub(crate) progress: Option<Progress>,
     pub(crate) timeout: Option<Duration>,
+    pub(crate) cluster_only: bool,
 }
 
 impl ObjectOptions {
@@ -168,6 +169,13 @@ impl ObjectOptions {
     /// each step without progress, not a whole transfer.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
+        self
+    }
+
+    /// Makes lists, stats and reads ignore the objects that only the origin knows, so that they work while it is down.
+    /// An uploaded object without pages is still read from the origin.
+    pub const fn cluster_only(mut self, cluster_only: bool) -> Self {
+        self.cluster_only = cluster_only;
         self
     }
 

@@ -94,22 +94,26 @@ impl Shards {
             if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
         };
         let method = if persist { "PersistObjects" } else { "StatObjects" };
+        // A shard never has a key that only other programs can write, and refuses it.
+        let writable: Vec<&ObjectKey> = keys.iter().copied().filter(|key| key.is_writable()).collect();
         let (recheck, awaited) = (query == Query::Recheck, query == Query::Await);
-        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, keys) };
+        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &writable) };
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
-        if reply.items.len() != keys.len() {
-            return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
+        if reply.items.len() != writable.len() {
+            return Err(untrusted(&format!("expected {} results, found {}", writable.len(), reply.items.len())));
         }
-        let decode = |(key, item): (&&ObjectKey, v1::stat_objects_reply::Item)| {
-            let refusal = item.info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
-            let record = item.info.map(Record::decode).transpose()?;
+        let mut items = reply.items.into_iter();
+        let decode = |key: &&ObjectKey| {
+            let info = if key.is_writable() { items.next().and_then(|item| item.info) } else { None };
+            let refusal = info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
+            let record = info.map(Record::decode).transpose()?;
             if record.as_ref().is_some_and(|record| record.key() != *key) {
                 return Err(untrusted(&format!("the result for {key} describes another object")));
             }
             Ok(Lookup { record, mark: reply.mark, refusal })
         };
-        keys.iter().zip(reply.items).map(decode).collect()
+        keys.iter().map(decode).collect()
     }
 
     /// Lists the records of one shard. The flag is true if more follow.

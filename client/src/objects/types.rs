@@ -50,6 +50,18 @@ pub struct ObjectPage {
     pub entries: Vec<ObjectStat>,
     /// The `after` argument for the next page, or `None` on the last page.
     pub after: Option<ObjectKey>,
+    /// The origin's objects in this page's range that Quarry cannot read. A copy of `entries` lacks them.
+    pub left_out: Vec<LeftOut>,
+}
+
+/// An object of the origin that Quarry cannot read, usually because its name is no key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct LeftOut {
+    /// Its name. **It is not safe as a path**, and may have control characters.
+    pub name: String,
+    /// The reason.
+    pub why: String,
 }
 
 /// The result of a delete.

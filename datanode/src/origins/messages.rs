@@ -2,7 +2,7 @@
 
 use super::{failure, read_through::metadata::MissMark};
 use bytes::Bytes;
-use quarry_origin::{Change, HeadReply, Listing, Stored, Upload};
+use quarry_origin::{Change, Entry, HeadReply, LeftOut, Listing, Stored, Upload};
 use quarry_proto::{
     convert::required,
     objects,
@@ -70,12 +70,14 @@ pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
 }
 
 pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
-    let entries = listing.entries.into_iter().map(|entry| v1::list_origin_reply::Entry {
-        key: Bytes::copy_from_slice(entry.key.as_ref()),
-        etag: entry.etag,
-        length: entry.length,
-    });
-    v1::ListOriginReply { failure: None, entries: entries.collect(), resume: listing.resume.unwrap_or_default().into() }
+    let mut reply = v1::ListOriginReply { resume: listing.resume.unwrap_or_default().into(), ..Default::default() };
+    for Entry { key, etag, length } in listing.entries {
+        let list = if key.is_writable() { &mut reply.entries } else { &mut reply.read_only };
+        list.push(v1::list_origin_reply::Entry { key: Bytes::copy_from_slice(key.as_ref()), etag, length });
+    }
+    let left_out = |LeftOut { name, why }| v1::list_origin_reply::LeftOut { name, why };
+    reply.left_out = listing.left_out.into_iter().map(left_out).collect();
+    reply
 }
 
 pub(crate) fn change_reply(change: Change) -> v1::ChangeReply {

@@ -6,6 +6,7 @@ use crate::{
     cloud::{Element, Page, PageRequest, Pager, Request, unquoted},
 };
 use http::Method;
+use percent_encoding::percent_decode_str;
 
 impl Pager for Azure {
     const CAN_SEEK: bool = false;
@@ -22,12 +23,15 @@ impl Pager for Azure {
             };
             let document = self.client.send(request).await?.success(&self.name)?.document("EnumerationResults").await?;
             let blobs = document.all("Blobs").flat_map(|blobs| blobs.all("Blob").chain(blobs.all("BlobPrefix")));
-            let name =
-                |blob: &Element| Some((blob.child("Name").filter(|it| !it.is_encoded)?.text.clone(), object(blob)));
+            let name = |blob: &Element| Some((decoded(blob.child("Name")?), object(blob)));
             let next = Some(document.get("NextMarker")).filter(|marker| !marker.is_empty()).map(str::to_owned);
             Ok(Page { names: blobs.filter_map(name).collect(), next, is_in_byte_order: false })
         })
     }
+}
+
+fn decoded(name: &Element) -> String {
+    if name.is_encoded { percent_decode_str(&name.text).decode_utf8_lossy().into_owned() } else { name.text.clone() }
 }
 
 /// The ETag and length; `None` for a directory of a hierarchical namespace, and for a blob that stands for one.

@@ -46,6 +46,7 @@ impl Azure {
     }
 
     async fn look_up(&self, key: &ObjectKey) -> Result<Lookup, OriginError> {
+        check_name(key)?;
         let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
         if reply.is_missing_object() {
             return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
@@ -113,6 +114,15 @@ impl Azure {
     }
 }
 
+/// Azure may take a backslash for a slash and drop a trailing dot, and would then answer for another object.
+fn check_name(key: &ObjectKey) -> Result<(), OriginError> {
+    if key.as_str().split('/').any(|segment| segment.contains('\\') || segment.ends_with('.')) {
+        let why = format!("{key} has a backslash or a segment that ends with a dot, which Azure may rewrite");
+        return Err(FailureKind::Refused.because(why));
+    }
+    Ok(())
+}
+
 impl Origin for Azure {
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move { Ok(self.look_up(key).await?.head) })
@@ -123,6 +133,7 @@ impl Origin for Azure {
             if bytes.is_empty() {
                 return cloud::read_nothing(self, key, etag).await;
             }
+            check_name(key)?;
             let request = self.request(Method::GET, key.as_str()).reading(etag, &bytes);
             self.client.send(request).await?.range(etag, bytes, &self.name).await
         })

@@ -8,9 +8,11 @@
 //! and adds one wherever a page may have skipped keys. A call reads one page per cursor, and returns the keys up to the
 //! point where all cursors are complete. A cursor moves only when all keys of its page have been returned.
 
-use crate::{Entry, ListRequest, Listing, OriginError, Reply};
+use crate::{
+    ListRequest, Listing, OriginError, Reply,
+    names::{Listed, classify, listing, name_of},
+};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-use quarry_wire::object::ObjectKey;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
@@ -68,7 +70,7 @@ struct Visit {
     marker: String,
     next: Option<String>,
     /// The greatest wanted key of the page.
-    greatest: Option<ObjectKey>,
+    greatest: Option<String>,
 }
 
 /// One page of the keys below `root`, the origin's prefix.
@@ -112,14 +114,14 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
         }
         let wanted = page.names.into_iter().filter(|(name, _)| name.starts_with(&scope) && *name > after);
         let entries: BTreeMap<_, _> = wanted.filter_map(|(name, object)| entry(root, name, object?)).collect();
-        let greatest = entries.last_key_value().map(|(_, entry)| entry.key.clone());
+        let greatest = entries.last_key_value().map(|(_, entry)| name_of(entry).to_owned());
         found.extend(entries);
         visits.push(Visit { scope, marker, next: page.next, greatest });
     }
 
     let complete = found.into_iter().take_while(|(name, _)| is_within(&bound, name));
-    let entries: Vec<Entry> = complete.map(|(_, entry)| entry).take(limit as usize).collect();
-    let returned = entries.last().map_or(after_key, |last| last.key.as_str());
+    let entries: Vec<Listed> = complete.map(|(_, entry)| entry).take(limit as usize).collect();
+    let returned = entries.last().map_or(after_key, name_of);
     for Visit { scope, marker, next, greatest } in visits {
         if greatest.as_ref().is_some_and(|key| key.as_str() > returned) {
             cursors.insert(scope, Cursor { marker, is_behind: true });
@@ -128,12 +130,12 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
         }
     }
     let resume = (!cursors.is_empty()).then(|| encode(returned, &cursors));
-    Ok(Listing { entries, resume })
+    Ok(listing(entries, resume))
 }
 
-fn entry(root: &str, name: String, (etag, length): (String, u64)) -> Option<(String, Entry)> {
-    let key = ObjectKey::new(name.strip_prefix(root)?).ok()?;
-    Some((name, Entry { key, etag, length }))
+fn entry(root: &str, name: String, (etag, length): (String, u64)) -> Option<(String, Listed)> {
+    let listed = classify(name.strip_prefix(root)?, etag, length)?;
+    Some((name, listed))
 }
 
 /// The directories that a seek to `name` skips in tree order, although their keys are greater. SeaweedFS also skips
@@ -271,6 +273,27 @@ mod tests {
                     }
                 }
             }
+        }
+    }
+
+    #[test]
+    fn every_name_that_is_no_key_is_reported_once() {
+        let all = ["../up", ".quarry/own", "a", "a//b", "a/c.", "a/d/", "b\n", "c\\d", "d/./e", "d/./f"];
+        for (slash, limit) in [("/", 1), ("/", 3), ("\0", 1), ("\0", 2)] {
+            let (store, mut resume) = (Store::<true>::new(&all, slash), None);
+            let (mut keys, mut left_out) = (Vec::new(), Vec::new());
+            loop {
+                let request = ListRequest { prefix: "", after: "", resume: resume.as_deref(), limit };
+                let page = list(&store, "p/", request).now_or_never().unwrap().unwrap();
+                keys.extend(page.entries.iter().map(|it| it.key.to_string()));
+                left_out.extend(page.left_out.into_iter().map(|it| it.name));
+                resume = page.resume;
+                if resume.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(keys, ["a", "a/c.", "c\\d"]);
+            assert_eq!(left_out, ["../up", "a//b", "b\n", "d/./e", "d/./f"]);
         }
     }
 

@@ -7,6 +7,7 @@ use rustix::{
     io::Errno,
 };
 use std::{
+    ffi::CString,
     fs::File,
     io,
     path::{Path, PathBuf},
@@ -108,18 +109,22 @@ impl Dir {
 
     /// The entries whose names are text, in any order.
     pub(super) fn entries(&self) -> Result<Vec<(String, FileType)>> {
+        let text = |(name, kind): (CString, FileType)| Some((name.into_string().ok()?, kind));
+        Ok(self.all_entries()?.into_iter().filter_map(text).collect())
+    }
+
+    /// All entries, in any order.
+    pub(super) fn all_entries(&self) -> Result<Vec<(CString, FileType)>> {
         let failed = |error| failure("list", &self.path, error);
         let mut entries = Vec::new();
         for entry in fs::Dir::read_from(&self.file).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            let Some(name) = entry.file_name().to_str().ok().filter(|name| !matches!(*name, "." | "..")) else {
-                continue;
+            let kind = match (entry.file_name().to_str(), entry.file_type()) {
+                (Ok("." | ".."), _) => None,
+                (Ok(name), FileType::Unknown) => self.stat(name)?.map(|stat| FileType::from_raw_mode(stat.st_mode)),
+                (_, kind) => Some(kind),
             };
-            let kind = match entry.file_type() {
-                FileType::Unknown => self.stat(name)?.map(|stat| FileType::from_raw_mode(stat.st_mode)),
-                kind => Some(kind),
-            };
-            entries.extend(kind.map(|kind| (name.to_owned(), kind)));
+            entries.extend(kind.map(|kind| (entry.file_name().to_owned(), kind)));
         }
         Ok(entries)
     }

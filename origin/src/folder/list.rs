@@ -1,10 +1,13 @@
 //! Lists a tree in the byte order of its keys. A page reads only the directories that can hold its keys.
 
 use super::dir::{Dir, Result, etag};
-use crate::{Entry, Listing};
+use crate::{
+    LeftOut, Listing,
+    names::{Listed, classify, invalid, is_own, listing, name_of},
+};
 use quarry_wire::object::ObjectKey;
 use rustix::fs::FileType;
-use std::{cmp::Reverse, collections::BinaryHeap};
+use std::{cmp::Reverse, collections::BinaryHeap, ffi::CString};
 
 pub(super) fn list(top: &Dir, prefix: &str, after: &str, limit: usize) -> Result<Listing> {
     // Read one extra entry, which shows whether more keys follow.
@@ -13,47 +16,65 @@ pub(super) fn list(top: &Dir, prefix: &str, after: &str, limit: usize) -> Result
     let mut entries = walk.entries;
     let more = entries.len() > limit;
     entries.truncate(limit);
-    let resume = entries.last().filter(|_| more).map(|last| last.key.to_string());
-    Ok(Listing { entries, resume })
+    let resume = entries.last().filter(|_| more).map(|last| name_of(last).to_owned());
+    Ok(listing(entries, resume))
 }
 
 struct Walk<'a> {
     prefix: &'a str,
     after: &'a str,
     wanted: usize,
-    entries: Vec<Entry>,
+    entries: Vec<Listed>,
 }
 
 impl Walk<'_> {
     /// `path` is empty or ends with a slash.
     fn visit(&mut self, dir: &Dir, path: &str) -> Result<()> {
-        // With its slash, a directory sorts like the keys in it.
-        let candidate = |(name, kind): (String, FileType)| match kind {
-            FileType::RegularFile => Some(format!("{path}{name}")).filter(|key| self.selects(key)),
-            // Only root can read the `lost+found` of a mounted file system.
-            FileType::Directory if name != "lost+found" || dir.child(&name).is_ok() => {
-                Some(format!("{path}{name}/")).filter(|path| self.reaches_into(path))
-            }
-            _ => None,
+        let candidate = |(name, kind): (CString, FileType)| {
+            let (name, obstacle) = match (name.to_str(), kind) {
+                (Err(_), _) => (name.to_bytes().escape_ascii().to_string(), Some("its name is not UTF-8")),
+                (Ok(name), FileType::RegularFile | FileType::Directory) => (name.to_owned(), None),
+                (Ok(name), FileType::Symlink) => (name.to_owned(), Some("it is a symbolic link")),
+                (Ok(name), _) => (name.to_owned(), Some("it is not a regular file")),
+            };
+            // With its slash, a directory sorts like the keys in it.
+            let (key, folder) = (format!("{path}{name}"), format!("{path}{name}/"));
+            let found = match kind {
+                _ if is_own(&folder) && kind != FileType::RegularFile => None,
+                // Only root can read the `lost+found` of a mounted file system.
+                FileType::Directory if name == "lost+found" && dir.child(&name).is_err() => None,
+                FileType::Directory => Some(folder).filter(|folder| self.reaches_into(folder)),
+                FileType::Symlink if self.prefix.starts_with(&folder) => Some(key).filter(|key| **key > *self.after),
+                _ => Some(key).filter(|key| self.selects(key)),
+            };
+            Some(Reverse((found?, obstacle)))
         };
-        let mut next: BinaryHeap<_> = dir.entries()?.into_iter().filter_map(candidate).map(Reverse).collect();
+        let mut next: BinaryHeap<_> = dir.all_entries()?.into_iter().filter_map(candidate).collect();
         while self.entries.len() < self.wanted
-            && let Some(Reverse(found)) = next.pop()
+            && let Some(Reverse((found, obstacle))) = next.pop()
         {
-            if let Some(name) = found[path.len()..].strip_suffix('/') {
+            let name = &found[path.len()..];
+            if let Some(why) = obstacle {
+                self.leave_out(LeftOut { name: found, why: why.to_owned() });
+            } else if let Some(name) = name.strip_suffix('/') {
                 // The length of a key also limits the depth of the recursion.
-                if ObjectKey::new(format!("{found}x")).is_ok()
-                    && let Some(child) = dir.child(name)?
-                {
+                if let Err(error) = ObjectKey::for_reading(format!("{found}x")) {
+                    self.leave_out(invalid(&found, error));
+                } else if let Some(child) = dir.child(name)? {
                     self.visit(&child, &found)?;
                 }
-            } else if let Ok(key) = ObjectKey::new(&found)
-                && let Some(stat) = dir.stat(&found[path.len()..])?
-            {
-                self.entries.push(Entry { key, etag: etag(&stat), length: stat.st_size.cast_unsigned() });
+            } else if let Some(stat) = dir.stat(name)? {
+                self.entries.extend(classify(&found, etag(&stat), stat.st_size.cast_unsigned()));
             }
         }
         Ok(())
+    }
+
+    /// A directory is visited again after the page that ends with its name.
+    fn leave_out(&mut self, left_out: LeftOut) {
+        if left_out.name.as_str() > self.after {
+            self.entries.push(Err(left_out));
+        }
     }
 
     fn selects(&self, key: &str) -> bool {

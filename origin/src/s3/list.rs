@@ -13,6 +13,8 @@ use percent_encoding::percent_decode_str;
 
 /// Precedes a continuation token that belongs to a shortened prefix.
 const WIDE: char = '\0';
+/// Of a longer run of names that are left out, the rest is only counted, so that the reply fits in a message.
+const PASSED_MAX: usize = 1_000;
 
 impl S3 {
     pub(super) async fn list_keys(&self, request: ListRequest<'_>) -> Result<Listing, OriginError> {
@@ -21,18 +23,27 @@ impl S3 {
         // return before it has found a key.
         let is_in_byte_order = self.client.is_amazon().await;
         let mut cursors = request.resume.filter(|_| is_in_byte_order).map(|marker| cloud::token_at(&prefix, marker));
+        // The caller's `after` never passes a name that is left out, so such names do not end a call either.
+        let (mut passed, mut unnamed) = (Vec::new(), 0);
         loop {
             let request = ListRequest { resume: cursors.as_deref(), ..request };
-            let Listing { entries, resume } = cloud::list(self, &self.prefix, request).await?;
+            let Listing { entries, mut left_out, resume } = cloud::list(self, &self.prefix, request).await?;
             let resume = match resume {
-                Some(next) if entries.is_empty() && !is_in_byte_order => {
+                Some(next) if entries.is_empty() && !(is_in_byte_order && left_out.is_empty() && passed.is_empty()) => {
+                    passed.append(&mut left_out);
+                    unnamed += passed.len().saturating_sub(PASSED_MAX);
+                    passed.truncate(PASSED_MAX);
                     cursors = Some(next);
                     continue;
                 }
                 Some(next) => self.store_token(&next, &prefix).await?,
                 None => None,
             };
-            return Ok(Listing { entries, resume });
+            if let Some(last) = passed.last_mut().filter(|_| unnamed > 0) {
+                last.why = format!("{}; the next {unnamed} names are left out too", last.why);
+            }
+            passed.append(&mut left_out);
+            return Ok(Listing { entries, left_out: passed, resume });
         }
     }
 

@@ -278,8 +278,9 @@ async fn odd_keys_are_stored_under_their_own_names(store: &Store) {
 
 async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
     let origin = &*store.open("list");
-    let names = ["B", "a-b", "a.b/c", "a/b/c", "a/b0", "a/c", "a0", "b", "z/z/z"];
-    for name in names.iter().chain(&["a/invalid.b./c", ".quarry/own"]) {
+    let names = ["B", "a-b", "a.b/c", "a/b/c", "a/b0", "a/c", "a/d./e", "a0", "b", "z/z/z"];
+    let long = format!("a/{0}/{0}/{0}", "l".repeat(200));
+    for name in names.iter().chain(&[&long, ".quarry/own"]) {
         store.put(&format!("list/{name}"), name.as_bytes());
     }
     store.put("list0", b"outside the prefix");
@@ -294,6 +295,8 @@ async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
     let page = origin.list(ListRequest { prefix: "a0", after: "", resume: None, limit: 9 }).await.expect("a page");
     let stored = head(origin, "a0").await.expect("it exists");
     assert_eq!((&page.entries[0].etag, page.entries[0].length), (&stored.etag, 2));
+    let page = origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 99 }).await.expect("a page");
+    assert_eq!(Vec::from_iter(page.left_out.into_iter().map(|it| it.name)), [long]);
 }
 
 async fn the_check_passes_and_leaves_no_object(store: &Store) {

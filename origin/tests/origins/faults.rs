@@ -344,7 +344,7 @@ async fn an_s3_listing_returns_only_tokens_of_the_store_and_needs_none() {
     for (replies, token) in [
         (vec![page(&["b"], "after-b")], "after-b"),
         // The first page has no valid key, and the second has more than the limit.
-        (vec![page(&["a."], "after-a."), page(&["b", "c"], "")], "after-a."),
+        (vec![page(&["."], "after-dot"), page(&["b", "c"], "")], "after-dot"),
         // The only cursor has not moved.
         (vec![page(&["b", "c"], ""), page(&["a"], "after-a")], "after-a"),
     ] {
@@ -352,6 +352,7 @@ async fn an_s3_listing_returns_only_tokens_of_the_store_and_needs_none() {
         let request = ListRequest { prefix: "", after: "", resume: Some("foreign"), limit: 1 };
         let listing = origin.list(request).await.unwrap();
         assert_eq!((&listing.entries[0].key, listing.resume.as_deref()), (&key("b"), Some(token)));
+        assert_eq!(listing.left_out.len(), usize::from(token == "after-dot"));
         assert!(server.requests().iter().all(|request| !request.contains("foreign")));
     }
 }

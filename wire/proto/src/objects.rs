@@ -19,6 +19,14 @@ pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
     ObjectKey::new(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
 }
 
+/// Validates the name of an object to read from an origin.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn readable_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
+    ObjectKey::for_reading(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+}
+
 /// Validates an object's length.
 ///
 /// # Errors

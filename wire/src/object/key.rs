@@ -20,7 +20,10 @@ const SEGMENT_BYTES_MAX: usize = 255;
 /// A folder origin keeps its own files under this name.
 const RESERVED: &str = ".quarry";
 
-/// The key of an object: a relative path that every origin stores under exactly this name.
+/// The key of an object: a relative path without the segments `.` and `..`.
+///
+/// Quarry writes only keys that every origin stores under exactly this name. Other programs' objects may have
+/// [more names](Self::for_reading).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Key", into = "Key")]
 pub struct ObjectKey(Key);
@@ -58,6 +61,23 @@ impl ObjectKey {
         Key::new(bytes)?.try_into()
     }
 
+    /// Validates the name of an object to read. Unlike [`new`](Self::new), it allows backslashes, long segments and
+    /// segments that end with a dot. Only an origin can have such an object.
+    ///
+    /// # Errors
+    /// [`ObjectKeyError`] names the rule that it breaks.
+    pub fn for_reading(bytes: impl AsRef<[u8]>) -> Result<Self, ObjectKeyError> {
+        let key = Key::new(bytes)?;
+        check_readable(key.as_bytes())?;
+        Ok(Self(key))
+    }
+
+    /// Whether [`new`](Self::new) accepts this key.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        check_writable(self.as_str()).is_ok()
+    }
+
     /// The key as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -88,24 +108,41 @@ impl TryFrom<Key> for ObjectKey {
     type Error = ObjectKeyError;
 
     fn try_from(key: Key) -> Result<Self, ObjectKeyError> {
-        let text = str::from_utf8(key.as_bytes()).map_err(|_| ObjectKeyError::NotText)?;
-        // U+FFFE and U+FFFF cannot appear in the XML of a listing.
-        if let Some(found) = text.chars().find(|it| it.is_control() || matches!(it, '\\' | '\u{fffe}' | '\u{ffff}')) {
-            return Err(ObjectKeyError::Character(found));
-        }
-        for segment in text.split('/') {
-            if segment.is_empty() || segment.ends_with('.') {
-                return Err(ObjectKeyError::Segment);
-            }
-            if segment.len() > SEGMENT_BYTES_MAX {
-                return Err(ObjectKeyError::LongSegment(segment.len()));
-            }
-        }
-        if text.split('/').next() == Some(RESERVED) {
-            return Err(ObjectKeyError::Reserved);
-        }
+        check_writable(check_readable(key.as_bytes())?)?;
         Ok(Self(key))
     }
+}
+
+/// The rules that keep a name on one line of output, and a download inside its folder.
+fn check_readable(bytes: &[u8]) -> Result<&str, ObjectKeyError> {
+    let text = str::from_utf8(bytes).map_err(|_| ObjectKeyError::NotText)?;
+    // U+FFFE and U+FFFF cannot appear in the XML of a listing.
+    if let Some(found) = text.chars().find(|it| it.is_control() || matches!(it, '\u{fffe}' | '\u{ffff}')) {
+        return Err(ObjectKeyError::Character(found));
+    }
+    if text.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
+        return Err(ObjectKeyError::Segment);
+    }
+    if text.split('/').next() == Some(RESERVED) {
+        return Err(ObjectKeyError::Reserved);
+    }
+    Ok(text)
+}
+
+/// The further rules that make every origin store a name unchanged.
+fn check_writable(text: &str) -> Result<(), ObjectKeyError> {
+    if text.contains('\\') {
+        return Err(ObjectKeyError::Character('\\'));
+    }
+    for segment in text.split('/') {
+        if segment.ends_with('.') {
+            return Err(ObjectKeyError::Segment);
+        }
+        if segment.len() > SEGMENT_BYTES_MAX {
+            return Err(ObjectKeyError::LongSegment(segment.len()));
+        }
+    }
+    Ok(())
 }
 
 impl From<ObjectKey> for Key {
@@ -183,6 +220,16 @@ mod tests {
         assert_eq!(ObjectKey::new([0xff]), Err(ObjectKeyError::NotText));
         assert_eq!(ObjectKey::new("x".repeat(256)), Err(ObjectKeyError::LongSegment(256)));
         assert_eq!(ObjectKey::new(".quarry/lock"), Err(ObjectKeyError::Reserved));
+    }
+
+    #[test]
+    fn reading_allows_more_names_but_none_that_leaves_a_folder() {
+        for key in ["notes.", "a\\b", ".../x", "..\\x", &"x".repeat(256)] {
+            assert!(!ObjectKey::for_reading(key).unwrap().is_writable() && ObjectKey::new(key).is_err(), "{key}");
+        }
+        for key in ["", "/a", "a/", "a//b", ".", "..", "../a", "a/../../b", "a/./b", "a\0", "a\n", ".quarry/lock"] {
+            assert!(ObjectKey::for_reading(key).is_err(), "{key}");
+        }
     }
 
     #[test]

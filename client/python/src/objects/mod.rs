@@ -93,14 +93,16 @@ impl Objects {
         Call::new(None, async move { Ok(objects.stat(key).await?.map(Stat::from)) }.boxed())
     }
 
-    /// One page of objects, and the `after` of the next page.
+    /// One page of objects, the names and reasons of those left out, and the `after` of the next page.
     fn list(&self, prefix: &Bound<'_, PyAny>, after: Option<Bound<'_, PyAny>>) -> PyResult<Call> {
         let objects = self.0.get()?.clone();
         let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
         let after = after.as_ref().map(object_key).transpose()?;
         let list = async move {
             let page = objects.list(prefix, after.as_ref(), LIST_LIMIT).await?;
-            Ok((Vec::from_iter(page.entries.into_iter().map(Stat::from)), page.after.map(|key| key.to_string())))
+            let entries = Vec::from_iter(page.entries.into_iter().map(Stat::from));
+            let left_out = Vec::from_iter(page.left_out.into_iter().map(|it| (it.name, it.why)));
+            Ok((entries, left_out, page.after.map(|key| key.to_string())))
         };
         Call::new(None, list.boxed())
     }
@@ -125,8 +127,9 @@ impl Objects {
     }
 }
 
+/// The client applies the stricter rules for writing.
 fn object_key(key: &Bound<'_, PyAny>) -> PyResult<ObjectKey> {
-    with_key_bytes(key, |bytes| ObjectKey::new(bytes))?.map_err(|error| Exception::invalid(error).about(key))
+    with_key_bytes(key, |bytes| ObjectKey::for_reading(bytes))?.map_err(|error| Exception::invalid(error).about(key))
 }
 
 /// The fields of `quarry_store.ObjectStat`, as a dictionary.

@@ -65,13 +65,15 @@ pub(super) struct Terms {
     content_type: Option<String>,
     wait_for_origin: Option<f64>,
     timeout: Option<f64>,
+    cluster_only: bool,
 }
 
 impl TryFrom<Terms> for ObjectOptions {
     type Error = Exception;
 
     fn try_from(terms: Terms) -> Result<Self, Exception> {
-        let mut options = Self::new().content_type(terms.content_type.unwrap_or_default());
+        let mut options =
+            Self::new().content_type(terms.content_type.unwrap_or_default()).cluster_only(terms.cluster_only);
         if let Some(copies) = terms.copies {
             options = options.copies(number("copies", copies)?);
         }

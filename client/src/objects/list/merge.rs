@@ -58,7 +58,7 @@ pub(crate) fn merge(listings: Vec<Listing>, limit: usize) -> ObjectPage {
         entries.truncate(limit);
         after = entries.last().map(|stat| stat.key.clone());
     }
-    ObjectPage { entries, after }
+    ObjectPage { entries, after, left_out: Vec::new() }
 }
 
 #[cfg(test)]

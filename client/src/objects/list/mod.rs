@@ -4,12 +4,13 @@ pub(crate) mod merge;
 
 use super::{
     Objects,
-    error::ObjectError,
+    error::{ObjectError, OriginFailure, OriginFailureKind},
     limit::Limit,
+    origin::OriginPage,
     shards::key_bytes,
-    types::{ObjectPage, Record},
+    types::{LeftOut, ObjectPage, Record},
 };
-use crate::error::untrusted;
+use crate::error::{CallError, untrusted};
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use merge::{Listing, merge};
@@ -70,6 +71,7 @@ pub(crate) async fn list(
     let limit = objects.limit()?;
     let mut query = Query { objects, prefix, after: after.cloned(), entries, limit };
     let control = &objects.shared.session.control;
+    let mut left_out = Vec::new();
     loop {
         let shards = control.shards();
         let page = query.page(shards).await;
@@ -77,11 +79,15 @@ pub(crate) async fn list(
             // List replies do not reveal that a restore has added shards, whose keys the page would lack.
             control.describe(limit.step()).await?;
         }
-        match page {
-            _ if control.shards() != shards => {}
-            Ok(ObjectPage { entries, after: after @ Some(_) }) if entries.is_empty() => query.after = after,
-            page => return page,
+        if control.shards() != shards {
+            continue;
         }
+        let mut page = page?;
+        left_out.append(&mut page.left_out);
+        if page.after.is_none() || !page.entries.is_empty() {
+            return Ok(ObjectPage { left_out, ..page });
+        }
+        query.after = page.after;
     }
 }
 
@@ -96,9 +102,13 @@ struct Query<'a> {
 impl Query<'_> {
     async fn page(&self, shards: u32) -> Result<ObjectPage, ObjectError> {
         let shards = try_join_all((1..=shards).map(|shard| self.of_shard(ShardId(shard))));
-        let (mut listings, origin) = try_join(shards, self.of_origin()).await?;
+        let mut left_out = Vec::new();
+        let (mut listings, origin) = try_join(shards, self.of_origin(&mut left_out)).await?;
         listings.extend(origin);
-        Ok(merge(listings, self.entries as usize))
+        let page = merge(listings, self.entries as usize);
+        // The next page reports the later names.
+        left_out.retain(|it| page.after.as_ref().is_none_or(|end| it.name.as_str() <= end.as_str()));
+        Ok(ObjectPage { left_out, ..page })
     }
 
     async fn of_shard(&self, shard: ShardId) -> Result<Listing, ObjectError> {
@@ -108,8 +118,8 @@ impl Query<'_> {
         Ok(Listing::new(records, more, &self.prefix, after)?)
     }
 
-    async fn of_origin(&self) -> Result<Option<Listing>, ObjectError> {
-        if self.objects.policy().origin.is_none() {
+    async fn of_origin(&self, all_left_out: &mut Vec<LeftOut>) -> Result<Option<Listing>, ObjectError> {
+        if self.objects.policy().origin.is_none() || self.objects.options.cluster_only {
             return Ok(None);
         }
         let bookmarks = &self.objects.namespace.bookmarks;
@@ -122,9 +132,13 @@ impl Query<'_> {
             resume: bookmarks.find(&self.prefix, after),
         };
         loop {
-            let (entries, resume) = self.objects.origin().list(&request, self.limit.step()).await?;
+            let page = self.objects.origin().list(&request, self.limit.step()).await;
+            let OriginPage { entries, left_out, resume } = page.map_err(blame_origin)?;
+            all_left_out.extend(left_out);
             let more = !resume.is_empty();
             match entries.last() {
+                // This token would skip names that belong to the next page.
+                Some(last) if all_left_out.last().is_some_and(|it| it.name.as_str() > last.key.as_str()) => {}
                 Some(last) if more => bookmarks.add(self.prefix.clone(), last.key.clone(), resume),
                 None if more && resume == request.resume => {
                     return Err(untrusted("the origin's listing does not advance").into());
@@ -138,6 +152,16 @@ impl Query<'_> {
             let records = entries.into_iter().map(Record::Object).collect();
             return Ok(Some(Listing::new(records, more, &self.prefix, after)?));
         }
+    }
+}
+
+/// A hanging origin looks like a hanging data node. Either way the shards may still answer, which callers want to know.
+fn blame_origin(error: ObjectError) -> ObjectError {
+    match error {
+        ObjectError::Call(CallError::Unreachable { .. } | CallError::Deadline { .. }) => {
+            OriginFailure { kind: OriginFailureKind::Unavailable, why: error.to_string() }.into()
+        }
+        other => other,
     }
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod rendezvous;
 use super::{
     error::{ObjectError, refuse_unimplemented},
     shards::key_bytes,
-    types::ObjectStat,
+    types::{LeftOut, ObjectStat},
 };
 use crate::{
     checksum,
@@ -29,6 +29,14 @@ const REMOVED: &str = "another program has removed it from the origin: put it ag
 pub(crate) struct Origin<'a> {
     pub(crate) shared: &'a Shared,
     pub(crate) namespace: NamespaceId,
+}
+
+/// One reply to a listing of the origin.
+pub(crate) struct OriginPage {
+    pub(crate) entries: Vec<ObjectStat>,
+    pub(crate) left_out: Vec<LeftOut>,
+    /// The token that continues the listing; empty at its end.
+    pub(crate) resume: Bytes,
 }
 
 impl Origin<'_> {
@@ -91,27 +99,32 @@ impl Origin<'_> {
         Ok(object.map(|object| ObjectStat::of_origin(key.clone(), object)))
     }
 
-    /// Lists keys in byte order. Returns them with the token that continues the listing, which is empty at its end.
+    /// Lists keys in byte order.
     pub(crate) async fn list(
         self,
         request: &v1::ListOriginRequest,
         deadline: Instant,
-    ) -> Result<(Vec<ObjectStat>, Bytes), ObjectError> {
+    ) -> Result<OriginPage, ObjectError> {
         let attempt = |node| async move {
             let send = |link, request| async move {
                 control::origins(link).list_origin(request).await.map_err(refuse_unimplemented)
             };
             let control = &self.shared.session.control;
-            let reply = control.try_node_over(node, "ListOrigin", request.clone(), deadline, send).await?;
-            reply.failure.map_or(Ok((reply.entries, reply.resume)), |failure| Err(Miss::Origin(failure)))
+            let mut reply = control.try_node_over(node, "ListOrigin", request.clone(), deadline, send).await?;
+            reply.failure.take().map_or(Ok(reply), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);
-        let (entries, resume) = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
+        let reply = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
         let decode = |v1::list_origin_reply::Entry { key, etag, length }| {
-            let key = ObjectKey::new(key).map_err(|error| untrusted(&format!("invalid list entry: {error}")))?;
+            let key =
+                ObjectKey::for_reading(key).map_err(|error| untrusted(&format!("invalid list entry: {error}")))?;
             Ok(ObjectStat::of_origin(key, v1::OriginObject { etag, length, ..Default::default() }))
         };
-        Ok((entries.into_iter().map(decode).collect::<Result<_, ObjectError>>()?, resume))
+        let entries = reply.entries.into_iter().chain(reply.read_only).map(decode);
+        let mut entries = entries.collect::<Result<Vec<_>, ObjectError>>()?;
+        entries.sort_by(|one, other| one.key.cmp(&other.key));
+        let left_out = reply.left_out.into_iter().map(|it| LeftOut { name: it.name, why: it.why }).collect();
+        Ok(OriginPage { entries, left_out, resume: reply.resume })
     }
 
     /// Reads one page of the object with this `etag`, and verifies its length and CRC.

@@ -87,7 +87,7 @@ impl ReadThrough {
         request: v1::StatOriginRequest,
         deadline: Instant,
     ) -> Result<v1::LookReply, OriginCallError> {
-        let key = objects::key(&request.key)?;
+        let key = objects::readable_key(&request.key)?;
         let mark = messages::mark(request.mark)?;
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         if request.fresh {
@@ -148,7 +148,7 @@ impl ReadThrough {
         request: v1::ReadOriginRequest,
         deadline: Instant,
     ) -> Result<PageStream, OriginCallError> {
-        let key = objects::key(&request.key)?;
+        let key = objects::readable_key(&request.key)?;
         let layout = objects::layout(request.length)?;
         messages::check_token("etag", &request.etag)?;
         if request.page >= layout.pages() {

@@ -447,6 +447,9 @@ pub(crate) struct ListArgs {
     /// Print size, CRC-32C, copies (of an object: its state) and version before each key.
     #[arg(long, short)]
     pub(crate) long: bool,
+    /// Objects: skip those that only the origin knows, so that its outage is no error.
+    #[arg(long)]
+    pub(crate) cluster_only: bool,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]

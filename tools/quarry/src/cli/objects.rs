@@ -85,6 +85,9 @@ pub(crate) struct CopyArgs {
     /// Copy folders, and all objects whose keys begin with KEY and a slash.
     #[arg(long, short, short_alias = 'R')]
     pub(crate) recursive: bool,
+    /// With -r: skip the objects that only the origin knows, so that its outage is no error.
+    #[arg(long, requires = "recursive")]
+    pub(crate) cluster_only: bool,
     /// Make the destination the copy of the source, even if it is an existing folder.
     #[arg(long, short = 'T')]
     pub(crate) no_target_directory: bool,

@@ -398,3 +398,43 @@ async fn a_download_into_a_file_starts_over_if_the_origins_object_was_replaced()
     saved.run("cp quarry://saved/theirs copy", 0);
     assert!(fs::read(saved.path("copy")).unwrap() == new);
 }
+
+#[tokio::test]
+async fn ls_and_cp_serve_what_they_can_and_name_what_is_missing() {
+    let saved = Saved::new("").await;
+    saved.0.file("file", b"ours");
+    saved.run("cp file quarry://saved/run/ours --wait-origin", 0);
+    let long = format!("{0}/{0}/{0}", "l".repeat(200));
+    for name in ["notes.", "a\\b", "dots../x", "line\nbreak", "tab\t/x", &long] {
+        saved.0.file(&format!("cluster/origin/saved/run/{name}"), b"theirs");
+    }
+    fs::write(saved.in_origin("run").join(OsStr::from_bytes(b"latin-\xe9")), b"theirs").unwrap();
+    symlink(saved.path("file"), saved.in_origin("run/link")).unwrap();
+    let left_out = ["run/latin-\\xe9", "run/line\\nbreak", "run/link", &format!("run/{long}"), "run/tab\\t/"];
+    let names_all = |output: &[u8]| {
+        let output = text(output);
+        assert!(left_out.iter().all(|name| output.contains(&format!("{name}: left out"))), "{output}");
+    };
+
+    let listed = saved.run("ls", 1);
+    assert_eq!(text(&listed.stdout), "run/a\\\\b\nrun/dots../x\nrun/notes.\nrun/ours\n");
+    names_all(&listed.stderr);
+    let copied = saved.run("cp -r quarry://saved/run out", 1);
+    names_all(&copied.stdout);
+    assert!(text(&copied.stderr).contains("5 of 9 keys failed"), "{}", text(&copied.stderr));
+    let files = [("a\\b", "theirs"), ("dots../x", "theirs"), ("notes.", "theirs"), ("ours", "ours")];
+    assert_eq!(tree(&saved.path("out")), files.map(|(name, bytes)| (name.into(), bytes.into())).into());
+    assert_eq!(saved.run("cp quarry://saved/run/notes. -", 0).stdout, b"theirs");
+    saved.run("persist --prefix run/", 0);
+    saved.refuses("cp file quarry://saved/run/new.", 2, "ends with a dot");
+    assert_eq!(text(&saved.run("ls --cluster-only", 0).stdout), "run/ours\n");
+
+    fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();
+    let listed = saved.run("ls", 6);
+    assert_eq!(text(&listed.stdout), "run/ours\n");
+    assert!(text(&listed.stderr).contains("--cluster-only"), "{}", text(&listed.stderr));
+    for (line, folder, code) in [("", "partial", 6), ("--cluster-only", "wanted", 0)] {
+        saved.run(&format!("cp -r quarry://saved/run {folder} {line}"), code);
+        assert_eq!(tree(&saved.path(folder)), [("ours".into(), b"ours".into())].into());
+    }
+}

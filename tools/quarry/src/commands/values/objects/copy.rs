@@ -8,16 +8,16 @@ use super::{
         tally::{Tally, error_field},
     },
     input::Source,
-    list_all,
+    listing::{Listing, left_out_failure},
     location::{Location, join, path_of, url},
-    parse_key, printable, stat_json,
+    parse_key, parse_readable_key, printable, stat_json,
     transfer::{Copied, Job, Target, Transfers},
 };
 use crate::{
     cli::{CopyArgs, UploadArgs},
     exit::{Failure, Format},
 };
-use quarry_client::{Client, Objects};
+use quarry_client::{Client, ObjectOptions, Objects, UploadState};
 use std::{collections::BTreeMap, path::Path};
 
 const RECURSIVE_HINT: &str = "-r copies a folder, or all objects under a prefix";
@@ -35,6 +35,12 @@ pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
     let (destination, sources) = locations.split_last().expect("the parser requires a path");
     let into_folder = !args.no_target_directory && (sources.len() > 1 || destination.is_folder());
     check(&args, sources, destination, into_folder)?;
+    if let Location::Remote { namespace, path, .. } = destination
+        && !path.is_empty()
+    {
+        parse_key(path)
+            .map_err(|failure| failure.about(|why| format!("{}: {why}", url(namespace, path.as_bytes()))))?;
+    }
     let client = connect(&args.connect, DeadlineScope::Series).await?;
     let mut namespaces = BTreeMap::new();
     for location in &locations {
@@ -49,7 +55,7 @@ pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
     let mut sources_by_target = BTreeMap::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
-        for Entry { name, relative, source } in expand(source, args.recursive, &namespaces).await {
+        for Entry { name, relative, source } in expand(source, &args, &namespaces).await {
             let (shown, target) = target(destination, &join(above, &relative), &namespaces);
             let plan = source.and_then(|source| Ok((source, target?)));
             if matches!(plan, Ok((_, Target::Object(..) | Target::InFolder(..))))
@@ -99,7 +105,8 @@ async fn open(client: &Client, namespace: &str) -> Result<Objects, Failure> {
     })
 }
 
-async fn expand(source: &Location, recursive: bool, namespaces: &BTreeMap<String, Objects>) -> Vec<Entry> {
+async fn expand(source: &Location, args: &CopyArgs, namespaces: &BTreeMap<String, Objects>) -> Vec<Entry> {
+    let recursive = args.recursive;
     let (name, source) = match source {
         Location::Standard => ("-".to_owned(), Ok(Source::File("-".into()))),
         Location::Local(folder) if folder.is_dir() && recursive => return files_in(folder),
@@ -110,11 +117,15 @@ async fn expand(source: &Location, recursive: bool, namespaces: &BTreeMap<String
         Location::Remote { namespace, path, .. } => {
             let objects = &namespaces[namespace];
             let name = url(namespace, path.as_bytes());
-            let found = if recursive { objects_in(objects, path).await } else { Ok(Vec::new()) };
+            let found =
+                if recursive { objects_in(objects, source, path, args.cluster_only).await } else { Ok(Vec::new()) };
             let source = match found {
                 Ok(entries) if !entries.is_empty() => return entries,
                 Err(failure) => Err(failure),
-                Ok(_) if !source.is_folder() => parse_key(path).map(|key| Source::Object(objects.clone(), key)),
+                Ok(_) if !source.is_folder() => {
+                    let objects = objects.with_options(ObjectOptions::new().cluster_only(args.cluster_only));
+                    parse_readable_key(path).map(|key| Source::Object(objects, key))
+                }
                 Ok(_) if recursive => Err(Failure::new(crate::exit::Code::NotFound, format!("{name} has no objects"))),
                 Ok(_) => Err(is_a_folder(&name)),
             };
@@ -142,14 +153,43 @@ fn files_in(folder: &Path) -> Vec<Entry> {
     found.into_iter().map(entry).collect()
 }
 
-async fn objects_in(objects: &Objects, folder: &str) -> Result<Vec<Entry>, Failure> {
+/// The objects under `folder`. A failed listing of the origin and each object that it leaves out are failures, so that
+/// exit code 0 means a complete copy.
+async fn objects_in(
+    objects: &Objects,
+    source: &Location,
+    folder: &str,
+    cluster_only: bool,
+) -> Result<Vec<Entry>, Failure> {
     let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-    let entries = list_all(objects, prefix.as_bytes()).await?.into_iter().filter_map(|stat| {
-        let relative = stat.key.as_str().strip_prefix(&prefix)?.into();
-        let name = url(&objects.info().name, stat.key.as_ref());
-        Some(Entry { name, relative, source: Ok(Source::Object(objects.clone(), stat.key)) })
-    });
-    Ok(entries.collect())
+    let name = |key: &str| url(&objects.info().name, key.as_bytes());
+    let failed = |key: &str, failure| Entry { name: name(key), relative: Vec::new(), source: Err(failure) };
+    let mut listing = Listing::new(objects, prefix.as_bytes(), None, cluster_only);
+    let (mut stats, mut entries) = (Vec::new(), Vec::new());
+    while let Some(page) = listing.next(usize::MAX).await? {
+        stats.extend(page.entries);
+        entries.extend(page.left_out.iter().map(|it| failed(&it.name, left_out_failure(it))));
+    }
+    if let Some(failure) = &listing.origin_failure {
+        // The first failure sets the exit code.
+        entries.insert(0, failed(&prefix, failure.clone()));
+        if stats.is_empty() && !source.is_folder() {
+            // The source may be one object.
+            stats.extend(listing.objects.stat(folder).await.ok().flatten());
+        }
+    }
+    for stat in stats {
+        let key = stat.key.as_str();
+        let (name, relative) = (name(key), key.strip_prefix(&prefix).unwrap_or_default().into());
+        let needs_origin = !stat.cached && matches!(stat.state, None | Some(UploadState::Uploaded));
+        let source = match &listing.origin_failure {
+            // Each attempt would take a whole timeout.
+            Some(failure) if needs_origin => Err(failure.clone().about(|_| "only the origin has its bytes".to_owned())),
+            _ => Ok(Source::Object(objects.clone(), stat.key)),
+        };
+        entries.push(Entry { name, relative, source });
+    }
+    Ok(entries)
 }
 
 /// The target at `relative` in the destination, with its name.

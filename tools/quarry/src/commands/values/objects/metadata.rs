@@ -5,14 +5,16 @@ use super::{
         DeadlineScope, close, connect_with_timeout,
         tally::{Tally, error_field, missing},
     },
-    LIST_PAGE, list_all, parse_key, printable, stat_json, state_name,
+    list_all,
+    listing::{Listing, left_out_failure},
+    parse_readable_key, printable, stat_json, state_name,
 };
 use crate::{
     cli::{KeyForm, ListArgs, PersistArgs},
     exit::{Code, Failure, Format},
 };
 use futures::{Stream, StreamExt as _, stream};
-use quarry::stdout;
+use quarry::{output::plural, stderr, stdout};
 use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
 use serde_json::{Value, json};
 use std::{os::unix::ffi::OsStrExt as _, pin::pin, time::Duration};
@@ -105,7 +107,7 @@ pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Fai
         let prefix = args.prefix.unwrap_or_default();
         return Err(Failure::new(Code::NotFound, format!("no object's key begins with {prefix:?}")));
     }
-    let parsed: Vec<_> = keys.iter().map(|key| parse_key(key.as_bytes())).collect();
+    let parsed: Vec<_> = keys.iter().map(|key| parse_readable_key(key.as_bytes())).collect();
     let valid: Vec<ObjectKey> = parsed.iter().flatten().cloned().collect();
     let mut results = objects.persist(&valid, connect.timeout).await.into_iter();
     close(client).await;
@@ -167,21 +169,32 @@ pub(in crate::commands::values) async fn ls(
     if prefix.starts_with(b"quarry://") {
         return Err(Failure::usage("ls takes the start of a key, not a URL: select the namespace with --namespace"));
     }
-    let after = after.map(|key| parse_key(key.as_bytes())).transpose();
-    let mut after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
+    let after = after.map(|key| parse_readable_key(key.as_bytes())).transpose();
+    let after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
     let mut left = args.limit.unwrap_or(usize::MAX);
-    while left > 0 {
-        let page = objects.list(prefix, after.as_ref(), left.min(LIST_PAGE)).await?;
+    let mut listing = Listing::new(&objects, prefix, after, args.cluster_only);
+    let mut left_out = 0_usize;
+    while let Some(page) = listing.next(left).await? {
         left -= page.entries.len().min(left);
         let text: String = page.entries.iter().map(|stat| list_row(args, stat, format) + "\n").collect();
-        after = page.after;
         // Stop if the reader has closed the pipe.
-        if !stdout::part(text.as_bytes())? || after.is_none() {
+        if !stdout::part(text.as_bytes())? {
             break;
+        }
+        left_out += page.left_out.len();
+        for object in &page.left_out {
+            stderr::line(match format {
+                Format::Json => json!({ "left_out": object.name, "why": object.why }).to_string(),
+                Format::Text => format!("{}: {}", printable(&object.name), left_out_failure(object)),
+            });
         }
     }
     close(client).await;
-    Ok(())
+    match listing.origin_failure {
+        Some(failure) => Err(failure),
+        None if left_out > 0 => Err(Failure::error(format!("{} of the origin left out", plural(left_out, "object")))),
+        None => Ok(()),
+    }
 }
 
 fn list_row(args: &ListArgs, stat: &ObjectStat, format: Format) -> String {

@@ -3,6 +3,7 @@
 mod copy;
 mod existing;
 mod input;
+mod listing;
 mod location;
 mod metadata;
 mod origin;
@@ -32,6 +33,11 @@ pub(super) fn parse_origin(url: &str) -> Result<OriginUrl, Failure> {
 
 fn parse_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
     ObjectKey::new(bytes).map_err(Failure::usage)
+}
+
+/// Parses the key of an object that another program may have written.
+fn parse_readable_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
+    ObjectKey::for_reading(bytes).map_err(Failure::usage)
 }
 
 /// Lists all objects whose keys begin with `prefix`.

@@ -8,7 +8,7 @@ use rustix::fs::{NFS_SUPER_MAGIC, fstatfs};
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Write as _},
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
     sync::Arc,
 };
 use tokio::task::spawn_blocking;
@@ -96,6 +96,9 @@ impl Drop for Output {
 /// Creates the folders for the file `relative` in `root`, and returns its path. Below `root` it follows no link, so a
 /// key never leads out of it.
 pub(super) fn prepare(root: &Path, relative: &Path) -> Result<PathBuf, Failure> {
+    if !relative.components().all(|part| matches!(part, Component::Normal(_))) {
+        return Err(Failure::error(format!("{} is not a path inside the destination", relative.display())));
+    }
     let mut path = root.to_owned();
     for part in relative {
         path.push(part);

@@ -7,7 +7,7 @@ use super::{
         tally::{Tally, error_field},
     },
     input::{Source, Started},
-    parse_key, stat_json,
+    parse_key, parse_readable_key, stat_json,
     transfer::{Copied, Job, Target, Transfers},
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(in crate::commands::values) async fn get(
     format: Format,
 ) -> Result<(), Failure> {
     let job = |key: &Key| {
-        let plan = parse_key(key.as_bytes()).map(|key| {
+        let plan = parse_readable_key(key.as_bytes()).map(|key| {
             let target = match is_folder {
                 true => Target::InFolder(target.to_owned(), key.as_str().into()),
                 false => Target::File(target.to_owned()),
@@ -112,7 +112,7 @@ pub(in crate::commands::values) async fn to_stdout(
     progress: Progress,
 ) -> Result<(), Failure> {
     let job = |(key, name): (&Key, &String)| {
-        let plan = parse_key(key.as_bytes()).map(|key| (Source::Object(objects.clone(), key), Target::Stdout));
+        let plan = parse_readable_key(key.as_bytes()).map(|key| (Source::Object(objects.clone(), key), Target::Stdout));
         Job { name: name.clone(), plan }
     };
     let jobs = keys.iter().zip(names).map(job).collect();

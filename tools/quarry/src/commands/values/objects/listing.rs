@@ -1,0 +1,53 @@
+//! The listing of `ls` and `cp -r`. If the origin fails, it goes on with the cluster's objects and keeps the failure.
+
+use super::{LIST_PAGE, printable};
+use crate::exit::{Code, Failure};
+use quarry_client::{LeftOut, ObjectError, ObjectKey, ObjectOptions, ObjectPage, Objects, OriginFailureKind};
+
+const OUTAGE_HINT: &str = "--cluster-only does without the origin; quarry origin check tries it from every data node";
+
+pub(super) struct Listing<'a> {
+    /// The handle in use, which ignores the origin after its failure.
+    pub(super) objects: Objects,
+    /// Why the origin's objects are missing.
+    pub(super) origin_failure: Option<Failure>,
+    prefix: &'a [u8],
+    after: Option<ObjectKey>,
+    is_finished: bool,
+}
+
+impl<'a> Listing<'a> {
+    pub(super) fn new(objects: &Objects, prefix: &'a [u8], after: Option<ObjectKey>, cluster_only: bool) -> Self {
+        let objects = objects.with_options(ObjectOptions::new().cluster_only(cluster_only));
+        Self { objects, origin_failure: None, prefix, after, is_finished: false }
+    }
+
+    /// The next page of at most `limit` objects; `None` at the end.
+    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<ObjectPage>, Failure> {
+        if self.is_finished || limit == 0 {
+            return Ok(None);
+        }
+        let limit = limit.min(LIST_PAGE);
+        let page = match self.objects.list(self.prefix, self.after.as_ref(), limit).await {
+            Err(ObjectError::Origin(failure)) => {
+                // A folder that is not mounted is an outage too, but a refusal does not pass by waiting.
+                let is_outage = matches!(failure.kind, OriginFailureKind::Unavailable | OriginFailureKind::NoContainer);
+                let code = if is_outage { Code::Unavailable } else { Code::Error };
+                let message = format!("the objects that only the origin has are missing: {failure}");
+                self.origin_failure = Some(Failure::new(code, printable(&message)).hint(OUTAGE_HINT));
+                self.objects = self.objects.with_options(ObjectOptions::new().cluster_only(true));
+                self.objects.list(self.prefix, self.after.as_ref(), limit).await?
+            }
+            page => page?,
+        };
+        self.after.clone_from(&page.after);
+        self.is_finished = page.after.is_none();
+        Ok(Some(page))
+    }
+}
+
+/// The failure of an object that Quarry cannot read.
+pub(super) fn left_out_failure(left_out: &LeftOut) -> Failure {
+    Failure::error(printable(&format!("left out: {}", left_out.why)))
+        .hint("use the origin's own tools to copy or rename it")
+}
