@@ -1,20 +1,22 @@
-//! Endpoints, peers, and the lifecycle of an operation.
+//! Endpoints and their peers.
 //!
-//! This module posts operations, limits their number and duration, and closes endpoints. `poller.rs` waits for network
-//! events, `client.rs` reopens endpoints, and callers retry failed operations.
+//! `post` starts operations and limits their number and duration. `progress` polls and closes an endpoint. Outside this
+//! module, `poller.rs` waits for network events, `client.rs` reopens endpoints, and callers retry failed operations.
 //!
 //! Calls on the endpoint hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
 //! close. Code that could re-enter (wakers, peer destructors) never runs while `gate` is held.
+
+mod post;
+mod progress;
 
 use crate::{
     Access, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool, PoolRegistration, Provider,
     Registration, RemoteSpan, SharedDomains, Wait,
     backend::{Domain, RawEndpoint},
-    locked,
     metrics::Meters,
-    operation::{Op, Outcome, Pending, Permits},
-    poller::{Poller, WakeReason, Watch},
-    raw::{self, BindAddress, Direction, PostRequest},
+    operation::Pending,
+    poller::Poller,
+    raw::{BindAddress, Direction},
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -28,34 +30,12 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::{Notify, Semaphore},
-    time::{Instant, sleep_until, timeout_at},
-};
+use tokio::sync::{Notify, Semaphore};
 
 /// Maximum operations in flight per endpoint.
 const DEPTH_MAX: usize = 192;
 /// Maximum operations in flight per peer, so that an unresponsive peer cannot starve the others.
 const PEER_DEPTH_MAX: usize = 64;
-/// Bounds of the backoff after a post fails because the provider's queue is full or it is not yet connected.
-const BACKOFF_MIN: Duration = Duration::from_millis(1);
-const BACKOFF_MAX: Duration = Duration::from_millis(10);
-/// Maximum consecutive polls of one endpoint before the poller serves the others.
-const ROUNDS: usize = 64;
-/// Consecutive empty polls after which an endpoint with operations in flight counts as idle.
-///
-/// One is not enough: `net` in libfabric 1.17 reads a message's header in one poll and its payload in the next, and
-/// permits sleeping in between. If the socket buffer is full, no new data arrives to trigger another wake-up.
-const EMPTY_POLLS_MAX: usize = 3;
-
-/// Extra spin time per KiB: the transfer time at 2 GiB/s.
-const SPIN_PER_KIB: Duration = Duration::from_nanos(480);
-/// Upper bound of the extra spin time.
-const SPIN_FOR_BYTES_MAX: Duration = Duration::from_millis(1);
-
-/// After this many consecutive unsuccessful spins, only one operation in [`SPIN_PROBE_INTERVAL`] spins.
-const SPIN_MISSES_MAX: u32 = 4;
-const SPIN_PROBE_INTERVAL: u32 = 32;
 
 /// Size and key of the registration that receives the read-back after a write.
 const ECHO_BYTES: usize = 1;
@@ -113,7 +93,7 @@ pub(crate) struct Core {
     spin: Duration,
     /// Spinning waits since the last successful spin, including skipped ones.
     spin_misses: AtomicU32,
-    /// Whether the poller is watching the descriptor, for [`Watch::OnRequest`]. Locked while that changes. A task that
+    /// Whether the poller is watching the descriptor, for `Watch::OnRequest`. Locked while that changes. A task that
     /// finds it set may sleep, because it is cleared only when no operation is in flight.
     watched: Mutex<bool>,
     /// How often the poller has served this endpoint.
@@ -122,7 +102,7 @@ pub(crate) struct Core {
     found_by_sweep: AtomicU64,
     /// Set once memory is registered for peers. The poller must then watch the endpoint permanently.
     serves: AtomicBool,
-    /// Whether it spins or has had a peer. The poller cannot watch it [permanently](Watch::Always) then.
+    /// Whether it spins or has had a peer. The poller cannot watch it permanently then.
     initiates: AtomicBool,
     poller: &'static Poller,
     pending: Pending,
@@ -414,301 +394,11 @@ impl Drop for PeerEntry {
     }
 }
 
-/// The result of a post.
-#[derive(PartialEq, Eq)]
-enum Posted {
-    Started,
-    /// The provider's queue is full, or it is not yet connected.
-    Again,
-}
-
-impl Core {
-    async fn run(
-        self: &Arc<Self>,
-        direction: Direction,
-        peer: &Peer,
-        local: Pieces<LocalSpan>,
-        remote: RemoteSpan,
-        Wait { deadline, spins }: Wait,
-    ) -> Result<(), OperationError> {
-        self.check(peer, &local, &remote)?;
-        let request = |op: &Op| PostRequest {
-            direction,
-            peer: op.peer.number,
-            remote_address: remote.address,
-            remote_key: remote.key,
-            context: op.context(),
-        };
-        let op = Op::new(local.clone(), Arc::clone(&peer.entry), deadline);
-        let mut pause = BACKOFF_MIN;
-        loop {
-            let permits = self.acquire_permits(&peer.entry, deadline).await?;
-            // An operation posted after its deadline would needlessly close the endpoint.
-            if Instant::now() >= deadline {
-                return Err(OperationError::NotStarted);
-            }
-            if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
-                break;
-            }
-            // Check the locked-memory limit now, but report a shortage only if the next post is refused too. Another
-            // task may be locking the buffers: that looks like a shortage, but lets the next post succeed.
-            let shortage = self.lock_shortage();
-            let permits = self.acquire_permits(&peer.entry, deadline).await?;
-            let progressed = self.progressed.notified();
-            tokio::pin!(progressed);
-            // Subscribe before the retry, so that progress right after it is not missed.
-            progressed.as_mut().enable();
-            if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
-                break;
-            }
-            if let Some(shortage) = shortage.filter(|_| self.bytes_to_lock.load(Ordering::Relaxed) > 0) {
-                return Err(shortage.into());
-            }
-            self.ensure_watched();
-            // Use a timer as well: without a connection, no completion would wake this task.
-            let retry = Instant::now() + pause;
-            if retry >= deadline {
-                sleep_until(deadline).await;
-                return Err(OperationError::NotStarted);
-            }
-            let _ = timeout_at(retry, progressed).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
-        }
-        // From here on, only the operation holds the buffer.
-        drop(local);
-        if spins && let Some(outcome) = self.spin(&op, remote.len) {
-            return outcome;
-        }
-        self.ensure_watched();
-        if let Ok(outcome) = timeout_at(deadline, Outcome(&op)).await {
-            return outcome;
-        }
-        // Only closing the endpoint releases the buffer.
-        if let Some(outcome) = op.take() {
-            return outcome;
-        }
-        tracing::warn!(peer = %peer.entry.address, "an operation did not complete by its deadline, closing its endpoint");
-        self.close_overdue();
-        op.take().unwrap_or(Err(OperationError::Deadline))
-    }
-
-    /// The error if the locked-memory limit leaves no room for the first operation's buffers. rxm reports that case
-    /// only as a full queue, on every post.
-    fn lock_shortage(&self) -> Option<FabricError> {
-        let bytes = self.bytes_to_lock.load(Ordering::Relaxed);
-        if bytes == 0 { None } else { locked::shortage(bytes) }
-    }
-
-    /// Polls briefly for the completion of `op`. Skipped if recent spins failed, or if other operations are in flight:
-    /// the poller is then awake, and the two threads would contend.
-    fn spin(&self, op: &Op, bytes: u64) -> Option<Result<(), OperationError>> {
-        if self.spin.is_zero() || self.pending.len() > 1 {
-            return None;
-        }
-        let spin_misses = self.spin_misses.fetch_add(1, Ordering::Relaxed);
-        if spin_misses >= SPIN_MISSES_MAX && !spin_misses.is_multiple_of(SPIN_PROBE_INTERVAL) {
-            return None;
-        }
-        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX);
-        let until = Instant::now() + self.spin + SPIN_PER_KIB.saturating_mul(kib).min(SPIN_FOR_BYTES_MAX);
-        loop {
-            self.progress();
-            if let Some(outcome) = op.take() {
-                self.spin_misses.store(0, Ordering::Relaxed);
-                return Some(outcome);
-            }
-            if Instant::now() >= until {
-                return None;
-            }
-            std::hint::spin_loop();
-        }
-    }
-
-    fn watch(&self) -> Watch {
-        if self.initiates.load(Ordering::SeqCst) { Watch::OnRequest } else { Watch::Always }
-    }
-
-    /// Makes the poller watch this endpoint. A task must call this before it sleeps.
-    fn ensure_watched(self: &Arc<Self>) {
-        if self.watch() == Watch::Always || *self.watched.lock() {
-            return;
-        }
-        // The descriptor signals events only after a call to `may_sleep`. If work is still pending after `drive`, the
-        // descriptor is readable anyway.
-        self.drive();
-        let gate = self.gate.read();
-        let Some(raw_endpoint) = gate.as_ref() else { return };
-        let mut watched = self.watched.lock();
-        if !*watched {
-            self.poller.arm(self, self.number, raw_endpoint.descriptor());
-            *watched = true;
-        }
-    }
-
-    /// Serves the endpoint on the poller thread. Returns false if work remains for another turn.
-    pub(crate) fn serve(&self, reason: WakeReason) -> bool {
-        self.polls.fetch_add(1, Ordering::Relaxed);
-        if reason == WakeReason::Sweep {
-            let found = self.progress();
-            self.found_by_sweep.fetch_add(u64::try_from(found).unwrap_or(u64::MAX), Ordering::Relaxed);
-        }
-        let idle = self.drive();
-        if self.watch() == Watch::Always || !idle {
-            return idle;
-        }
-        let gate = self.gate.read();
-        let Some(raw_endpoint) = gate.as_ref() else { return true };
-        let mut watched = self.watched.lock();
-        // A task that posts after this check finds `watched` cleared and sets it again before it sleeps.
-        if *watched && !self.serves.load(Ordering::SeqCst) && self.pending.len() == 0 {
-            self.poller.disarm(self.number, raw_endpoint.descriptor());
-            *watched = false;
-        }
-        true
-    }
-
-    fn check(
-        self: &Arc<Self>,
-        peer: &Peer,
-        local: &Pieces<LocalSpan>,
-        remote: &RemoteSpan,
-    ) -> Result<(), OperationError> {
-        if self.closed.load(Ordering::Acquire) {
-            return Err(OperationError::Closed);
-        }
-        if !Arc::ptr_eq(self, &peer.entry.core) {
-            return Err(FabricError::WrongEndpoint { what: "peer" }.into());
-        }
-        if local.iter().any(|piece| !piece.registration.belongs_to(&self.domain)) {
-            return Err(FabricError::WrongEndpoint { what: "registration" }.into());
-        }
-        let (found, limit) = (local.count(), self.domain.pieces_max());
-        if found > limit {
-            return Err(FabricError::TooManyPieces { limit, found }.into());
-        }
-        let length = local.bytes();
-        if length != remote.len || length == 0 {
-            return Err(FabricError::LengthMismatch { local: length, remote: remote.len }.into());
-        }
-        if local.iter().any(|piece| piece.range.is_empty()) {
-            return Err(FabricError::Empty { what: "a piece of an operation" }.into());
-        }
-        Ok(())
-    }
-
-    /// Waits for capacity in the peer's queue, then in the endpoint's.
-    async fn acquire_permits(&self, peer: &PeerEntry, deadline: Instant) -> Result<Permits, OperationError> {
-        let now = |depth: &Arc<Semaphore>| Arc::clone(depth).try_acquire_owned().ok();
-        if let Some(peer) = now(&peer.depth)
-            && let Some(own) = now(&self.depth)
-        {
-            return Ok((own, peer, self.meters.begin()));
-        }
-        let both = async {
-            let peer = Arc::clone(&peer.depth).acquire_owned().await;
-            let own = Arc::clone(&self.depth).acquire_owned().await;
-            own.and_then(|own| Ok((own, peer?, self.meters.begin()))).map_err(|_| OperationError::Closed)
-        };
-        timeout_at(deadline, both).await.unwrap_or(Err(OperationError::NotStarted))
-    }
-
-    fn post(
-        &self,
-        op: &Arc<Op>,
-        request: &PostRequest,
-        local: &Pieces<LocalSpan>,
-        permits: Permits,
-    ) -> Result<Posted, OperationError> {
-        let gate = self.gate.read();
-        let raw_endpoint = gate.as_ref().ok_or(OperationError::Closed)?;
-        op.hold(permits);
-        // Insert first, because the completion may arrive before the post returns.
-        self.pending.insert(op);
-        let rc = raw_endpoint.post(request, local.iter().map(LocalSpan::piece));
-        drop(gate);
-        if rc == 0 {
-            op.set_posted();
-            self.bytes_to_lock.store(0, Ordering::Relaxed);
-            return Ok(Posted::Started);
-        }
-        self.pending.forget(op);
-        op.release();
-        if rc == -libc::EAGAIN {
-            // The provider may need a poll to make progress.
-            self.progress();
-            return Ok(Posted::Again);
-        }
-        if matches!(-rc, libc::ENOMEM | libc::EMFILE | libc::ENFILE) {
-            return Err(raw::library_error("starting an operation", -rc).into());
-        }
-        Err(OperationError::Failed { errno: -rc, provider_errno: 0, text: raw::strerror(-rc) })
-    }
-
-    /// Polls the provider once and returns the number of operations that finished.
-    fn progress(&self) -> usize {
-        let completions = self.gate.read().as_ref().map(RawEndpoint::progress);
-        self.pending.complete(completions.into_iter().flatten())
-    }
-
-    /// Polls until it is safe to block on the descriptor. Returns false if work remains after [`ROUNDS`] polls.
-    pub(crate) fn drive(&self) -> bool {
-        let mut idle = false;
-        let mut empty_polls = 0;
-        for _ in 0..ROUNDS {
-            empty_polls = if self.progress() > 0 { 0 } else { empty_polls + 1 };
-            // `may_sleep` also reports remaining completions, which saves the system calls of an extra poll.
-            idle = self.gate.read().as_ref().is_none_or(RawEndpoint::may_sleep)
-                && empty_polls >= self.empty_polls_needed();
-            if idle {
-                break;
-            }
-        }
-        self.progressed.notify_waiters();
-        idle
-    }
-
-    /// Empty polls needed before sleeping. [`Watch::Always`] needs none, because it is level-triggered.
-    fn empty_polls_needed(&self) -> usize {
-        if self.watch() == Watch::OnRequest && self.pending.len() > 0 { EMPTY_POLLS_MAX } else { 0 }
-    }
-
-    /// Whether an operation is still in flight after its deadline.
-    pub(crate) fn overdue(&self, now: Instant) -> bool {
-        self.pending.overdue(now)
-    }
-
-    /// Closes the endpoint because an operation is past its deadline.
-    pub(crate) fn close_overdue(&self) {
-        if !self.closed.load(Ordering::Acquire) {
-            self.meters.closed_by_deadline.increment(1);
-        }
-        self.close();
-    }
-
-    pub(crate) fn close(&self) {
-        {
-            let mut gate = self.gate.write();
-            let Some(raw_endpoint) = gate.take() else { return };
-            self.closed.store(true, Ordering::Release);
-            self.meters.closed.increment(1);
-            self.poller.remove(self.number, raw_endpoint.descriptor());
-            if let Err(error) = raw_endpoint.close() {
-                tracing::error!(%error, address = %self.address, "failed to close an endpoint, aborting to preserve its fence");
-                std::process::abort();
-            }
-        }
-        self.depth.close();
-        self.pending.abandon(Instant::now());
-        self.progressed.notify_waiters();
-        let exposed = std::mem::take(&mut *self.exposed.lock());
-        drop(exposed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::net::Ipv4Addr;
+    use tokio::time::Instant;
 
     const BYTES: usize = 4096;
 
