@@ -20,7 +20,7 @@ use crate::{
     shard::HostedShard,
     space::{
         grants::{self, GrantError, GrantPlanRequest},
-        lending,
+        lending, reclaimer,
     },
 };
 use quarry_meta_state::{
@@ -133,7 +133,7 @@ impl SimMeta {
         }
         let shards: Arc<[HostedShard]> = shards.into();
         work.spawn(lending::run_lender(Arc::clone(&directory), Arc::clone(&shards)));
-        work.spawn(lending::run_reclaimer(Arc::clone(&directory), Arc::clone(&shards), true));
+        work.spawn(reclaimer::run_reclaimer(Arc::clone(&directory), Arc::clone(&shards), true));
         Ok(Self { node, directory, shards, _work: work })
     }
 

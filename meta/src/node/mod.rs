@@ -36,7 +36,7 @@ use crate::{
     objects::{Origins, Uploader, run_journal_evictor},
     service::{AdminService, Allocator, ControlService, DurabilityService, Gate, ObjectsService, RegistryService},
     shard::HostedShard,
-    space::{eviction::Evictor, journals::Journals, lending},
+    space::{eviction::Evictor, journals::Journals, lending, reclaimer},
 };
 use futures::future::{BoxFuture, select_all};
 use health::Health;
@@ -422,7 +422,7 @@ fn spawn_memory_tasks(
 ) {
     tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
     let may_evict = config.eviction.low > 0;
-    tasks.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
+    tasks.spawn(reclaimer::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
     let move_planner =
         Arc::new(MovePlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
     let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&move_planner)));

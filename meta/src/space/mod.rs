@@ -3,7 +3,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `grants` | planning and signing grants; the state machine validates them |
-//! | `lending` | lending and returning extents (*Nothing leaks*) |
+//! | `lending`, `reclaimer` | lending and returning extents (*Nothing leaks*) |
 //! | `eviction` | keeping memory free |
 //! | `recent` | the recently leased values, which eviction preserves |
 //! | `journals` | journal space for durable grants; the data node reserves it |
@@ -13,3 +13,4 @@ pub(crate) mod grants;
 pub(crate) mod journals;
 pub(crate) mod lending;
 pub(crate) mod recent;
+pub(crate) mod reclaimer;
