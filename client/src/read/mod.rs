@@ -223,8 +223,8 @@ impl Reader {
                     Event::Fetched { made_progress: count_done(gets) > done }
                 }
                 Step::LookUpRecords => {
-                    let is_newer = self.records.any_is_newer(control, &failed_regions, deadline).await;
-                    Event::RecordsLookedUp { is_newer }
+                    let allows_retry = self.records.any_allows_retry(control, &failed_regions, deadline).await;
+                    Event::RecordsLookedUp { allows_retry }
                 }
                 Step::RefreshView => Event::ViewRefreshed { succeeded: control.describe(deadline).await.is_ok() },
                 Step::ReadJournals { round } => {

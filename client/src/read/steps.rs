@@ -52,7 +52,7 @@ pub(crate) enum Event {
         made_progress: bool,
     },
     RecordsLookedUp {
-        is_newer: bool,
+        allows_retry: bool,
     },
     ViewRefreshed {
         succeeded: bool,
@@ -112,8 +112,8 @@ impl Steps {
         match event {
             Event::Began => Step::Fetch,
             Event::Fetched { .. } if gets.iter().any(|get| get.failed_under_lease().is_some()) => Step::LookUpRecords,
-            Event::RecordsLookedUp { is_newer: false } if !self.has_retried_pins => Step::RefreshView,
-            Event::RecordsLookedUp { is_newer: true } | Event::ViewRefreshed { succeeded: true } => {
+            Event::RecordsLookedUp { allows_retry: false } if !self.has_retried_pins => Step::RefreshView,
+            Event::RecordsLookedUp { allows_retry: true } | Event::ViewRefreshed { succeeded: true } => {
                 self.has_retried_pins = true;
                 for get in gets {
                     if let Some(found) = get.failed_under_lease() {
@@ -153,7 +153,7 @@ fn next_for_cache(event: Event, gets: &mut [PendingGet], past_deadline: bool) ->
             return Step::LookUpRecords;
         }
         // A read key rotation is not a failure: allow another attempt under a new lease.
-        Event::RecordsLookedUp { is_newer: true } => gets.iter_mut().for_each(|get| get.allow_resolves(1)),
+        Event::RecordsLookedUp { allows_retry: true } => gets.iter_mut().for_each(|get| get.allow_resolves(1)),
         _ => {}
     }
     if event != Event::Resolved && !past_deadline && gets.iter().any(PendingGet::needs_resolve) {
@@ -178,8 +178,8 @@ mod tests {
     use std::time::Duration;
 
     const PATIENT: Source = Source::Durable { is_patient: true };
-    const NO_NEW_KEY: Event = Event::RecordsLookedUp { is_newer: false };
-    const NEW_KEY: Event = Event::RecordsLookedUp { is_newer: true };
+    const NO_NEW_KEY: Event = Event::RecordsLookedUp { allows_retry: false };
+    const NEW_KEY: Event = Event::RecordsLookedUp { allows_retry: true };
     const TIME_LEFT: Event = Event::JournalsRead { may_repeat: true };
 
     /// Applies the results of steps to a batch, as the driver would.

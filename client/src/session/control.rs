@@ -310,7 +310,7 @@ impl Control {
         self.counters.record_call(method);
         match timeout_at(until, send(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(match self.trust.distrust(address, &status) {
+            Ok(Err(status)) => Err(match self.trust.trust_failure(address, &status) {
                 Some(why) => Fault::Untrusted(why),
                 None => Fault::of(&status),
             }),

@@ -186,7 +186,7 @@ mod tests {
             let mut health = tonic_health::pb::health_client::HealthClient::new(channel.clone());
             match health.check(tonic_health::pb::HealthCheckRequest::default()).await {
                 Ok(_) => Some(Ok(channel.clone())),
-                Err(status) => client.distrust(&server.0, &status).map(Err),
+                Err(status) => client.trust_failure(&server.0, &status).map(Err),
             }
         })
         .await

@@ -108,7 +108,7 @@ impl TrustFailures {
     }
 
     /// Returns the recorded failure for `address` if it caused `status`. In that case the call was never sent.
-    pub(crate) fn distrust(&self, address: &str, status: &Status) -> Option<String> {
+    pub(crate) fn trust_failure(&self, address: &str, status: &Status) -> Option<String> {
         let is_transport_error =
             matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled);
         if !is_transport_error || !status.details().is_empty() {

@@ -108,7 +108,7 @@ impl Trust {
     /// Converts the status of a failed call to `address` into [`Refusal::Untrusted`] if a trust failure caused it.
     #[must_use]
     pub fn explain(&self, address: &str, status: Status) -> Status {
-        match self.distrust(address, &status) {
+        match self.trust_failure(address, &status) {
             Some(why) => Refusal::Untrusted(v1::Untrusted { why }).into_status(),
             None => status,
         }
@@ -116,8 +116,8 @@ impl Trust {
 
     /// The trust failure, on either side, that kept a call to `address` from being sent, if any.
     #[must_use]
-    pub fn distrust(&self, address: &str, status: &Status) -> Option<String> {
-        self.failures.distrust(address, status)
+    pub fn trust_failure(&self, address: &str, status: &Status) -> Option<String> {
+        self.failures.trust_failure(address, status)
     }
 
     /// Creates the policy for one listener of this process.

@@ -65,11 +65,11 @@ impl RecordLookups {
         Self { endpoints, regions: Mutex::default() }
     }
 
-    /// Looks up all regions concurrently. Returns true as soon as [`Self::is_newer`] does for one.
-    pub(crate) async fn any_is_newer(&self, control: &Control, refused: &FailedRegions, deadline: Instant) -> bool {
+    /// Looks up all regions concurrently. Returns true as soon as [`Self::allows_retry`] does for one.
+    pub(crate) async fn any_allows_retry(&self, control: &Control, refused: &FailedRegions, deadline: Instant) -> bool {
         let lookups = refused
             .iter()
-            .map(|((region, incarnation), epoch)| self.is_newer(control, *region, *incarnation, *epoch, deadline));
+            .map(|((region, incarnation), epoch)| self.allows_retry(control, *region, *incarnation, *epoch, deadline));
         let mut lookups: FuturesUnordered<_> = lookups.collect();
         while let Some(newer) = lookups.next().await {
             if newer {
@@ -81,7 +81,7 @@ impl RecordLookups {
 
     /// Whether to retry the read: this incarnation has a record newer than `epoch`, gets one by the deadline, or was
     /// rotated very recently.
-    async fn is_newer(
+    async fn allows_retry(
         &self,
         control: &Control,
         region: RegionId,
