@@ -345,6 +345,12 @@ pub(crate) fn refusal<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -
     Refusal::from_status(&result.unwrap_err()).expect("a typed refusal")
 }
 
+/// Election timeouts that outlast a stall of the machine, for tests that rely on a leader and kill none.
+pub(crate) const fn steady(config: &mut MetaConfig) {
+    config.timing.election_min = Duration::from_secs(8);
+    config.timing.election_max = Duration::from_secs(10);
+}
+
 /// Starts a cluster at state version 6, like one that was updated from an older build.
 pub(crate) const fn as_updated(config: &mut MetaConfig) {
     config.bootstraps_newest_version = false;

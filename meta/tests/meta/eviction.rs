@@ -1,7 +1,7 @@
 //! Eviction: use tracking, victim order, and the refusals that writers get when memory is short.
 
 use crate::{
-    cluster::{Cluster, Node, as_updated, until},
+    cluster::{Cluster, Node, as_updated, steady, until},
     fakes::{DataNode, Writer, entry},
 };
 use bytes::Bytes;
@@ -52,9 +52,17 @@ async fn request_slot(cluster: &Cluster, writer: &Writer, slot_size: u32) -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
-    let before_version_9 = Cluster::with(1, as_updated).await;
+    let before_version_9 = Cluster::with(1, |config| {
+        steady(config);
+        as_updated(config);
+    })
+    .await;
     assert_lru_by_lease(&before_version_9).await;
-    let with_fixed_watermarks = Cluster::with(1, |config| config.eviction = Watermarks { low: 125, high: 189 }).await;
+    let with_fixed_watermarks = Cluster::with(1, |config| {
+        steady(config);
+        config.eviction = Watermarks { low: 125, high: 189 };
+    })
+    .await;
     assert_lru_by_lease(&with_fixed_watermarks).await;
 }
 
@@ -88,6 +96,7 @@ async fn assert_lru_by_lease(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     let cluster = Cluster::with(1, |config| {
+        steady(config);
         as_updated(config);
         config.eviction = Watermarks { low: 1, high: 2 };
     })
@@ -121,7 +130,7 @@ async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_at_its_quota_evicts_only_its_own_values() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let node = DataNode::join(&cluster, 11).await;
     let other = Writer::new(&cluster.create_namespace("other", 1).await);
     let others = fill_slab(&cluster, &node, &other, "other", PER_EXTENT).await;
@@ -175,7 +184,7 @@ async fn resting_bytes(cluster: &Cluster) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_slabs_are_reused_without_quarantine_while_another_is_leased() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let hot = fill_slab(&cluster, &node, &writer, "hot", PER_EXTENT).await;
@@ -191,7 +200,11 @@ async fn unread_slabs_are_reused_without_quarantine_while_another_is_leased() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_short_only_while_a_writer_waits_for_leased_memory() {
     // Nothing is evicted until an allocation fails.
-    let cluster = Cluster::with(1, |config| config.eviction = Watermarks { low: 1, high: 2 }).await;
+    let cluster = Cluster::with(1, |config| {
+        steady(config);
+        config.eviction = Watermarks { low: 1, high: 2 };
+    })
+    .await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let mut keys = Vec::new();

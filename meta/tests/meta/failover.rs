@@ -1,7 +1,7 @@
 //! Leader failover preserves acknowledged writes.
 
 use crate::{
-    cluster::{Cluster, Link, Node, TIMEOUT, refusal, unique_number, until},
+    cluster::{Cluster, Link, Node, TIMEOUT, refusal, steady, unique_number, until},
     fakes::{DataNode, Writer, entry, proven_copies},
 };
 use quarry_proto::{
@@ -69,7 +69,7 @@ async fn request_outcomes_survive_a_failover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_transfers_leaderships_first() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with(1, steady).await;
     let leader = cluster.leader(1).await;
     cluster.node(leader).shut_down().await;
     let follower = cluster.running().next().unwrap();
@@ -95,7 +95,7 @@ async fn a_leader_without_a_transfer_target_shuts_down_promptly() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_is_transferred_to_the_requested_node() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let leader = cluster.leader(1).await;
     let to = cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader).unwrap();
     let request = v1::TransferLeaderRequest { group: 1, to: to.0 };

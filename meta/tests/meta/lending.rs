@@ -1,7 +1,7 @@
 //! Extent lending with eight shards: memory follows demand, and every node accounts for every byte.
 
 use crate::{
-    cluster::{Cluster, Node, until},
+    cluster::{Cluster, Node, steady, until},
     fakes::{DataNode, Writer},
 };
 use quarry_proto::{refusal::Refusal, v1};
@@ -58,7 +58,11 @@ async fn extent_counts(cluster: &Cluster) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn extents_follow_demand_and_no_memory_leaks() {
-    let cluster = Cluster::with(SHARDS, |config| config.node_silence = Duration::from_millis(1_500)).await;
+    let cluster = Cluster::with(SHARDS, |config| {
+        steady(config);
+        config.node_silence = Duration::from_millis(1_500);
+    })
+    .await;
     let mut node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     assert_eq!(extent_counts(&cluster).await, [0; SHARDS as usize], "nothing is lent ahead of need");

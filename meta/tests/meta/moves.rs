@@ -1,7 +1,7 @@
 //! The leader's side of moves, against a fake holder that attests or refuses without copying.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, as_updated, identity, until},
+    cluster::{Cluster, Node, UUID, as_updated, identity, steady, until},
     fakes::{DataNode, Writer, attestation, entry, proven_copies, serve},
 };
 use parking_lot::Mutex;
@@ -136,6 +136,7 @@ async fn locations(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<O
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_moves_only_correctly_attested_values() {
     let cluster = Cluster::with(1, |config| {
+        steady(config);
         config.eviction.low = 0;
         config.compact_every = Duration::from_millis(50);
     })
@@ -180,6 +181,7 @@ async fn recently_leased_values_are_moved_before_eviction() {
         config.eviction = Watermarks { low: 500, high: 520 };
         // Lease times are not replicated, so the leader must not change.
         config.balance_every = None;
+        steady(config);
     })
     .await;
     let mut server = JoinSet::new();

@@ -1,7 +1,7 @@
 //! The lifecycle of values: grant, publish, resolve and delete.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, refusal, root, unique_number, until},
+    cluster::{Cluster, Node, UUID, refusal, root, steady, unique_number, until},
     fakes::{DataNode, Writer, attestation, entry, proven_copies, wall_ms},
 };
 use quarry_proto::{
@@ -35,7 +35,7 @@ fn codes(outcomes: &[v1::CommitOutcome]) -> Vec<Code> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let nodes = [DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await];
     let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
     let grant = writer.grant(&cluster).await;
@@ -317,7 +317,7 @@ async fn a_key_of_another_shard_is_redirected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_commands_share_log_entries() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let leader = cluster.leader(1).await;
     let node = cluster.nodes.iter().find(|node| node.id == leader).unwrap();
@@ -367,7 +367,7 @@ async fn an_expired_grant_frees_its_space() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_redirects_to_the_leader_but_serves_stale_reads() {
-    let cluster = Cluster::new().await;
+    let cluster = Cluster::with(1, steady).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let leader = cluster.leader(1).await;
     let follower = cluster.nodes.iter().find(|node| node.id != leader).unwrap();

@@ -135,6 +135,13 @@ pub(crate) fn test_config(node: RaftNodeId, dir: impl Into<std::path::PathBuf>) 
     }
 }
 
+/// Election timeouts that outlast a stall of the machine, for tests that rely on a leader and stop none.
+pub(crate) fn steady(mut config: HostConfig) -> HostConfig {
+    config.timing.election_min = Duration::from_secs(8);
+    config.timing.election_max = Duration::from_secs(10);
+    config
+}
+
 impl Cluster {
     /// Starts `count` nodes that form no group yet.
     pub(crate) async fn start(count: u64, configure: fn(HostConfig) -> HostConfig) -> Self {

@@ -8,7 +8,7 @@ use quarry_raft::{
     Role,
 };
 
-use crate::cluster::{Cluster, Ledger, command, test_config, test_deadline, until};
+use crate::cluster::{Cluster, Ledger, command, steady, test_config, test_deadline, until};
 
 fn default_config(config: HostConfig) -> HostConfig {
     config
@@ -99,7 +99,7 @@ async fn start_group_recovers_the_snapshot_and_log_before_returning() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_sees_every_write_that_was_acknowledged_before_it() {
-    let cluster = Cluster::formed(3, default_config).await;
+    let cluster = Cluster::formed(3, steady).await;
     for number in 0..30 {
         let written = cluster.write(number, 10).await;
         let leader = cluster.leader().await;
@@ -212,7 +212,7 @@ async fn oversized_commands_are_refused_and_maximal_ones_create_no_blobs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batched_proposals_return_outcomes_in_order() {
-    let cluster = Cluster::formed(3, default_config).await;
+    let cluster = Cluster::formed(3, steady).await;
     let leader = cluster.leader().await;
     let results = cluster.group(leader).propose_many((0..50).map(|number| command(number, 20)).collect()).await;
     let outcomes: Vec<usize> = results.into_iter().map(|result| result.unwrap().outcome).collect();

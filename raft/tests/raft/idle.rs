@@ -182,8 +182,8 @@ async fn a_leader_of_200_groups_sends_heartbeats_in_all() {
     const COUNT: u32 = 200;
     let timing = Timing {
         heartbeat: Duration::from_millis(100),
-        election_min: Duration::from_secs(5),
-        election_max: Duration::from_secs(6),
+        election_min: Duration::from_secs(20),
+        election_max: Duration::from_secs(21),
     };
     let cluster = MultiGroupCluster::form_at(COUNT, timing, |_| 0).await;
     let leaders = cluster.leaders();

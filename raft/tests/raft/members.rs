@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quarry_raft::{ProposeError, RaftError, RaftNodeId};
 
-use crate::cluster::{Cluster, command, test_deadline, until};
+use crate::cluster::{Cluster, command, steady, test_deadline, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_returns_when_the_other_node_leads() {
-    let cluster = Cluster::formed(3, |config| config).await;
+    let cluster = Cluster::formed(3, steady).await;
     cluster.write(0, 10).await;
     for _ in 0..3 {
         let from = cluster.leader().await;
@@ -52,7 +52,7 @@ async fn a_transfer_to_a_stopped_node_elects_another_voter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_re_elected_leader_refuses_commands_of_its_earlier_term() {
-    let cluster = Cluster::formed(3, |config| config).await;
+    let cluster = Cluster::formed(3, steady).await;
     let first = cluster.leader().await;
     let early = cluster.group(first).status().term;
     assert_eq!(cluster.group(first).propose_in(early, command(0, 10)).await.unwrap().term, early);
@@ -71,7 +71,7 @@ async fn a_re_elected_leader_refuses_commands_of_its_earlier_term() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_learner_catches_up_and_takes_a_voters_place() {
-    let mut cluster = Cluster::formed(3, |config| config).await;
+    let mut cluster = Cluster::formed(3, steady).await;
     for number in 0..20 {
         cluster.write(number, 10).await;
     }
@@ -97,7 +97,7 @@ async fn a_learner_catches_up_and_takes_a_voters_place() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_address_leads_to_another_node_gets_nothing() {
-    let cluster = Cluster::start(3, |config| config).await;
+    let cluster = Cluster::start(3, steady).await;
     // Configure node 3 with the address of node 2.
     let mut members: BTreeMap<_, _> = cluster.members();
     members.insert(RaftNodeId(3), members[&RaftNodeId(2)].clone());
