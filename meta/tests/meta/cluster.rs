@@ -223,7 +223,7 @@ impl Cluster {
         self.node(id).run(shards, tune).await;
     }
 
-    /// Tries the running nodes in turn, retrying on `NotLeader`, `NotReady` and transport errors.
+    /// Tries the running nodes in turn, retrying on `NotLeader`, `NotReady`, `Indeterminate` and transport errors.
     pub(crate) async fn call_leader<T>(
         &self,
         call: impl AsyncFn(&Node) -> Result<Response<T>, Status>,
@@ -234,7 +234,7 @@ impl Cluster {
                 match call(node).await {
                     Ok(reply) => return Ok(reply.into_inner()),
                     Err(status) => match Refusal::from_status(&status) {
-                        Some(Refusal::NotLeader(_) | Refusal::NotReady(_)) => {}
+                        Some(Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::Indeterminate(_)) => {}
                         Some(refusal) => return Err(refusal),
                         None => assert!(Instant::now() < deadline, "{status}"),
                     },

@@ -11,7 +11,7 @@ use quarry_proto::{
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -204,26 +204,32 @@ async fn a_refusal_is_definite_only_if_the_command_never_reached_the_log() {
         async move { control.create_namespace(request).await }
     };
     let done: Vec<_> = (0..CALLERS).map(|_| Arc::new(AtomicU64::new(0))).collect();
-    let mut callers = JoinSet::new();
+    let (mut callers, is_killing) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
     for (task, done) in done.iter().enumerate() {
-        let (control, done) = (control.clone(), Arc::clone(done));
+        let (control, done, is_killing) = (control.clone(), Arc::clone(done), Arc::clone(&is_killing));
         callers.spawn(async move {
             loop {
-                let name = format!("ns-{task}-{}", done.load(Ordering::Relaxed));
-                let result = call(control.clone(), name.clone(), task % 2 == 0).await;
-                if result.is_err() {
-                    return (name, refusal(result));
+                let name = format!("ns-{task}-{}", unique_number());
+                let Err(status) = call(control.clone(), name.clone(), task % 2 == 0).await else {
+                    done.fetch_add(1, Ordering::Relaxed);
+                    continue;
+                };
+                // A stall can fail a call before the kill, or delay a refusal until the caller has timed out.
+                if is_killing.load(Ordering::Relaxed)
+                    && let Some(refusal) = Refusal::from_status(&status)
+                {
+                    return (name, refusal);
                 }
-                done.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
     let all_progressed = async || done.iter().all(|done| done.load(Ordering::Relaxed) > 0).then_some(());
     until("a reply to every caller", all_progressed).await;
+    is_killing.store(true, Ordering::Relaxed);
     for other in &others {
         cluster.node(*other).kill();
     }
-    let mut refused = callers.join_all().await;
+    let mut refused = tokio::time::timeout(TIMEOUT, callers.join_all()).await.expect("a refusal for every caller");
     let is_unknown = |refusal: &Refusal| matches!(refusal, Refusal::Indeterminate(_));
     assert!(refused.iter().any(|(_, refusal)| is_unknown(refusal)), "no request reached the leader's log: {refused:?}");
     // A leader that has lost contact with its quorum stops appending, so its refusals become definite.

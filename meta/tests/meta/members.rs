@@ -33,6 +33,24 @@ async fn begin(cluster: &Cluster, message: &v1::ChangeMembersRequest) -> Result<
     Ok(reply.number.unwrap())
 }
 
+/// Begins a valid change. The leader refuses it if a peer stalls during the checks.
+async fn begin_valid(cluster: &Cluster, message: &v1::ChangeMembersRequest) -> v1::Ordinal {
+    until("the peers to reply", async || match begin(cluster, message).await {
+        Err(Refusal::NodeRefused(it)) if matches!(it.reason(), Reason::Silent | Reason::NoQuorum) => None,
+        begun => Some(begun.unwrap()),
+    })
+    .await
+}
+
+/// Like [`Cluster::leader`] for the directory, in a cluster with spare nodes.
+async fn directory_leader(cluster: &Cluster) -> NodeId {
+    until("a leader", async || {
+        let described = cluster.describe().await.groups.first()?.leader;
+        cluster.running().map(|node| node.id).find(|id| id.0 == described)
+    })
+    .await
+}
+
 async fn status(node: &Node) -> Option<v1::StatusReply> {
     Some(node.admin().status(v1::StatusRequest {}).await.ok()?.into_inner())
 }
@@ -51,7 +69,7 @@ async fn wait_for_change(cluster: &Cluster, number: v1::Ordinal) {
 
 /// Begins a change and waits for its end.
 async fn change(cluster: &Cluster, message: v1::ChangeMembersRequest) {
-    let number = begin(cluster, &message).await.unwrap();
+    let number = begin_valid(cluster, &message).await;
     wait_for_change(cluster, number).await;
 }
 
@@ -159,11 +177,11 @@ impl Workload {
     }
 }
 
-/// Retries an idempotent call after `Indeterminate` and `NoSpace`.
+/// Retries an idempotent call after `NoSpace`.
 async fn retry<T>(call: impl AsyncFn() -> Result<T, Refusal>) -> T {
     until("a definite answer", async || match call().await {
         Ok(reply) => Some(reply),
-        Err(Refusal::Indeterminate(_) | Refusal::NoSpace(_)) => None,
+        Err(Refusal::NoSpace(_)) => None,
         Err(refusal) => panic!("{refusal:?}"),
     })
     .await
@@ -234,12 +252,8 @@ async fn a_change_resumes_after_its_leader_is_killed() {
     let mut cluster = Cluster::with_spares(4, SHARDS).await;
     let mut killed = NodeId(0);
     for message in [join_request(Kind::Add, &cluster, 4, 0), request(Kind::Promote, 4), request(Kind::Remove, 1)] {
-        let number = begin(&cluster, &message).await.unwrap();
-        let leader = until("a leader", async || {
-            let described = cluster.describe().await.groups.first()?.leader;
-            cluster.running().map(|node| node.id).find(|id| id.0 == described)
-        })
-        .await;
+        let number = begin_valid(&cluster, &message).await;
+        let leader = directory_leader(&cluster).await;
         cluster.node(leader).kill();
         wait_for_change(&cluster, number).await;
         cluster.restart(leader).await;
@@ -261,7 +275,7 @@ async fn a_change_resumes_after_its_leader_is_killed() {
 async fn replacing_a_dead_node_fails_no_write() {
     let mut cluster = Cluster::with_spares(4, SHARDS).await;
     let workload = Workload::new(&cluster).await;
-    let leader = cluster.describe().await.groups[0].leader;
+    let leader = directory_leader(&cluster).await.0;
     let dead = (1..=3).find(|node| *node != leader).unwrap();
     cluster.node(NodeId(dead)).kill();
     let replace = async {
@@ -303,13 +317,13 @@ async fn an_unsafe_change_is_refused_without_effect() {
     assert_eq!(refused(&cluster, moved).await, Reason::AlreadyMember);
     assert_eq!(status(&cluster.nodes[0]).await.unwrap().change_under_way, None);
 
-    let first = begin(&cluster, &valid).await.unwrap();
+    let first = begin_valid(&cluster, &valid).await;
     wait_for_change(&cluster, first).await;
     assert_eq!(begin(&cluster, &valid).await.unwrap(), first, "a retry returns the same change");
     assert_eq!(status(&cluster.nodes[3]).await.unwrap().groups[1].learners, [4]);
 
     // One of three voters is down, so removing a live one would lose the quorum.
-    let leader = cluster.describe().await.groups[0].leader;
+    let leader = directory_leader(&cluster).await.0;
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     cluster.node(NodeId(others[0])).kill();
     assert_eq!(refused(&cluster, request(Kind::Remove, others[1])).await, Reason::NoQuorum);

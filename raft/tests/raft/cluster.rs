@@ -220,8 +220,13 @@ impl Cluster {
     }
 
     pub(crate) async fn leader(&self) -> RaftNodeId {
-        until("a leader", || self.leader_now().is_some()).await;
-        self.leader_now().expect("there was one")
+        let mut leader = None;
+        until("a leader", || {
+            leader = self.leader_now();
+            leader.is_some()
+        })
+        .await;
+        leader.expect("there was one")
     }
 
     pub(crate) fn group(&self, id: RaftNodeId) -> &Group<Ledger> {
@@ -245,8 +250,15 @@ impl Cluster {
 
     /// Waits until all running nodes have applied as much as the leader, and compares their states.
     pub(crate) async fn converge(&self) -> BTreeSet<u64> {
-        let leader = self.leader().await;
-        let target = self.group(leader).read_index(test_deadline()).await.expect("a leader with a majority");
+        let deadline = test_deadline();
+        let (leader, target) = loop {
+            let leader = self.leader().await;
+            match self.group(leader).read_index(deadline).await {
+                Ok(target) => break (leader, target),
+                Err(error) => assert!(Instant::now() < deadline, "no leader has a majority: {error}"),
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        };
         for (id, node) in &self.nodes {
             until(&format!("node {id} applies {target}"), || node.group.with(|_, applied| applied >= target)).await;
         }

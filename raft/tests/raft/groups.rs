@@ -203,7 +203,8 @@ async fn oversized_commands_are_refused_and_maximal_ones_create_no_blobs() {
         let blobs = cluster.dir.path().join(format!("node-{id}/log/blobs"));
         assert_eq!(std::fs::read_dir(blobs).unwrap().count(), 0, "node {id} has pages in files that are never synced");
     }
-    let follower = cluster.nodes.keys().copied().find(|id| *id != cluster.leader_now().unwrap()).unwrap();
+    let leader = cluster.leader().await;
+    let follower = cluster.nodes.keys().copied().find(|id| *id != leader).unwrap();
     cluster.stop(follower).await;
     cluster.restart(follower).await;
     assert_eq!(cluster.converge().await, (0..150).collect());

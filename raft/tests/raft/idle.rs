@@ -153,6 +153,17 @@ async fn all_groups_elect_a_leader_after_a_node_fails() {
     cluster.shutdown().await;
 }
 
+/// Sleeps for `span` in short steps, and returns how long the slowest step took.
+async fn longest_stall(span: Duration) -> Duration {
+    let (began, mut longest) = (tokio::time::Instant::now(), Duration::ZERO);
+    while began.elapsed() < span {
+        let step = tokio::time::Instant::now();
+        sleep(Duration::from_millis(20)).await;
+        longest = longest.max(step.elapsed());
+    }
+    longest
+}
+
 /// This test must sleep, because only elapsed time could trigger an election.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_groups_hold_no_elections_and_append_nothing() {
@@ -163,15 +174,26 @@ async fn idle_groups_hold_no_elections_and_append_nothing() {
         election_max: Duration::from_millis(2_000),
     };
     let cluster = MultiGroupCluster::form(COUNT, timing).await;
-    let logs = || cluster.groups.iter().flatten().map(|group| group.status().last_log).collect::<Vec<_>>();
-    until("all followers catch up", || logs().iter().all(|last| *last == logs()[0])).await;
-    let (leaders, before) = (cluster.leaders(), logs());
-    sleep(2 * timing.election_max).await;
-    assert_eq!((cluster.leaders(), logs()), (leaders.clone(), before));
-    for (group, leader) in leaders.iter().enumerate() {
-        let followers = (0..3).filter(|node| Some(*node) != leader.map(|(node, _)| node));
-        let silent = followers.map(|node| cluster.groups[node][group].silence()).max().unwrap();
-        assert!(silent < timing.election_min, "group {group}: a follower had no leader contact for {silent:?}");
+    let logs_at = |node: usize| cluster.groups[node].iter().map(|group| group.status().last_log).collect::<Vec<_>>();
+    let observe = || (cluster.leaders(), [0, 1, 2].map(logs_at));
+    let deadline = test_deadline();
+    loop {
+        until("all followers catch up", || {
+            let (leaders, logs) = observe();
+            leaders.iter().all(Option::is_some) && logs.iter().all(|here| *here == logs[0])
+        })
+        .await;
+        let before = observe();
+        let stall = longest_stall(2 * timing.election_max).await;
+        let follows = |group: &&Group<Ledger>| group.status().role != Role::Leader;
+        let silent = cluster.groups.iter().flatten().filter(follows).map(Group::silence).max().unwrap();
+        let after = observe();
+        if after == before && silent < timing.election_min {
+            break;
+        }
+        // Only a stall of this process excuses missed heartbeats.
+        let is_excused = stall > timing.election_min / 3 && tokio::time::Instant::now() < deadline;
+        assert!(is_excused, "{before:?} became {after:?}, and a follower had no leader contact for {silent:?}");
     }
     cluster.shutdown().await;
 }
