@@ -93,7 +93,7 @@ async fn a_partitioned_node_still_fences_and_commits_after_reconnecting() {
     let open = matches!(result, Err(Refusal::NotReady(_) | Refusal::NotLeader(_) | Refusal::Indeterminate(_)));
     assert!(open, "{result:?}");
     assert!(meta.state.lock().published.is_empty());
-    assert_eq!(meta.state.lock().heartbeats[&a.id], heartbeats, "no heartbeat crossed the partition");
+    assert!(meta.state.lock().heartbeats[&a.id] <= heartbeats + 1, "only a heartbeat in flight may still arrive");
     meta.state.lock().partitioned = false;
     assert_eq!(commit(&a, &new, &[&fresh]).await.unwrap(), [Code::Committed]);
     assert_eq!(commit(&a, &old, &[&stale]).await.unwrap(), [Code::NotEnoughHolders], "the slot was regranted");

@@ -53,6 +53,7 @@ async fn voiding_an_earlier_incarnation_has_no_effect() {
     let before = meta.record(a.id);
     let earlier = Incarnation::new(before.incarnation.0.generation, before.incarnation.0.number - 1);
     meta.state.lock().void.push((region(10), earlier));
+    until("the first heartbeat", async || meta.state.lock().heartbeats.contains_key(&a.id)).await;
     let heartbeats = meta.state.lock().heartbeats[&a.id];
     until("three more heartbeats", async || meta.state.lock().heartbeats[&a.id] >= heartbeats + 3).await;
     assert_eq!(meta.record(a.id), before);

@@ -280,9 +280,14 @@ impl Cluster {
 
     /// A new request ID with a stamp that `group` has applied.
     pub(crate) async fn request(&self, group: u32) -> v1::RequestId {
-        let leader = self.leader(group).await;
-        let node = self.nodes.iter().find(|node| node.id == leader).unwrap();
-        let described = node.control().describe(v1::DescribeRequest { seen: None }).await.unwrap().into_inner();
+        // A shard's leader may not have applied the bootstrap yet.
+        let described = until("the leader's description", async || {
+            let leader = self.leader(group).await;
+            let node = self.nodes.iter().find(|node| node.id == leader).unwrap();
+            node.control().describe(v1::DescribeRequest { seen: None }).await.ok()
+        })
+        .await
+        .into_inner();
         let applied_ms = described.groups.iter().find(|it| it.group == group).unwrap().applied_ms;
         v1::RequestId { applied_ms, random: unique_number() }
     }
@@ -300,11 +305,19 @@ impl Cluster {
             least: 0,
             quota_bytes,
         };
-        self.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await)
-            .await
-            .unwrap()
-            .namespace
-            .unwrap()
+        let reply = self.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
+        let namespace = reply.unwrap().namespace.unwrap();
+        // A shard's leader looks the namespace up in its own replica of the directory.
+        until("the namespace on every member", async || {
+            for node in self.running() {
+                if let Ok(reply) = node.control().describe(v1::DescribeRequest { seen: None }).await {
+                    reply.into_inner().changes?.namespaces.iter().find(|it| it.id == namespace.id)?;
+                }
+            }
+            Some(())
+        })
+        .await;
+        namespace
     }
 
     /// Waits until all running nodes have applied the same entries of `group`, and compares their hashes.

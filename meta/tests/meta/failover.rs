@@ -71,11 +71,15 @@ async fn request_outcomes_survive_a_failover() {
 async fn shutdown_transfers_leaderships_first() {
     let mut cluster = Cluster::with(1, steady).await;
     let leader = cluster.leader(1).await;
+    cluster.assert_equal_hashes(1).await;
     cluster.node(leader).shut_down().await;
-    let follower = cluster.running().next().unwrap();
-    let status = follower.admin().status(v1::StatusRequest {}).await.unwrap().into_inner();
-    let group = status.groups.into_iter().find(|it| it.group == 1).unwrap();
-    assert_ne!(group.leader, leader.0, "the follower still names the stopped node as leader");
+    // The third node may not have heard of the transfer yet.
+    let mut named = Vec::new();
+    for node in cluster.running() {
+        let status = node.admin().status(v1::StatusRequest {}).await.unwrap().into_inner();
+        named.push(status.groups[1].leader);
+    }
+    assert!(named.iter().any(|it| ![0, leader.0].contains(it)), "no other node has taken over: {named:?}");
     let created = cluster.create_namespace("after", 1).await;
     assert_eq!(created.name, "after");
     cluster.restart(leader).await;

@@ -164,6 +164,7 @@ impl Workload {
     /// Asserts that every acknowledged namespace and key exists.
     async fn check(&self, cluster: &Cluster, (names, keys): (Vec<String>, Vec<String>)) {
         assert!(!names.is_empty() && !keys.is_empty(), "the workload made progress");
+        cluster.assert_equal_hashes(0).await;
         let namespaces = cluster.describe().await.changes.unwrap().namespaces;
         let known: Vec<String> = namespaces.into_iter().map(|it| it.name).collect();
         assert!(names.iter().all(|name| known.contains(name)), "{names:?} are not all in {known:?}");
@@ -320,7 +321,10 @@ async fn an_unsafe_change_is_refused_without_effect() {
     let first = begin_valid(&cluster, &valid).await;
     wait_for_change(&cluster, first).await;
     assert_eq!(begin(&cluster, &valid).await.unwrap(), first, "a retry returns the same change");
-    assert_eq!(status(&cluster.nodes[3]).await.unwrap().groups[1].learners, [4]);
+    until("the learner to know its role", async || {
+        (status(&cluster.nodes[3]).await?.groups[1].learners == [4]).then_some(())
+    })
+    .await;
 
     // One of three voters is down, so removing a live one would lose the quorum.
     let leader = directory_leader(&cluster).await.0;

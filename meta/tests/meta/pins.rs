@@ -23,7 +23,7 @@ async fn request(cluster: &Cluster, writer: &Writer, keys: &[&str], duration_ms:
         namespace: writer.namespace.0,
         keys: names(keys),
         duration_ms,
-        seen: None,
+        seen: cluster.describe().await.changes.unwrap().at,
     }
 }
 

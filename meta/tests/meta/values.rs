@@ -417,6 +417,7 @@ async fn only_the_holder_can_re_sign_a_batch_and_only_with_an_admitted_key() {
     assert!(matches!(refused, Err(Refusal::Untrusted(_))), "the key is not known yet: {refused:?}");
     let admit = v1::AdmitCertificateRequest { certificate: certificate.encode().into() };
     cluster.call_leader(async |it: &Node| it.registry().admit_certificate(admit.clone()).await).await.unwrap();
+    cluster.assert_equal_hashes(0).await;
     let mut forged = again.clone();
     forged.signature = attested[0].signature;
     for (node, signed) in [(11, &forged), (12, &again), (11, &attested[1])] {

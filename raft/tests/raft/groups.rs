@@ -64,7 +64,8 @@ async fn a_follower_that_lags_behind_the_log_gets_a_snapshot_installed() {
     cluster.restart(late).await;
     assert!(cluster.group(late).with(|ledger, _| ledger.lines.len()) < 300);
     assert_eq!(cluster.converge().await, (0..300).collect());
-    assert_eq!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 1, "it caught up without a snapshot");
+    // The leader may finish a newer snapshot during the transfer, and send that too.
+    assert_ne!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 0, "it caught up without a snapshot");
 
     // The follower now recovers from its own disk.
     cluster.stop(late).await;
@@ -82,7 +83,7 @@ async fn start_group_recovers_the_snapshot_and_log_before_returning() {
     for number in 0..150 {
         cluster.write(number, 50).await;
     }
-    until("a snapshot", || cluster.group(node).status().snapshot.is_some()).await;
+    until("a snapshot and a purge", || cluster.group(node).status().purged.is_some()).await;
     let hash = cluster.group(node).with(|ledger, _| ledger.hash());
     cluster.stop(node).await;
     cluster.restart(node).await;

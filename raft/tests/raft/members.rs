@@ -31,6 +31,8 @@ async fn a_transfer_returns_when_the_other_node_leads() {
 async fn a_transfer_to_a_stopped_node_elects_another_voter() {
     let mut cluster = Cluster::formed(3, |config| config).await;
     cluster.write(0, 10).await;
+    // A follower that lacks an entry cannot win the election.
+    cluster.converge().await;
     let from = cluster.leader().await;
     let others: Vec<_> = cluster.nodes.keys().copied().filter(|id| *id != from).collect();
     let [gone, left] = others[..] else { panic!("three nodes") };

@@ -168,7 +168,7 @@ async fn a_build_replicates_to_the_previous_and_the_next_build() {
     cluster.write(100, 50).await;
     assert_eq!(cluster.converge().await.len(), 101);
     for other in [2, 3].map(RaftNodeId) {
-        assert_eq!(cluster.nodes[&other].restored.load(Ordering::SeqCst), 1, "node {other} got a snapshot");
+        assert_ne!(cluster.nodes[&other].restored.load(Ordering::SeqCst), 0, "node {other} got no snapshot");
     }
     cluster.shutdown().await;
 }

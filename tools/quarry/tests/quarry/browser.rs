@@ -3,7 +3,7 @@
 //! `QUARRY_SCREENSHOT=FILE` saves a screenshot 1280 pixels wide; `cargo xtask screenshot` sets it.
 
 use crate::{DEADLINE, eventually};
-use quarry::local::{LocalCluster, LocalSpec, Report};
+use quarry::local::{LocalCluster, LocalSpec};
 use quarry_client::{Client, Cluster, Key, NamespaceSpec, Options, PutItem};
 use serde_json::{Value, json};
 use std::{
@@ -178,8 +178,7 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
         work.spawn(load(Cluster::from_file(cluster.cluster_file()).unwrap(), worker));
     }
     let first = cluster.metas()[0];
-    let status = cluster.status().await;
-    let Report::Meta(Ok(reply)) = &status[&first] else { panic!("{status:?}") };
+    let reply = quarry::admin::status(cluster.trust(), &cluster.address(first), DEADLINE).await.unwrap();
 
     browser.size(1280, 900);
     browser.call("Page.navigate", &json!({ "url": format!("http://{}/", reply.admin_address) }));
@@ -233,10 +232,11 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
                data_nodes: [{ node: 101, address: bad, alive: false, silent_ms: 1, labels: { [bad]: bad }, \
                               journal: { state: bad, summary: bad }, \
                               regions: [{ index: 0, incarnation: bad, bytes: 1, space: {} }] }] }, performance.now())";
-    browser.value(&format!("(() => {{ {poisoned}; }})()"));
-    assert_eq!(browser.value("document.querySelectorAll('img, body script, table script').length"), 0);
-    assert!(browser.value("document.body.textContent.includes('onerror=alert(1)')") == true);
-    assert_eq!(browser.value("document.getElementById('state').textContent"), "unavailable");
+    // One expression draws and looks, because the page's next poll draws the real cluster again.
+    let shown = "[document.querySelectorAll('img, body script, table script').length, \
+        document.body.textContent.includes('onerror=alert(1)'), document.getElementById('state').textContent]";
+    let found = browser.value(&format!("(() => {{ {poisoned}; return {shown}; }})()"));
+    assert_eq!(found, json!([0, true, "unavailable"]));
 
     assert!(browser.complaints().is_empty(), "{:?}", browser.complaints());
     // The page reports when its node is down.

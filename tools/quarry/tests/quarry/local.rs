@@ -19,14 +19,26 @@ async fn health(cluster: &LocalCluster) -> Health {
     Health::judge(&metas, &status_all(cluster.trust(), &metas, Duration::from_secs(5)).await)
 }
 
+/// Waits until the cluster is healthy and has counted a heartbeat. A single status may time out or meet an election.
+async fn wait_healthy(cluster: &LocalCluster) {
+    let until = tokio::time::Instant::now() + DEADLINE;
+    loop {
+        let (found, traffic) = (health(cluster).await, cluster.traffic().await);
+        let heartbeats = traffic.map_or(0, |it| it.sum(|method| method.ends_with("/Heartbeat")).calls);
+        if found.state == State::Healthy && heartbeats > 0 {
+            return;
+        }
+        assert!(tokio::time::Instant::now() < until, "{heartbeats} heartbeats, {found:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 #[tokio::test]
 async fn members_can_be_killed_paused_and_restarted_and_exit_on_drop() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec()).unwrap();
     cluster.start(DEADLINE).await.unwrap();
-    assert_eq!(health(&cluster).await.state, State::Healthy);
-    let before = cluster.traffic().await.unwrap();
-    assert!(before.sum(|method| method.ends_with("/Heartbeat")).calls > 0);
+    wait_healthy(&cluster).await;
 
     let leader = cluster.leader(FIRST_SHARD, DEADLINE).await.unwrap();
     cluster.kill(leader, Signal::KILL).await.unwrap();
@@ -64,23 +76,19 @@ async fn a_startup_failure_quotes_the_log() {
 
 /// Ensures that a meta node other than `not` leads the directory.
 async fn led_by_another(cluster: &LocalCluster, not: Member) -> Member {
-    let leader = cluster.leader(DIRECTORY, DEADLINE).await.unwrap();
-    if leader != not {
-        return leader;
-    }
     let to = cluster.metas().into_iter().find(|meta| *meta != not).unwrap();
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(leader))).unwrap();
-    let channel =
-        endpoint.timeout(DEADLINE).connect_with_connector(cluster.trust().connector(Expect::META)).await.unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(not))).unwrap();
+    let channel = endpoint.timeout(DEADLINE).connect_with_connector_lazy(cluster.trust().connector(Expect::META));
     let mut calls = v1::admin_client::AdminClient::with_interceptor(channel, Announce);
-    calls.transfer_leader(v1::TransferLeaderRequest { group: DIRECTORY, to: to.node().0 }).await.unwrap();
     let until = tokio::time::Instant::now() + DEADLINE;
     loop {
         let leader = cluster.leader(DIRECTORY, DEADLINE).await.unwrap();
         if leader != not {
             return leader;
         }
-        assert!(tokio::time::Instant::now() < until, "{not} leads the directory still");
+        // An election may overtake the transfer.
+        let transferred = calls.transfer_leader(v1::TransferLeaderRequest { group: DIRECTORY, to: to.node().0 }).await;
+        assert!(tokio::time::Instant::now() < until, "{not} leads the directory still: {transferred:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -94,11 +102,11 @@ async fn bootstrap_and_reopen_work_with_any_leader() {
     let plan = BootstrapPlan::read(&folder.join("bootstrap.toml")).unwrap();
     let first = cluster.metas()[0];
     led_by_another(&cluster, first).await;
-    admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(20)).await.unwrap();
+    admin::bootstrap(&plan, cluster.trust(), DEADLINE).await.unwrap();
 
     // With the plan's first node down, bootstrap tries the others.
     cluster.kill(first, Signal::KILL).await.unwrap();
-    admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(20)).await.unwrap();
+    admin::bootstrap(&plan, cluster.trust(), DEADLINE).await.unwrap();
 
     // Without a majority the error is a node's refusal, not a bare timeout.
     let second = cluster.metas()[1];
@@ -117,5 +125,5 @@ async fn bootstrap_and_reopen_work_with_any_leader() {
 
     let mut cluster = LocalCluster::open(&folder, spec()).unwrap();
     cluster.start(DEADLINE).await.unwrap();
-    assert_eq!(health(&cluster).await.state, State::Healthy);
+    wait_healthy(&cluster).await;
 }

@@ -3,7 +3,7 @@
 use crate::DEADLINE;
 use quarry::{
     admin::scrape::{Scrape, get},
-    local::{LocalCluster, LocalSpec, Member, Report, Signal},
+    local::{LocalCluster, LocalSpec, Member, Signal},
 };
 use quarry_client::{Client, Cluster, NamespaceSpec, Options};
 use serde_json::Value;
@@ -32,8 +32,14 @@ async fn raw(admin: &str, path: &str) -> (String, String) {
 }
 
 async fn admin_ports(cluster: &LocalCluster) -> BTreeMap<Member, String> {
-    let reports = cluster.status().await.into_iter();
-    reports.filter_map(|(member, report)| Some((member, report.admin_address()?.to_owned()))).collect()
+    let (mut ports, until) = (BTreeMap::new(), tokio::time::Instant::now() + DEADLINE);
+    // A member may miss the short timeout of one status.
+    while ports.len() < cluster.members().len() {
+        assert!(tokio::time::Instant::now() < until, "only these members reply: {ports:?}");
+        let reports = cluster.status().await.into_iter();
+        ports.extend(reports.filter_map(|(member, report)| Some((member, report.admin_address()?.to_owned()))));
+    }
+    ports
 }
 
 /// Lists the differences between the page's document and the nodes' metrics.
@@ -158,8 +164,7 @@ async fn the_page_matches_the_metrics_and_works_without_a_leader() {
         // Six values of 10,000 bytes fill more than half of a 32 KiB cell.
         assert!(cells.contains('c'), "{cells}");
     }
-    let status = cluster.status().await;
-    let Report::Meta(Ok(reply)) = &status[&any] else { panic!("{status:?}") };
+    let reply = quarry::admin::status(cluster.trust(), &cluster.address(any), DEADLINE).await.unwrap();
     assert_eq!(page["groups"].as_array().unwrap().len(), reply.groups.len());
 
     for other in &cluster.metas()[1..] {
