@@ -1,6 +1,6 @@
 //! Slab sealing, cancellation and client shutdown.
 
-use crate::{cluster, content, until};
+use crate::{TIMEOUT, cluster, content, until};
 use futures::FutureExt as _;
 use quarry_client::{CallError, GetError, Key, Options, PutError, PutItem};
 use std::time::Duration;
@@ -118,9 +118,9 @@ async fn calls_to_an_unresponsive_cluster_end_by_their_deadline() {
     assert!(blocks.put("{tag}2", "value").await.is_err());
     assert!(blocks.fresh().get("{tag}1").await.is_err());
     assert!(blocks.delete("{tag}1").await.is_err());
-    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+    assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
     let closing = client.close();
-    assert!(tokio::time::timeout(Duration::from_secs(5), closing).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, closing).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread")]

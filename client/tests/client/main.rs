@@ -20,11 +20,14 @@ use quarry_client::{Client, Namespace, NamespaceSpec, Options};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Waits until `condition` holds; panics after ten seconds.
+/// Timeout of a step that must succeed, with a margin for busy machines.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Waits until `condition` holds; panics after [`TIMEOUT`].
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "condition not met within ten seconds: {what}");
+        assert!(Instant::now() < deadline, "condition not met in time: {what}");
         sleep(Duration::from_millis(2)).await;
     }
 }

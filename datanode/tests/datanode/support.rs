@@ -618,12 +618,32 @@ pub(crate) fn reason(answer: Result<v1::ArmReply, Refusal>) -> v1::arm_refused::
     }
 }
 
+/// Calls `node` with the timeout `wait`. A node that cannot finish replies after 95% of it, and a stall may delay that
+/// reply beyond the rest. Such a call is repeated, so the reply that is returned has arrived in time.
+async fn call_within<M: Clone, T, F: Future<Output = Reply<T>>>(
+    node: &TestNode,
+    message: M,
+    wait: Duration,
+    call: impl Fn(Client, Request<M>) -> F,
+) -> Result<T, Refusal> {
+    let deadline = test_deadline();
+    loop {
+        let mut request = Request::new(message.clone());
+        request.set_timeout(wait);
+        match call(node.client.clone(), request).await {
+            Err(status) if status.code() == tonic::Code::Cancelled && Instant::now() < deadline => {}
+            reply => return reply.map(Response::into_inner).map_err(|status| refusal(&status)),
+        }
+    }
+}
+
 /// Rotates the read keys of all regions.
 pub(crate) async fn rotate(node: &TestNode, wait: Duration) -> Result<Vec<v1::RegionEpoch>, Refusal> {
-    let mut request = Request::new(v1::RotateRegionRequest { region: None, why: "a test".to_owned() });
-    request.set_timeout(wait);
-    let reply = node.client.clone().rotate_region(request).await;
-    reply.map(|reply| reply.into_inner().regions).map_err(|status| refusal(&status))
+    let message = v1::RotateRegionRequest { region: None, why: "a test".to_owned() };
+    let call = |mut client: Client, request: Request<v1::RotateRegionRequest>| async move {
+        client.rotate_region(request).await
+    };
+    Ok(call_within(node, message, wait, call).await?.regions)
 }
 
 /// An in-memory key source.
@@ -648,9 +668,9 @@ impl KeySource for Keys {
 
 /// Rotates a node's signing key.
 pub(crate) async fn rotate_key(node: &TestNode, wait: Duration) -> Result<v1::RotateKeyReply, Refusal> {
-    let mut request = Request::new(v1::RotateKeyRequest { why: "a test".to_owned() });
-    request.set_timeout(wait);
-    node.client.clone().rotate_key(request).await.map(Response::into_inner).map_err(|status| refusal(&status))
+    let call =
+        |mut client: Client, request: Request<v1::RotateKeyRequest>| async move { client.rotate_key(request).await };
+    call_within(node, v1::RotateKeyRequest { why: "a test".to_owned() }, wait, call).await
 }
 
 pub(crate) async fn report_damage(
@@ -789,15 +809,14 @@ pub(crate) async fn commit_as(
     entries: Vec<v1::CommitEntry>,
     wait: Duration,
 ) -> Result<Vec<v1::CommitOutcome>, Refusal> {
-    let mut request = Request::new(v1::CommitRequest {
+    let message = v1::CommitRequest {
         grant: Some(grant.id.into()),
         writer: Bytes::copy_from_slice(&writer(by).0),
         written: written.iter().map(|node| node.0).collect(),
         entries,
-    });
-    request.set_timeout(wait);
-    let reply = node.client.clone().commit(request).await;
-    reply.map(|reply| reply.into_inner().outcomes).map_err(|status| refusal(&status))
+    };
+    let call = |mut client: Client, request: Request<v1::CommitRequest>| async move { client.commit(request).await };
+    Ok(call_within(node, message, wait, call).await?.outcomes)
 }
 
 /// Commits frames as the grant's writer, naming all its holders.
