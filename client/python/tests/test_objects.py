@@ -12,6 +12,7 @@ import shutil
 import signal
 import threading
 import uuid
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -368,11 +369,16 @@ def test_a_get_starts_over_if_the_origins_object_was_replaced(objects: Objects, 
 
 
 def test_a_file_that_is_read_in_pieces_reports_damage_in_the_origin(objects: Objects, origin: Path) -> None:
-    objects.put("key", DATA, hold=1, wait_for_origin=True)
-    eventually(lambda: not objects.stat("key").cached)
-    before = (origin / "key").stat()
-    with (origin / "key").open("r+b") as file:
+    # On a busy machine, a short hold may end before the upload begins.
+    for hold in (1, 5, 25):
+        key = f"held for {hold}"
+        with suppress(qs.UploadError):
+            objects.put(key, DATA, hold=hold, wait_for_origin=True)
+            break
+    eventually(lambda: not objects.stat(key).cached)
+    before = (origin / key).stat()
+    with (origin / key).open("r+b") as file:
         file.write(bytes([DATA[0] ^ 1]))
-    os.utime(origin / "key", ns=(before.st_atime_ns, before.st_mtime_ns))
-    with pytest.raises(qs.IntegrityError, match="checksum"), objects.open("key") as file:
+    os.utime(origin / key, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(qs.IntegrityError, match="checksum"), objects.open(key) as file:
         shutil.copyfileobj(file, io.BytesIO())

@@ -1,6 +1,6 @@
 //! Corrupt data, invalid signatures and expired leases.
 
-use crate::{cluster, content, fake_cluster::FakeCluster, until};
+use crate::{cluster, content, fake_cluster::FakeCluster, patiently, until};
 use quarry_client::{CallError, Clock, GetError, Key, NamespaceSpec, Options, PutError, PutItem, SystemClock};
 use std::{
     sync::{
@@ -113,7 +113,7 @@ async fn grants_and_batches_from_uncertified_keys_are_rejected() {
     assert_eq!(client.stats().fabric_writes, 0);
     fake.faults().forge_grants = false;
     fake.faults().forge_batches = true;
-    blocks.put("key", "value").await.unwrap();
+    patiently(blocks.put("key", "value")).await.unwrap();
     let result = blocks.get("key").await;
     assert!(matches!(result, Err(GetError::Call(CallError::Untrusted { .. }))), "{result:?}");
     assert_eq!(client.stats().fabric_reads, 0);

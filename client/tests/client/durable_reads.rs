@@ -3,7 +3,7 @@
 use crate::{
     content, durable_cluster,
     fake_cluster::{FakeCluster, journals::PageFault},
-    until,
+    patiently, until,
 };
 use quarry_client::{
     Availability, Client, GetError, Key, Namespace, NamespaceSpec, NodeId, Options, PinError, PutMode,
@@ -115,7 +115,7 @@ async fn a_get_waits_for_a_holder_until_its_deadline() {
         until("the get polls", || client.stats().control_calls["Locate"] > before + 1).await;
         fake.faults().journals.state = None;
     };
-    assert!(tokio::join!(values.get("key"), recover).0.unwrap().unwrap().bytes == value());
+    assert!(tokio::join!(patiently(values.get("key")), recover).0.unwrap().unwrap().bytes == value());
 }
 
 #[tokio::test(flavor = "multi_thread")]

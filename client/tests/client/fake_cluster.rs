@@ -282,7 +282,9 @@ impl FakeCluster {
     }
 
     pub(crate) async fn connect(&self, options: Options) -> Client {
-        Client::connect(self.cluster(), options).await.unwrap()
+        // A short timeout in `options` is meant for later calls.
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        quarry_client::with_deadline(deadline, Client::connect(self.cluster(), options)).await.unwrap()
     }
 
     pub(crate) fn faults(&self) -> parking_lot::MutexGuard<'_, Faults> {

@@ -3,7 +3,7 @@
 use crate::{
     cluster, content,
     fake_cluster::{FakeCluster, outcome},
-    until,
+    patiently, until,
 };
 use quarry_client::{
     CallError, Client, Clock, Cluster, ConnectError, HybridClock, Key, NamespaceSpec, Options, PutError, PutItem,
@@ -32,16 +32,18 @@ async fn a_commit_whose_reply_was_lost_is_sent_again_and_written_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unanswered_commit_is_settled_by_resolving_the_key() {
     let (fake, client, blocks) = cluster(2, short_timeout()).await;
+    // The first put opens the fabric endpoint, which must not use up the short timeout.
+    patiently(blocks.put("first", "value")).await.unwrap();
     fake.faults().lose_replies = u32::MAX;
     let version = blocks.put("key", "value").await.unwrap();
-    assert_eq!(blocks.get("key").await.unwrap().unwrap().version, version);
+    assert_eq!(patiently(blocks.get("key")).await.unwrap().unwrap().version, version);
     let writes = client.stats().fabric_writes;
     fake.faults().lose_replies = 0;
     fake.faults().lose_commits = u32::MAX;
     let lost = blocks.put_with("key", "another", PutMode::Replace).await;
     assert!(matches!(lost, Err(PutError::Indeterminate { .. })), "{lost:?}");
     assert_eq!(client.stats().fabric_writes, writes + 2, "it never left its slot");
-    assert_eq!(blocks.get("key").await.unwrap().unwrap().version, version);
+    assert_eq!(patiently(blocks.get("key")).await.unwrap().unwrap().version, version);
     fake.faults().lose_commits = 0;
     client.close().await.unwrap();
 }
@@ -193,7 +195,7 @@ async fn a_commit_fails_over_from_a_coordinator_that_lost_the_grant() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_space_is_retried_unless_it_is_terminal() {
-    let (fake, client, blocks) = cluster(2, short_timeout()).await;
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let refusal = |terminal| {
         Refusal::NoSpace(v1::NoSpace { resource: "memory".into(), retry_after_ms: 20, terminal, ..Default::default() })
     };

@@ -1,6 +1,6 @@
 //! Slab sealing, cancellation and client shutdown.
 
-use crate::{TIMEOUT, cluster, content, until};
+use crate::{TIMEOUT, cluster, content, patiently, until};
 use futures::FutureExt as _;
 use quarry_client::{CallError, GetError, Key, Options, PutError, PutItem};
 use std::time::Duration;
@@ -112,7 +112,7 @@ async fn dropped_gets_leave_nothing_behind() {
 async fn calls_to_an_unresponsive_cluster_end_by_their_deadline() {
     let short = Options { timeout: Duration::from_millis(1500), ..Options::default() };
     let (fake, client, blocks) = cluster(2, short).await;
-    blocks.put("{tag}1", "value").await.unwrap();
+    patiently(blocks.put("{tag}1", "value")).await.unwrap();
     fake.faults().silent = true;
     let began = Instant::now();
     assert!(blocks.put("{tag}2", "value").await.is_err());

@@ -16,7 +16,7 @@ mod reserve;
 mod rotations;
 
 use fake_cluster::FakeCluster;
-use quarry_client::{Client, Namespace, NamespaceSpec, Options};
+use quarry_client::{Client, Namespace, NamespaceSpec, Options, with_deadline};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -30,6 +30,11 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         assert!(Instant::now() < deadline, "condition not met in time: {what}");
         sleep(Duration::from_millis(2)).await;
     }
+}
+
+/// Gives [`TIMEOUT`] to calls that must succeed on a client with a short timeout.
+fn patiently<F: Future>(calls: F) -> impl Future<Output = F::Output> {
+    with_deadline(Instant::now() + TIMEOUT, Box::pin(calls))
 }
 
 /// Starts a fake cluster with `nodes` data nodes, connects a client and creates a namespace with two copies.
@@ -50,7 +55,7 @@ fn unhedged() -> NamespaceSpec {
 async fn cluster_with(nodes: u64, options: Options, spec: NamespaceSpec) -> (FakeCluster, Client, Namespace) {
     let fake = FakeCluster::start(nodes).await;
     let client = fake.connect(options).await;
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = patiently(client.create_namespace(spec)).await.unwrap();
     (fake, client, blocks)
 }
 

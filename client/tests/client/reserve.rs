@@ -3,6 +3,7 @@
 use crate::{
     cluster, content,
     fake_cluster::{FakeCluster, outcome},
+    patiently,
 };
 use quarry_client::{Clock as _, HybridClock, Key, NamespaceSpec, Options, PutError, PutMode, SystemClock};
 use quarry_proto::v1::commit_outcome::Code;
@@ -84,12 +85,12 @@ async fn reserved_frames_occupy_the_window_until_dropped() {
     let fake = FakeCluster::start(2).await;
     let options = Options { window_bytes: 64 << 20, timeout: Duration::from_millis(300), ..Options::default() };
     let client = fake.connect(options).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
-    let held = blocks.reserve("one", 40 << 20).await.unwrap();
+    let blocks = patiently(client.create_namespace(NamespaceSpec::cache("kv"))).await.unwrap();
+    let held = patiently(blocks.reserve("one", 40 << 20)).await.unwrap();
     let late = blocks.reserve("two", 40 << 20).await;
     assert!(matches!(late, Err(PutError::Deadline { .. })), "{late:?}");
     drop(held);
-    let frame = blocks.reserve("two", 40 << 20).await.unwrap();
+    let frame = patiently(blocks.reserve("two", 40 << 20)).await.unwrap();
     assert_eq!(frame.len(), 40 << 20);
     let wanted: Vec<(Key, usize)> = keys(2).into_iter().map(|key| (key, 40 << 20)).collect();
     let never = blocks.reserve_many(&wanted).await.unwrap_err();

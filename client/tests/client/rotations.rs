@@ -3,6 +3,7 @@
 use crate::{
     cluster, content,
     fake_cluster::FakeCluster,
+    patiently,
     reads::{READ_METHODS, ReadMethod},
 };
 use quarry_client::{CallError, Client, GetError, Key, Namespace, NamespaceSpec, Options};
@@ -58,7 +59,7 @@ async fn readers_wait_for_a_rotation_until_their_deadline() {
     let short = Options { timeout: Duration::from_millis(600), ..Options::default() };
     let short_client = fake.connect(short).await;
     let theirs = short_client.namespace("lone").await.unwrap();
-    read_all(ReadMethod::Get, &short_client, &theirs, &keys).await;
+    patiently(read_all(ReadMethod::Get, &short_client, &theirs, &keys)).await;
     fake.rotate(0);
     fake.faults().rotating = u32::MAX;
     let result = theirs.get(keys[0].as_bytes()).await;

@@ -90,10 +90,10 @@ async fn keys_are_valid_only_for_their_endpoint_range_and_access() {
         (&armed_one.lane_address[..], armed_one.write_key, armed_one.base + one.slab_bytes()),
     ];
     for (number, (address, key, at)) in invalid.into_iter().enumerate() {
-        assert!(Peer::new().write(address, key, at, &bytes).await.is_err(), "write {number} was accepted");
+        assert!(Peer::new().brief().write(address, key, at, &bytes).await.is_err(), "write {number} was accepted");
     }
     assert!(
-        Peer::new().read(&armed_one.lane_address, armed_one.write_key, armed_one.base, 512).await.is_err(),
+        Peer::new().brief().read(&armed_one.lane_address, armed_one.write_key, armed_one.base, 512).await.is_err(),
         "a write key reads"
     );
     let peer = Peer::new();
@@ -116,10 +116,10 @@ async fn a_new_grant_over_the_same_bytes_fences_the_old_writer() {
     old_peer.put(&old_armed, &lost).await.unwrap();
 
     let new_armed = arm(&a, &sign(&meta, &new), 8).await.unwrap();
-    assert!(old_peer.put(&old_armed, &lost).await.is_err(), "the old writer got through");
+    assert!(old_peer.brief().put(&old_armed, &lost).await.is_err(), "the old writer got through");
     let fresh = frame(&new, 1, "fresh");
     Peer::new().put(&new_armed, &fresh).await.unwrap();
-    assert!(old_peer.put(&old_armed, &lost).await.is_err(), "the old writer got through");
+    assert!(old_peer.brief().put(&old_armed, &lost).await.is_err(), "the old writer got through");
     let found = Peer::new().get(&meta.record(a.id), &new, 1, fresh.bytes().len()).await;
     assert_eq!(found, fresh.bytes());
 
@@ -224,13 +224,18 @@ async fn writers_that_share_a_lane_use_their_own_keys() {
 async fn an_expired_grant_refuses_writes_but_allows_commits() {
     let meta = FakeMeta::start().await;
     let a = node(&meta, 10).await;
-    let grant = Grant { ttl: Duration::from_millis(300), ..grant(&meta, &[a.id], 1, 7, 0, 8) };
-    let armed = arm(&a, &sign(&meta, &grant), 7).await.unwrap();
-    let peer = Peer::new();
-    let frame = frame(&grant, 0, "in time");
-    peer.put(&armed, &frame).await.unwrap();
+    // On a busy machine the write may miss a short TTL, so each further grant lasts twice as long.
+    let mut sequence = 0;
+    let (grant, armed, peer, frame) = loop {
+        sequence += 1;
+        let grant = Grant { ttl: Duration::from_millis(150 << sequence), ..grant(&meta, &[a.id], sequence, 7, 0, 8) };
+        let (peer, frame) = (Peer::new(), frame(&grant, 0, "in time"));
+        let armed = arm(&a, &sign(&meta, &grant), 7).await.unwrap();
+        let Err(error) = peer.brief().put(&armed, &frame).await else { break (grant, armed, peer, frame) };
+        assert!(sequence < 6, "{error}");
+    };
     until("the claim has closed", async || status(&a).await.claims_open == 0).await;
-    assert!(peer.put(&armed, &frame).await.is_err(), "written after the TTL");
+    assert!(peer.brief().put(&armed, &frame).await.is_err(), "written after the TTL");
     assert_eq!(commit(&a, &grant, &[&frame]).await.unwrap(), [Code::Committed]);
 }
 

@@ -52,7 +52,7 @@ async fn writers_on_a_fenced_shared_lane_can_commit_completed_writes() {
     let three = grant(&meta, &[a.id], 3, 9, 0, 8);
     let armed_three = arm(&a, &sign(&meta, &three), 9).await.unwrap();
     assert_ne!(armed_three.lane_address, armed_two.lane_address);
-    assert!(Peer::new().put(&armed_two, &late).await.is_err(), "a write through a closed lane");
+    assert!(Peer::new().brief().put(&armed_two, &late).await.is_err(), "a write through a closed lane");
     for _ in 0..2 {
         assert_eq!(reason(arm(&a, &signed_two, 8).await), Reason::LaneClosed);
     }
@@ -84,7 +84,7 @@ async fn a_partitioned_node_still_fences_and_commits_after_reconnecting() {
     // The partition does not close existing claims.
     writer_old.put(&armed_old, &frame(&old, 1, "still")).await.unwrap();
     let armed_new = arm(&a, &signed_new, 8).await.unwrap();
-    assert!(writer_old.put(&armed_old, &stale).await.is_err(), "the old writer got through");
+    assert!(writer_old.brief().put(&armed_old, &stale).await.is_err(), "the old writer got through");
     assert_eq!(reason(arm(&a, &signed_old, 7).await), Reason::GrantClosed);
     let fresh = frame(&new, 0, "new");
     Peer::new().put(&armed_new, &fresh).await.unwrap();
@@ -152,6 +152,6 @@ async fn overlapping_grants_are_armed_only_with_a_higher_token() {
         grant.id.sequence.number = 6;
     });
     arm(&a, &second, 8).await.unwrap();
-    assert!(peer.put(&armed, &kept).await.is_err(), "two writers on the same bytes");
+    assert!(peer.brief().put(&armed, &kept).await.is_err(), "two writers on the same bytes");
     assert_eq!(status(&a).await.claims_open, 1);
 }

@@ -30,10 +30,10 @@ async fn a_voided_region_closes_its_endpoints_and_registers_again() {
     until("the region is back", async || meta.record(a.id).incarnation > before.incarnation).await;
     a.node.ready(test_deadline()).await.unwrap();
     let after = meta.record(a.id);
-    assert!(peer.put(&armed, &written).await.is_err(), "an old lane took a write");
-    let read = peer.read(before.address.as_bytes(), before.read_key, before.base, 64).await;
+    assert!(peer.brief().put(&armed, &written).await.is_err(), "an old lane took a write");
+    let read = peer.brief().read(before.address.as_bytes(), before.read_key, before.base, 64).await;
     assert!(read.is_err(), "the old read key still reads at the old endpoint");
-    let read = peer.read(after.address.as_bytes(), before.read_key, after.base, 64).await;
+    let read = peer.brief().read(after.address.as_bytes(), before.read_key, after.base, 64).await;
     assert!(read.is_err(), "the old read key reads at the new endpoint");
     assert_eq!(reason(arm(&a, &sign(&meta, &old), 7).await), Reason::Incarnation);
     // The frame is still in memory, but the node no longer attests it.
@@ -86,7 +86,7 @@ async fn a_restarted_node_refuses_grants_of_its_old_incarnation() {
     let before = meta.record(a.id);
     let folder = a.folder;
     drop(a.node);
-    assert!(Peer::new().put(&armed, &frame(&old, 0, "gone")).await.is_err(), "a dropped node took a write");
+    assert!(Peer::new().brief().put(&armed, &frame(&old, 0, "gone")).await.is_err(), "a dropped node took a write");
 
     let node = DataNode::start(config(&meta, NodeId(10), folder.path())).await.unwrap();
     node.ready(test_deadline()).await.unwrap();
@@ -134,8 +134,8 @@ async fn a_stopped_node_refuses_reads_and_writes() {
     let armed = arm(&a, &sign(&meta, &grant), 7).await.unwrap();
     let record = meta.record(a.id);
     a.node.shutdown().await;
-    assert!(Peer::new().put(&armed, &frame(&grant, 0, "late")).await.is_err());
-    assert!(Peer::new().read(record.address.as_bytes(), record.read_key, record.base, 64).await.is_err());
+    assert!(Peer::new().brief().put(&armed, &frame(&grant, 0, "late")).await.is_err());
+    assert!(Peer::new().brief().read(record.address.as_bytes(), record.read_key, record.base, 64).await.is_err());
 }
 
 #[tokio::test]

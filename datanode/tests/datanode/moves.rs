@@ -151,7 +151,7 @@ async fn a_move_fences_the_previous_writer_of_its_slab() {
     let to = grant_move(&meta, &[node.id], 3, 9, 1);
     let reply = move_copies(&meta, &node, &to, vec![order(&from, &kept, 0)]).await.unwrap();
     assert!(signed_for(&meta, node.id, &to, &reply.attested, &[(&kept, 0)]));
-    assert!(peer.put(&lane, &late).await.is_err(), "its lane is closed");
+    assert!(peer.brief().put(&lane, &late).await.is_err(), "its lane is closed");
     let bytes = kept.bytes();
     assert_eq!(peer.get(&meta.record(node.id), &to, 0, bytes.len()).await, bytes);
     // Moves are fenced too: a lower token and a used grant are refused.

@@ -23,7 +23,7 @@ async fn region_record(node: &TestNode) -> v1::RegionRecordReply {
 /// Asserts that the old key is refused at both the old and the current address.
 async fn assert_key_invalid(old: &RegionRecord, now: &RegionRecord) {
     for address in [&old.address, &now.address] {
-        let read = Peer::new().read(address.as_bytes(), old.read_key, old.base, 64).await;
+        let read = Peer::new().brief().read(address.as_bytes(), old.read_key, old.base, 64).await;
         assert!(read.is_err(), "a key of epoch {} reads in epoch {}", old.epoch, now.epoch);
     }
 }
@@ -75,7 +75,7 @@ async fn stripes_share_the_read_key_and_end_with_its_epoch() {
     rotate(&a, TIMEOUT).await.unwrap();
     let now = meta.record(a.id);
     for address in &stripes {
-        Peer::new().read(address, old.read_key, old.base, 64).await.unwrap_err();
+        Peer::new().brief().read(address, old.read_key, old.base, 64).await.unwrap_err();
     }
     for address in &open(0, u32::MAX).await {
         Peer::new().read(address, now.read_key, now.base, 64).await.unwrap();

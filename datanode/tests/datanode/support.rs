@@ -60,7 +60,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of a call that cannot finish. The node replies after 95% of it, which must leave time for the reply.
 pub(crate) const UNMET_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Timeout of one read or write. Operations to a closed endpoint retry until then.
+/// Timeout of a read or write that must fail. Operations to a closed endpoint retry until then.
 const RMA_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) type Client = DataNodeClient<InterceptedService<Channel, Announce>>;
@@ -739,6 +739,7 @@ impl Frame {
 /// A fabric endpoint that issues raw reads and writes.
 pub(crate) struct Peer {
     endpoint: Endpoint,
+    timeout: Duration,
 }
 
 impl Peer {
@@ -747,7 +748,13 @@ impl Peer {
         Self {
             endpoint: Endpoint::open(EndpointConfig { provider, bind: LOCALHOST, port: None, spin: Duration::ZERO })
                 .unwrap(),
+            timeout: TIMEOUT,
         }
+    }
+
+    /// The same endpoint with a short timeout, for operations that may fail.
+    pub(crate) fn brief(&self) -> Self {
+        Self { endpoint: self.endpoint.clone(), timeout: RMA_TIMEOUT }
     }
 
     pub(crate) async fn write(&self, to: &[u8], key: u64, address: u64, bytes: &[u8]) -> Result<(), OperationError> {
@@ -757,7 +764,7 @@ impl Peer {
         let local = LocalSpan::new(&local, 0..bytes.len()).unwrap();
         let peer = self.endpoint.connect(&FabricAddress::from_bytes(to).unwrap()).unwrap();
         let remote = RemoteSpan { address, key, len: bytes.len() as u64 };
-        self.endpoint.write(&peer, local, remote, Instant::now() + RMA_TIMEOUT).await
+        self.endpoint.write(&peer, local, remote, Instant::now() + self.timeout).await
     }
 
     pub(crate) async fn read(
@@ -772,7 +779,7 @@ impl Peer {
         let local = LocalSpan::new(&local, 0..length).unwrap();
         let peer = self.endpoint.connect(&FabricAddress::from_bytes(from).unwrap()).unwrap();
         let remote = RemoteSpan { address, key, len: length as u64 };
-        self.endpoint.read(&peer, local, remote, Instant::now() + RMA_TIMEOUT).await?;
+        self.endpoint.read(&peer, local, remote, Instant::now() + self.timeout).await?;
         Ok(memory.copy_to_vec(0, length).unwrap())
     }
 

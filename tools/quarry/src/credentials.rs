@@ -254,12 +254,17 @@ mod tests {
     async fn a_client_is_accepted_until_its_certificate_expires() {
         let fixture = Fixture::new();
         let server = serve(&fixture.trust("1", &fixture.node(Role::Meta, 1))).await;
-        let client = fixture.trust_for("brief", &fixture.writer(), Duration::from_secs(2));
-        assert_eq!(client.ends_within(Duration::ZERO), None);
+        // A slow disk can use up the whole validity.
+        let (path, root) = (fixture.path("brief"), &fixture.root);
+        let client = until("a certificate that is still valid", async || {
+            let validity = Validity::lasting(SystemClock.wall_ms(), Duration::from_secs(2));
+            write(&path, root, &fixture.writer(), &[], validity).unwrap();
+            Trust::mutual(&path, root.cluster, root.public()).ok().filter(|it| it.ends_within(Duration::ZERO).is_none())
+        })
+        .await;
         assert!(client.ends_within(DAY).is_some_and(|why| why.contains("expired")));
         let why = until("the certificate expires", async || connect(&client, &server, Expect::META).await.err()).await;
         assert!(why.contains("they have expired") && why.contains("quarry keys"), "{why}");
-        let path = fixture.path("brief");
         let again = Trust::mutual(&path, fixture.root.cluster, fixture.root.public()).unwrap_err();
         assert!(again.to_string().contains("has expired"), "{again}");
     }

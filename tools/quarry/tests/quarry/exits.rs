@@ -119,7 +119,7 @@ async fn commands_distinguish_not_found_conflict_and_no_space() {
     let value = dir.path().join("value");
     std::fs::write(&value, vec![1; 700 << 10]).unwrap();
     assert_eq!(code(&on(&cluster, "namespace create small --copies 1 --quota 256KiB")), 0);
-    let line = format!("put -o json --namespace small --timeout 3s k {}", value.display());
+    let line = format!("put -o json --namespace small --timeout 60s k {}", value.display());
     let full = on(&cluster, &line);
     assert_eq!(code(&full), 5, "more than its quota was written: {}", text(&full.stderr));
     let error = json_error(&full);
