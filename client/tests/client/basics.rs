@@ -1,6 +1,6 @@
 //! Puts, gets, deletes and namespaces without faults.
 
-use crate::{cluster, content};
+use crate::{cluster, content, timeless};
 use quarry_client::{
     CallError, DeleteError, GetError, Key, NamespaceError, NamespaceSpec, Options, PutError, PutItem, PutMode,
 };
@@ -37,7 +37,7 @@ async fn values_of_every_size_round_trip() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_batches_need_few_rpcs_and_leased_gets_need_none() {
-    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, timeless()).await;
     let keys: Vec<Key> = (0..1000).map(|number| Key::new(format!("block-{number}")).unwrap()).collect();
     let items = keys.iter().zip(0..).map(|(key, seed)| PutItem::create(key.clone(), content(seed, 65_536))).collect();
     let before = client.stats().control_calls_total();
@@ -112,7 +112,7 @@ async fn own_writes_and_deletes_are_seen_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fresh_gets_see_writes_of_other_clients() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
-    let other = fake.connect(Options::default()).await;
+    let other = fake.connect(timeless()).await;
     let theirs = other.namespace("kv").await.unwrap();
     blocks.put("key", "one").await.unwrap();
     assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"one");

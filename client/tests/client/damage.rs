@@ -1,12 +1,9 @@
 //! Corrupt data, invalid signatures and expired leases.
 
-use crate::{cluster, content, fake_cluster::FakeCluster, patiently, until};
-use quarry_client::{CallError, Clock, GetError, Key, NamespaceSpec, Options, PutError, PutItem, SystemClock};
+use crate::{cluster, content, fake_cluster::FakeCluster, patiently, reads::JumpingClock, timeless, until};
+use quarry_client::{CallError, Clock, GetError, Key, NamespaceSpec, Options, PutError, PutItem};
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -120,22 +117,9 @@ async fn grants_and_batches_from_uncertified_keys_are_rejected() {
     client.close().await.unwrap();
 }
 
-/// The system clock plus an adjustable offset in milliseconds.
-#[derive(Debug, Default)]
-struct OffsetClock(AtomicU64);
-
-impl Clock for OffsetClock {
-    fn wall_ms(&self) -> u64 {
-        SystemClock.wall_ms()
-    }
-    fn boot(&self) -> Duration {
-        SystemClock.boot() + Duration::from_millis(self.0.load(Ordering::Relaxed))
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_expires_during_suspend() {
-    let clock = Arc::new(OffsetClock::default());
+    let clock = Arc::new(JumpingClock::default());
     let fake = FakeCluster::start(2).await;
     let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
@@ -144,7 +128,7 @@ async fn a_lease_expires_during_suspend() {
     blocks.get("key").await.unwrap().unwrap();
     blocks.get("key").await.unwrap().unwrap();
     assert_eq!(resolves(), 1);
-    clock.0.store(6_000, Ordering::Relaxed);
+    clock.ahead_ms.store(6_000, Ordering::Relaxed);
     blocks.get("key").await.unwrap().unwrap();
     assert_eq!(resolves(), 2);
     client.close().await.unwrap();
@@ -163,7 +147,7 @@ async fn without_a_lease_nothing_is_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_newer_revocation_number_invalidates_cached_descriptors() {
-    let (fake, client, _) = cluster(2, Options::default()).await;
+    let (fake, client, _) = cluster(2, timeless()).await;
     let mut spec = NamespaceSpec::cache("lone");
     spec.copies = 1;
     let lone = client.create_namespace(spec).await.unwrap();

@@ -3,7 +3,7 @@
 use crate::{
     cluster, content,
     fake_cluster::{FakeCluster, outcome},
-    patiently, until,
+    patiently, timeless, until,
 };
 use quarry_client::{
     CallError, Client, Clock, Cluster, ConnectError, HybridClock, Key, NamespaceSpec, Options, PutError, PutItem,
@@ -128,7 +128,7 @@ async fn a_put_succeeds_with_the_minimum_number_of_copies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lane_that_was_closed_by_force_leads_to_another_slab() {
-    let (fake, client, blocks) = cluster(3, Options::default()).await;
+    let (fake, client, blocks) = cluster(3, timeless()).await;
     blocks.put("{tag}one", content(1, 5000)).await.unwrap();
     fake.close_lane(0);
     let version = blocks.put("{tag}two", content(2, 5000)).await.unwrap();

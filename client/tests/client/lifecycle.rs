@@ -1,6 +1,6 @@
 //! Slab sealing, cancellation and client shutdown.
 
-use crate::{TIMEOUT, cluster, content, patiently, until};
+use crate::{TIMEOUT, cluster, content, patiently, timeless, until};
 use futures::FutureExt as _;
 use quarry_client::{CallError, GetError, Key, Options, PutError, PutItem};
 use std::time::Duration;
@@ -23,7 +23,7 @@ async fn closing_seals_every_slab_at_its_fill_mark_and_ends_all_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_the_last_clone_ends_all_work_too() {
-    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, timeless()).await;
     blocks.put("key", "value").await.unwrap();
     assert!(client.background_tasks() > 0, "the slab has a keeper");
     drop(client);
@@ -37,16 +37,18 @@ async fn dropping_the_last_clone_ends_all_work_too() {
 async fn an_idle_slab_is_sealed_and_the_next_put_opens_another() {
     let (fake, client, blocks) = cluster(2, Options { idle: Duration::from_millis(50), ..Options::default() }).await;
     blocks.put("{tag}1", "value").await.unwrap();
-    until("the slab is sealed", || fake.seals() == (vec![1], 0)).await;
+    // After a stall, a slab may have gone idle before its first write.
+    until("the slab is sealed", || matches!(fake.seals(), (marks, 0) if marks.iter().sum::<u32>() == 1)).await;
     until("its keeper is gone", || client.background_tasks() == 0).await;
+    let before = fake.grants().len();
     blocks.put("{tag}2", "value").await.unwrap();
-    assert_eq!(fake.grants().len(), 2);
+    assert!(fake.grants().len() > before);
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slabs_grow_with_use_and_are_prefetched() {
-    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, timeless()).await;
     for number in 0..40 {
         blocks.put(format!("{{tag}}{number}"), "value").await.unwrap();
     }
@@ -65,8 +67,9 @@ async fn no_write_starts_close_to_grant_expiry() {
     fake.faults().ttl = Some(Duration::from_millis(400));
     blocks.put("{tag}1", "value").await.unwrap();
     until("the slab is sealed before its end", || fake.seals().1 == 0).await;
+    let before = fake.grants().len();
     blocks.put("{tag}2", "value").await.unwrap();
-    assert_eq!(fake.grants().len(), 2);
+    assert!(fake.grants().len() > before);
     client.close().await.unwrap();
 }
 

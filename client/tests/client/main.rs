@@ -17,7 +17,7 @@ mod rotations;
 
 use fake_cluster::FakeCluster;
 use quarry_client::{Client, Namespace, NamespaceSpec, Options, with_deadline};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Timeout of a step that must succeed, with a margin for busy machines.
@@ -45,6 +45,12 @@ async fn cluster(nodes: u64, options: Options) -> (FakeCluster, Client, Namespac
 /// Like [`cluster`], with a durable namespace.
 async fn durable_cluster(nodes: u64, options: Options) -> (FakeCluster, Client, Namespace) {
     cluster_with(nodes, options, NamespaceSpec::durable("kv")).await
+}
+
+/// Options under which neither a lease nor an idle slab ends during a test.
+fn timeless() -> Options {
+    let clock = Arc::new(reads::JumpingClock::default());
+    Options { clock, idle: Duration::from_secs(3600), ..Options::default() }
 }
 
 /// A namespace with one copy, for tests that count reads. On a busy host, hedges would add to the count.

@@ -1,6 +1,6 @@
 //! Metadata queries: exists, stat and list.
 
-use crate::{cluster, content};
+use crate::{cluster, content, timeless};
 use quarry_client::{CallError, GetError, Key, NodeId, Options, Page, PutItem, PutMode};
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ async fn exists_many_stops_at_the_first_missing_key_across_shards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn probes_bypass_the_descriptor_cache() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
-    let other = fake.connect(Options::default()).await;
+    let other = fake.connect(timeless()).await;
     let theirs = other.namespace("kv").await.unwrap();
     let first = blocks.put("key", content(1, 100)).await.unwrap();
     theirs.get("key").await.unwrap().unwrap();

@@ -163,11 +163,13 @@ async fn every_read_method_rejects_a_valid_frame_of_another_key() {
     }
 }
 
-/// A clock that jumps six seconds ahead when `readings` counts down from one to zero.
+/// A clock that jumps six seconds ahead when `readings` counts down from one to zero. Otherwise each reading advances
+/// it by a microsecond, so a stall ends no lease or pin.
 #[derive(Debug, Default)]
 pub(crate) struct JumpingClock {
     pub(crate) readings: AtomicU64,
     pub(crate) ahead_ms: AtomicU64,
+    ticks: AtomicU64,
 }
 
 impl Clock for JumpingClock {
@@ -180,7 +182,8 @@ impl Clock for JumpingClock {
         if last {
             self.ahead_ms.fetch_add(6_000, Ordering::SeqCst);
         }
-        SystemClock.boot() + Duration::from_millis(self.ahead_ms.load(Ordering::SeqCst))
+        let ticks = Duration::from_micros(self.ticks.fetch_add(1, Ordering::SeqCst));
+        ticks + Duration::from_millis(self.ahead_ms.load(Ordering::SeqCst))
     }
 }
 
