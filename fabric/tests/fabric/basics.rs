@@ -1,6 +1,6 @@
 //! Successful operations, and argument checks before anything is sent.
 
-use crate::support::{Buffer, KIB, MIB, Target, config, open, pattern, test_deadline};
+use crate::support::{Buffer, KIB, MIB, Target, config, open, pattern, test_deadline, wait_for};
 use quarry_fabric::{
     Access, ClientEndpoint, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, LocalSpan, Memory,
     OperationError, RemoteSpan, without_our_descriptors,
@@ -102,9 +102,9 @@ pub(crate) fn a_port_in_use_and_an_unspecified_address_are_refused() {
     let unspecified = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let refusal = Endpoint::open(EndpointConfig { bind: unspecified, ..config() }).unwrap_err();
     assert_eq!(refusal, FabricError::BindUnspecified { ip: unspecified });
-    // The port is free again at once.
+    // The child process of another test may hold the socket for a moment longer.
     first.close();
-    let second = Endpoint::open(EndpointConfig { port: Some(port), ..config() }).unwrap();
+    let second = wait_for("the port is free", || Endpoint::open(EndpointConfig { port: Some(port), ..config() }).ok());
     assert_eq!(second.address().port(), Some(port));
 }
 

@@ -125,6 +125,8 @@ fn dropping_the_last_clone_closes_an_endpoint() {
     drop(endpoint);
     assert!(!clone.is_closed());
     drop(clone);
-    let again = Endpoint::open(quarry_fabric::EndpointConfig { port, ..crate::support::config() }).unwrap();
+    // The child process of another test may hold the socket for a moment longer.
+    let config = quarry_fabric::EndpointConfig { port, ..crate::support::config() };
+    let again = wait_for("the port is free", || Endpoint::open(config.clone()).ok());
     assert_eq!(again.address().port(), port);
 }

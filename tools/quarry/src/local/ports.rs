@@ -74,14 +74,19 @@ fn folder() -> PathBuf {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_reserved_port_is_not_given_again_until_it_is_dropped() {
+    #[tokio::test]
+    async fn a_reserved_port_is_not_given_again_until_it_is_dropped() {
         let one = Port::reserve().unwrap();
         let number = one.address().port();
         assert!(Port::reserve_exactly(number).is_err());
         assert_ne!(Port::reserve().unwrap().address(), one.address());
         drop(one);
-        assert_eq!(Port::reserve_exactly(number).unwrap().address().port(), number);
+        // The child process of another test shares the lock until it executes its program.
+        let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(60);
+        while !Port::reserve_exactly(number).is_ok_and(|port| port.address().port() == number) {
+            assert!(tokio::time::Instant::now() < deadline, "port {number} stays reserved");
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
     }
 
     #[test]
