@@ -108,7 +108,7 @@ async fn a_span_cannot_be_borrowed_during_an_operation() {
     let remote = target.writable.remote_span(0..64 * MIB).unwrap();
     let (started, watched) = (client.clone(), client.clone());
     let write = tokio::spawn(async move { started.write(&peer, local, remote, test_deadline()).await });
-    wait_until("the write is in flight", || watched.in_flight() > 0).await;
+    wait_until("the write is in flight", || watched.in_flight() > 0 || write.is_finished()).await;
     // Dropping the future does not cancel the operation or release the span.
     write.abort();
     assert!(write.await.is_err() || client.in_flight() == 0);
