@@ -154,16 +154,26 @@ impl DoubleEndedIterator for Range {
     }
 }
 
+/// The locked `LOCK` file of a folder.
+pub(crate) struct FolderLock(pub(super) File);
+
+impl Drop for FolderLock {
+    /// Closing the file is not enough: a child process shares the lock until it executes its program.
+    fn drop(&mut self) {
+        drop(self.0.unlock());
+    }
+}
+
 /// The storage behind the trees.
 pub(crate) enum Backend {
     Folder {
         /// Declared before `db` so that it drops first: its flusher holds a database handle.
         journal: Mutex<Journal>,
         db: sled::Db,
-        _lock: File,
+        _lock: FolderLock,
     },
     /// A copy of a damaged folder, whose writes stay in memory.
-    Salvaged { _lock: File },
+    Salvaged { _lock: FolderLock },
     #[cfg(feature = "sim")]
     Memory,
 }

@@ -319,7 +319,7 @@ fn open_database(path: &Path, cache_bytes: u64) -> io::Result<sled::Db> {
     }
 }
 
-fn lock(dir: &Path) -> Result<File, RaftError> {
+fn lock(dir: &Path) -> Result<database::FolderLock, RaftError> {
     let path = dir.join("LOCK");
     let file = OpenOptions::new()
         .create(true)
@@ -328,7 +328,7 @@ fn lock(dir: &Path) -> Result<File, RaftError> {
         .open(&path)
         .context(|| format!("open {}", path.display()))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(database::FolderLock(file)),
         Err(TryLockError::WouldBlock) => Err(RaftError::Locked { dir: dir.to_owned() }),
         Err(TryLockError::Error(error)) => Err(error).context(|| format!("lock {}", path.display())),
     }
