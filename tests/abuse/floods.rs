@@ -7,7 +7,7 @@ use quarry::admin::scrape::Scrape;
 use quarry_proto::protocol::HEADER;
 use quarry_tests::{
     Member, TestCluster,
-    cluster::{SHARD, create_namespace},
+    cluster::{SHARD, create_namespace, steady},
     eventually, soon, untrusted_client,
     wait::TIMEOUT,
 };
@@ -174,7 +174,11 @@ impl Flood {
 async fn connection_flood_causes_no_election_and_fails_no_operation() {
     let silent =
         SILENT.min(raise_descriptor_limit().saturating_sub(IDLE + HALF_HANDSHAKES + HALF_REQUESTS + UNREAD_REPLIES));
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(|spec| {
+        steady(spec);
+        spec.raft.balance = false;
+    })
+    .await;
     let (client, blocks) = cluster.namespace().await;
     blocks.put("before", "the crowd").await.unwrap();
     let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();

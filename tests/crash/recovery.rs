@@ -6,7 +6,7 @@ use quarry::admin::BootstrapPlan;
 use quarry_client::Namespace;
 use quarry_tests::{
     Member, Signal, TestCluster,
-    cluster::DIRECTORY,
+    cluster::{DIRECTORY, steady},
     soon,
     tools::{self, CommandOutput},
     wait::TIMEOUT,
@@ -153,7 +153,7 @@ async fn recovered_meta_node_serves_alone() {
 
 #[tokio::test]
 async fn hash_and_perf_checks_work_under_load() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(steady).await;
     let (client, blocks) = cluster.namespace().await;
     let load = Load::start(&blocks);
     load.wait_for_more(50).await;

@@ -34,7 +34,6 @@ async fn lagging_follower_catches_up_from_a_snapshot() {
     cluster.assert_converged().await;
     // The follower can serve as leader from the installed state.
     transfer_leadership(&cluster, follower).await;
-    assert_eq!(cluster.leader(SHARD, TIMEOUT).await.unwrap(), follower);
     written.check(&cluster.client().await, &blocks.info().name).await;
 }
 
@@ -43,7 +42,7 @@ async fn group(cluster: &TestCluster, meta: Member) -> quarry_proto::v1::GroupSt
     status.groups.into_iter().find(|group| group.group == SHARD).expect("every meta node hosts the shard")
 }
 
-/// Makes `to` the shard's leader.
+/// Transfers the shard's leadership until `to` is seen to lead.
 async fn transfer_leadership(cluster: &TestCluster, to: Member) {
     soon("the leadership is handed over", async || {
         let leader = cluster.leader(SHARD, TIMEOUT).await.ok()?;

@@ -3,7 +3,7 @@
 use quarry_proto::v1;
 use quarry_tests::{
     Member, TestCluster, calls,
-    cluster::{DIRECTORY, fresh_name},
+    cluster::{DIRECTORY, fresh_name, steady},
     soon,
     strace::Strace,
     wait::TIMEOUT,
@@ -123,7 +123,11 @@ fn durable_at(calls: &[Call], name: &str, folder: &Path) -> Option<f64> {
 #[tokio::test]
 async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
     // TLS would hide the payloads from the trace.
-    let cluster = TestCluster::start_with(|spec| spec.plaintext = true).await;
+    let cluster = TestCluster::start_with(|spec| {
+        steady(spec);
+        spec.plaintext = true;
+    })
+    .await;
     let folder = tempfile::tempdir().unwrap();
     let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     let mut traces: Vec<(Member, Trace)> = Vec::new();
@@ -132,9 +136,9 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
         traces.push((meta, trace));
     }
     let raw = cluster.raw().await;
-    let name = fresh_name("traced");
-    // Leadership may have moved while strace attached.
-    let (leader, reply) = soon("a traced leader answers", async || {
+    // Leadership may have moved while strace attached. A failed attempt may have taken its name.
+    let (leader, name, reply) = soon("a traced leader answers", async || {
+        let name = fresh_name("traced");
         let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap_or(leader);
         let applied_ms = raw.describe().await.groups.iter().find(|it| it.group == DIRECTORY)?.applied_ms;
         let request = v1::CreateNamespaceRequest {
@@ -147,7 +151,7 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
         };
         let mut control = calls::control(&cluster.address(leader)).await.ok()?;
         let reply = calls::reply(control.create_namespace(request)).await.ok()?;
-        Some((leader, reply))
+        Some((leader, name, reply))
     })
     .await;
     assert_eq!(reply.namespace.unwrap().name, name);

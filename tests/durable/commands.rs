@@ -24,7 +24,7 @@ fn text(path: &Path) -> &str {
 
 #[tokio::test]
 async fn decommissioning_moves_the_only_copies_and_resumes_after_an_obstacle() {
-    let cluster = Setup::default().start().await;
+    let cluster = Setup::without_deaths().start().await;
     cluster.raft_admin(&["node", "drain", "102"]).await.expect_success();
     let name = write_ten(&cluster, 1).await;
 

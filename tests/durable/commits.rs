@@ -56,7 +56,7 @@ impl Written {
 
 /// Only data nodes may call Confirm, so these clusters run without TLS.
 async fn start(data_nodes: u32) -> TestCluster {
-    Setup { data_nodes, change: |spec| spec.plaintext = true, ..Setup::default() }.start().await
+    Setup { data_nodes, change: |spec| spec.plaintext = true, ..Setup::without_deaths() }.start().await
 }
 
 #[tokio::test]

@@ -143,7 +143,7 @@ async fn values_that_compaction_moved_survive_a_crash() {
         spec.region_bytes = vec![4 << 20];
         spec.eviction.low_water_permille = 0;
     };
-    let mut cluster = Setup { data_nodes: 1, change, ..Setup::default() }.start().await;
+    let mut cluster = Setup { data_nodes: 1, change, ..Setup::without_deaths() }.start().await;
     let (_client, values) = durable(&cluster, 1).await;
     put_all(&values.with_put_options(quarry_client::PutOptions::default().bulk(true)), 0..VALUES, BYTES).await;
     crash(&mut cluster).await;

@@ -20,7 +20,7 @@ async fn inject(cluster: &TestCluster, fault: &str) -> Strace {
 
 #[tokio::test]
 async fn after_a_failed_write_or_sync_nothing_is_acknowledged_and_no_sync_is_retried() {
-    let mut cluster = Setup::default().start().await;
+    let mut cluster = Setup::without_deaths().start().await;
     let (_client, values) = durable(&cluster, 2).await;
     let (_cache_client, cache) = cluster.namespace().await;
     let impatient = cluster.client_with(Options { timeout: Duration::from_secs(2), ..Options::default() }).await;
@@ -49,7 +49,7 @@ async fn after_a_failed_write_or_sync_nothing_is_acknowledged_and_no_sync_is_ret
 
 #[tokio::test]
 async fn writes_continue_on_other_nodes_when_a_disk_fails() {
-    let cluster = Setup { data_nodes: 3, ..Setup::default() }.start().await;
+    let cluster = Setup { data_nodes: 3, ..Setup::without_deaths() }.start().await;
     let (_client, values) = durable(&cluster, 3).await;
     put_all(&values, 0..1, BYTES).await;
     wait_for_pages(&cluster, 3).await;
@@ -74,7 +74,7 @@ async fn a_put_waits_for_the_sync_of_a_slow_holder_that_it_needs() {
 
 #[tokio::test]
 async fn a_slow_disk_is_passed_over_and_its_copy_joins_later() {
-    let cluster = Setup { data_nodes: 3, ..Setup::default() }.start().await;
+    let cluster = Setup { data_nodes: 3, ..Setup::without_deaths() }.start().await;
     let (_client, three) = durable(&cluster, 3).await;
     put_all(&three, 0..1, BYTES).await;
     wait_for_pages(&cluster, 3).await;

@@ -18,6 +18,7 @@ pub(crate) const THIRD: Member = Member::Data(103);
 /// The settings of a test cluster. By default it has one meta node and two data nodes, and detects a death quickly.
 pub(crate) struct Setup {
     pub(crate) data_nodes: u32,
+    pub(crate) node_silence_ms: u64,
     /// Configuration keys and their values.
     pub(crate) config: &'static [(&'static str, &'static str)],
     pub(crate) change: fn(&mut LocalSpec),
@@ -25,18 +26,23 @@ pub(crate) struct Setup {
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { data_nodes: 2, config: &[], change: |_| {} }
+        Self { data_nodes: 2, node_silence_ms: 3_000, config: &[], change: |_| {} }
     }
 }
 
 impl Setup {
+    /// For tests that wait for no death: a stalled data node keeps its memory and gets new grants.
+    pub(crate) fn without_deaths() -> Self {
+        Self { node_silence_ms: 120_000, ..Self::default() }
+    }
+
     pub(crate) async fn start(self) -> TestCluster {
         let change = |spec: &mut LocalSpec| {
             spec.metas = 1;
             spec.data_nodes = self.data_nodes;
             spec.region_bytes = vec![64 << 20];
             spec.heartbeat_ms = 200;
-            spec.node_silence_ms = 3_000;
+            spec.node_silence_ms = self.node_silence_ms;
             (self.change)(spec);
         };
         TestCluster::start_configured(self.config, change).await

@@ -46,7 +46,7 @@ async fn replaced_deleted_and_refused_versions_leave_the_journals() {
 #[tokio::test]
 async fn values_stream_through_memory_that_is_a_fraction_of_their_size() {
     const BYTES: usize = 256 << 10;
-    let cluster = Setup { change: |spec| spec.region_bytes = vec![16 << 20], ..Setup::default() }.start().await;
+    let cluster = Setup { change: |spec| spec.region_bytes = vec![16 << 20], ..Setup::without_deaths() }.start().await;
     let (_client, values) = durable(&cluster, 2).await;
     let batches = rounds(12) as u64;
     for batch in 0..batches {
@@ -65,7 +65,7 @@ async fn values_stream_through_memory_that_is_a_fraction_of_their_size() {
 
 #[tokio::test]
 async fn concurrent_readers_of_a_journaled_value_share_one_load() {
-    let cluster = Setup::default().start().await;
+    let cluster = Setup::without_deaths().start().await;
     let (_client, values) = durable(&cluster, 2).await;
     put_all(&values.with_put_options(PutOptions::default().bulk(true)), 0..2, 1 << 20).await;
     assert_eq!(cluster.space().await.committed, 0);
@@ -114,7 +114,7 @@ async fn fill(values: &Namespace) -> u64 {
 
 #[tokio::test]
 async fn journals_fill_to_the_brim_on_every_node_and_can_be_emptied() {
-    let mut cluster = Setup { config: &[("journal.size", "16MiB")], ..Setup::default() }.start().await;
+    let mut cluster = Setup { config: &[("journal.size", "16MiB")], ..Setup::without_deaths() }.start().await;
     let (_client, values) = durable(&cluster, 1).await;
     let count = fill(&values).await;
     for node in [FIRST, SECOND] {

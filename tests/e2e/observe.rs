@@ -1,7 +1,12 @@
 //! Observability: metrics, health endpoints and request ids in logs.
 
 use quarry::admin::scrape::{Scrape, get};
-use quarry_tests::{Member, TestCluster, cluster::SHARD, eventually, soon, wait::TIMEOUT};
+use quarry_tests::{
+    Member, TestCluster,
+    cluster::{SHARD, steady},
+    eventually, soon,
+    wait::TIMEOUT,
+};
 use std::{collections::BTreeMap, collections::BTreeSet, fs, process::Stdio, time::Duration};
 use tokio::process::Command;
 
@@ -26,7 +31,7 @@ async fn scrape_all(ports: &BTreeMap<Member, String>) -> BTreeMap<Member, Scrape
 
 #[tokio::test]
 async fn every_process_exports_health_and_documented_metrics() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(steady).await;
     let ports = admin_ports(&cluster).await;
     assert_eq!(ports.len(), 5);
     for (member, address) in &ports {
@@ -89,6 +94,7 @@ async fn every_process_exports_health_and_documented_metrics() {
 #[tokio::test]
 async fn request_id_appears_in_client_coordinator_and_leader_logs() {
     let cluster = TestCluster::start_with(|spec| {
+        steady(spec);
         spec.environment.push(("QUARRY_LOG".to_owned(), "info,quarry_proto=debug".to_owned()));
         spec.environment.push(("QUARRY_LOG_FORMAT".to_owned(), "json".to_owned()));
     })
@@ -134,7 +140,7 @@ async fn request_id_appears_in_client_coordinator_and_leader_logs() {
 
 #[tokio::test]
 async fn top_shows_a_row_for_every_process_of_the_cluster() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(steady).await;
     let binary = quarry::local::built_binary().unwrap();
     let output = Command::new(binary)
         .args(["top", "--once", "-o", "json", "--cluster"])

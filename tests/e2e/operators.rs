@@ -3,7 +3,7 @@
 use quarry_client::NamespaceSpec;
 use quarry_tests::{
     Signal, TestCluster, calls,
-    cluster::{DIRECTORY, SHARD, fresh_name},
+    cluster::{DIRECTORY, SHARD, fresh_name, steady},
     eventually, shared, tools,
     wait::TIMEOUT,
 };
@@ -24,8 +24,11 @@ async fn status_works_and_health_fails_without_a_leader() {
     let (mut killed, mut left): (Vec<_>, Vec<_>) = cluster.metas().into_iter().partition(|meta| leaders.contains(meta));
     let alone = left.pop().expect("two groups have at most two leaders");
     killed.extend(left);
-    for meta in &killed {
-        cluster.kill(*meta, Signal::KILL).await.unwrap();
+    // Both stop first, so that neither elects the survivor after the other's death.
+    for signal in [Signal::STOP, Signal::KILL] {
+        for meta in &killed {
+            cluster.kill(*meta, signal).await.unwrap();
+        }
     }
     let (answered, text) = admin("status").await;
     assert!(answered && text.contains(&cluster.address(alone)), "{text}");
@@ -42,7 +45,7 @@ async fn status_works_and_health_fails_without_a_leader() {
 
 #[tokio::test]
 async fn raft_admin_transfers_leadership_and_drains_a_meta_node() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_with(steady).await;
     let (file, metas) = (cluster.cluster_file().display().to_string(), cluster.metas());
     let admin = async |line: &str| {
         let args: Vec<&str> = line.split(' ').chain(["--cluster", &file]).collect();

@@ -35,7 +35,7 @@ impl Values {
 
 #[tokio::test]
 async fn every_kind_of_read_is_hedged_past_a_frozen_node() {
-    let mut cluster = TestCluster::start_with(|spec| spec.metas = 1).await;
+    let mut cluster = TestCluster::start_with(|spec| (spec.metas, spec.node_silence_ms) = (1, 120_000)).await;
     let (_writer, blocks) = cluster.namespace().await;
     // Small values go through the window, and large ones directly into a pool or the caller's buffers.
     for values in [Values::write(&blocks, 100, 64 << 10).await, Values::write(&blocks, 12, 320 << 10).await] {

@@ -166,7 +166,7 @@ pub async fn reply<T>(call: impl Future<Output = Result<Response<T>, Status>>) -
     Ok(call.await?.into_inner())
 }
 
-/// Tries the meta nodes in turn, retrying on transport errors, `NotLeader` and `NotReady`.
+/// Tries the meta nodes in turn, retrying on transport errors, `NotLeader`, `NotReady` and `Indeterminate`.
 ///
 /// # Errors
 /// Any other refusal, or the last error at the deadline.
@@ -185,7 +185,9 @@ pub async fn at_leader<T, F: Future<Output = CallResult<T>>>(
             match result {
                 Err(
                     failure @ (CallFailure::Fault(_)
-                    | CallFailure::Refused(Refusal::NotLeader(_) | Refusal::NotReady(_))),
+                    | CallFailure::Refused(
+                        Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::Indeterminate(_),
+                    )),
                 ) => {
                     last = Some(failure);
                 }

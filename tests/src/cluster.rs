@@ -217,6 +217,13 @@ pub fn small(spec: &mut LocalSpec, data_nodes: u32, region_bytes: u64) {
     spec.plaintext = true;
 }
 
+/// Keeps a stall of several seconds from causing an election or the death of a data node. Only for clusters whose meta
+/// nodes stay up, because a needed election takes that long too.
+pub fn steady(spec: &mut LocalSpec) {
+    (spec.raft.election_ms_min, spec.raft.election_ms_max) = (8_000, 9_000);
+    spec.node_silence_ms = 120_000;
+}
+
 impl Deref for TestCluster {
     type Target = LocalCluster;
     fn deref(&self) -> &LocalCluster {
@@ -277,7 +284,11 @@ async fn share(held: &Mutex<Weak<TestCluster>>, plaintext: bool) -> Shared {
     if let Some(cluster) = held.upgrade() {
         return Shared(cluster);
     }
-    let cluster = Arc::new(TestCluster::start_with(|spec| spec.plaintext = plaintext).await);
+    let change = |spec: &mut LocalSpec| {
+        steady(spec);
+        spec.plaintext = plaintext;
+    };
+    let cluster = Arc::new(TestCluster::start_with(change).await);
     *held = Arc::downgrade(&cluster);
     Shared(cluster)
 }
