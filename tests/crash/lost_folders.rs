@@ -63,7 +63,9 @@ async fn node_with_an_empty_folder_does_not_vote_and_can_be_replaced() {
 
     cluster.restart(intact).unwrap();
     cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
-    cluster.client().await.namespace(&name).await.expect("the namespace was acknowledged");
+    // The new leader applies the namespace only after it has committed an entry of its own.
+    let client = cluster.client().await;
+    soon("the acknowledged namespace is found", async || client.namespace(&name).await.ok()).await;
     let address = spare(&mut cluster).await;
     cluster.raft_admin(&["member", "replace", "3", "4", &address]).await.expect_success();
     cluster.kill(emptied, Signal::KILL).await.unwrap();

@@ -157,14 +157,18 @@ async fn hash_and_perf_checks_work_under_load() {
     let (client, blocks) = cluster.namespace().await;
     let load = Load::start(&blocks);
     load.wait_for_more(50).await;
-    let settings = cluster.cluster_file();
-    let hashed = admin_json(&["hash", "--cluster", text(&settings)]).await;
+    // Exit code 6 asks for another try: the replicas were not seen at one index.
+    let hashed = soon("the replicas are compared", async || {
+        let output = cluster.raft_admin(&["hash"]).await;
+        (output.code != Some(6)).then(|| output.expect_success())
+    })
+    .await;
     let groups = hashed["groups"].as_array().unwrap();
     assert!(groups.len() >= 2 && groups.iter().all(|it| it["verdict"] == "same"), "{hashed}");
     load.wait_for_more(50).await;
     let dir = cluster.dir().to_owned();
     let measured =
-        admin_json(&["check", "perf", "--span", "200ms", "--dir", text(&dir), "--cluster", text(&settings)]).await;
+        cluster.raft_admin(&["check", "perf", "--span", "200ms", "--dir", text(&dir)]).await.expect_success();
     assert!(
         measured["commits"]["count"].as_u64() > Some(0) && measured["disk"]["count"].as_u64() > Some(0),
         "{measured}"

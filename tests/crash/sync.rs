@@ -157,6 +157,11 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
     assert_eq!(reply.namespace.unwrap().name, name);
     // Wait until the slower follower has stored the entry too.
     cluster.assert_converged().await;
+    // It may apply the entry before it syncs it.
+    for (meta, trace) in &traces {
+        let folder = cluster.member_dir(*meta).join("data");
+        soon(format!("{meta} syncs the entry"), async || durable_at(&parse(&trace.file), &name, &folder)).await;
+    }
     let mut seen = HashMap::new();
     for (meta, trace) in traces {
         seen.insert(meta, trace.end().await);

@@ -41,9 +41,14 @@ async fn every_process_exports_health_and_documented_metrics() {
             })
             .await;
         }
-        let status: serde_json::Value =
-            serde_json::from_str(&get(address, "/status", REQUEST_TIMEOUT).await.unwrap().body).unwrap();
-        assert_eq!((&status["node"], &status["ready"]), (&member.node().0.into(), &true.into()), "{status}");
+        // A meta node is not ready for a moment after a leader missed its health check.
+        let status = soon(format!("{member}/status says ready"), async || {
+            let page = get(address, "/status", REQUEST_TIMEOUT).await.unwrap();
+            let status: serde_json::Value = serde_json::from_str(&page.body).unwrap();
+            (status["ready"] == true).then_some(status)
+        })
+        .await;
+        assert_eq!(status["node"], member.node().0, "{status}");
         assert_eq!(get(address, "/nothing", REQUEST_TIMEOUT).await.unwrap().status, 404);
     }
     let before = scrape_all(&ports).await;

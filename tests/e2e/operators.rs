@@ -17,8 +17,7 @@ async fn status_works_and_health_fails_without_a_leader() {
         let output = tools::run("raft-admin", &[verb, "--cluster", &file]).await;
         (output.succeeded(), output.stdout)
     };
-    let (healthy, text) = admin("health").await;
-    assert!(healthy, "{text}");
+    eventually(TIMEOUT, "raft-admin health is good", async || admin("health").await.0.then_some(())).await;
     // The survivor leads no group, so the cluster is left without leaders.
     let leaders = [cluster.leader(DIRECTORY, TIMEOUT).await.unwrap(), cluster.leader(SHARD, TIMEOUT).await.unwrap()];
     let (mut killed, mut left): (Vec<_>, Vec<_>) = cluster.metas().into_iter().partition(|meta| leaders.contains(meta));

@@ -6,7 +6,7 @@ use quarry_proto::{protocol::HEADER, refusal::Refusal, v1};
 use quarry_tests::{
     Seed, TestCluster,
     calls::{self, CallFailure, at_leader, refusal},
-    shared_without_tls,
+    shared_without_tls, soon,
 };
 use quarry_wire::limits::{COMMIT_ENTRIES_MAX, KEYS_PER_CALL_MAX, MESSAGE_BYTES_MAX, PROTOCOL_MAX, PROTOCOL_MIN};
 use tonic::{
@@ -298,10 +298,11 @@ async fn a_follower_names_the_leader() {
         slots: 1,
         ..Default::default()
     };
-    match refusal(calls::reply(control.grant(request)).await) {
-        Refusal::NotLeader(it) => {
-            assert_eq!((it.group, it.leader, it.address), (1, leader.node().0, cluster.address(leader)));
-        }
+    // The follower may not have learned of the transfer that ends the bootstrap.
+    let expected = (1, leader.node().0, cluster.address(leader));
+    soon("the follower names the leader", async || match refusal(calls::reply(control.grant(request.clone())).await) {
+        Refusal::NotLeader(it) => ((it.group, it.leader, it.address) == expected).then_some(()),
         other => panic!("{other:?}"),
-    }
+    })
+    .await;
 }

@@ -179,8 +179,13 @@ impl TestCluster {
 
     /// Returns the shard's memory use as its leader reports it, summed over all regions.
     pub async fn space(&self) -> Space {
-        let leader = soon("the shard has a leader", async || self.local.leader(SHARD, TIMEOUT).await.ok()).await;
-        let reply = self.status(leader).await.expect("the leader answers");
+        // A new leader may not have applied all acknowledged entries yet.
+        let is_current = |it: &v1::GroupStatus| it.group == SHARD && it.role == "leader" && it.applied >= it.last_log;
+        let reply = soon("the shard's leader has applied its log", async || {
+            let reply = self.status(self.local.leader(SHARD, TIMEOUT).await.ok()?).await.ok()?;
+            reply.groups.iter().any(is_current).then_some(reply)
+        })
+        .await;
         let mut space = Space::default();
         for it in reply.space.iter().filter(|it| it.shard == SHARD) {
             space.free += it.free_bytes;

@@ -96,17 +96,17 @@ impl RawWriter {
         Self { writes: ClientEndpoint::new(config.clone()), reads: ClientEndpoint::new(config.clone()), ..self }
     }
 
-    /// Returns the cluster description from the first meta node that responds.
+    /// Returns the newest cluster description of the meta nodes that respond. A single one may lag.
     ///
     /// # Panics
     /// If no meta node responds.
     pub async fn describe(&self) -> v1::DescribeReply {
+        let mut replies = Vec::new();
         for meta in &self.metas {
-            if let Ok(reply) = calls::describe(meta).await {
-                return reply;
-            }
+            replies.extend(calls::describe(meta).await.ok());
         }
-        panic!("no meta node answers");
+        let position = |reply: &v1::DescribeReply| reply.changes.as_ref()?.at.map(|at| (at.generation, at.number));
+        replies.into_iter().max_by_key(position).expect("a meta node answers")
     }
 
     /// host:port of a data node.
