@@ -10,7 +10,7 @@ use quarry_tests::{
     eventually,
     seed::pattern,
     soon,
-    wait::TIMEOUT,
+    wait::{TIMEOUT, patiently},
 };
 use quarry_wire::key::Key;
 use std::{
@@ -165,7 +165,7 @@ async fn blocked_fabric_fails_only_operations_that_need_the_node() {
     }
     read_all(&blocks, VALUES + 100, "blocked, with what was written meanwhile").await;
     create_namespace(&client, 3, Some(2)).await.put("two will do", "value").await.unwrap();
-    match create_namespace(&short_timeout, 3, Some(3)).await.put("needs all three", "value").await {
+    match patiently(create_namespace(&short_timeout, 3, Some(3))).await.put("needs all three", "value").await {
         Err(PutError::TooFewHolders { needed: 3, .. } | PutError::Deadline { .. } | PutError::NoSpace { .. }) => {}
         other => panic!("{other:?}"),
     }

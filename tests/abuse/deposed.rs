@@ -36,7 +36,7 @@ async fn deposed_leader_serves_no_stale_read_and_its_leases_hold() {
         spec.plaintext = true;
     })
     .await;
-    let client = cluster.client().await;
+    let client = cluster.patient_client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let params = GrantParams {
         namespace: blocks.info().id,

@@ -179,12 +179,12 @@ async fn connection_flood_causes_no_election_and_fails_no_operation() {
         spec.raft.balance = false;
     })
     .await;
-    let (client, blocks) = cluster.namespace().await;
+    let client = cluster.patient_client().await;
+    let blocks = create_namespace(&client, 2, None).await;
     blocks.put("before", "the crowd").await.unwrap();
     let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     let address = cluster.address(leader);
-    let reports = quarry::local::LocalCluster::status(&cluster).await;
-    let admin = reports[&leader].admin_address().unwrap().to_owned();
+    let admin = cluster.admin_address(leader).await;
     let scrape =
         async || soon("the leader shows its metrics", async || Scrape::of(&admin, REQUEST_TIMEOUT).await.ok()).await;
     // Node connections are excluded, because their number still grows while the cluster starts.

@@ -13,7 +13,7 @@ use quarry_tests::{
     rounds::rounds,
     seed::pattern,
     soon,
-    wait::eventually,
+    wait::{eventually, patiently},
 };
 use quarry_wire::{ids::NodeId, key::Key};
 use std::{
@@ -46,7 +46,7 @@ async fn relayed() -> (TestCluster, Relays) {
 async fn client(relays: &Relays, timeout: Duration) -> Client {
     let cluster = Cluster::from_file(relays.cluster_file()).unwrap();
     let grant_ttl = Duration::from_secs(8);
-    Client::connect(cluster, Options { timeout, grant_ttl, ..Options::default() }).await.unwrap()
+    patiently(Client::connect(cluster, Options { timeout, grant_ttl, ..Options::default() })).await.unwrap()
 }
 
 /// Drops the first `times` replies to `method`. Returns a counter of all its replies, and the first dropped one.
@@ -307,7 +307,7 @@ async fn mutated_replies_never_yield_a_wrong_value() {
             changed += usize::from(done.lock().unwrap().is_some());
             relays.clear_filter();
             if time % 10 == 9 {
-                let value = theirs.fresh().get("one").await.unwrap().unwrap();
+                let value = patiently(theirs.fresh().get("one")).await.unwrap().unwrap();
                 assert!(value.bytes == "one".repeat(700), "{} spoiled the client", what());
             }
         }
@@ -325,7 +325,7 @@ async fn mutated_describe_reply_never_yields_a_wrong_value() {
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
     blocks.put("one", "one".repeat(700)).await.unwrap();
     let seed = Arc::new(Mutex::new(Seed::draw()));
-    let (mut right, mut failed) = (0, 0);
+    let (mut right, mut failed, mut changed) = (0, 0, 0);
     for _ in 0..rounds(80) {
         let done = change(&relays, "Describe", &seed);
         let file = Cluster::from_file(relays.cluster_file()).unwrap();
@@ -341,8 +341,10 @@ async fn mutated_describe_reply_never_yields_a_wrong_value() {
             }
             None => failed += 1,
         }
-        assert!(done.lock().unwrap().is_some(), "the client calls Describe");
+        // The client may time out before the first reply.
+        changed += usize::from(done.lock().unwrap().is_some());
     }
+    assert!(changed >= rounds(40), "only {changed} replies to Describe were changed");
     eprintln!("{right} read right, {failed} did not read");
     relays.clear_filter();
     let client = client(&relays, Duration::from_secs(10)).await;

@@ -67,7 +67,7 @@ async fn node_with_an_empty_folder_does_not_vote_and_can_be_replaced() {
     let client = cluster.client().await;
     soon("the acknowledged namespace is found", async || client.namespace(&name).await.ok()).await;
     let address = spare(&mut cluster).await;
-    cluster.raft_admin(&["member", "replace", "3", "4", &address]).await.expect_success();
+    cluster.change_members(&["member", "replace", "3", "4", &address]).await;
     cluster.kill(emptied, Signal::KILL).await.unwrap();
     becomes_healthy(&cluster).await;
     soon("replicas agree", async || cluster.raft_admin(&["hash"]).await.succeeded().then_some(())).await;
@@ -87,16 +87,24 @@ async fn emptied_node_votes_again_only_with_its_original_folder() {
     let doctor = run("quarry", &["doctor", "--cluster", file.to_str().unwrap()]).await;
     assert!(doctor.stdout.contains(ADVICE) && !doctor.stdout.contains("bootstrap"), "{doctor:?}");
 
+    // These commands take a node that misses a short probe for silent, and then lack the advice.
     for command in [&["hash"][..], &["member", "list"], &["leader", "transfer", "--group", "0", "--to", "3"]] {
-        let output = cluster.raft_admin(command).await;
-        assert!(output.stdout.contains(ADVICE) || output.stderr.contains(ADVICE), "{output:?}");
+        soon(format!("{command:?} gives the advice"), async || {
+            let output = cluster.raft_admin(command).await;
+            (output.stdout.contains(ADVICE) || output.stderr.contains(ADVICE)).then_some(())
+        })
+        .await;
     }
 
     let mut plan = quarry::admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
     plan.metas.reverse();
     quarry::admin::bootstrap(&plan, cluster.trust(), TIMEOUT).await.unwrap();
     for command in [&["member", "add", "3", &cluster.address(emptied)][..], &["member", "promote", "3"]] {
-        let output = cluster.raft_admin(command).await;
+        let output = soon(format!("the leader reaches the node for {command:?}"), async || {
+            let output = cluster.raft_admin(command).await;
+            (output.succeeded() || !output.stderr.contains("does not answer")).then_some(output)
+        })
+        .await;
         assert!(output.code == Some(4) && output.stderr.contains(ADVICE), "{output:?}");
     }
     let removal = cluster.raft_admin(&["member", "remove", "1"]).await.expect_failure();
@@ -135,7 +143,7 @@ async fn a_node_that_was_removed_while_it_was_down_never_reports_ready() {
     let mut cluster = TestCluster::start_with(|spec| spec.raft.balance = false).await;
     let removed = METAS[2];
     cluster.kill(removed, Signal::TERM).await.unwrap();
-    cluster.raft_admin(&["member", "remove", "3"]).await.expect_success();
+    cluster.change_members(&["member", "remove", "3"]).await;
     cluster.restart(removed).unwrap();
     reports(&cluster, removed, "was removed from the cluster").await;
 

@@ -142,10 +142,9 @@ async fn recovered_meta_node_serves_alone() {
     );
     assert_eq!(generation_of(&cluster, survivor).await, 2);
     // The lost nodes are no longer members, `hash` does not wait for them, and their numbers are retired.
-    let settings = cluster.cluster_file();
-    let members = admin_json(&["member", "list", "--cluster", text(&settings)]).await;
+    let members = cluster.raft_admin(&["member", "list"]).await.expect_success();
     assert_eq!((members["members"].as_array().unwrap().len(), &members["retired"]), (1, &serde_json::json!([1, 3])));
-    let hashed = admin_json(&["hash", "--cluster", text(&settings)]).await;
+    let hashed = cluster.raft_admin(&["hash"]).await.expect_success();
     assert_eq!(hashed["missing"], serde_json::json!([]));
     assert_client_recovers(&blocks, "before", "after").await;
     client.close().await.unwrap();

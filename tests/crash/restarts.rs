@@ -2,7 +2,11 @@
 
 use crate::load::Load;
 use quarry_client::NamespaceSpec;
-use quarry_tests::{Signal, TestCluster, cluster::fresh_name, wait::TIMEOUT};
+use quarry_tests::{
+    Signal, TestCluster,
+    cluster::{create_namespace, fresh_name},
+    wait::TIMEOUT,
+};
 
 #[tokio::test]
 async fn acknowledged_writes_survive_killing_all_meta_nodes() {
@@ -36,7 +40,8 @@ async fn acknowledged_writes_survive_killing_all_meta_nodes() {
 #[tokio::test]
 async fn a_rolling_restart_of_the_meta_nodes_under_load_fails_no_operation() {
     let mut cluster = TestCluster::start_with(|spec| spec.raft.shards = 4).await;
-    let (client, blocks) = cluster.namespace().await;
+    let client = cluster.patient_client().await;
+    let blocks = create_namespace(&client, 2, None).await;
     let load = Load::start(&blocks);
     load.wait_for_more(50).await;
     for meta in cluster.metas() {

@@ -29,9 +29,13 @@ async fn after_a_failed_write_or_sync_nothing_is_acknowledged_and_no_sync_is_ret
         put_all(&values, number..number + 1, BYTES).await;
         // Only the first call fails, so a retry would succeed.
         let strace = inject(&cluster, &format!("{fault}:when=1")).await;
-        impatient.put("refused", pattern(0, BYTES)).await.unwrap_err();
+        // A put may time out before it reaches the disk.
+        soon(format!("{fault} fails the journal"), async || {
+            impatient.put("refused", pattern(0, BYTES)).await.unwrap_err();
+            (journal(&cluster, FIRST).await.state() == State::Failed).then_some(())
+        })
+        .await;
         assert!(!values.exists("refused").await.unwrap());
-        assert_eq!(journal(&cluster, FIRST).await.state(), State::Failed, "{fault}");
         assert!(!cluster.raft_admin(&["health"]).await.succeeded());
 
         // Reads and cache values are unaffected.

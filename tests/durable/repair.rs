@@ -4,7 +4,7 @@ use crate::support::{
     FIRST, SECOND, Setup, THIRD, assert_values, delete_all, durable, journal, key, lose_disk, put_all, wait_for_census,
     wait_for_pages, wait_until_replicated,
 };
-use quarry_client::{Availability, GetError, Namespace, Options, PutError, PutMode};
+use quarry_client::{Availability, CallError, GetError, Namespace, Options, PutError, PutMode};
 use quarry_tests::{Signal, TestCluster, seed::pattern, soon, wait::TIMEOUT};
 use std::time::Duration;
 
@@ -100,8 +100,13 @@ async fn callers_can_tell_waiting_from_lost_and_not_found() {
     lose_disk(&mut cluster, FIRST).await;
     wait_until(Availability::Waiting).await;
     let impatient = cluster.client_with(Options { timeout: Duration::from_secs(2), ..Options::default() }).await;
-    let waiting = impatient.namespace(&values.info().name).await.unwrap().get(key(0)).await;
-    assert!(matches!(waiting, Err(GetError::Waiting { .. })), "{waiting:?}");
+    let impatient = impatient.namespace(&values.info().name).await.unwrap();
+    soon("a get reaches the shard within its timeout", async || match impatient.get(key(0)).await {
+        Err(GetError::Waiting { .. }) => Some(()),
+        Err(GetError::Deadline { .. } | GetError::Call(CallError::Unreachable { .. })) => None,
+        other => panic!("{other:?}"),
+    })
+    .await;
 
     cluster.start(TIMEOUT).await.unwrap();
     wait_until(Availability::Lost).await;

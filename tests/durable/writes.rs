@@ -155,8 +155,9 @@ async fn metrics_do_not_grow_with_the_number_of_namespaces() {
     let cluster = Setup::default().start().await;
     let series = async || {
         let mut count = 0;
-        for report in quarry::local::LocalCluster::status(&cluster).await.values() {
-            let page = quarry::admin::scrape::get(report.admin_address().unwrap(), "/metrics", TIMEOUT).await.unwrap();
+        for member in cluster.members() {
+            let page =
+                quarry::admin::scrape::get(&cluster.admin_address(member).await, "/metrics", TIMEOUT).await.unwrap();
             // Call metrics appear with the first call of each method.
             count += page.body.lines().filter(|line| !line.starts_with('#') && !line.contains("method=")).count();
         }

@@ -25,7 +25,7 @@ async fn full_cache_accepts_puts_and_keeps_recently_read_values() {
         (spec.eviction.low_water_permille, spec.eviction.high_water_permille) = (500, 700);
     })
     .await;
-    let client = cluster.client().await;
+    let client = cluster.patient_client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let all = 3 * REGION / BYTES as u64;
     for number in 0..all {
@@ -73,7 +73,7 @@ async fn memory_is_reused_many_times_under_a_reader_and_no_write_loses_its_lane(
         spec.eviction = EvictionSection::default();
     })
     .await;
-    let (writer, reader) = (cluster.client().await, cluster.client().await);
+    let (writer, reader) = (cluster.patient_client().await, cluster.client().await);
     let blocks = create_namespace(&writer, 2, None).await;
     let read = reader.namespace(&blocks.info().name).await.unwrap();
     let value = |number: u64| pattern(number % 32, BYTES);
@@ -95,8 +95,6 @@ async fn memory_is_reused_many_times_under_a_reader_and_no_write_loses_its_lane(
 }
 
 async fn evicted(cluster: &TestCluster, what: &str) -> f64 {
-    let reports = quarry::local::LocalCluster::status(cluster).await;
-    let (_, meta) = reports.into_iter().find(|(member, _)| matches!(member, Member::Meta(_))).unwrap();
-    let scrape = Scrape::of(meta.admin_address().unwrap(), Duration::from_secs(10)).await.unwrap();
+    let scrape = Scrape::of(&cluster.admin_address(Member::Meta(1)).await, Duration::from_secs(10)).await.unwrap();
     scrape.sum(&format!("quarry_meta_evicted_{what}_total"), &[])
 }

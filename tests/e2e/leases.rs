@@ -1,12 +1,13 @@
 //! Leases under deletes, and when memory is short (*Leases hold*, *Nothing leaks*).
 
-use quarry_client::{Key, Options, PutError, PutMode};
+use quarry_client::{Client, Key, Namespace, Options, PutError, PutMode};
 use quarry_tests::{
     TestCluster,
     cluster::{create_namespace, small},
     eventually,
     seed::pattern,
     shared, soon,
+    wait::patiently,
 };
 use std::{
     sync::{
@@ -15,6 +16,7 @@ use std::{
     },
     time::Duration,
 };
+use tokio::time::Instant;
 
 const BYTES: usize = 100_000;
 const REGION: u64 = 4 << 20;
@@ -56,6 +58,28 @@ async fn leased_reader_sees_the_old_or_new_value_of_a_recreated_key() {
 /// The longest grant TTL plus quarantine, with a margin for busy machines.
 const ALL_FREE_WITHIN: Duration = Duration::from_secs(90);
 
+/// Puts values through a client with a short timeout until the memory is full, and returns their keys.
+async fn fill(client: &Client, blocks: &Namespace, prefix: &str) -> Vec<Key> {
+    let key = |number: usize| Key::new(format!("{prefix}-{number}")).unwrap();
+    let (mut count, mut refusals, until) = (0, 0, Instant::now() + ALL_FREE_WITHIN);
+    // Extents are lent on demand, so only repeated refusals show that the pool is full.
+    while refusals < 3 {
+        let began = Instant::now();
+        assert!(began < until, "the memory is not full after {count} values");
+        match blocks.put(key(count), pattern(count as u64, BYTES)).await {
+            Ok(_) | Err(PutError::Exists { .. }) => (count, refusals) = (count + 1, 0),
+            Err(PutError::NoSpace { .. }) => refusals += 1,
+            Err(PutError::Deadline { .. }) if client.has_waited_for_space_since(began) => refusals += 1,
+            // A process has stalled, so the same key is put again.
+            Err(PutError::Deadline { .. } | PutError::Indeterminate { .. } | PutError::TooFewHolders { .. }) => {}
+            Err(other) => panic!("{other}"),
+        }
+    }
+    // A put with an unknown outcome may have taken the last slot.
+    count += usize::from(patiently(blocks.exists(key(count))).await.unwrap());
+    (0..count).map(key).collect()
+}
+
 /// Probes (exists, list, stat) do not delay the reuse of memory, while leases delay it until they expire. In both cases
 /// a refused put gets a retry hint.
 #[tokio::test]
@@ -76,7 +100,6 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
         })
         .await;
     let fast = short_timeout.namespace(&blocks.info().name).await.unwrap();
-    let mut keys: Vec<Key> = Vec::new();
     // Each round fills the pool, starts probes or reads, deletes all keys and writes again.
     for leased in [false, true] {
         // If a Grant reply arrived after the client's timeout, that grant must expire and leave quarantine first.
@@ -85,19 +108,7 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
             (space.free > 0 && [space.committed, space.resting] == [0; 2]).then_some(())
         })
         .await;
-        // Extents are lent on demand, so only repeated refusals show that the pool is full.
-        let mut refusals = 0;
-        while refusals < 3 {
-            let key = Key::new(format!("{{k}}{leased}-{}", keys.len())).unwrap();
-            match fast.put(&key, pattern(keys.len() as u64, BYTES)).await {
-                Ok(_) => {
-                    keys.push(key);
-                    refusals = 0;
-                }
-                Err(PutError::NoSpace { .. } | PutError::Deadline { .. }) => refusals += 1,
-                Err(other) => panic!("{other}"),
-            }
-        }
+        let mut keys = fill(&short_timeout, &fast, &format!("{{k}}{leased}")).await;
         assert!(keys.len() as u64 * BYTES as u64 > REGION / 2, "only {} values fit", keys.len());
         let stop = Arc::new(AtomicBool::new(false));
         let done = Arc::new(AtomicU64::new(0));
@@ -129,9 +140,9 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
             Err(PutError::NoSpace { retry_after, .. }) => {
                 assert!(retry_after.is_some(), "quarantine gives a retry hint")
             }
-            Err(PutError::Deadline { .. }) => {}
+            Err(PutError::Deadline { .. } | PutError::TooFewHolders { .. }) => {}
+            Ok(_) | Err(PutError::Indeterminate { .. }) => keys.push(Key::new("{k}early").unwrap()),
             Err(other) => panic!("{other}"),
-            Ok(_) => keys.push(Key::new("{k}early").unwrap()),
         }
         if leased {
             assert!(keys.is_empty(), "memory under a lease was granted");
@@ -140,8 +151,9 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
         if leased {
             stop.store(true, Ordering::Relaxed);
         }
-        let again =
-            soon("the memory is granted again", async || fast.put("{k}again", pattern(2, BYTES)).await.ok()).await;
+        // An attempt that timed out may have created the key.
+        let put = async || fast.put_with("{k}again", pattern(2, BYTES), PutMode::Replace).await.ok();
+        let again = soon("the memory is granted again", put).await;
         assert_eq!(blocks.stat("{k}again").await.unwrap().unwrap().version, again);
         stop.store(true, Ordering::Relaxed);
         for task in storm {
@@ -149,8 +161,7 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
         }
         keys.push(Key::new("{k}again").unwrap());
         blocks.delete_many(&keys).await;
-        keys.clear();
     }
-    short_timeout.close().await.unwrap();
+    patiently(short_timeout.close()).await.unwrap();
     client.close().await.unwrap();
 }

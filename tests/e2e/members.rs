@@ -19,7 +19,8 @@ async fn members(cluster: &TestCluster, role: &str) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_adds_removes_and_replaces_meta_nodes_while_a_client_writes() {
     let mut cluster = TestCluster::start_with(|spec| spec.region_bytes = vec![256 << 20]).await;
-    let (client, blocks) = cluster.namespace().await;
+    let client = cluster.patient_client().await;
+    let blocks = create_namespace(&client, 2, None).await;
     let writer = {
         let blocks = blocks.clone();
         tokio::spawn(async move {
@@ -47,14 +48,14 @@ async fn an_operator_adds_removes_and_replaces_meta_nodes_while_a_client_writes(
     cluster.restart(gone).unwrap();
     cluster.wait_ready(TIMEOUT).await.unwrap();
     assert_eq!(members(&cluster, "learner").await, [4]);
-    let done = cluster.raft_admin(&["member", "promote", "4"]).await.expect_success();
+    let done = cluster.change_members(&["member", "promote", "4"]).await;
     assert_eq!(done["state"], "done");
     assert_eq!(members(&cluster, "voter").await, [1, 2, 3, 4]);
     // A hung member must use up only a small part of the command's timeout.
     cluster.kill(Member::Meta(2), Signal::STOP).await.unwrap();
     let last = cluster.raft_admin(&["member", "remove", "77", "--timeout", "3s"]).await;
     assert!(last.code == Some(3) && last.stderr.contains("is not a member"), "{last:?}");
-    cluster.raft_admin(&["member", "remove", "1", "--timeout", "3s"]).await.expect_success();
+    cluster.change_members(&["member", "remove", "1", "--timeout", "3s"]).await;
     cluster.kill(Member::Meta(2), Signal::CONT).await.unwrap();
     let again = cluster.raft_admin(&["member", "remove", "1"]).await.expect_success();
     assert_eq!(again["state"], "done");

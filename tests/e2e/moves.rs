@@ -1,6 +1,6 @@
 //! Compaction on a cluster with mutual TLS: moving values frees whole extents without disturbing readers.
 
-use quarry_client::{Key, Namespace, Options, PutError};
+use quarry_client::{Key, Namespace, PutError};
 use quarry_tests::{TestCluster, cluster::create_namespace, seed::pattern, soon};
 use quarry_wire::{ids::NodeId, limits::extent_bytes};
 use std::{
@@ -9,7 +9,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 const BYTES: usize = 30_000;
@@ -34,8 +33,7 @@ async fn compaction_does_not_disturb_readers() {
         spec.eviction.low_water_permille = 0;
     })
     .await;
-    let short_timeout = Options { timeout: Duration::from_millis(700), ..Options::default() };
-    let writer = cluster.client_with(short_timeout).await;
+    let writer = cluster.client().await;
     let blocks = create_namespace(&writer, 2, None).await;
     // Put at least one value in every extent of both nodes.
     let mut keys: Vec<Key> = Vec::new();

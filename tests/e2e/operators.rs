@@ -3,7 +3,7 @@
 use quarry_client::NamespaceSpec;
 use quarry_tests::{
     Signal, TestCluster, calls,
-    cluster::{DIRECTORY, SHARD, fresh_name, steady},
+    cluster::{DIRECTORY, SHARD, create_namespace, fresh_name, steady},
     eventually, shared, tools,
     wait::TIMEOUT,
 };
@@ -14,7 +14,7 @@ async fn status_works_and_health_fails_without_a_leader() {
     let mut cluster = TestCluster::start().await;
     let file = cluster.cluster_file().display().to_string();
     let admin = async |verb: &str| {
-        let output = tools::run("raft-admin", &[verb, "--cluster", &file]).await;
+        let output = tools::run("raft-admin", &[verb, "--cluster", &file, "--timeout", "10s"]).await;
         (output.succeeded(), output.stdout)
     };
     eventually(TIMEOUT, "raft-admin health is good", async || admin("health").await.0.then_some(())).await;
@@ -90,7 +90,8 @@ async fn raft_admin_transfers_leadership_and_drains_a_meta_node() {
 #[tokio::test]
 async fn sigterm_drains_every_process_while_clients_write() {
     let mut cluster = TestCluster::start().await;
-    let (client, blocks) = cluster.namespace().await;
+    let client = cluster.patient_client().await;
+    let blocks = create_namespace(&client, 2, None).await;
     // Restart the meta nodes one at a time. Each transfers its leaderships, so writes continue.
     let writer = {
         let blocks = blocks.clone();

@@ -25,7 +25,7 @@ async fn pinned_value_survives_delete_and_leader_change_until_released() {
         spec.region_bytes = vec![REGION];
     })
     .await;
-    let client = cluster.client().await;
+    let client = cluster.patient_client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let (pinned, left) = (Key::new("{k}pinned").unwrap(), Key::new("{k}left").unwrap());
     for (seed, key) in [(1, &pinned), (2, &left)] {

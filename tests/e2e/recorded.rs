@@ -96,7 +96,9 @@ async fn cluster_written_by_version_0_1_opens_with_its_state() {
 
     // Neither the start nor its repeated bootstrap has ended rollback.
     let (file, node_file) = (cluster.cluster_file(), cluster.dir().join("meta-1/data/node"));
-    let admin = async |command| tools::run("raft-admin", &[command, "--cluster", file.to_str().unwrap()]).await;
+    let admin = async |command| {
+        tools::run("raft-admin", &[command, "--cluster", file.to_str().unwrap(), "--timeout", "20s"]).await
+    };
     assert_eq!(fs::read(&node_file).unwrap()[8], 1);
     assert!(admin("health").await.stderr.contains("run raft-admin finish-upgrade"));
     let finished = admin("finish-upgrade").await;

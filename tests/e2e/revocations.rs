@@ -3,12 +3,6 @@
 use quarry::local::Member;
 use quarry_tests::{TestCluster, cluster::create_namespace, soon, tools};
 
-/// Runs a tool and returns whether it succeeded, and its JSON output.
-async fn try_tool(name: &str, args: &[&str]) -> (bool, serde_json::Value) {
-    let output = tools::run(name, &[args, &["-o", "json"]].concat()).await;
-    (output.succeeded(), output.json())
-}
-
 /// Runs a tool, asserts success and returns its JSON output.
 async fn tool(name: &str, args: &[&str]) -> serde_json::Value {
     tools::run(name, &[args, &["-o", "json"]].concat()).await.expect_success()
@@ -31,7 +25,7 @@ async fn readers_skip_copies_signed_by_a_revoked_node() {
     let (file, dir) = (cluster.cluster_file(), cluster.dir().to_owned());
     let file = file.to_str().unwrap();
     let serial = async || {
-        let listed = tool("raft-admin", &["certificate", "list", "--cluster", file]).await;
+        let listed = cluster.raft_admin(&["certificate", "list"]).await.expect_success();
         let all = listed["certificates"].as_array().unwrap().clone();
         let own = all.into_iter().find(|it| it["node"] == holder.0 && it["role"] == "datanode").unwrap();
         (
@@ -52,10 +46,10 @@ async fn readers_skip_copies_signed_by_a_revoked_node() {
         assert_eq!(report["silenced"], serde_json::json!([holder.0]), "it has no other certificate");
     }
     assert_eq!(serial().await, (number, true, 1));
-    let (healthy, health) = try_tool("raft-admin", &["health", "--cluster", file]).await;
-    let problems = health["problems"].to_string();
+    let health = cluster.raft_admin(&["health"]).await;
+    let problems = health.json()["problems"].to_string();
     assert!(
-        !healthy && problems.contains(&format!("data node {}", holder.0)) && problems.contains("revoked"),
+        !health.succeeded() && problems.contains(&format!("data node {}", holder.0)) && problems.contains("revoked"),
         "{problems}"
     );
 
@@ -76,9 +70,9 @@ async fn readers_skip_copies_signed_by_a_revoked_node() {
     let folder = folder.to_str().unwrap();
     let new_key = ["keys", "node", "--new-key", "--root", root, "--role", "datanode", "--id", &id, "--out", folder];
     tool("quarry", &new_key).await;
-    let report = tool("raft-admin", &["node", "rotate-key", &id, "--why", "a test", "--cluster", file]).await;
+    let report = cluster.raft_admin(&["node", "rotate-key", &id, "--why", "a test"]).await.expect_success();
     assert_eq!((&report["resigned"], &report["older"]), (&0.into(), &serde_json::json!([])));
-    let (_, health) = try_tool("raft-admin", &["health", "--cluster", file]).await;
+    let health = cluster.raft_admin(&["health"]).await.json();
     let problems = health["problems"].as_array().unwrap();
     assert!(problems.iter().all(|it| it.as_str().unwrap().starts_with("with 1 voter")), "{health}");
     single.put("only", "again").await.unwrap();

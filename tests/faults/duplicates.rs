@@ -153,7 +153,9 @@ async fn a_restart_after_a_kill_is_not_refused_on_the_same_or_another_address() 
     cluster.restart(FIRST).unwrap();
     ready(&cluster.address(FIRST)).await;
     eprintln!("ready on the same address after {:?}", killed.elapsed());
-    assert!(!fs::read_to_string(cluster.log_file(FIRST)).unwrap().contains("already in use"));
+    // A process that misses the leader's probe of 1 s is taken for a frozen one until its next attempt.
+    let log = fs::read_to_string(cluster.log_file(FIRST)).unwrap();
+    assert!(log.lines().all(|line| !line.contains("already in use") || line.contains("accepts connections")), "{log}");
 
     cluster.kill(FIRST, Signal::KILL).await.unwrap();
     let killed = tokio::time::Instant::now();

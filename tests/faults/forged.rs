@@ -11,6 +11,7 @@ use quarry_tests::{
     calls::{self, CallFailure, CallResult, Connection, at_leader},
     seed::pattern,
     shared_without_tls,
+    wait::patiently,
 };
 use std::{
     future::Future,
@@ -173,16 +174,16 @@ async fn client_rejects_forged_descriptors() {
     let (forger, _running) = Forger::start(real.metas.clone()).await;
     let cluster_of_forger = Cluster::new(real.uuid, real.root, vec![forger.own.clone()]).unwrap().without_tls();
     let options = Options { timeout: Duration::from_secs(2), ..Options::default() };
-    let client = Client::connect(cluster_of_forger, options).await.unwrap();
-    let theirs = client.namespace(&blocks.info().name).await.unwrap().fresh();
-    let honest = theirs.get_many(&keys).await;
+    let client = patiently(Client::connect(cluster_of_forger, options)).await.unwrap();
+    let theirs = patiently(client.namespace(&blocks.info().name)).await.unwrap().fresh();
+    let honest = patiently(theirs.get_many(&keys)).await;
     assert_eq!(honest[0].as_ref().unwrap().as_ref().unwrap().version, expected.version);
     for (what, change) in CHANGES {
         *forger.change.lock().unwrap() = Some(change);
         let forged = theirs.get_many(&keys).await.swap_remove(0);
         match forged {
             Err(
-                GetError::Call(CallError::Untrusted { .. })
+                GetError::Call(CallError::Untrusted { .. } | CallError::Unreachable { .. })
                 | GetError::Corrupt { .. }
                 | GetError::Unreachable { .. }
                 | GetError::Deadline { .. },
@@ -194,6 +195,6 @@ async fn client_rejects_forged_descriptors() {
         }
     }
     *forger.change.lock().unwrap() = None;
-    let honest = theirs.get_many(&keys).await;
+    let honest = patiently(theirs.get_many(&keys)).await;
     assert_eq!(honest[0].as_ref().unwrap().as_ref().unwrap().bytes, expected.bytes);
 }

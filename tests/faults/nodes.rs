@@ -81,7 +81,7 @@ async fn data_node_restart_fails_no_read_and_fences_old_descriptors() {
 #[tokio::test]
 async fn single_copy_values_on_a_killed_node_become_misses() {
     let mut cluster = TestCluster::start().await;
-    let client = cluster.client_with(Options { timeout: Duration::from_secs(5), ..Options::default() }).await;
+    let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
     fill(&blocks).await;
     let holder = cluster.raw().await.copies(blocks.info().id, "key-0").await[0].region.node;

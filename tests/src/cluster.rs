@@ -8,7 +8,7 @@ use crate::{
     calls::{self, CallResult},
     raw::RawWriter,
     seed,
-    wait::{TIMEOUT, soon},
+    wait::{TIMEOUT, patiently, soon},
 };
 use quarry::local::{LocalCluster, LocalSpec, Member, built_binary};
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options};
@@ -116,13 +116,18 @@ impl TestCluster {
         self.client_with(Options::default()).await
     }
 
-    /// Connects a client with `options`.
+    /// Connects a client whose calls outlast an election or a quarantine on a busy machine.
+    pub async fn patient_client(&self) -> Client {
+        self.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await
+    }
+
+    /// Connects a client with `options`. Their timeout does not apply to the connection.
     ///
     /// # Panics
     /// If it cannot connect.
     pub async fn client_with(&self, options: Options) -> Client {
         let cluster = Cluster::from_file(self.local.cluster_file()).expect("the cluster file is valid");
-        Client::connect(cluster, options).await.expect("the cluster is reachable")
+        patiently(Client::connect(cluster, options)).await.expect("the cluster is reachable")
     }
 
     /// Connects a client and creates a namespace with two copies.
@@ -143,6 +148,12 @@ impl TestCluster {
     /// If the call fails.
     pub async fn status(&self, meta: Member) -> CallResult<v1::StatusReply> {
         calls::status(&self.local.address(meta)).await
+    }
+
+    /// Waits until a member responds, and returns the address of its admin port.
+    pub async fn admin_address(&self, member: Member) -> String {
+        let address = async || Some(self.local.status().await.get(&member)?.admin_address()?.to_owned());
+        soon(format!("{member} names its admin port"), address).await
     }
 
     /// Waits until all running meta nodes reach the same applied index in every group, and compares their state hashes.

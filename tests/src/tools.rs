@@ -1,6 +1,6 @@
 //! Runs the `quarry` and `raft-admin` binaries of this build.
 
-use crate::TestCluster;
+use crate::{TestCluster, wait::soon};
 use serde_json::Value;
 use std::{path::Path, process::Stdio, time::Duration};
 use tokio::{process::Command, time::timeout};
@@ -83,5 +83,16 @@ impl TestCluster {
         let common = ["--cluster", file, "-o", "json"];
         let deadline = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", "10s"] };
         run("raft-admin", &[args, &common, deadline].concat()).await
+    }
+
+    /// Runs a `raft-admin member` command and asserts success. Repeats it while it is refused because a node missed the
+    /// leader's short probe.
+    pub async fn change_members(&self, args: &[&str]) -> Value {
+        soon(format!("the nodes that {args:?} needs answer"), async || {
+            let output = self.raft_admin(args).await;
+            let is_silent = ["does not answer", "silent: "].iter().any(|why| output.stderr.contains(why));
+            (output.succeeded() || !is_silent).then(|| output.expect_success())
+        })
+        .await
     }
 }

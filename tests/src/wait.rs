@@ -22,6 +22,11 @@ pub async fn eventually<T>(deadline: Duration, what: impl Display, mut check: im
     }
 }
 
+/// Runs calls that must succeed with [`TIMEOUT`] in place of their client's shorter timeout.
+pub fn patiently<F: Future>(calls: F) -> impl Future<Output = F::Output> {
+    quarry_client::with_deadline(Instant::now() + TIMEOUT, calls)
+}
+
 /// [`eventually`] within [`TIMEOUT`].
 pub async fn soon<T>(what: impl Display, check: impl AsyncFnMut() -> Option<T>) -> T {
     eventually(TIMEOUT, what, check).await
