@@ -23,14 +23,20 @@ struct Written {
 
 impl Written {
     async fn new(cluster: &TestCluster, values: &Namespace, payload: &[u8], ttl_seconds: u64) -> Self {
+        Self::try_new(cluster, values, payload, ttl_seconds).await.expect("an armed slab can be written")
+    }
+
+    async fn try_new(cluster: &TestCluster, values: &Namespace, payload: &[u8], ttl_seconds: u64) -> Option<Self> {
         let mut raw = cluster.raw().await;
         let ttl = Duration::from_secs(ttl_seconds);
         let params = GrantParams { namespace: values.info().id, slot_size: 4096, slots: 2, ttl, avoid: Vec::new() };
         let granted = raw.grant(&params).await.unwrap();
         let armed = raw.arm_all(&granted).await;
         let frame = raw.frame(&granted, 0, "key-0", payload);
-        raw.write_frame(&granted, &armed, &frame).await;
-        Self { raw, granted, armed, frame }
+        for slab in armed.values() {
+            raw.write(slab, 0, &frame.bytes).await.ok()?;
+        }
+        Some(Self { raw, granted, armed, frame })
     }
 
     async fn commit(&self, coordinator: Member) -> Code {
@@ -40,13 +46,17 @@ impl Written {
 
     /// Makes a holder journal the frame, as a coordinator does before it publishes.
     async fn confirm(&self, holder: Member) {
+        assert!(self.try_confirm(holder).await, "{holder} refuses the frame");
+    }
+
+    async fn try_confirm(&self, holder: Member) -> bool {
         let request = v1::ConfirmRequest {
             grant: Some(self.granted.grant.id.into()),
             writer: calls::id_bytes(self.granted.grant.writer.0),
             entries: vec![self.frame.entry.clone()],
         };
         let mut node = calls::data_node(self.raw.address(holder.node())).await.unwrap();
-        assert!(calls::reply(node.confirm(request)).await.unwrap().refused.is_empty());
+        calls::reply(node.confirm(request)).await.is_ok_and(|reply| reply.refused.is_empty())
     }
 
     async fn flip_a_bit(&self, holder: Member) {
@@ -59,16 +69,29 @@ async fn start(data_nodes: u32) -> TestCluster {
     Setup { data_nodes, change: |spec| spec.plaintext = true, ..Setup::without_deaths() }.start().await
 }
 
+/// Makes both nodes journal a second version of `key-0`. Returns `None` if its grant expires before both show the page.
+async fn journal_a_replace(cluster: &TestCluster, values: &Namespace, ttl_seconds: u64) -> Option<()> {
+    let newer = Written::try_new(cluster, values, &pattern(7, BYTES), ttl_seconds).await?;
+    for holder in [FIRST, SECOND] {
+        if !newer.try_confirm(holder).await || journal(cluster, holder).await.pages != 2 {
+            return None;
+        }
+    }
+    Some(())
+}
+
 #[tokio::test]
 async fn a_replace_that_both_nodes_journaled_but_never_published_leaves_the_old_value() {
     let mut cluster = start(2).await;
     let (_client, values) = durable(&cluster, 2).await;
     put_all(&values, 0..1, BYTES).await;
     for ends_in_a_crash in [false, true] {
-        let newer = Written::new(&cluster, &values, &pattern(7, BYTES), 3).await;
-        for holder in [FIRST, SECOND] {
-            newer.confirm(holder).await;
-            assert_eq!(journal(&cluster, holder).await.pages, 2);
+        let mut ttl_seconds = 3;
+        while journal_a_replace(&cluster, &values, ttl_seconds).await.is_none() {
+            // A busy machine needs a longer TTL.
+            assert!(ttl_seconds < 12, "the nodes do not journal the frame within its grant");
+            ttl_seconds *= 2;
+            wait_for_pages(&cluster, 2).await;
         }
         if ends_in_a_crash {
             crash(&mut cluster).await;

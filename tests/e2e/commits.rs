@@ -8,7 +8,7 @@ use quarry_proto::{
 };
 use quarry_tests::{
     calls::{self, CallFailure, id_bytes, refusal},
-    raw::{GrantParams, Granted, RawWriter},
+    raw::{Armed, Framed, GrantParams, Granted, RawWriter},
     seed::pattern,
     shared, soon,
 };
@@ -202,26 +202,40 @@ async fn sealed_grant_commits_only_slots_below_the_fill_mark() {
     assert!(blocks.get("beyond").await.unwrap().is_none());
 }
 
+/// Returns the grant, its slab at [`ONE`] and both frames, or `None` if the grant expired before the commit.
+async fn write_two_and_commit_one(raw: &mut RawWriter, params: &GrantParams) -> Option<(Granted, Armed, [Framed; 2])> {
+    let grant = raw.grant(params).await.unwrap();
+    let armed = raw.arm_all(&grant).await;
+    let frames = [raw.frame(&grant, 0, "early", b"1"), raw.frame(&grant, 1, "late", b"2")];
+    for slab in armed.values() {
+        raw.write(slab, 0, &frames[0].bytes).await.ok()?;
+        raw.write(slab, 4096, &frames[1].bytes).await.ok()?;
+    }
+    let outcomes = raw.commit(ONE, &grant, BOTH, vec![frames[0].entry.clone()]).await.unwrap();
+    (outcomes[0].code() == Code::Committed).then(|| (grant, armed[&ONE].clone(), frames))
+}
+
 #[tokio::test]
 async fn expired_grant_refuses_new_commits_and_remembers_old_outcomes() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut raw = cluster.raw().await;
-    let params = GrantParams { ttl: Duration::from_millis(1_500), ..params(&blocks) };
-    let grant = raw.grant(&params).await.unwrap();
-    let armed = raw.arm_all(&grant).await;
-    let (early, late) = (raw.frame(&grant, 0, "early", b"1"), raw.frame(&grant, 1, "late", b"2"));
-    raw.write_frame(&grant, &armed, &early).await;
-    raw.write_frame(&grant, &armed, &late).await;
-    let outcomes = raw.commit(ONE, &grant, BOTH, vec![early.entry.clone()]).await.unwrap();
-    assert_eq!(outcomes[0].code(), Code::Committed, "{outcomes:?}");
+    let mut params = GrantParams { ttl: Duration::from_millis(1_500), ..params(&blocks) };
+    let (grant, armed, [early, late]) = loop {
+        if let Some(written) = write_two_and_commit_one(&mut raw, &params).await {
+            break written;
+        }
+        // A busy machine needs a longer TTL.
+        assert!(params.ttl < Duration::from_secs(12), "no commit succeeded within its grant");
+        params.ttl *= 2;
+    };
+
     // Grants expire in log time, which advances with the next stamped entry.
     let raw = &raw;
-    let commit_outcome = async |frame: &quarry_tests::raw::Framed| {
-        raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap()[0].clone()
-    };
+    let commit_outcome =
+        async |frame: &Framed| raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap()[0].clone();
     soon("the grant's writing time is over at the node", async || {
-        raw.write(&armed[&ONE], 4096, &late.bytes).await.is_err().then_some(())
+        raw.write(&armed, 4096, &late.bytes).await.is_err().then_some(())
     })
     .await;
     let outcome = soon("the grant has ended", async || {

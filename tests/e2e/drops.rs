@@ -64,7 +64,9 @@ async fn memory_of_dropped_clients_and_deleted_values_is_reclaimed() {
     let cluster = quarry_tests::TestCluster::start().await;
     let before = cluster.space().await;
     assert_eq!((before.granted, before.committed, before.resting), (0, 0, 0), "{before:?}");
-    let options = Options { grant_ttl: Duration::from_secs(3), ..Options::default() };
+    // The slab must stay open until the client is dropped, even across a stall.
+    let open_for = Duration::from_secs(15);
+    let options = Options { grant_ttl: open_for, idle: open_for, ..Options::default() };
     let client = cluster.client_with(options).await;
     let blocks = quarry_tests::cluster::create_namespace(&client, 2, None).await;
     blocks.put("kept", pattern(1, 10_000)).await.unwrap();

@@ -34,11 +34,20 @@ async fn renew(cluster: &TestCluster, member: Member, admin: &str, span: Duratio
     let root = Root::read(&cluster.dir().join("root.key")).unwrap();
     let role = if matches!(member, Member::Meta(_)) { Role::Meta } else { Role::DataNode };
     let identity = Identity::node(root.cluster, role, member.node()).unwrap();
-    let validity = Validity::lasting(SystemClock.wall_ms(), span);
-    write(&cluster.member_dir(member).join("tls.pem"), &root, &identity, &[], validity).unwrap();
-    let expected = Duration::from_millis(validity.to_ms).as_secs_f64();
+    let issue = || {
+        let validity = Validity::lasting(SystemClock.wall_ms(), span);
+        write(&cluster.member_dir(member).join("tls.pem"), &root, &identity, &[], validity).unwrap();
+        validity.to_ms
+    };
+    let mut expiry_ms = issue();
     soon("the node loads the certificate", async || {
-        ((metric(admin, "quarry_tls_certificate_expiry_time_seconds").await - expected).abs() < 1.0).then_some(())
+        let expected = Duration::from_millis(expiry_ms).as_secs_f64();
+        let is_loaded = (metric(admin, "quarry_tls_certificate_expiry_time_seconds").await - expected).abs() < 1.0;
+        // The node rejects a certificate that has expired before it is read.
+        if !is_loaded && SystemClock.wall_ms() > expiry_ms {
+            expiry_ms = issue();
+        }
+        is_loaded.then_some(())
     })
     .await;
 }

@@ -131,8 +131,12 @@ async fn trust_failures_are_reported_promptly_with_a_reason() {
     let with = |path: PathBuf| file.clone().with_credentials(path);
 
     // Servers reject credentials that expire after the client has loaded them.
-    let brief = authority.file(&writer, Duration::from_secs(3));
-    let trust = with(brief.clone()).trust().unwrap();
+    let (brief, trust) = soon("the credentials are loaded before they expire", async || {
+        let brief = authority.file(&writer, Duration::from_secs(3));
+        let trust = with(brief.clone()).trust().ok()?;
+        Some((brief, trust))
+    })
+    .await;
     let [meta, data] = server_addresses(&cluster);
     for address in [meta, data] {
         let result =

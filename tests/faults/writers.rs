@@ -1,7 +1,7 @@
 //! Crashed writers: their keys are writable immediately, and their space is reclaimed.
 
 use quarry_tests::{Signal, TestCluster, cluster::create_namespace, seed::pattern, soon, victim::Victim};
-use std::time::Duration;
+use quarry_wire::limits::HORIZON_AHEAD;
 
 const BYTES: usize = 100_000;
 
@@ -13,7 +13,8 @@ async fn killed_writer_blocks_no_key_and_leaks_no_space() {
     let before = cluster.space().await;
     assert_eq!((before.granted, before.committed, before.resting), (0, 0, 0), "{before:?}");
     let mut victim = Victim::start(env!("CARGO_BIN_EXE_raw-writer"), &cluster.cluster_file()).await;
-    victim.arm(blocks.info().id, 256 << 10, 4, Duration::from_secs(3)).await;
+    // A shorter TTL would not end the test sooner: the slab waits for the lease horizon of the gets below.
+    victim.arm(blocks.info().id, 256 << 10, 4, HORIZON_AHEAD).await;
     victim.write_value("key", 1, BYTES).await;
     let held = cluster.space().await;
     assert_eq!(held.granted, 2 * 4 * (256 << 10), "a slab on each of two nodes: {held:?}");
