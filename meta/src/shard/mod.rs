@@ -6,6 +6,7 @@ pub(crate) mod eviction;
 pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
+mod page_moves;
 pub(crate) mod reclaim;
 mod slab_leases;
 
@@ -22,6 +23,7 @@ use eviction::Eviction;
 use loads::LoadQueue;
 use moves::MoveState;
 use objects::ObjectWork;
+use page_moves::PageMoves;
 use quarry_meta_state::{
     Shard,
     shard::{
@@ -49,6 +51,7 @@ pub(crate) struct HostedShard {
     pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
     pub(crate) moves: MoveState,
+    pub(crate) page_moves: PageMoves,
     pub(crate) reclaim: ReclaimState,
     pub(crate) loads: LoadQueue,
     pub(crate) objects: ObjectWork,
@@ -66,6 +69,7 @@ impl HostedShard {
             trees: TreeCache::default(),
             eviction: Eviction::default(),
             moves: MoveState::default(),
+            page_moves: PageMoves::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),
             objects: ObjectWork::default(),

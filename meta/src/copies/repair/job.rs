@@ -21,7 +21,8 @@ use tokio::time::Instant;
 /// Long enough to copy the largest page between slow disks.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job) -> Outcome {
+/// With `is_move`, the source gives up each copy that the target offers.
+pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_move: bool) -> Outcome {
     let Route { source, target } = job.route;
     let Some(incarnation) = shard.hosted.read(|state| state.journal_incarnation(target)) else {
         return Outcome::TargetFailed;
@@ -33,6 +34,7 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job) -> Ou
             return Outcome::NotStarted;
         }
     };
+    let _move = is_move.then(|| shard.page_moves.begin(grant, source));
     let sources = job.pages.iter().map(|page| v1::HeldPage { node: source.0, page: Some(page.into()) }).collect();
     let message = v1::RepairPagesRequest { grant: Some(grant.into()), incarnation: Some(incarnation.into()), sources };
     let call = holders.call(target, message, Instant::now() + JOB_TIMEOUT, |channel, request| async move {

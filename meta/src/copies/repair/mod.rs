@@ -1,10 +1,12 @@
-//! Restores missing copies: those of durable values first, then those of `cache` values.
+//! Restores missing copies: those of durable values first, then those of `cache` values. With no copy to restore, it
+//! moves copies to even out the journals.
 //!
 //! Each shard has one task, active only on its leader. [`Shard::plan_repairs`] selects the copies, `grace` decides
 //! which absent nodes to wait for, `schedule` orders the jobs and `job` executes them. No state is replicated, so a new
 //! leader simply plans again. A shard without missing copies is not scanned and gets no log entry.
 
 mod alarms;
+mod balance;
 mod faulty;
 mod grace;
 mod job;
@@ -21,7 +23,7 @@ use alarms::Alarms;
 use grace::Grace;
 use quarry_meta_state::{
     Shard,
-    shard::durable::{Census, PlannedRepair, RepairLimits, VersionId},
+    shard::durable::{BalanceLimits, Census, PlannedRepair, RepairLimits, VersionId},
 };
 use quarry_raft::Term;
 use quarry_wire::{ids::NodeId, page::Page, page::RECORD_OVERHEAD_BYTES};
@@ -43,6 +45,8 @@ const PLAN_AGE_MAX: Duration = Duration::from_secs(10);
 /// A plan covers 1/N of a shard's values, so that N scans suffice to repair all of them.
 const PLAN_PARTS: u64 = 8;
 const PLAN_PAGES_MIN: usize = 16_384;
+/// Minimum interval between two plans of moves.
+const BALANCE_POLL: Duration = Duration::from_secs(1);
 
 /// Repairs one shard.
 pub(crate) struct RepairPlanner {
@@ -63,6 +67,10 @@ struct Progress {
     planned_at: Instant,
     /// The earliest time of the next scan.
     scan_at: Instant,
+    /// Whether the waiting jobs are moves. Any repair displaces them.
+    is_balancing: bool,
+    /// The earliest time of the next plan of moves.
+    balance_at: Instant,
 }
 
 impl RepairPlanner {
@@ -115,8 +123,10 @@ impl RepairPlanner {
                 self.run_jobs(&mut progress, pacer, Instant::now() + POLL).await;
             }
             if progress.is_idle() {
-                let may_replenish = self.config.cache && pacer.ready_at() < Instant::now() + POLL;
-                if !(may_replenish && replenish_planner.round(shard, pacer).await) {
+                let has_work = pacer.ready_at() < Instant::now() + POLL
+                    && (self.config.cache && replenish_planner.round(shard, pacer).await
+                        || self.plan_moves(&mut progress, pacer.job_bytes()).await);
+                if !has_work {
                     sleep(POLL).await;
                 }
             }
@@ -134,11 +144,13 @@ impl RepairPlanner {
         progress.grace.observe(now, &census, journal_bytes, &mut limits);
         let absent = [limits.avoid.clone(), census.down.clone(), census.recovering.clone()];
         let lacks_copies = lacks_copies(&state, &census);
-        if progress.absent != absent || !lacks_copies {
+        let is_old = now >= progress.planned_at + PLAN_AGE_MAX;
+        let is_obsolete = if progress.is_balancing { is_old } else { !lacks_copies };
+        if progress.absent != absent || is_obsolete {
             progress.absent = absent;
             progress.schedule.clear();
         }
-        if now < progress.scan_at || progress.schedule.has_waiting() && now < progress.planned_at + PLAN_AGE_MAX {
+        if now < progress.scan_at || progress.schedule.has_waiting() && !progress.is_balancing && !is_old {
             return;
         }
         progress.schedule.settle(now, |id, node| is_listed(&state, id, node));
@@ -149,8 +161,33 @@ impl RepairPlanner {
         progress.schedule.adjust(now, &mut limits);
         let began = Instant::now();
         let plan = scan(state, limits).await;
-        (progress.planned_at, progress.scan_at) = (now, now + POLL.max(began.elapsed() * PAUSE_FACTOR));
+        progress.scan_at = now + POLL.max(began.elapsed() * PAUSE_FACTOR);
+        if !plan.is_empty() || !progress.is_balancing {
+            (progress.planned_at, progress.is_balancing) = (now, false);
+            progress.schedule.set_plan(plan, job_bytes);
+        }
+    }
+
+    /// Plans moves between journals. No job may be running, because the plan would not count it. Returns whether any
+    /// job waits.
+    async fn plan_moves(&self, progress: &mut Progress, job_bytes: u64) -> bool {
+        let now = Instant::now();
+        if now < progress.balance_at || !self.shard().hosted.read(Shard::is_durable_enabled) {
+            return false;
+        }
+        let mut repair = RepairLimits { pages_max: PLAN_PAGES_MIN, ..limits(&self.groups, &self.liveness) };
+        progress.schedule.adjust(now, &mut repair);
+        let limits = BalanceLimits {
+            journals: balance::journals(&self.groups, &self.liveness, &repair.avoid),
+            bytes_max: self.config.bytes_per_second.saturating_mul(PLAN_AGE_MAX.as_secs()),
+            pages_max: repair.pages_max,
+        };
+        let state = self.shard().hosted.frozen();
+        let plan = spawn_blocking(move || state.plan_page_moves(&limits)).await.unwrap_or_default();
+        progress.balance_at = now + BALANCE_POLL.max(now.elapsed() * PAUSE_FACTOR);
+        (progress.planned_at, progress.is_balancing) = (Instant::now(), true);
         progress.schedule.set_plan(plan, job_bytes);
+        progress.schedule.has_waiting()
     }
 
     /// Starts jobs at the pacer's rate and collects their outcomes, until none is left or `deadline` passes.
@@ -183,8 +220,9 @@ impl RepairPlanner {
         let groups = Arc::clone(&self.groups);
         let holders = Arc::clone(&self.holders);
         let index = self.index;
+        let is_move = progress.is_balancing;
         progress.jobs.spawn(async move {
-            let outcome = job::run(&groups.shards[index], &holders, &job).await;
+            let outcome = job::run(&groups.shards[index], &holders, &job, is_move).await;
             (job, outcome)
         });
         true
@@ -200,6 +238,8 @@ impl Progress {
             absent: Default::default(),
             planned_at: now,
             scan_at: now,
+            is_balancing: false,
+            balance_at: now,
         }
     }
 

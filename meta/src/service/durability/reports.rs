@@ -48,6 +48,9 @@ pub(crate) async fn report_pages(
         positions::judge(shard, testimony, &report.offered, deadline).await?;
     }
     shard.catch_up(seen, deadline).await?;
+    if let Some(command) = shard.page_moves.command(&report) {
+        shard.hosted.propose(command, deadline).await?;
+    }
     let Ok(verdicts) = answer(shard, report, deadline).await? else {
         return Ok(v1::ReportPagesReply { stale: true, ..Default::default() });
     };

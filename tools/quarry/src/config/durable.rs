@@ -55,7 +55,7 @@ pub struct RepairSection {
     /// How long a data node may be away before its pages are copied elsewhere.
     #[serde(deserialize_with = "span::deserialize")]
     pub holder_grace: Option<Duration>,
-    /// Bytes per second that each shard copies; 0 disables repair.
+    /// Bytes per second that each shard copies, to repair values or to even out journals; 0 disables both.
     #[serde(deserialize_with = "units::rate")]
     pub rate: Option<u64>,
     /// Whether `cache` values get their lost copies back too.

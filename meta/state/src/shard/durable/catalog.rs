@@ -6,8 +6,9 @@ use quarry_wire::{
     frame,
     ids::{Generation, GrantId, NamespaceId, NodeId, SlotIndex},
     key::Key,
+    limits::KEY_BYTES_MAX,
     object::PageKey,
-    page::{Content, Page, PageName},
+    page::{Content, Page, PageName, RECORD_OVERHEAD_BYTES},
     units::{LogTime, SlotSize},
     version::Version,
 };
@@ -21,6 +22,11 @@ pub(in crate::shard) type ValueKey = (NamespaceId, Key);
 
 pub(super) fn key_of(name: &PageName) -> ValueKey {
     (name.namespace, name.key.clone())
+}
+
+/// The most journal space that one copy of a value takes.
+pub(super) fn record_bytes(key: &ValueKey, value: &Value) -> u64 {
+    value.content.payload_bytes + key.1.as_bytes().len() as u64 + (RECORD_OVERHEAD_BYTES - KEY_BYTES_MAX as u64)
 }
 
 /// The keys that the pages of `put` can have.
@@ -104,6 +110,7 @@ pub(in crate::shard) struct Catalog {
     spreads: Map<Spread, u64>,
     /// Bytes per namespace, counting every wanted copy.
     stored: BTreeMap<NamespaceId, u64>,
+    listed: ListedBytes,
     hold_ends: Set<(LogTime, ValueKey)>,
     /// The values without a copy.
     lost: Set<ValueKey>,
@@ -126,6 +133,10 @@ impl Catalog {
 
     pub(in crate::shard) fn stored_bytes(&self, namespace: NamespaceId) -> u64 {
         self.stored.get(&namespace).copied().unwrap_or(0)
+    }
+
+    pub(super) fn bytes_on(&self, node: NodeId) -> u64 {
+        self.listed.0.get(&node).copied().unwrap_or(0)
     }
 
     pub(in crate::shard) fn next_hold_end(&self) -> Option<&(LogTime, ValueKey)> {
@@ -158,6 +169,7 @@ impl Catalog {
         let value = self.values.remove(key)?;
         self.uncount_spread(&value.spread());
         self.unuploaded.count_if_page(key, &value, false);
+        self.listed.subtract(key, &value);
         if value.is_lost() {
             self.lost.remove(key);
         }
@@ -177,9 +189,11 @@ impl Catalog {
         let value = self.values.get_mut(key).expect("the caller looked up the value");
         let before = value.spread();
         self.unuploaded.count_if_page(key, value, false);
+        self.listed.subtract(key, value);
         value.copies.retain(|listed| listed.node != node);
         value.copies.extend(copy);
         tidy(&mut value.copies);
+        self.listed.add(key, value);
         self.unuploaded.count_if_page(key, value, true);
         if value.is_lost() {
             self.lost.insert(key.clone());
@@ -205,6 +219,7 @@ impl Catalog {
     fn count(&mut self, key: &ValueKey, value: &Value) {
         *self.spreads.or_default(value.spread()) += 1;
         *self.stored.entry(key.0).or_default() += value.quota_bytes(&key.1);
+        self.listed.add(key, value);
         self.hold_ends.extend(value.hold_end.map(|end| (end, key.clone())));
         self.lost.extend(value.is_lost().then(|| key.clone()));
         self.unuploaded.count_if_page(key, value, true);
@@ -215,6 +230,28 @@ impl Catalog {
         *count -= 1;
         if *count == 0 {
             self.spreads.remove(spread);
+        }
+    }
+}
+
+/// The [`record_bytes`] of the listed copies, by node.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct ListedBytes(BTreeMap<NodeId, u64>);
+
+impl ListedBytes {
+    fn add(&mut self, key: &ValueKey, value: &Value) {
+        for copy in &value.copies {
+            *self.0.entry(copy.node).or_default() += record_bytes(key, value);
+        }
+    }
+
+    fn subtract(&mut self, key: &ValueKey, value: &Value) {
+        for copy in &value.copies {
+            let total = self.0.get_mut(&copy.node).expect("the copy was counted");
+            *total -= record_bytes(key, value);
+            if *total == 0 {
+                self.0.remove(&copy.node);
+            }
         }
     }
 }

@@ -75,7 +75,11 @@ impl Shard {
             for copy in old.copies.iter().filter(|it| last_report(self, it.node) == last_report(before, it.node)) {
                 let name = old.page(key, copy).name;
                 let (holds, invariant) = match self.value_of(&name) {
-                    Some(new) => (new.copies.contains(copy), Invariant::DurableMeansDurable),
+                    Some(new) => {
+                        let has_new_holder = new.copies.iter().any(|it| old.copy_on(it.node).is_none());
+                        let has_moved = has_new_holder && self.is_ordered(copy.node, &name);
+                        (new.copies.contains(copy) || has_moved, Invariant::DurableMeansDurable)
+                    }
                     None => (self.is_ordered(copy.node, &name), Invariant::NothingLeaks),
                 };
                 Violation::unless(holds, invariant, || format!("the shard lost track of {name} on {}", copy.node))?;

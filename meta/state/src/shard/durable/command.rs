@@ -73,7 +73,7 @@ pub enum DurableCommand {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum DurableOutcome {
-    /// Result of `Enable`, `Evacuate` and `SetFaulty`.
+    /// Result of `Enable`, `Evacuate`, `SetFaulty` and a move of pages.
     Done,
     /// Result of `GrantRepair`.
     GrantRepair(GrantId),

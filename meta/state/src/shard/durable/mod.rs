@@ -15,12 +15,14 @@
 //! | `names` | the namespace that an orphan was written to |
 //! | `loads` | copying pages back into memory |
 //! | `repair` | planning new copies |
+//! | `balance` | moving copies between journals |
 //! | `read` | availability of values |
 //! | `reshard` | distributing values over another number of shards |
 //!
 //! Keeps *Durable means durable*: the shard orders a node to forget a listed page only if its version is no longer
 //! current, or if enough other nodes have confirmed it.
 
+mod balance;
 mod catalog;
 mod check;
 mod command;
@@ -36,6 +38,7 @@ mod reshard;
 mod unuploaded;
 mod writes;
 
+pub use balance::{BalanceLimits, JournalUse, MovedPages};
 pub use command::{
     DurableCommand, DurableOutcome, InventoryStep, OrphanDecision, OrphanRefusal, Report, StaleReport, Terms, Verdict,
     VersionId,

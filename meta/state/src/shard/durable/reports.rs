@@ -5,7 +5,10 @@
 
 use super::{InventoryStep, Report, StaleReport, Verdict, holders::Inventory};
 use crate::shard::Shard;
-use quarry_wire::{ids::NodeId, page::Page};
+use quarry_wire::{
+    ids::{Incarnation, NodeId},
+    page::Page,
+};
 
 /// The effect of an offer on the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,7 +73,12 @@ impl Shard {
         Ok(verdicts)
     }
 
-    fn is_current(&self, &Report { node, incarnation, sequence, .. }: &Report) -> bool {
+    fn is_current(&self, report: &Report) -> bool {
+        self.is_next_report(report.node, report.incarnation, report.sequence)
+    }
+
+    /// Whether a report comes from the node's current incarnation, and follows the last one that was applied.
+    pub(super) fn is_next_report(&self, node: NodeId, incarnation: Incarnation, sequence: u64) -> bool {
         self.journal_incarnation(node) == Some(incarnation)
             && self.durable.holders.get(&node).is_none_or(|holder| holder.last_report < (incarnation, sequence))
     }

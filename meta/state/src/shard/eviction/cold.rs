@@ -7,7 +7,11 @@
 use crate::{
     invariant::{Invariant, Violation},
     ordered::Map,
-    shard::{EvictRefusal, Evicted, SealRefusal, Shard, ShardOutcome, writes::grants::SlotRelease},
+    shard::{
+        EvictRefusal, Evicted, SealRefusal, Shard, ShardOutcome,
+        durable::{DurableOutcome, MovedPages},
+        writes::grants::SlotRelease,
+    },
 };
 use quarry_wire::{
     grant::Class,
@@ -41,6 +45,8 @@ pub enum ColdCommand {
         /// The slots that the writer will never commit. Ignored for a durable grant.
         abandoned: Vec<SlotIndex>,
     },
+    /// Lists offered pages in place of copies on other nodes.
+    MovePages(MovedPages),
 }
 
 /// A slab to evict.
@@ -71,6 +77,10 @@ impl Shard {
             ColdCommand::Enable => ShardOutcome::Enabled,
             ColdCommand::Evict { victims } => ShardOutcome::Evict(self.evict_cold(&victims)),
             ColdCommand::Seal { grant, fill, abandoned } => ShardOutcome::Seal(self.abandon(grant, fill, &abandoned)),
+            ColdCommand::MovePages(moved) => {
+                self.move_pages(&moved);
+                ShardOutcome::Durable(DurableOutcome::Done)
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! Durable values: one scenario per rule, and random histories against model journals.
 
+mod balance;
 mod encoding;
 mod fixture;
 mod history;

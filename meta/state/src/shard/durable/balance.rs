@@ -1,0 +1,185 @@
+//! Moves copies from full journals to emptier ones. State version 9 adds the command.
+//!
+//! A move is a repair whose offer also names the copy to give up. One command lists the new copy and orders the old
+//! one forgotten, so the value never has fewer copies (*Durable means durable*). The shard keeps no record of a planned
+//! move: if that command does not come, the new copy is surplus like any other.
+//!
+//! Moves cannot oscillate. The planner counts listed bytes, which change with that same command, and every move leaves
+//! its source at least as full as its target.
+
+use super::{
+    PlannedRepair, Report,
+    catalog::{Spread, key_of, record_bytes},
+};
+use crate::shard::{ColdCommand, Shard, ShardCommand};
+use quarry_wire::{
+    ids::{Incarnation, NodeId},
+    page::{Page, PageName},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// Only a journal that is at least this full gives up copies.
+const SOURCE_PERMILLE_MIN: u64 = 500;
+/// Its target is emptier by more than this. Random placement and the eviction of objects cause smaller differences.
+const GAP_PERMILLE: u64 = 100;
+
+/// The use of one journal by all shards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct JournalUse {
+    /// The bytes of pages that it can hold.
+    pub size_bytes: u64,
+    /// The sum of [`Shard::listed_bytes`].
+    pub listed_bytes: u64,
+    /// The bytes that it accepts now.
+    pub free_bytes: u64,
+}
+
+impl JournalUse {
+    fn permille(self) -> u64 {
+        self.listed_bytes.saturating_mul(1000) / self.size_bytes.max(1)
+    }
+
+    const fn with(self, bytes: u64) -> Self {
+        Self { listed_bytes: self.listed_bytes + bytes, free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
+    }
+
+    const fn without(self, bytes: u64) -> Self {
+        Self { listed_bytes: self.listed_bytes.saturating_sub(bytes), ..self }
+    }
+
+    /// Whether this journal should pass `bytes` to `target`.
+    fn should_pass(self, bytes: u64, target: Self) -> bool {
+        self.permille() >= SOURCE_PERMILLE_MIN
+            && self.permille() > target.permille() + GAP_PERMILLE
+            && target.free_bytes > bytes
+            && self.without(bytes).permille() >= target.with(bytes).permille()
+    }
+}
+
+/// The leader's knowledge of the journals, and the size of one plan.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BalanceLimits {
+    /// The writable journals of the responsive nodes.
+    pub journals: BTreeMap<NodeId, JournalUse>,
+    /// The plan ends once it has this many bytes.
+    pub bytes_max: u64,
+    /// The maximum number of moves.
+    pub pages_max: usize,
+}
+
+/// The pages of a report that take the place of copies on other nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MovedPages {
+    node: NodeId,
+    incarnation: Incarnation,
+    sequence: u64,
+    /// By the node that gives up its copy.
+    pages: BTreeMap<NodeId, Vec<Page>>,
+}
+
+impl MovedPages {
+    /// The command to apply before `report`, if that offers a page for which `source_of` knows a move.
+    pub fn command(report: &Report, source_of: impl Fn(&PageName) -> Option<NodeId>) -> Option<ShardCommand> {
+        let mut pages: BTreeMap<NodeId, Vec<Page>> = BTreeMap::new();
+        for (source, page) in report.offered.iter().filter_map(|page| Some((source_of(&page.name)?, page))) {
+            pages.entry(source).or_default().push(page.clone());
+        }
+        let Report { node, incarnation, sequence, .. } = *report;
+        let moved = (!pages.is_empty()).then_some(Self { node, incarnation, sequence, pages })?;
+        Some(ShardCommand::Cold(ColdCommand::MovePages(moved)))
+    }
+}
+
+impl Shard {
+    /// The approximate journal space of the copies that this shard lists on `node`.
+    #[must_use]
+    pub fn listed_bytes(&self, node: NodeId) -> u64 {
+        self.durable.catalog.bytes_on(node)
+    }
+
+    /// Plans this shard's part of the moves that even out the journals. Scans the values only if some can move.
+    #[must_use]
+    pub fn plan_page_moves(&self, limits: &BalanceLimits) -> Vec<PlannedRepair> {
+        let mut journals = limits.journals.clone();
+        journals.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node));
+        if !self.is_cold_enabled() || !is_uneven(&journals) {
+            return Vec::new();
+        }
+        let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);
+        let movable: BTreeSet<&Spread> = spreads.filter(|it| self.route(it, 0, &journals).is_some()).collect();
+        let mut plan = Vec::new();
+        let mut planned_bytes = 0;
+        for (key, value) in self.durable.catalog.values().iter().take_while(|_| !movable.is_empty()) {
+            // The other shards see the same journals, and move as much at the same time.
+            let bytes = record_bytes(key, value);
+            let of_all_shards = bytes * u64::from(self.settings.shards);
+            let route = movable.get(&value.spread()).and_then(|spread| self.route(spread, of_all_shards, &journals));
+            let Some((source, target)) = route else { continue };
+            let page = value.page(key, value.copy_on(source).expect("a route starts at a holder"));
+            if journals.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
+                continue;
+            }
+            journals.entry(source).and_modify(|it| *it = it.without(of_all_shards));
+            journals.entry(target).and_modify(|it| *it = it.with(of_all_shards));
+            plan.push(PlannedRepair { source, page, target });
+            planned_bytes += bytes;
+            if plan.len() >= limits.pages_max || planned_bytes >= limits.bytes_max || !is_uneven(&journals) {
+                break;
+            }
+        }
+        plan
+    }
+
+    /// The fullest holder that should give up a copy of `bytes`, and the emptiest node that may take it.
+    fn route(&self, spread: &Spread, bytes: u64, journals: &BTreeMap<NodeId, JournalUse>) -> Option<(NodeId, NodeId)> {
+        let holders = spread.copies.iter().filter_map(|(node, _)| journals.get_key_value(node));
+        let pairs = holders.flat_map(|source| journals.iter().map(move |target| (source, target)));
+        pairs
+            .filter(|((source, from), (target, to))| {
+                from.should_pass(bytes, **to) && self.may_move(spread, **source, **target)
+            })
+            .min_by_key(|((_, from), (_, to))| (Reverse(from.permille()), to.permille()))
+            .map(|((source, _), (target, _))| (*source, *target))
+    }
+
+    /// Whether a value has all its copies, and keeps their number and failure domains if `target` replaces `source`.
+    fn may_move(&self, spread: &Spread, source: NodeId, target: NodeId) -> bool {
+        let counted = || spread.copies.iter().filter(|(node, round)| self.is_counted(*node, *round)).map(|it| it.0);
+        let staying = || counted().filter(|node| *node != source);
+        counted().count() >= usize::from(spread.wanted)
+            && counted().any(|node| node == source)
+            && spread.copies.iter().all(|(node, _)| *node != target)
+            && !self.is_evacuating(target)
+            && !self.has_lost_history()
+            && self.shared_by(target, staying()) <= self.shared_by(source, staying())
+    }
+
+    /// Carries out the moves that are still safe. The report itself decides about the other pages.
+    pub(in crate::shard) fn move_pages(&mut self, moved: &MovedPages) {
+        let target = moved.node;
+        if !self.is_next_report(target, moved.incarnation, moved.sequence) {
+            return;
+        }
+        for (source, pages) in &moved.pages {
+            for Page { name, content } in pages {
+                let Some(value) = self.value_of(name).filter(|value| value.content == *content) else { continue };
+                if self.is_ordered(target, name) || !self.may_move(&value.spread(), *source, target) {
+                    continue;
+                }
+                let old = value.page(&key_of(name), value.copy_on(*source).expect("the source's copy counts"));
+                self.list_page(target, name);
+                self.order_forget(*source, old.name);
+            }
+        }
+    }
+}
+
+/// Whether any journal should pass pages to another.
+fn is_uneven(journals: &BTreeMap<NodeId, JournalUse>) -> bool {
+    let fullest = journals.values().max_by_key(|it| it.permille());
+    fullest.is_some_and(|source| journals.values().any(|target| source.should_pass(0, *target)))
+}

@@ -1,0 +1,119 @@
+//! Moves that even out the journals.
+
+use super::fixture::Cluster;
+use quarry_meta_state::{
+    directory::{Labels, Standing},
+    shard::{
+        ColdCommand, ShardCommand,
+        durable::{BalanceLimits, JournalUse, MovedPages, PlannedRepair, Report, Verdict},
+    },
+};
+use quarry_wire::{ids::NodeId, page::Page};
+
+/// A cluster of state version 9 whose first two nodes hold `values` values.
+fn filled(nodes: u64, values: u64) -> Cluster {
+    let mut cluster = Cluster::new(nodes, 2);
+    cluster.apply(ShardCommand::Cold(ColdCommand::Enable));
+    for number in 0..values {
+        cluster.put(&format!("{number:02}"), 1, &[1, 2]);
+    }
+    cluster
+}
+
+/// The journal space of one value of [`filled`].
+const RECORD_BYTES: u64 = 1_169;
+
+/// Plans for journals that have room for `sizes` values.
+fn plan(cluster: &Cluster, sizes: &[u64]) -> Vec<PlannedRepair> {
+    let journal = |(node, values): (NodeId, &u64)| {
+        let (size_bytes, listed_bytes) = (values * RECORD_BYTES, cluster.shard.listed_bytes(node));
+        (node, JournalUse { size_bytes, listed_bytes, free_bytes: size_bytes - listed_bytes })
+    };
+    let journals = (1..).map(NodeId).zip(sizes).map(journal).collect();
+    cluster.shard.plan_page_moves(&BalanceLimits { journals, bytes_max: u64::MAX, pages_max: 5 })
+}
+
+/// Offers a copy of `page` on `target` as the leader does during a move from `source`.
+fn offer_move(cluster: &mut Cluster, page: &Page, source: u64, target: u64) -> Verdict {
+    let report = Report { offered: vec![cluster.renamed(page)], ..cluster.report(target) };
+    cluster.apply(MovedPages::command(&report, |_| Some(NodeId(source))).unwrap());
+    cluster.send(report).unwrap()[0]
+}
+
+/// Carries out plans until none is left. Returns the values on each node and the number of moves.
+fn balance(cluster: &mut Cluster, sizes: &[u64]) -> (Vec<u64>, usize) {
+    let mut moves = 0;
+    loop {
+        let plan = plan(cluster, sizes);
+        if plan.is_empty() {
+            return ((1..).zip(sizes).map(|(node, _)| cluster.shard.pages_on(NodeId(node)).pages).collect(), moves);
+        }
+        for PlannedRepair { source, page, target } in plan {
+            assert_eq!(offer_move(cluster, &page, source.0, target.0), Verdict::Keep);
+            assert_eq!(cluster.obey(source.0), [page.name]);
+            assert_eq!(cluster.shard.census().under_replicated, 0);
+            moves += 1;
+            assert!(moves < 100, "the moves do not end");
+        }
+    }
+}
+
+#[test]
+fn a_new_node_takes_copies_until_the_journals_are_even_and_none_moves_twice() {
+    let mut cluster = filled(3, 24);
+    assert_eq!(cluster.shard.listed_bytes(NodeId(1)), 24 * RECORD_BYTES);
+    assert_eq!(balance(&mut cluster, &[30, 30, 30]), (vec![17, 17, 14], 14));
+}
+
+#[test]
+fn nothing_moves_between_journals_that_are_half_empty_or_if_it_would_reverse_their_order() {
+    let cluster = filled(3, 4);
+    assert_ne!(plan(&cluster, &[8, 8, 8]), []);
+    assert_eq!(plan(&cluster, &[9, 9, 9]), []);
+    assert_eq!(plan(&cluster, &[8, 8, 2]), []);
+}
+
+#[test]
+fn nothing_moves_before_state_version_9_or_to_a_node_that_is_drained_or_recovering() {
+    let mut old = Cluster::new(3, 2);
+    old.put("00", 1, &[1, 2]);
+    old.put("01", 1, &[1, 2]);
+    assert_eq!(plan(&old, &[2, 2, 9]), []);
+    old.apply(ShardCommand::Cold(ColdCommand::Enable));
+    assert_ne!(plan(&old, &[2, 2, 9]), []);
+
+    let mut cluster = filled(4, 4);
+    cluster.set_standing(3, Standing::Draining, Labels::default());
+    cluster.restart(4);
+    assert_eq!(plan(&cluster, &[5, 5, 5, 5]), []);
+}
+
+#[test]
+fn a_move_never_puts_two_copies_into_one_zone() {
+    let mut cluster = filled(3, 8);
+    for (node, zone) in [(1, "east"), (2, "west"), (3, "west")] {
+        cluster.set_standing(node, Standing::Serving, Labels { host: node.to_string(), zone: zone.into() });
+    }
+    let page = cluster.put("a", 1, &[1, 2]);
+    assert_eq!((offer_move(&mut cluster, &page, 1, 3), cluster.holders("a")), (Verdict::Forget, vec![1, 2]));
+    assert_eq!(balance(&mut cluster, &[10, 10, 10]), (vec![9, 5, 4], 4));
+}
+
+#[test]
+fn the_source_keeps_its_copy_if_the_value_lost_another_during_the_move() {
+    let mut cluster = filled(3, 0);
+    let page = cluster.put("a", 1, &[1, 2]);
+    cluster.kill(2);
+    assert_eq!((offer_move(&mut cluster, &page, 1, 3), cluster.holders("a")), (Verdict::Keep, vec![1, 3]));
+}
+
+#[test]
+fn a_move_whose_report_is_stale_changes_nothing() {
+    let mut cluster = filled(3, 0);
+    let page = cluster.put("a", 1, &[1, 2]);
+    let copy = cluster.renamed(&page);
+    let delayed = Report { offered: vec![copy.clone()], ..cluster.report(3) };
+    cluster.drop_page(3, &copy);
+    cluster.apply(MovedPages::command(&delayed, |_| Some(NodeId(1))).unwrap());
+    assert_eq!(cluster.holders("a"), [1, 2]);
+}
