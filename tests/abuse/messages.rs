@@ -416,6 +416,8 @@ async fn mutated_durable_requests_lose_no_page() {
     send_mutants(shard, "/quarry.v1.Durability/DecideOrphans", &discard, seed).await;
     send_mutants(shard, "/quarry.v1.Durability/Evacuate", &v1::EvacuateRequest { shard: SHARD, node: NODE.0 }, seed)
         .await;
+    let forget = v1::ForgetDiskRequest { node: 177, instance: 1, abandon_durable: false };
+    send_mutants(shard, "/quarry.v1.Durability/ForgetDisk", &forget, seed).await;
 
     let after: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
     assert_eq!(after.items[0].journaled, before.items[0].journaled);

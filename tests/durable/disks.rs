@@ -4,7 +4,7 @@ use crate::support::{
     FIRST, SECOND, Setup, assert_values, delete_all, durable, journal, journal_dir, key, lose_disk, put_all,
     wait_for_pages, wait_until_replicated,
 };
-use quarry_client::Options;
+use quarry_client::{Availability, Options};
 use quarry_proto::v1::journal_status::State;
 use quarry_tests::{Member, Signal, TestCluster, seed::pattern, soon, strace::Strace, wait::TIMEOUT};
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
@@ -164,6 +164,35 @@ async fn moving_the_folder_of_a_running_node_destroys_no_page() {
 
     cluster.kill(FIRST, Signal::TERM).await.unwrap();
     fs::rename(&moved, &dir).unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
+    assert_values(&values, 0..10, BYTES).await;
+}
+
+#[tokio::test]
+async fn a_node_on_an_empty_folder_waits_until_its_disk_is_back() {
+    let mut cluster = Setup { data_nodes: 1, ..Setup::default() }.start().await;
+    let (_client, values) = durable(&cluster, 1).await;
+    put_all(&values, 0..10, BYTES).await;
+    cluster.kill(FIRST, Signal::KILL).await.unwrap();
+    let (dir, unmounted) = (cluster.member_dir(FIRST).join("data"), cluster.dir().join("unmounted"));
+    fs::rename(&dir, &unmounted).unwrap();
+    cluster.restart(FIRST).unwrap();
+    soon("health names the missing disk", async || {
+        let health = cluster.raft_admin(&["health"]).await.stdout;
+        assert!(!health.contains("values lost"), "{health}");
+        (health.contains("waits for its disk with 10 pages") && health.contains("10 durable values waiting"))
+            .then_some(())
+    })
+    .await;
+    assert_eq!(values.status(key(0)).await.unwrap().unwrap().availability, Availability::Waiting);
+    for command in ["forget", "forget-disk"] {
+        let refusal = cluster.raft_admin(&["node", command, "101"]).await.expect_failure();
+        assert!(refusal.contains("10 durable values") && refusal.contains("--force"), "{refusal}");
+    }
+
+    cluster.kill(FIRST, Signal::KILL).await.unwrap();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&unmounted, &dir).unwrap();
     cluster.start(TIMEOUT).await.unwrap();
     assert_values(&values, 0..10, BYTES).await;
 }

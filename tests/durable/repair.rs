@@ -27,6 +27,10 @@ async fn neither_a_new_node_nor_one_that_returns_within_the_grace_causes_copying
     cluster.kill(FIRST, Signal::KILL).await.unwrap();
     assert_values(&values, 0..VALUES, BYTES).await;
     wait_for_census(&cluster, "the node is declared dead", |census| census.under_replicated == VALUES).await;
+    soon("health expects the repair", async || {
+        cluster.raft_admin(&["health"]).await.stdout.contains("too few copies: wait for repair").then_some(())
+    })
+    .await;
     assert_values(&values, 0..VALUES, BYTES).await;
 
     cluster.start(TIMEOUT).await.unwrap();
@@ -79,7 +83,9 @@ async fn values_survive_the_loss_of_two_of_three_holders_in_turn() {
     }
 
     // The empty nodes say what they have lost, so repair does not wait for the grace.
-    cluster.start(TIMEOUT).await.unwrap();
+    for node in [FIRST, SECOND] {
+        cluster.start_on_new_disk(node).await;
+    }
     wait_for_pages(&cluster, 3 * VALUES).await;
     lose_disk(&mut cluster, THIRD).await;
     assert_values(&values, 0..VALUES, BYTES).await;
@@ -108,10 +114,40 @@ async fn callers_can_tell_waiting_from_lost_and_not_found() {
     })
     .await;
 
-    cluster.start(TIMEOUT).await.unwrap();
+    cluster.start_on_new_disk(FIRST).await;
     wait_until(Availability::Lost).await;
     assert!(matches!(values.fresh().get(key(0)).await, Err(GetError::Lost { .. })));
     assert!(matches!(values.put(key(0), "new").await, Err(PutError::Exists { .. })));
     values.put_with(key(0), pattern(0, 10), PutMode::Replace).await.unwrap();
     assert_values(&values, [0], 10).await;
+}
+
+#[tokio::test]
+async fn copies_move_from_two_full_journals_to_a_new_node() {
+    const BYTES: usize = 60_000;
+    let config = &[("journal.size", "4MiB")];
+    let mut cluster = Setup { data_nodes: 3, config, ..Setup::default() }.start().await;
+    cluster.raft_admin(&["node", "drain", "103"]).await.expect_success();
+    let (_client, values) = durable(&cluster, 2).await;
+    let count = journal(&cluster, FIRST).await.free_bytes * 8 / 10 / BYTES as u64;
+    for number in 0..count {
+        put_all(&values, number..number + 1, BYTES).await;
+    }
+    cluster.raft_admin(&["node", "drain", "103", "--undo"]).await.expect_success();
+    soon("the journals are even, and hold two copies of each value", async || {
+        let mut pages = Vec::new();
+        for node in [FIRST, SECOND, THIRD] {
+            pages.push(journal(&cluster, node).await.pages);
+        }
+        (pages.iter().sum::<u64>() == 2 * count && pages.iter().all(|it| it.abs_diff(pages[2]) <= count / 6))
+            .then_some(())
+    })
+    .await;
+
+    // The restart empties the memory, so the reads prove the moved pages.
+    cluster.kill(SECOND, Signal::KILL).await.unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
+    wait_until_replicated(&cluster).await;
+    lose_disk(&mut cluster, FIRST).await;
+    assert_values(&values, 0..count, BYTES).await;
 }

@@ -150,6 +150,7 @@ async fn callers_can_tell_absent_holders_from_lost_pages_and_uploaded_objects_su
 
     rig.kill(&[FIRST]).await;
     fs::remove_dir_all(rig.cluster.member_dir(FIRST).join("data/journal")).unwrap();
+    rig.cluster.start_on_new_disk(FIRST).await;
     rig.revive().await;
     site.assert_reads("returns", SMALL).await;
     assert_fails!(site.objects.get("lost").await, ObjectError::Lost { page: 0, .. });

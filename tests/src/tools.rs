@@ -95,4 +95,14 @@ impl TestCluster {
         })
         .await
     }
+
+    /// Starts a data node whose journal was removed, and gives up its old disk.
+    ///
+    /// # Panics
+    /// If the node does not wait for its disk, or does not join.
+    pub async fn start_on_new_disk(&mut self, node: crate::Member) {
+        self.restart(node).expect("the node starts");
+        let number = node.node().0.to_string();
+        self.raft_admin(&["node", "forget-disk", &number, "--force", "--wait", "60s"]).await.expect_success();
+    }
 }

@@ -34,6 +34,8 @@ pub enum Health {
 pub struct Status {
     /// Whether the journal accepts writes.
     pub health: Health,
+    /// Whether no process has ever written to the journal.
+    pub is_blank: bool,
     /// The configured capacity.
     pub capacity_bytes: u64,
     /// The size of the records of all intact pages.
@@ -79,6 +81,7 @@ pub struct Contents {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) index: Index,
+    pub(crate) is_blank: bool,
     /// Pages whose damage is not on disk yet.
     pub(crate) unrecorded: BTreeSet<PageName>,
     pub(crate) failure: Option<String>,
@@ -150,6 +153,7 @@ impl Contents {
                 None if state.latency.is_slow(now) => Health::Slow,
                 None => Health::Writable,
             },
+            is_blank: state.is_blank,
             capacity_bytes: self.capacity_bytes,
             live_bytes: state.index.live_bytes(),
             free_bytes: state.free_bytes(),

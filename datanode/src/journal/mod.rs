@@ -8,7 +8,7 @@
 //! - A page enters the index only after its record is synced.
 //! - No write touches a block that holds a synced record, and no process appends to a segment of an earlier process.
 //! - A segment is recycled only if it has no live page and precedes the checkpoint, so replay does not need it.
-//! - After a failed write or sync, the journal writes and acknowledges nothing.
+//! - After a failed write or sync, or the removal of its folder, the journal writes and acknowledges nothing.
 //!
 //! The modules form layers:
 //!

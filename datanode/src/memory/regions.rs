@@ -16,6 +16,7 @@ use crate::{
         meta_client::{LeaderCallError, with_timeout},
         sync::ClusterSync,
     },
+    journal::Journal,
     memory::{
         rotations::{self, Cause, Rotated},
         store::{RegionHandle, Store},
@@ -46,6 +47,7 @@ pub(crate) struct Registrar {
     /// Lifetime of a read key. With `None`, keys rotate only on request.
     rotate_every: Option<Duration>,
     store: Arc<Store>,
+    journal: Journal,
     cluster: Arc<ClusterSync>,
     meters: Arc<Meters>,
 }
@@ -55,10 +57,11 @@ impl Registrar {
         identity: Identity,
         rotate_every: Option<Duration>,
         store: Arc<Store>,
+        journal: Journal,
         cluster: Arc<ClusterSync>,
         meters: Arc<Meters>,
     ) -> Self {
-        Self { identity, rotate_every, store, cluster, meters }
+        Self { identity, rotate_every, store, journal, cluster, meters }
     }
 
     /// Keeps the region at `index` registered, until cancelled.
@@ -160,6 +163,7 @@ impl Registrar {
             host: self.identity.labels.host.clone(),
             zone: self.identity.labels.zone.clone(),
             instance: self.identity.instance,
+            blank_journal: self.journal.status().is_blank,
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {

@@ -203,8 +203,8 @@ impl DataNode {
             Arc::clone(&reporter),
         ));
         let registrar =
-            Arc::new(Registrar::new(identity, config.rotate_every, Arc::clone(&store), cluster, Arc::clone(&meters)));
-
+            Registrar::new(identity, config.rotate_every, store.clone(), journal.clone(), cluster, meters.clone());
+        let registrar = Arc::new(registrar);
         for index in 0..store.regions().len() {
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
         }

@@ -4,7 +4,10 @@
 //! after `node_silence` without a heartbeat, but only once it has led for twice that long, so every node gets a full
 //! timeout after an election. A shorter silence only excludes a node from new grants.
 
-use crate::groups::hosted::{Hosted, PROPOSAL_TIMEOUT};
+use crate::{
+    datanodes::disks::MissingDisks,
+    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
+};
 use parking_lot::Mutex;
 use quarry_meta_state::{
     Directory,
@@ -44,13 +47,15 @@ impl JournalReport {
 pub(crate) struct NodeLiveness {
     last_heartbeat: Mutex<BTreeMap<NodeId, Instant>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
+    pub(crate) missing_disks: MissingDisks,
     started: Instant,
     silence: Duration,
 }
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        Self { last_heartbeat: Mutex::new(BTreeMap::new()), journals: Mutex::default(), started: now, silence }
+        let (last_heartbeat, journals, missing_disks) = Default::default();
+        Self { last_heartbeat, journals, missing_disks, started: now, silence }
     }
 
     /// Records a heartbeat of a registered node.

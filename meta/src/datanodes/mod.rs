@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | `liveness` | failure detection |
 //! | `duplicates` | refusing a second process under one node number |
+//! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
 //! | `attestations` | verifying attestations (*Nothing unsigned*) |
 //! | `revocations` | validating revocation lists |
 //! | `purge` | removing the copies that revoked keys signed |
 
 pub(crate) mod attestations;
+pub(crate) mod disks;
 pub(crate) mod duplicates;
 pub(crate) mod holders;
 pub(crate) mod liveness;

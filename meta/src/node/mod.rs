@@ -224,6 +224,7 @@ impl MetaNode {
         let counters = Counters::default();
         let status = Arc::new(StatusReporter::new(
             Arc::clone(&config),
+            repair,
             host.clone(),
             Arc::clone(&groups),
             Arc::clone(&liveness),

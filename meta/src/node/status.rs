@@ -1,7 +1,8 @@
 //! Builds the reply to `Status` from this node's local state. Needs no leader.
 
 use crate::{
-    config::MetaConfig,
+    config::{MetaConfig, RepairConfig},
+    copies::repair,
     datanodes::liveness::NodeLiveness,
     groups::{Groups, hosted::Hosted, machine::Replicated},
     members::{
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 /// Reads the components that a status reply describes.
 pub(crate) struct StatusReporter {
     config: Arc<MetaConfig>,
+    repair: RepairConfig,
     host: Host,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
@@ -34,13 +36,14 @@ pub(crate) struct StatusReporter {
 impl StatusReporter {
     pub(crate) const fn new(
         config: Arc<MetaConfig>,
+        repair: RepairConfig,
         host: Host,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
         health: Arc<Health>,
         counters: Counters,
     ) -> Self {
-        Self { config, host, groups, liveness, health, counters }
+        Self { config, repair, host, groups, liveness, health, counters }
     }
 
     /// Builds the reply. Scans all slots.
@@ -70,6 +73,7 @@ impl StatusReporter {
                     host: labels(info.node).host,
                     zone: labels(info.node).zone,
                     journal: self.liveness.journal(NodeId(info.node)),
+                    missing_disk: self.liveness.missing_disks.of(NodeId(info.node), now),
                 }
             });
             let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);
@@ -102,10 +106,36 @@ impl StatusReporter {
             neediest,
             node_silence_ms: millis(self.config.node_silence),
             draining: self.host.is_draining(),
-            durable: self.groups.shards.iter().filter_map(|shard| shard.hosted.read(durable_status)).collect(),
+            durable: self
+                .groups
+                .shards
+                .iter()
+                .filter_map(|shard| self.durable_status(&shard.hosted.frozen()))
+                .collect(),
             state_version_read: SNAPSHOT_VERSION.into(),
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }
+    }
+
+    /// The census of a shard at state version 7.
+    fn durable_status(&self, state: &Shard) -> Option<v1::DurableStatus> {
+        let census = state.is_durable_enabled().then(|| state.census())?;
+        let repair =
+            (census.under_replicated > 0).then(|| repair::outlook(self.repair, &self.groups, &self.liveness, state));
+        Some(v1::DurableStatus {
+            shard: state.id().0,
+            values: census.values,
+            under_replicated: census.under_replicated,
+            waiting: census.waiting,
+            lost: census.lost,
+            orphans: census.orphans,
+            orders: census.orders,
+            expired: census.expired,
+            recovering: census.recovering.iter().map(|node| node.0).collect(),
+            witnesses: census.witnesses.iter().map(|node| node.0).collect(),
+            halted: state.is_halted(),
+            repair: repair.unwrap_or_default().into(),
+        })
     }
 }
 
@@ -170,24 +200,6 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     rows[0].short_values = state.short_values() as u64;
     rows[0].pins = state.pins() as u64;
     rows
-}
-
-/// The census of a shard at state version 7.
-fn durable_status(state: &Shard) -> Option<v1::DurableStatus> {
-    let census = state.is_durable_enabled().then(|| state.census())?;
-    Some(v1::DurableStatus {
-        shard: state.id().0,
-        values: census.values,
-        under_replicated: census.under_replicated,
-        waiting: census.waiting,
-        lost: census.lost,
-        orphans: census.orphans,
-        orders: census.orders,
-        expired: census.expired,
-        recovering: census.recovering.iter().map(|node| node.0).collect(),
-        witnesses: census.witnesses.iter().map(|node| node.0).collect(),
-        halted: state.is_halted(),
-    })
 }
 
 fn standing(it: Option<Standing>) -> v1::Standing {

@@ -98,6 +98,7 @@ impl DataNode {
             host: format!("host-{}", self.id.0),
             zone: self.zone.clone(),
             instance: 0,
+            blank_journal: false,
         }
     }
 

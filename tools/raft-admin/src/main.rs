@@ -4,6 +4,7 @@
 
 mod adoption;
 mod check;
+mod disk;
 mod evacuation;
 mod hash;
 mod leader;

@@ -1,6 +1,6 @@
 //! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
-use crate::{ClusterArgs, evacuation, region, report::table, survey::Survey};
+use crate::{ClusterArgs, disk, evacuation, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
 use quarry::{
     admin::{
@@ -47,6 +47,9 @@ pub(crate) enum NodeCommand {
         #[command(flatten)]
         target: ClusterArgs,
     },
+    /// Give up the disk of a data node that started on an empty folder and waits. The node keeps its number, and repair
+    /// replaces its copies.
+    ForgetDisk(disk::ForgetDiskArgs),
     /// Switch a data node to the key now in its key file (written by `quarry keys node --new-key`) and re-sign its
     /// data. On success, its older certificates can be revoked. Open grants can delay this by 30 s; repeat the command
     /// to resume.
@@ -93,6 +96,7 @@ pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode
         }
         NodeCommand::Decommission(args) => decommission(&args, format).await,
         NodeCommand::Forget { node, force, target } => forget(node, force, &target, format).await,
+        NodeCommand::ForgetDisk(args) => disk::forget(&args, format).await,
         NodeCommand::RotateKey { node, why, wait, target } => rotate_key(node, &why, wait, &target, format).await,
     }
 }
@@ -197,6 +201,7 @@ const fn name(standing: v1::Standing) -> &'static str {
 fn state(node: &v1::DataNodeStatus, late_after_ms: u64) -> &'static str {
     match (node.standing(), node.alive) {
         (v1::Standing::Decommissioned, _) => "decommissioned",
+        _ if node.missing_disk.is_some() => "waiting",
         (_, false) => "dead",
         (v1::Standing::Draining, true) => "draining",
         (v1::Standing::Serving, true) if node.silent_ms > late_after_ms => "silent",

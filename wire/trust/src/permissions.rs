@@ -56,6 +56,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Durability/Locate", &[Reader, Writer]),
     ("/quarry.v1.Durability/ReportPages", &[DataNode]),
     ("/quarry.v1.Durability/Evacuate", &[Admin]),
+    ("/quarry.v1.Durability/ForgetDisk", &[Admin]),
     ("/quarry.v1.Durability/ListOrphans", &[Admin]),
     ("/quarry.v1.Durability/DecideOrphans", &[Admin]),
     ("/quarry.v1.Journal/ReadPage", &[Reader, Writer]),

@@ -11,6 +11,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, IoSlice},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -21,11 +22,13 @@ pub(crate) struct Folder {
     opened: Instant,
     /// The file written last. A sync must use the descriptor of the writes, or it could miss their errors.
     written: Mutex<Option<(String, File)>>,
+    /// The folder as it was first found. It stays open, so that no other folder can get its inode number.
+    first_found: Mutex<Option<File>>,
 }
 
 impl Folder {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), opened: Instant::now(), written: Mutex::default() }
+        Self { dir: dir.to_owned(), opened: Instant::now(), written: Mutex::default(), first_found: Mutex::default() }
     }
 
     fn open(&self, file: &str, flags: OFlags) -> Result<File, Errno> {
@@ -61,6 +64,17 @@ impl Disk for Folder {
 
     fn space(&self) -> io::Result<DiskSpace> {
         space_of(&self.dir)
+    }
+
+    fn check_folder(&self) -> io::Result<()> {
+        let mut first_found = self.first_found.lock();
+        if let Some(folder) = &*first_found {
+            return check_same(folder, &self.dir);
+        }
+        match File::open(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            opened => opened.map(|folder| *first_found = Some(folder)),
+        }
     }
 
     fn list(&self) -> io::Result<BTreeMap<String, u64>> {
@@ -101,7 +115,10 @@ impl Disk for Folder {
     }
 
     fn sync(&self, file: &str) -> io::Result<()> {
-        self.for_writing(file)?.sync_data()
+        let written = self.for_writing(file)?;
+        written.sync_data()?;
+        // The sync of a removed file succeeds, but a restart would not find the records.
+        check_same(&written, &self.dir.join(file))
     }
 
     fn sync_folder(&self) -> io::Result<()> {
@@ -142,6 +159,16 @@ impl Disk for Folder {
         let path = self.dir.join(file);
         let temp = path.with_added_extension("new");
         Ok(quarry_crashsafe::replace_via(&path, &temp, bytes).inspect_err(|_| drop(fs::remove_file(&temp)))?)
+    }
+}
+
+/// Checks that `path` still names the file or folder `open`.
+fn check_same(open: &File, path: &Path) -> io::Result<()> {
+    let own = open.metadata()?;
+    match fs::metadata(path) {
+        Ok(found) if (found.dev(), found.ino()) == (own.dev(), own.ino()) => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Err(io::Error::other(format!("{} was removed or replaced while the node ran", path.display()))),
     }
 }
 

@@ -28,13 +28,17 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn now(&self) -> Duration;
     /// The size of the file system.
     fn space(&self) -> io::Result<DiskSpace>;
+    /// Fails if the folder was removed or replaced since the first call that found it.
+    fn check_folder(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// The names and lengths of all files.
     fn list(&self) -> io::Result<BTreeMap<String, u64>>;
     /// Returns the count of bytes read, which is short only at the end of the file.
     fn read(&self, file: &str, offset: u64, into: &mut [u8]) -> io::Result<usize>;
     /// Writes consecutive parts. Until `sync` returns, a power cut keeps any subset of their sectors.
     fn write(&self, file: &str, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Makes a file's contents and length durable.
+    /// Makes a file's contents and length durable. Fails if the file has lost its name since the write.
     fn sync(&self, file: &str) -> io::Result<()>;
     /// Makes the folder's entries durable.
     fn sync_folder(&self) -> io::Result<()>;

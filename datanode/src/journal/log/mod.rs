@@ -68,6 +68,7 @@ impl Log {
     /// # Errors
     /// [`JournalError::Unusable`], or the error of a disk operation. Damage is logged and counted, and is no error.
     pub fn open(disk: Arc<dyn Disk>, capacity_bytes: u64, random: u64) -> Result<Self> {
+        disk.check_folder().map_err(JournalError::io("open", "the folder"))?;
         let found = recover(&*disk, &Pool::default(), Depth::SinceCheckpoint)?;
         found.damage.iter().for_each(|finding| error!(%finding, "journal is damaged"));
         found.torn_tail.iter().for_each(|finding| info!(%finding, "journal has a torn tail"));
@@ -78,7 +79,8 @@ impl Log {
         if found.checkpoint.is_none() {
             files.keep_damaged_checkpoint()?;
         }
-        let state = State { index: found.index, damaged: found.damage.len() as u64, ..State::default() };
+        let is_blank = found.salt.is_none();
+        let state = State { index: found.index, is_blank, damaged: found.damage.len() as u64, ..State::default() };
         let salt = found.salt.unwrap_or(Salt(random));
         let mut log = Self {
             contents: Arc::new(Contents { disk, pool: Pool::default(), salt, capacity_bytes, state: state.into() }),
@@ -197,7 +199,9 @@ impl Log {
     /// have dropped the data, and a second sync would report success.
     fn guarded<T>(&mut self, change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.contents.state.lock().check_writable()?;
-        let result = change(self);
+        // Files are addressed by path, so a change could otherwise hit a journal that was mounted over this one.
+        let is_own = self.contents.disk.check_folder().map_err(JournalError::failed("use", "the folder"));
+        let result = is_own.and_then(|()| change(self));
         if let Err(JournalError::Failed(reason)) = &result {
             error!(reason, "journal failed and accepts no writes until the node restarts");
             self.contents.state.lock().failure = Some(reason.clone());
@@ -308,6 +312,7 @@ impl Log {
         }
         encoder.add_damage(&self.contents.state.lock().index);
         self.files.write_checkpoint(&encoder.finish(), self.maintenance_bytes())?;
+        self.contents.state.lock().is_blank = false;
         (self.checkpoint, self.replay_bytes, self.needs_sync_proof) = (Some(at), 0, false);
         self.may_clean = true;
         Ok(())

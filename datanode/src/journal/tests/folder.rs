@@ -104,3 +104,52 @@ fn a_batch_refuses_a_payload_that_fails_its_checksum() {
     assert_eq!(batch.push(page(0, b"right"), |into| into.copy_from_slice(b"wrong")), Err(JournalError::Mismatch));
     assert!(batch.is_empty());
 }
+
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test removes files")]
+async fn a_journal_whose_files_are_taken_away_acknowledges_nothing() {
+    let faults: [fn(&Path); 3] = [
+        |folder| std::fs::remove_dir_all(folder).unwrap(),
+        |folder| std::fs::rename(folder, folder.with_extension("moved")).unwrap(),
+        |folder| {
+            let files = folder.read_dir().unwrap().map(|entry| entry.unwrap().path());
+            files.filter(|it| it.extension() == Some("seg".as_ref())).for_each(|it| std::fs::remove_file(it).unwrap());
+        },
+    ];
+    for fault in faults {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = open(dir.path(), 1 << 20);
+        put(journal.clone(), 0, 10).await;
+        let reservation = journal.reserve(10, 1).unwrap();
+        fault(&dir.path().join(FOLDER));
+        let mut batch = journal.batch(10, 1).await;
+        push(&mut batch, 1, &payload(1, 10));
+        assert!(matches!(journal.append(batch, &reservation).await, Err(JournalError::Failed(_))));
+    }
+}
+
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test moves folders")]
+async fn a_blank_journal_does_not_write_to_a_disk_that_is_mounted_over_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, away) = (dir.path().join(FOLDER), dir.path().join("away"));
+    let real = open(dir.path(), 1 << 20);
+    put(real.clone(), 0, 10).await;
+    assert!(!real.status().is_blank);
+    real.close().await;
+    std::fs::rename(&folder, &away).unwrap();
+    std::fs::create_dir(&folder).unwrap();
+
+    let blank = open(dir.path(), 1 << 20);
+    assert!(blank.status().is_blank);
+    let reservation = blank.reserve(10, 1).unwrap();
+    std::fs::rename(&away, &folder).unwrap();
+    let mut batch = blank.batch(10, 1).await;
+    push(&mut batch, 1, &payload(1, 10));
+    assert!(matches!(blank.append(batch, &reservation).await, Err(JournalError::Failed(_))));
+    blank.close().await;
+
+    let real = open(dir.path(), 1 << 20);
+    assert!(!real.status().is_blank);
+    assert_holds(&real, 0, 10).await;
+}

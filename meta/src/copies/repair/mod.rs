@@ -25,6 +25,7 @@ use quarry_meta_state::{
     Shard,
     shard::durable::{BalanceLimits, Census, PlannedRepair, RepairLimits, VersionId},
 };
+use quarry_proto::v1::durable_status::Repair;
 use quarry_raft::Term;
 use quarry_wire::{ids::NodeId, page::Page, page::RECORD_OVERHEAD_BYTES};
 use schedule::{Job, Outcome, Schedule};
@@ -251,6 +252,17 @@ impl Progress {
 /// Whether any missing copy has both a source and a target, regardless of the grace.
 pub(crate) async fn is_possible(groups: &Groups, liveness: &NodeLiveness, state: Shard) -> bool {
     !scan(state, RepairLimits { pages_max: 1, ..limits(groups, liveness) }).await.is_empty()
+}
+
+/// Whether repair can restore the copies that `state` lacks. May scan its values.
+pub(crate) fn outlook(config: RepairConfig, groups: &Groups, liveness: &NodeLiveness, state: &Shard) -> Repair {
+    if config.bytes_per_second == 0 {
+        Repair::Off
+    } else if state.has_repair_target(&limits(groups, liveness)) {
+        Repair::Possible
+    } else {
+        Repair::NoTarget
+    }
 }
 
 /// The nodes to avoid and each journal's free space, according to heartbeats.

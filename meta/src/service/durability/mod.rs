@@ -156,6 +156,14 @@ impl Durability for DurabilityService {
         self.gate.call(self.evacuate_node(request.into_inner(), deadline)).await
     }
 
+    async fn forget_disk(
+        &self,
+        request: Request<v1::ForgetDiskRequest>,
+    ) -> Result<Response<v1::ForgetDiskReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.liveness.missing_disks.forget(&self.groups, request.into_inner(), deadline)).await
+    }
+
     async fn list_orphans(
         &self,
         request: Request<v1::ListOrphansRequest>,

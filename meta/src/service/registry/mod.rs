@@ -92,6 +92,10 @@ impl RegistryService {
             .registrations
             .admit(&applicant, &self.groups.directory, &self.liveness, &self.config.trust, deadline)
             .await?;
+        let missing_disks = &self.liveness.missing_disks;
+        if request.blank_journal {
+            missing_disks.check_blank(&self.config, &self.groups, node, request.instance, deadline).await?;
+        }
         let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
         let announce = DirectoryCommand::AnnounceNode { node, address: request.address };
         let label = DirectoryCommand::LabelNode { node, labels: Labels { host: request.host, zone: request.zone } };
@@ -116,6 +120,7 @@ impl RegistryService {
             DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
             other => return Err(unexpected_outcome(&other)),
         };
+        missing_disks.registered(node);
         // A registration counts as a heartbeat.
         self.liveness.record_heartbeat(node, Instant::now());
         Ok(v1::RegisterRegionReply {

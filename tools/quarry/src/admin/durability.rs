@@ -1,10 +1,10 @@
-//! Admin calls about durable values. Each goes to the leader of one shard and is idempotent.
+//! Admin calls about durable values. Each goes to the leader of one group and is idempotent.
 
 use crate::admin::{
     CallError, Calls, call,
     members::{call_leader, request},
 };
-use quarry_cluster::{LeaderSearch, Leaders};
+use quarry_cluster::{DIRECTORY, LeaderSearch, Leaders};
 use quarry_proto::v1::{
     self, decide_orphans_request::Decision, durability_client::DurabilityClient, journal_client::JournalClient,
 };
@@ -38,6 +38,17 @@ impl Durability {
     pub async fn evacuate(&self, shard: u32, node: u64) -> Result<v1::EvacuateReply, CallError> {
         self.call(shard, |calls, timeout| async move {
             DurabilityClient::new(calls).evacuate(request(v1::EvacuateRequest { shard, node }, timeout)).await
+        })
+        .await
+    }
+
+    /// Admits a data node that waits for its disk, or reports how far that has got.
+    ///
+    /// # Errors
+    /// [`CallError`], which is transient while no such node waits.
+    pub async fn forget_disk(&self, message: v1::ForgetDiskRequest) -> Result<v1::ForgetDiskReply, CallError> {
+        self.call(DIRECTORY, |calls, timeout| async move {
+            DurabilityClient::new(calls).forget_disk(request(message, timeout)).await
         })
         .await
     }

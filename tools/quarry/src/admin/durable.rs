@@ -1,7 +1,7 @@
 //! Interprets the parts of status replies that describe durable values and journals.
 
 use crate::{machine::size, output::plural};
-use quarry_proto::v1::{self, journal_status::State};
+use quarry_proto::v1::{self, durable_status::Repair, journal_status::State};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,11 +45,7 @@ impl<'a> DurableShard<'a> {
 #[must_use]
 pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Vec<String> {
     let sum = |of: fn(&DurableShard<'_>) -> u64| shards.iter().map(of).sum::<u64>();
-    let repair = if shards.iter().any(|it| !it.status.recovering.is_empty()) {
-        "with too few copies: wait until the restarted data nodes have reported their journals"
-    } else {
-        "with too few copies: repair needs another serving data node with journal space; see raft-admin status"
-    };
+    let repair = format!("with too few copies: {}", repair_advice(shards));
     let orphans = if shards.iter().any(|it| it.reply.generation == 1) {
         "left by an earlier cluster or by rolled-back meta folders: put the current folders back or restore a backup, or else adopt or discard each; see raft-admin orphan list"
     } else {
@@ -66,7 +62,7 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
             "durable value",
             "waiting for a holder: start the missing data nodes on their own folders",
         ),
-        (sum(|it| it.in_need_of_repair()), "durable value", repair),
+        (sum(|it| it.in_need_of_repair()), "durable value", repair.as_str()),
         (sum(|it| it.status.orphans), "orphan", orphans),
     ];
     // The remedies for these counts would be wrong after a rollback.
@@ -76,7 +72,35 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
     let failed = journals(nodes).filter(|(_, it)| it.state() == State::Failed).map(|(node, it)| {
         format!("the journal of data node {node} has failed ({}): fix its disk, then restart the node", it.fault)
     });
-    rollback.iter().cloned().chain(values).chain(failed).collect()
+    rollback.iter().cloned().chain(nodes.iter().filter_map(missing_disk)).chain(values).chain(failed).collect()
+}
+
+/// Describes a data node that waits for its disk.
+#[must_use]
+pub fn missing_disk(status: &v1::DataNodeStatus) -> Option<String> {
+    let v1::DataNodeStatus { node, address, .. } = status;
+    let v1::MissingDisk { pages, last } = status.missing_disk?;
+    Some(format!(
+        "data node {node} at {address} started on an empty folder and waits for its disk with {}, {last} without \
+         another copy: mount the disk and restart the node; if it is gone, run raft-admin node forget-disk {node}",
+        plural(pages, "page")
+    ))
+}
+
+/// The advice for the shard whose repair is worst off.
+fn repair_advice(shards: &[DurableShard<'_>]) -> &'static str {
+    let has = |repair| shards.iter().any(|it| it.in_need_of_repair() > 0 && it.status.repair() == repair);
+    if shards.iter().any(|it| !it.status.recovering.is_empty()) {
+        "wait until the restarted data nodes have reported their journals"
+    } else if has(Repair::Off) {
+        "repair is off; set repair.rate above 0"
+    } else if has(Repair::NoTarget) {
+        "repair needs another serving data node with journal space; see raft-admin status"
+    } else if has(Repair::Unspecified) {
+        "if this count does not fall, add a serving data node with journal space; see raft-admin status"
+    } else {
+        "wait for repair, which replaces the copies of a dead node after repair.holder_grace"
+    }
 }
 
 /// The finding that shards have lost history.
@@ -210,6 +234,20 @@ mod tests {
         };
         assert!(!is_problem(20, 1, vec![]) && !is_problem(0, 0, vec![101]));
         assert!(is_problem(1, 0, vec![]) && is_problem(5_000, 1, vec![]) && is_problem(20, 1, vec![101]));
+    }
+
+    #[test]
+    fn health_asks_for_another_node_only_if_repair_has_no_target() {
+        for (repair, advice) in [
+            (Repair::Possible, "wait for repair"),
+            (Repair::NoTarget, "needs another serving data node"),
+            (Repair::Off, "repair is off"),
+            (Repair::Unspecified, "if this count does not fall"),
+        ] {
+            let status = v1::DurableStatus { under_replicated: 3, repair: repair.into(), ..Default::default() };
+            let found = problems(&DurableShard::all([&reply(1, 0, status)]), &[]);
+            assert!(found.len() == 1 && found[0].contains(advice), "{found:?}");
+        }
     }
 
     #[test]

@@ -142,7 +142,7 @@ impl Health {
             health.add(State::Degraded, "no data node is in use, so no value can be stored: start one".to_owned());
         }
         let is_out = |node: &&v1::DataNodeStatus| node.standing() == v1::Standing::Decommissioned;
-        for node in directory.data_nodes.iter().filter(|node| !node.alive && !is_out(node)) {
+        for node in directory.data_nodes.iter().filter(|it| !it.alive && !is_out(it) && it.missing_disk.is_none()) {
             let at = format!("data node {} at {}", node.node, node.address);
             let problem = if node.revoked {
                 format!(

@@ -265,6 +265,9 @@ impl LocalCluster {
             let leader_replies = replies.iter().filter(|reply| reply.node == leader.0);
             let mut nodes = leader_replies.flat_map(|reply| &reply.data_nodes);
             let node = nodes.find(|node| node.node == member.node().0);
+            if let Some(problem) = node.and_then(admin::durable::missing_disk) {
+                return Some(problem);
+            }
             let standing = node.map(v1::DataNodeStatus::standing);
             if standing != Some(v1::Standing::Decommissioned) && !node.is_some_and(|node| node.alive) {
                 return Some(format!("{member} has not registered"));

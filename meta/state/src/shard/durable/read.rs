@@ -161,6 +161,17 @@ impl Shard {
         held
     }
 
+    /// The pages that an empty journal of `node` lacks: those of [`Shard::pages_on`], and orphans.
+    #[must_use]
+    pub fn pages_expected_on(&self, node: NodeId) -> HeldPages {
+        let mut held = self.pages_on(node);
+        for orphan in self.orphans(None).filter(|orphan| orphan.nodes.contains(&node)) {
+            held.pages += 1;
+            held.last += u64::from(orphan.nodes.len() == 1);
+        }
+        held
+    }
+
     pub(in crate::shard) fn listed_durable<'a>(&self, key: &'a Key, value: &Value) -> Listed<'a> {
         let Content { payload_bytes, payload_crc, .. } = value.content;
         Listed { key, version: value.version, payload_bytes, payload_crc, copies: self.confirmed_copies(value) }

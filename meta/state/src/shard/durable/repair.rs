@@ -68,6 +68,25 @@ impl Shard {
             .collect()
     }
 
+    /// Whether a serving node has room for any of the missing copies. Repair may still have to wait for a grace.
+    #[must_use]
+    pub fn has_repair_target(&self, limits: &RepairLimits) -> bool {
+        let mut room = limits.room.clone();
+        room.retain(|node, _| {
+            self.journal_incarnation(*node).is_some() && !self.is_drained(*node) && !limits.avoid.contains(node)
+        });
+        let room_for = |spread: &Spread| {
+            let others = room.iter().filter(|(node, _)| spread.copies.iter().all(|copy| copy.0 != **node));
+            self.copies_if_due(spread, limits).and(others.map(|(_, free)| *free).max())
+        };
+        let catalog = &self.durable.catalog;
+        let due: BTreeMap<&Spread, u64> = catalog.spreads().filter_map(|(it, _)| Some((it, room_for(it)?))).collect();
+        let fits = |(key, value): (&ValueKey, &Value)| {
+            due.get(&value.spread()).is_some_and(|free| *free >= u64::from(value.slot_size(&key.1).0))
+        };
+        !due.is_empty() && catalog.values().iter().any(fits)
+    }
+
     /// The number of confirmed copies, if values with this spread need another one now.
     fn copies_if_due(&self, spread: &Spread, limits: &RepairLimits) -> Option<usize> {
         let (confirmed, doubted): (Vec<_>, Vec<_>) =

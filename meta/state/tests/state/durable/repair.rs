@@ -139,3 +139,14 @@ fn a_serving_node_is_not_evacuated() {
     cluster.command(DurableCommand::Evacuate { node: NodeId(1) });
     assert!(repair(&mut cluster).is_empty());
 }
+
+#[test]
+fn a_missing_copy_has_a_target_only_on_another_node_with_room() {
+    let mut cluster = Cluster::new(3, 2);
+    cluster.put("a", 1, &[1, 2]);
+    cluster.kill(1);
+    let mut limits = cluster.repair_limits();
+    assert!(cluster.shard.has_repair_target(&limits));
+    limits.room.insert(NodeId(3), 100);
+    assert!(!cluster.shard.has_repair_target(&limits));
+}
