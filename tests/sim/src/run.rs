@@ -74,6 +74,8 @@ pub enum Mutant {
     NoCleaningReserve,
     /// A holder does not report a page that it has lost, so the shard keeps counting it.
     LostPageCounted,
+    /// A data node joins on an empty folder although the shards list pages on its absent disk.
+    EmptyFolderJoins,
     /// An uploader takes "already exists" for the success of its commit.
     TrustAny409,
     /// Block IDs lack the object's version, so the lives of a key share their staged blocks.

@@ -64,6 +64,7 @@ fn durable_values_survive_power_cuts_of_meta_and_data_nodes() {
 #[test]
 fn durable_values_survive_every_kind_of_disk_fault() {
     let mut missing = vec![
+        "absent disk",
         "blackout",
         "cleaning moved pages",
         "declared dead",
@@ -72,6 +73,7 @@ fn durable_values_survive_every_kind_of_disk_fault() {
         "late report",
         "load",
         "lost disk",
+        "moved page",
         "no space for append",
         "power cut in append",
         "power cut in checkpoint",
@@ -79,6 +81,7 @@ fn durable_values_survive_every_kind_of_disk_fault() {
         "power cut in forget",
         "repair",
         "verified read",
+        "waited for the disk",
     ];
     for seed in 0..12 {
         let report = run_without_violations(Scenario::Journals, seed);
@@ -201,6 +204,11 @@ fn cleaning_without_a_reserve_is_found() {
 #[test]
 fn a_counted_holder_that_lost_its_page_is_found() {
     assert_detected(Mutant::LostPageCounted, MUTANT_SEEDS, "Copies are restored");
+}
+
+#[test]
+fn a_node_that_joins_without_its_disk_is_found() {
+    assert_detected(Mutant::EmptyFolderJoins, MUTANT_SEEDS, "Durable means durable");
 }
 
 #[test]

@@ -15,6 +15,8 @@ pub(super) struct Cluster {
     pub(super) shard: Shard,
     backup: Option<Shard>,
     pub(super) nodes: [Node; NODES],
+    /// The nodes that see an empty folder instead of their disk.
+    unmounted: Set,
     /// The attestations in flight that would still count.
     attested: [Set; NODES],
     /// Each node's report that timed out, while its incarnation and sequence number would still be accepted.
@@ -59,10 +61,15 @@ pub(super) enum NodeAction {
     ScheduleInventory,
     /// The node fetches a copy of this page from another holder.
     Repair(Name),
+    /// The node fetches a copy of this page to replace the one on the given node.
+    MovePage(Name, usize),
     Damage(Name),
     Crash,
     CutPower,
+    /// The disk is gone, and an administrator says so.
     LoseDisk,
+    Unmount,
+    Mount,
     DeclareDead,
     Register,
     Evacuate,
@@ -80,6 +87,8 @@ impl Action {
             Self::At(_, NodeAction::TimeOut(_)) => Event::Timeout,
             Self::At(_, NodeAction::ScheduleInventory) => Event::DailyInventory,
             Self::At(_, NodeAction::Repair(_)) => Event::Repair,
+            Self::At(_, NodeAction::MovePage(..)) => Event::PageMove,
+            Self::At(_, NodeAction::Unmount) => Event::DiskAbsence,
             Self::At(_, NodeAction::Damage(_)) => Event::Damage,
             Self::At(_, NodeAction::Crash) => Event::Crash,
             Self::At(_, NodeAction::CutPower) => Event::PowerCut,
@@ -113,13 +122,15 @@ impl Model for Scenario {
     fn actions(&self) -> Vec<Action> {
         use {Action::*, NodeAction::*};
         let writes = 0..self.writes.len();
-        let names = 0..writes.end + self.events.iter().filter(|event| **event == Event::Repair).count();
+        let copies = self.events.iter().filter(|event| matches!(event, Event::Repair | Event::PageMove));
+        let names = 0..writes.end + copies.count();
         let reports = names.clone().flat_map(|it| [Report::Offer(it), Report::Forgotten(it), Report::Dropped(it)]);
         let mut local = vec![Sync, DeliverLate, ScheduleInventory, Register, Evacuate, Decommission];
-        local.extend([Crash, CutPower, LoseDisk, DeclareDead]);
+        local.extend([Crash, CutPower, LoseDisk, Unmount, Mount, DeclareDead]);
         local.extend(reports.chain([Report::Begin, Report::End]).flat_map(|it| [Exchange(it), TimeOut(it)]));
         local.extend(names.flat_map(|name| [Append(name), Forget(name), Damage(name)]));
         local.extend(writes.clone().map(Repair));
+        local.extend(writes.clone().flat_map(|name| (0..self.nodes).map(move |source| MovePage(name, source))));
         let mut all = vec![PublishObject, AbortObject, Delete, GrantMove, CommitMove, LoseMemory, BackUp, Restore];
         all.extend(writes.clone().flat_map(|name| [Grant(name), Expire(name), Adopt(name), Discard(name)]));
         all.extend(writes.flat_map(|name| Set::subsets(self.nodes).map(move |nodes| Publish(name, nodes))));
@@ -216,16 +227,27 @@ impl Cluster {
                 node.armed |= Set::of(shard.grant_repair(scenario, source, at)?);
                 require(self.nodes.iter().any(|other| other.synced.intersects(shard.names.aliases(source))))?;
             }
+            NodeAction::MovePage(name, source) => {
+                require(!node.unregistered)?;
+                node.armed |= Set::of(shard.grant_page_move(scenario, name, source, at)?);
+                require(self.nodes[source].synced.intersects(shard.names.aliases(name)))?;
+            }
             NodeAction::Damage(name) => node.damage(name)?,
             NodeAction::Crash => *node = node.crashed(),
             NodeAction::CutPower => *node = node.without_power(),
-            NodeAction::LoseDisk => *node = Node::wiped(),
+            NodeAction::LoseDisk => (*node, self.unmounted) = (Node::wiped(), self.unmounted - Set::of(at)),
+            NodeAction::Unmount => (*node, self.unmounted) = (node.without_power(), self.unmounted | Set::of(at)),
+            NodeAction::Mount => _ = self.unmounted.take(at)?,
             NodeAction::DeclareDead => {
                 node.unregistered = true;
                 self.raise_incarnation(scenario, at, Phase::Down);
             }
             NodeAction::Register => {
                 require(node.unregistered)?;
+                if self.unmounted.take(at).is_some() {
+                    require(shard.holders[at].listed().is_empty() || scenario.has(Mutant::EmptyFolderRegisters))?;
+                    *node = Node::wiped();
+                }
                 node.register(scenario);
                 self.raise_incarnation(scenario, at, Phase::Recovering);
             }

@@ -54,6 +54,7 @@ impl Shard {
             self.current.get_or_insert(version);
         }
         if self.is_live(version) {
+            self.move_page(scenario, node, name);
             self.offer_copy(scenario, node, name);
         } else if holder.awaited.contains(name) && !scenario.has(Mutant::ForgetsAwaitedPage) {
             return false;
@@ -63,6 +64,21 @@ impl Shard {
             self.holders[node].order(Set::of(name));
         }
         true
+    }
+
+    /// Lists the page of a move in place of its source's copy, if the value keeps all its copies.
+    fn move_page(&mut self, scenario: &Scenario, node: usize, name: Name) {
+        let Some(source) = self.move_sources[name].map(usize::from) else { return };
+        let (counted, aliases) = (self.counted(name), self.names.aliases(name));
+        if (counted.iter().count() >= scenario.wanted || scenario.has(Mutant::PageMoveIgnoresLostCopy))
+            && (!self.holders[node].evacuating || scenario.has(Mutant::PageMoveIgnoresEvacuation))
+            && counted.contains(source)
+            && !self.holders[node].copies.intersects(aliases)
+        {
+            self.holders[node].list_copy(name);
+            let old = self.holders[source].copies & aliases;
+            self.holders[source].order(old);
+        }
     }
 
     /// Lists a page of a live version, unless enough other nodes have it or this node has it under another name.

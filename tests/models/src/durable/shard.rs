@@ -1,7 +1,7 @@
 //! The shard's commands, apart from reports.
 
 use super::{
-    LEAST, NODES, Name, Names, Version,
+    LEAST, NAMES, NODES, Name, Names, Version,
     holder::{Holder, Phase},
     scenario::{Mutant, Scenario},
 };
@@ -16,6 +16,8 @@ pub(super) struct Shard {
     pub(super) resident: Option<Version>,
     /// The version under an open move or load grant.
     pub(super) moving: Option<Version>,
+    /// For each copy that a move makes, the node that gives up its own. Only the leader knows it.
+    pub(super) move_sources: [Option<u8>; NAMES],
     /// The object whose pages are being written.
     pub(super) session: Option<Version>,
     /// The writes whose commit was applied.
@@ -141,6 +143,21 @@ impl Shard {
         require(!holder.copies.intersects(self.names.aliases(source)))?;
         let name = (scenario.writes.len()..).find(|name| self.names.0[*name].is_none())?;
         self.names.0[name] = Some(content);
+        Some(name)
+    }
+
+    /// Names a copy of `page` that is to replace the one on `source`. Safety must not depend on the planner.
+    pub(super) fn grant_page_move(
+        &mut self,
+        scenario: &Scenario,
+        page: Name,
+        source: usize,
+        target: usize,
+    ) -> Option<Name> {
+        let content = self.names.0[page]?;
+        require(self.is_live(content.version) && source != target)?;
+        let name = (scenario.writes.len()..).find(|name| self.names.0[*name].is_none())?;
+        (self.names.0[name], self.move_sources[name]) = (Some(content), u8::try_from(source).ok());
         Some(name)
     }
 

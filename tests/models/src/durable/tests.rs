@@ -99,6 +99,18 @@ fn an_evacuated_node_leaves_with_no_needed_copy() {
 }
 
 #[test]
+fn a_disk_that_is_absent_for_a_while_costs_no_page() {
+    let scenario = Scenario { events: &[DiskAbsence, DiskAbsence, Death, Delete], ..PUT };
+    verify(scenario, &[(EmptyFolderRegisters, LOST)]);
+}
+
+#[test]
+fn a_move_between_journals_gives_up_no_needed_copy() {
+    let scenario = Scenario { events: &[PageMove, PowerCut, Evacuation, Timeout], ..SPARE_NODE };
+    verify(scenario, &[(PageMoveIgnoresLostCopy, NEEDED), (PageMoveIgnoresEvacuation, NEEDED)]);
+}
+
+#[test]
 fn a_restore_keeps_later_writes_as_orphans() {
     let scenario = Scenario { events: &[Restore, OrphanDecision, Delete], ..REPLACE };
     verify(scenario, &[(RestoreForgetsUnknown, LOST), (RestoreForgetsRemovals, RESURRECTED)]);
@@ -136,6 +148,7 @@ fn the_protocol_holds_within_wider_bounds() {
         Scenario { nodes: 3, events: &[Evacuation, Repair, Death], ..REPLACE },
         Scenario { nodes: 3, events: &[Restore, Damage, Repair, OrphanDecision], ..PUT },
         Scenario { nodes: 3, events: &[DiskLoss, Repair], ..OBJECT },
+        Scenario { events: &[PageMove, PageMove, Restore, Delete], ..SPARE_NODE },
         Scenario { events: &[Restore], ..OBJECT },
         Scenario { events: &[Restore, OrphanDecision], ..RETRY },
     ];

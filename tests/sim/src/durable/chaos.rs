@@ -17,6 +17,7 @@ pub(super) async fn inject_faults(cluster: &Cluster, end: Instant) {
     for node in cluster.nodes() {
         node.is_flaky.set(false);
         let mut store = node.store.borrow_mut();
+        store.mount();
         store.cancel_fault();
         store.set_full(false);
         store.start();
@@ -39,6 +40,9 @@ async fn random_faults(cluster: &Cluster, end: Instant) {
                 if sim::chance(200) {
                     store.set_full(false);
                 }
+                if sim::chance(400) {
+                    store.mount();
+                }
                 store.start();
             }
         }
@@ -46,7 +50,7 @@ async fn random_faults(cluster: &Cluster, end: Instant) {
 }
 
 async fn random_fault(cluster: &Cluster, node: &DataNode) {
-    match sim::roll(20) {
+    match sim::roll(21) {
         0 => inject(node, "kill", Store::kill),
         1..=4 => node.store.borrow_mut().cut_power_after(sim::roll(12)),
         5 => {
@@ -63,6 +67,7 @@ async fn random_fault(cluster: &Cluster, node: &DataNode) {
             inject(node, "power cut", Store::cut_power);
             declare_dead(cluster, node);
         }
+        15 => inject(node, "absent disk", Store::unmount),
         _ => {
             if !flip_bit(node).await {
                 return;

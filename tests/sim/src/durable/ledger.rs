@@ -18,8 +18,16 @@ pub(crate) struct Ledger(BTreeMap<NodeId, Pages>);
 pub(super) struct Pages {
     /// Synced pages that the node has not begun to forget.
     pub(super) intact: BTreeSet<PageName>,
+    /// Intact pages on a disk that is not mounted.
+    pub(super) absent: BTreeSet<PageName>,
     /// Pages that a flipped bit or the loss of the disk has hit.
     pub(super) destroyed: BTreeSet<PageName>,
+}
+
+impl Pages {
+    fn is_on_disk(&self, name: &PageName) -> bool {
+        self.intact.contains(name) || self.absent.contains(name)
+    }
 }
 
 impl Ledger {
@@ -53,7 +61,7 @@ impl Ledger {
     fn check_listed(&mut self, value: &Located) -> Result<(), String> {
         for copy in &value.journaled {
             let pages = self.of(copy.node);
-            if !pages.intact.contains(&copy.name) && !pages.destroyed.contains(&copy.name) {
+            if !pages.is_on_disk(&copy.name) && !pages.destroyed.contains(&copy.name) {
                 return Err(format!("{} is listed, but is not on the disk of {}", copy.name, copy.node));
             }
         }
@@ -62,7 +70,7 @@ impl Ledger {
 
     fn check_unlisted(&mut self, old: &Located, new: &Located) -> Result<(), String> {
         for copy in old.journaled.iter().filter(|copy| new.journaled.iter().all(|it| it.node != copy.node)) {
-            if new.journaled.len() < usize::from(new.wanted) && self.of(copy.node).intact.contains(&copy.name) {
+            if new.journaled.len() < usize::from(new.wanted) && self.of(copy.node).is_on_disk(&copy.name) {
                 return Err(format!("{} on {} is intact and needed, but no longer listed", copy.name, copy.node));
             }
         }

@@ -49,8 +49,8 @@ use tokio::{
 
 const CLIENTS: u8 = 3;
 
-/// Runs the scenario until its end or its first violation. Requires a `LocalSet`. The shards have state version 9
-/// if `keeps_history`, and else 7.
+/// Runs the scenario until its end or its first violation. Requires a `LocalSet`. The shards record their history
+/// only if `keeps_history`.
 pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, keeps_history: bool) {
     let mut phases = Box::pin(run_phases(world, profile, log, keeps_history));
     while !world.checks.has_violation() && timeout(Duration::from_millis(100), &mut phases).await.is_err() {}
@@ -101,10 +101,8 @@ async fn start(world: &Rc<World>, keeps_history: bool) -> Result<Rc<Cluster>, St
     for shard in World::shards() {
         let enable = ShardCommand::Durable(DurableCommand::Enable);
         Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enable durable values")?;
-        if keeps_history {
-            let enable = ShardCommand::Cold(ColdCommand::Enable);
-            Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enter version 9")?;
-        }
+        let enable = ShardCommand::Cold(ColdCommand::Enable);
+        Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enter state version 9")?;
     }
     if keeps_history && let Some(Meta::Unreplicated(meta)) = world.metas().next() {
         meta.borrow_mut().begin_branches();

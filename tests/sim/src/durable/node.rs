@@ -15,7 +15,10 @@ use quarry_datanode::{
 use quarry_meta_state::{
     Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
-    shard::durable::{InventoryStep, Position, Report, Testimony, Verdict},
+    shard::{
+        ShardCommand,
+        durable::{DurableCommand, InventoryStep, MovedPages, Position, Report, Testimony, Verdict},
+    },
 };
 use quarry_proto::refusal::Refusal;
 use quarry_raft::sim;
@@ -44,6 +47,8 @@ pub(super) struct DataNode {
     pub(super) store: RefCell<Store>,
     /// Whether messages of this node may be lost, late or duplicated.
     pub(super) is_flaky: Cell<bool>,
+    /// The leaders' knowledge of moves to this node: the source of each new page.
+    pub(super) move_sources: RefCell<BTreeMap<PageName, NodeId>>,
     world: Rc<World>,
     /// The last position received from each shard. It survives restarts.
     positions: RefCell<BTreeMap<ShardId, Position>>,
@@ -67,6 +72,7 @@ impl DataNode {
             id,
             store: store.into(),
             is_flaky: true.into(),
+            move_sources: RefCell::default(),
             world: Rc::clone(world),
             positions: RefCell::default(),
             session: None.into(),
@@ -162,6 +168,15 @@ impl DataNode {
 
     async fn register(&self, ended: &CancellationToken) -> Option<Rc<Session>> {
         let (node, contents) = (self.id, self.store.borrow().contents()?);
+        let is_admitted = self.store.borrow().is_replacement || self.world.mutant() == Some(Mutant::EmptyFolderJoins);
+        if contents.status().is_blank && !is_admitted && self.lacks_pages().await? {
+            self.world.checks.count("waited for the disk");
+            return None;
+        }
+        if ended.is_cancelled() {
+            return None;
+        }
+        self.store.borrow_mut().keep_folder();
         let command = DirectoryCommand::RegisterRegion {
             node,
             index: RegionIndex(0),
@@ -174,6 +189,23 @@ impl DataNode {
         sim::note(format_args!("{node} is registered in {incarnation}"));
         let dialogues = World::shards().map(|shard| (shard, Dialogue::new(shard, SHARDS).into())).collect();
         Some(Rc::new(Session { incarnation, contents, dialogues, sequence: Cell::new(0), ended: ended.clone() }))
+    }
+
+    /// The check of a blank journal by the directory's leader; `None` if a shard does not reply.
+    async fn lacks_pages(&self) -> Option<bool> {
+        let node = self.id;
+        let lacks = move |state: &Shard| state.pages_expected_on(node).pages + state.open_writes_on(node) > 0;
+        for shard in World::shards() {
+            let read = |meta: Meta, deadline| async move {
+                // After this entry, the replica has applied all earlier ones.
+                meta.propose_to_shard(shard, ShardCommand::Durable(DurableCommand::Enable), deadline).await?;
+                Ok(meta.read_shard(shard, lacks))
+            };
+            if Client::internal(&self.world).call_with_retry(shard, read).await?.ok()? {
+                return Some(true);
+            }
+        }
+        Some(false)
     }
 
     /// Runs the journal's background work and reports new damage.
@@ -244,12 +276,15 @@ impl DataNode {
         let held = self.position(shard);
         let attempt = |meta, deadline| {
             let request = session.request(self.id, report);
+            // A new leader does not know the moves of its predecessor.
+            let moves = MovedPages::command(&request, |name| self.move_sources.borrow().get(name).copied())
+                .filter(|_| !self.has_glitch(100));
             let is_late = self.has_glitch(100);
             if is_late {
-                spawn_local(deliver_late(Rc::clone(&self.world), shard, request.clone(), held));
+                spawn_local(deliver_late(Rc::clone(&self.world), shard, request.clone(), moves.clone(), held));
             }
             let is_only_late = is_late && sim::chance(500);
-            async move { if is_only_late { Ok(None) } else { answer(meta, shard, request, held, deadline).await } }
+            async move { if is_only_late { Ok(None) } else { answer(meta, shard, request, moves, held, deadline).await } }
         };
         let reply = client.call_with_retry(shard, attempt).await?.ok()?;
         let (reply, position) = self.transmit().await.and(reply)?;
@@ -314,10 +349,14 @@ async fn answer(
     meta: Meta,
     shard: ShardId,
     report: Report,
+    moves: Option<ShardCommand>,
     held: Option<Position>,
     deadline: Instant,
 ) -> Result<Option<(Reply, Option<Position>)>, Refusal> {
     let node = report.node;
+    if let Some(command) = moves {
+        meta.propose_to_shard(shard, command, deadline).await?;
+    }
     let testimony = held.map(|position| Testimony { node, position, names: BTreeMap::new(), stray: None });
     let Ok(verdicts) = meta.report(shard, report, testimony, deadline).await? else { return Ok(None) };
     let verdicts = verdicts.into_iter().map(|verdict| match verdict {
@@ -338,10 +377,16 @@ async fn answer(
 }
 
 /// Delivers a report whose sender no longer waits for the reply, and may have restarted.
-async fn deliver_late(world: Rc<World>, shard: ShardId, report: Report, held: Option<Position>) {
+async fn deliver_late(
+    world: Rc<World>,
+    shard: ShardId,
+    report: Report,
+    moves: Option<ShardCommand>,
+    held: Option<Position>,
+) {
     sleep(sim::between(Duration::ZERO, Duration::from_secs(3))).await;
     world.checks.count("late report");
     Client::internal(&world)
-        .call_with_retry(shard, |meta, deadline| answer(meta, shard, report.clone(), held, deadline))
+        .call_with_retry(shard, |meta, deadline| answer(meta, shard, report.clone(), moves.clone(), held, deadline))
         .await;
 }

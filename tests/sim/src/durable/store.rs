@@ -34,6 +34,10 @@ pub(super) struct Store {
     undetected: BTreeSet<PageName>,
     /// Pages whose forget record was synced.
     forgotten: BTreeSet<PageName>,
+    /// The store whose disk is absent, and its intact pages. This store is the empty folder in its place.
+    unmounted: Option<(Box<Self>, BTreeSet<PageName>)>,
+    /// Whether an administrator has said that the previous disk is gone.
+    pub(super) is_replacement: bool,
 }
 
 impl Store {
@@ -52,6 +56,8 @@ impl Store {
             has_flipped_bits: false,
             undetected: BTreeSet::new(),
             forgotten: BTreeSet::new(),
+            unmounted: None,
+            is_replacement: false,
         }
     }
 
@@ -163,9 +169,38 @@ impl Store {
         self.disk.set_size(if is_full { allocated_bytes(&self.disk) } else { FILE_SYSTEM_BYTES });
     }
 
-    pub(super) fn lose_disk(&mut self) {
+    /// Stops the node, which then finds an empty folder until [`Self::mount`].
+    pub(super) fn unmount(&mut self) {
+        self.mount();
         self.kill();
-        *self = Self::new(self.node, Arc::clone(&self.checks));
+        let empty = Self::new(self.node, Arc::clone(&self.checks));
+        let real = mem::replace(self, empty);
+        let intact = mem::take(&mut self.checks.ledger().of(self.node).intact);
+        self.checks.ledger().of(self.node).absent.extend(intact.iter().cloned());
+        self.unmounted = Some((Box::new(real), intact));
+    }
+
+    /// Stops the node and returns its disk, if that is absent.
+    pub(super) fn mount(&mut self) {
+        let Some((real, intact)) = self.unmounted.take() else { return };
+        self.kill();
+        *self = *real;
+        let mut ledger = self.checks.ledger();
+        let pages = ledger.of(self.node);
+        pages.absent.retain(|name| !intact.contains(name));
+        pages.intact = intact;
+    }
+
+    /// The node is about to register on its present folder, so an absent disk stays away.
+    pub(super) fn keep_folder(&mut self) {
+        self.unmounted = None;
+    }
+
+    /// Destroys the disk. An administrator admits the node on a new one.
+    pub(super) fn lose_disk(&mut self) {
+        self.mount();
+        self.kill();
+        *self = Self { is_replacement: true, ..Self::new(self.node, Arc::clone(&self.checks)) };
         let mut ledger = self.checks.ledger();
         let pages = ledger.of(self.node);
         pages.destroyed.append(&mut pages.intact);
