@@ -199,18 +199,25 @@ pub struct ObjectsConfig {
     pub request_ttl: Duration,
     /// How far the clocks of an origin's servers may differ. A delete waits this long for an unanswered request.
     pub clock_margin: Duration,
+    /// Whether to upload to stores that ignore `If-None-Match`, without a check or a warning.
+    pub allow_overwrites: bool,
 }
 
 impl Default for ObjectsConfig {
     fn default() -> Self {
-        Self { unuploaded_percent: 80, request_ttl: Duration::from_secs(60), clock_margin: Duration::from_secs(1800) }
+        Self {
+            unuploaded_percent: 80,
+            request_ttl: Duration::from_secs(60),
+            clock_margin: Duration::from_secs(1800),
+            allow_overwrites: false,
+        }
     }
 }
 
 impl ObjectsConfig {
     pub(crate) fn check(&self) -> Result<(), MetaError> {
         const HOUR: Duration = Duration::from_secs(3600);
-        let Self { unuploaded_percent, request_ttl, clock_margin } = *self;
+        let Self { unuploaded_percent, request_ttl, clock_margin, .. } = *self;
         let why = if !(1..=100).contains(&unuploaded_percent) {
             format!("objects.unuploaded_share must be 1 to 100, found {unuploaded_percent}")
         } else if !(Duration::from_secs(2)..=HOUR).contains(&request_ttl) {

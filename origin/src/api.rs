@@ -25,6 +25,12 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// Checks that these credentials can upload, without creating an object.
     fn check_writable(&self) -> Reply<'_, ()>;
 
+    /// Whether the store refuses to commit over an object. Where that is in doubt, the check creates and deletes a small
+    /// object that no key can name.
+    fn check_create_once(&self) -> Reply<'_, bool> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
+
     /// Starts an upload and returns its ID, which is never empty. `upload.id` is ignored.
     fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String>;
 

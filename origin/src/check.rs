@@ -37,8 +37,8 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
     if steps.run("list", list).await.is_none() || read_only {
         return steps.0;
     }
-    let key = ObjectKey::new(format!("quarry-check-{}", hex::encode(random::<16>()))).expect("the name is valid");
-    let (mut first, mut second) = (probe(&key), probe(&key));
+    let key = random_key();
+    let (mut first, mut second) = (probe(&key, PROBE), probe(&key, PROBE));
     let upload = async {
         origin.check_writable().await?;
         stage(origin, &mut first).await
@@ -46,12 +46,8 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
     if let Some(receipt) = steps.run("upload", upload).await {
         let create = async { done(commit(origin, &first, receipt).await?, "an object has the probe's name") };
         let create_again = async {
-            let receipt = stage(origin, &mut second).await?;
-            match commit(origin, &second, receipt).await? {
-                Change::ConditionFailed => Ok(()),
-                Change::Done => Err(refused("the origin replaced an object: it does not support conditional writes")),
-                Change::Failed(error) | Change::Unanswered(error) => Err(error),
-            }
+            let replaced = || refused("the origin replaced an object: it does not support conditional writes");
+            is_refused(origin, &mut second).await?.then_some(()).ok_or_else(replaced)
         };
         if steps.run("commit", create).await.is_some() && steps.run("create-once", create_again).await.is_some() {
             steps.run("read", read(origin, &first)).await;
@@ -65,24 +61,62 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
     steps.0
 }
 
+/// Whether the origin refuses to commit over an object. An empty object is tried too, because it takes another request.
+pub(crate) async fn creates_once(origin: &dyn Origin) -> Result<bool, OriginError> {
+    let key = random_key();
+    let mut uploads = [PROBE, PROBE, &[]].map(|bytes| probe(&key, bytes));
+    let [first, second, empty] = &mut uploads;
+    let check = async {
+        let receipt = stage(origin, first).await?;
+        done(commit(origin, first, receipt).await?, "an object has the probe's name")?;
+        Ok(is_refused(origin, second).await? && is_refused(origin, empty).await?)
+    };
+    let result = within_timeout(check).await;
+    // The verdict stands even if the credentials cannot delete.
+    if !uploads[0].id.is_empty() {
+        let _ = timeout(STEP_TIMEOUT, delete(origin, &key)).await;
+    }
+    for upload in uploads.iter().filter(|upload| !upload.id.is_empty()) {
+        let _ = timeout(STEP_TIMEOUT, origin.abort(upload)).await;
+    }
+    result
+}
+
+async fn is_refused(origin: &dyn Origin, upload: &mut Upload) -> Result<bool, OriginError> {
+    let receipt = stage(origin, upload).await?;
+    match commit(origin, upload, receipt).await? {
+        Change::ConditionFailed => Ok(true),
+        Change::Done => Ok(false),
+        Change::Failed(error) | Change::Unanswered(error) => Err(error),
+    }
+}
+
+async fn within_timeout<T>(work: impl Future<Output = Result<T, OriginError>>) -> Result<T, OriginError> {
+    let silent = |_| Err(FailureKind::Unavailable.because(format!("no reply within {STEP_TIMEOUT:?}")));
+    timeout(STEP_TIMEOUT, work).await.unwrap_or_else(silent)
+}
+
 struct Steps(Vec<Step>);
 
 impl Steps {
     async fn run<T>(&mut self, name: &'static str, work: impl Future<Output = Result<T, OriginError>>) -> Option<T> {
         let start = Instant::now();
-        let silent = |_| Err(FailureKind::Unavailable.because(format!("no reply within {STEP_TIMEOUT:?}")));
-        let result = timeout(STEP_TIMEOUT, work).await.unwrap_or_else(silent);
+        let result = within_timeout(work).await;
         self.0.push(Step { name, result: result.as_ref().map(drop).map_err(Clone::clone), took: start.elapsed() });
         result.ok()
     }
 }
 
-fn probe(key: &ObjectKey) -> Upload {
+fn random_key() -> ObjectKey {
+    ObjectKey::new(format!("quarry-check-{}", hex::encode(random::<16>()))).expect("the name is valid")
+}
+
+fn probe(key: &ObjectKey, bytes: &[u8]) -> Upload {
     Upload {
         key: key.clone(),
         version: Version { clock: HybridClock::at(OriginTime::local().0), writer: WriterId(random()) },
-        layout: Layout::new(PROBE.len() as u64).expect("the probe is small"),
-        checksum: Checksum(crc_fast::crc32_iscsi(PROBE)),
+        layout: Layout::new(bytes.len() as u64).expect("the probe is small"),
+        checksum: Checksum(crc_fast::crc32_iscsi(bytes)),
         content_type: "text/plain".to_owned(),
         id: String::new(),
     }
@@ -90,7 +124,8 @@ fn probe(key: &ObjectKey) -> Upload {
 
 async fn stage(origin: &dyn Origin, upload: &mut Upload) -> Result<String, OriginError> {
     upload.id = origin.begin(upload).await?;
-    let body = stream::iter([Ok(Bytes::from_static(PROBE))]).boxed();
+    let bytes = if upload.layout.length() == 0 { &[] } else { PROBE };
+    let body = stream::iter([Ok(Bytes::from_static(bytes))]).boxed();
     origin.stage(upload, Part { number: 0, crc: upload.checksum.0, body }).await
 }
 

@@ -16,6 +16,7 @@ mod settings;
 
 pub use api::*;
 pub use check::{Step, check};
+pub use folder::identity::{Expected, FolderReport};
 pub use settings::Settings;
 
 use quarry_wire::object::{OriginKind, OriginUrl};

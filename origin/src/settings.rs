@@ -1,11 +1,14 @@
 //! What a data node knows about origins beside their URLs.
 
-use std::{collections::HashMap, env, fmt, path::PathBuf};
+use crate::folder::identity::Expectations;
+use std::{collections::HashMap, env, fmt, path::PathBuf, sync::Arc};
 
 /// The root of folder origins, and the environment that holds cloud credentials and endpoints.
 #[derive(Clone)]
 pub struct Settings {
     pub(crate) folder: Option<PathBuf>,
+    /// Shared by all clones, and by the origins that they open.
+    pub(crate) expectations: Arc<Expectations>,
     pub(crate) variables: HashMap<String, String>,
 }
 
@@ -28,7 +31,7 @@ impl Settings {
         let mut variables: HashMap<String, String> = trimmed.collect();
         // The credential library would take another tool's `AZBLOB_ENDPOINT` for the metadata service.
         variables.retain(|name, value| !value.is_empty() && !name.starts_with("AZBLOB_"));
-        Self { folder, variables }
+        Self { folder, expectations: Arc::default(), variables }
     }
 
     /// The value of the first of these variables that is set.

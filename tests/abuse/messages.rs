@@ -554,6 +554,11 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     send_with_mutants(node, "/quarry.v1.Origins/ListOrigin", &list, seed).await;
     let check = v1::CheckOriginRequest { origin: "folder://o".to_owned(), read_only: true };
     send_with_mutants(node, "/quarry.v1.Origins/CheckOrigin", &check, seed).await;
+    let create_once = v1::CheckCreateOnceRequest { origin: "folder://o".to_owned() };
+    send_with_mutants(node, "/quarry.v1.Origins/CheckCreateOnce", &create_once, seed).await;
+    let folders = vec![v1::ExpectedFolder { name: "unused".to_owned(), ..Default::default() }];
+    let inspect = v1::InspectFoldersRequest { folders, create: false };
+    send_with_mutants(node, "/quarry.v1.Origins/InspectFolders", &inspect, seed).await;
     let look = v1::LookRequest { namespace, key: key.clone(), writable: true };
     send_with_mutants(node, "/quarry.v1.Origins/Look", &look, seed).await;
 

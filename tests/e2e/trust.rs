@@ -281,6 +281,8 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
         (&data, "/quarry.v1.Origins/CommitUpload", &writer, "meta"),
         (&data, "/quarry.v1.Origins/AbortUpload", &writer, "meta"),
         (&data, "/quarry.v1.Origins/DeleteOrigin", &admin, "meta"),
+        (&data, "/quarry.v1.Origins/InspectFolders", &admin, "meta"),
+        (&data, "/quarry.v1.Origins/CheckCreateOnce", &writer, "meta"),
     ];
     for (address, method, identity, needed) in refused {
         let channel = calls::channel_as(&authority.trust(identity), address).await.unwrap();

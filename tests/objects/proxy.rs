@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use http::{
     Method, Request, Response, StatusCode,
-    header::{CONNECTION, IF_MATCH},
+    header::{CONNECTION, IF_MATCH, IF_NONE_MATCH},
 };
 use http_body_util::{BodyExt as _, Full};
 use hyper::{body::Incoming, service::service_fn};
@@ -70,6 +70,8 @@ pub(crate) struct Proxy {
 struct Rules {
     /// The containers whose requests get a 503.
     down: BTreeSet<String>,
+    /// The containers whose requests lose their `If-None-Match`.
+    unconditional: BTreeSet<String>,
     traps: Vec<(Step, String, oneshot::Sender<Held>)>,
     /// The kind and path of every request so far.
     seen: Vec<(Step, String)>,
@@ -96,6 +98,10 @@ impl Proxy {
         } else {
             down.remove(container);
         }
+    }
+
+    pub(crate) fn ignore_conditions(&self, container: &str) {
+        self.rules.lock().unwrap().unconditional.insert(container.to_owned());
     }
 
     /// Holds the next request of this kind whose path ends with `path`.
@@ -180,13 +186,16 @@ async fn handle(
     rules: Arc<Mutex<Rules>>,
 ) -> Result<Response<Full<Bytes>>, Fault> {
     let (head, body) = request.into_parts();
-    let request = Request::from_parts(head, body.collect().await?.to_bytes());
+    let mut request = Request::from_parts(head, body.collect().await?.to_bytes());
     let (step, path) = (Step::of(&request), request.uri().path().to_owned());
     let trap = {
         let mut rules = rules.lock().unwrap();
         rules.seen.push((step, path.clone()));
         if path.split('/').any(|segment| rules.down.contains(segment)) {
             return Ok(Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(Full::default())?);
+        }
+        if path.split('/').any(|segment| rules.unconditional.contains(segment)) {
+            request.headers_mut().remove(IF_NONE_MATCH);
         }
         rules.traps.retain(|(_, _, sender)| !sender.is_closed());
         let at = rules.traps.iter().position(|trap| trap.0 == step && path.ends_with(&trap.1));

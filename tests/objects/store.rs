@@ -1,11 +1,14 @@
 //! The origins as a stranger sees them, without Quarry's code.
 
-use crate::proxy::{self, Proxy, Step, Trap};
+use crate::{
+    proxy::{self, Proxy, Step, Trap},
+    site::PATIENCE,
+};
 use bytes::Bytes;
 use http::Request;
 use quarry_client::OriginUrl;
 use quarry_origin_emulators::{AZURE_ACCOUNT, AZURE_SAS, Emulator, Environment, Kind};
-use quarry_tests::cluster::fresh_name;
+use quarry_tests::{cluster::fresh_name, eventually};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -149,6 +152,11 @@ impl Store {
         self.cloud().proxy.set_down(&self.container, is_down);
     }
 
+    /// Makes every later commit replace an existing object.
+    pub(crate) fn ignore_conditions(&self) {
+        self.cloud().proxy.ignore_conditions(&self.container);
+    }
+
     /// Holds the next request of this kind for `key`.
     pub(crate) fn trap(&self, step: Step, key: &str) -> Trap {
         self.cloud().proxy.trap(step, format!("/{}/{key}", self.container))
@@ -181,7 +189,10 @@ impl Store {
         };
         let request = Request::builder().method(method).uri(target).header("host", address.to_string());
         let request = request.header("content-length", 0).body(Bytes::new()).unwrap();
-        let response = proxy::forward(address, request).await.unwrap();
+        // A bucket is not empty while the check of its conditional writes runs.
+        let send =
+            async || Some(proxy::forward(address, request.clone()).await.unwrap()).filter(|it| it.status() != 409);
+        let response = eventually(PATIENCE, "the container is not in use", send).await;
         assert!(response.status().is_success() || method == "DELETE" && response.status() == 404, "{response:?}");
     }
 }

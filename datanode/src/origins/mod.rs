@@ -16,6 +16,7 @@
 
 mod config;
 mod failure;
+mod folders;
 mod messages;
 pub(crate) mod metrics;
 mod namespaces;

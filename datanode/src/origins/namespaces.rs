@@ -6,6 +6,7 @@
 use super::{
     config::{OriginConfig, TransferMemory},
     failure::{OriginCallError, timed_out, unavailable},
+    folders,
     read_through::flights::Flights,
     upload::rate_limiter::RateLimiter,
 };
@@ -20,9 +21,9 @@ use quarry_origin::{Origin, OriginError, Settings};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{Generation, NamespaceId},
-    object::{ObjectPolicy, OriginUrl},
+    object::{ObjectPolicy, OriginKind, OriginUrl},
 };
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{OnceCell, Semaphore, SemaphorePermit},
     task::spawn_blocking,
@@ -57,15 +58,15 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     /// Returns `None` if the policy has no origin.
-    fn new(scope: Scope, policy: ObjectPolicy, config: &OriginConfig) -> Option<Self> {
+    fn new(scope: Scope, policy: ObjectPolicy, config: &OriginConfig, settings: &Arc<Settings>) -> Option<Self> {
         let url = policy.origin?;
         let limiter = RateLimiter::new(Instant::now(), policy.upload_bytes_per_second);
         let parts = usize::try_from(limiter.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
         Some(Self {
             scope,
             revalidate_after: policy.revalidate_after,
-            client: LazyOrigin::new(url.clone(), config.folder.clone()),
-            upload_client: LazyOrigin::new(url, config.folder.clone()),
+            client: LazyOrigin::new(url.clone(), Arc::clone(settings)),
+            upload_client: LazyOrigin::new(url, Arc::clone(settings)),
             parts: Semaphore::new(parts),
             limiter: Arc::new(Mutex::new(limiter)),
             upload_share: ByteBudget::new(TransferMemory::of(config.uploads).namespace_bytes),
@@ -86,21 +87,21 @@ impl Namespace {
 /// A client of an origin that is made on first use. A failure is not kept.
 pub(crate) struct LazyOrigin {
     url: OriginUrl,
-    folder: Option<PathBuf>,
+    settings: Arc<Settings>,
     opened: OnceCell<Arc<dyn Origin>>,
 }
 
 impl LazyOrigin {
-    pub(crate) fn new(url: OriginUrl, folder: Option<PathBuf>) -> Self {
-        Self { url, folder, opened: OnceCell::new() }
+    pub(crate) fn new(url: OriginUrl, settings: Arc<Settings>) -> Self {
+        Self { url, settings, opened: OnceCell::new() }
     }
 
     pub(crate) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
         let opened = self.opened.get_or_try_init(|| {
             let url = self.url.clone();
-            let folder = self.folder.clone();
+            let settings = Arc::clone(&self.settings);
             // A cloud client reads certificates and profiles from disk.
-            let task = spawn_blocking(move || quarry_origin::open(&url, &Settings::new(folder)));
+            let task = spawn_blocking(move || quarry_origin::open(&url, &settings));
             async { task.await.map_err(|error| unavailable(format!("cannot open the origin: {error}")))? }
         });
         timeout_at(deadline, opened).await.map_err(|_| timed_out())?
@@ -111,6 +112,7 @@ impl LazyOrigin {
 pub(crate) struct Namespaces {
     cluster: Arc<ClusterSync>,
     config: OriginConfig,
+    settings: Arc<Settings>,
     /// `None` for a namespace without an origin.
     known: Mutex<BTreeMap<Scope, Option<Arc<Namespace>>>>,
     /// The last fetch that waited for all meta nodes. Locked during a fetch, so that concurrent callers share it.
@@ -124,16 +126,30 @@ struct Fetch {
 }
 
 impl Namespaces {
-    pub(crate) fn new(cluster: Arc<ClusterSync>, config: OriginConfig) -> Self {
-        Self { cluster, config, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
+    pub(crate) fn new(cluster: Arc<ClusterSync>, config: OriginConfig, settings: Arc<Settings>) -> Self {
+        Self { cluster, config, settings, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
     }
 
     /// The client that a namespace with this origin uses, or else a new one.
     pub(crate) async fn client_of(&self, url: OriginUrl, deadline: Instant) -> Result<Arc<dyn Origin>, OriginError> {
+        if url.kind() == OriginKind::Folder && !self.settings.knows_folder(url.container()) {
+            self.fetch_folders(deadline.min(Instant::now() + DESCRIBE_TIMEOUT)).await;
+        }
         let namespace = self.known.lock().values().flatten().find(|it| it.client.url == url).cloned();
-        let unused = LazyOrigin::new(url, self.config.folder.clone());
+        let unused = LazyOrigin::new(url, Arc::clone(&self.settings));
         let client = namespace.as_ref().map_or(&unused, |namespace| &namespace.client);
         client.get(deadline).await.cloned()
+    }
+
+    /// Learns what to expect in folders from the first meta node that replies. None may have called since the start.
+    async fn fetch_folders(&self, deadline: Instant) {
+        let addresses = self.cluster.metas().heartbeat_targets();
+        let mut replies: FuturesUnordered<_> = addresses.iter().map(|it| self.describe(it, deadline)).collect();
+        while let Some(reply) = replies.next().await {
+            if reply.is_ok_and(|reply| folders::expect(&self.settings, &reply.folders).is_ok()) {
+                return;
+            }
+        }
     }
 
     pub(crate) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, OriginCallError> {
@@ -202,6 +218,7 @@ impl Namespaces {
         if generation != self.cluster.view().generation() {
             return Err("the cluster was restored".to_owned());
         }
+        folders::expect(&self.settings, &reply.folders).map_err(|refusal| refusal.to_string())?;
         let mut known = self.known.lock();
         known.retain(|scope, _| scope.0 == generation);
         let mut result = Ok(());
@@ -209,7 +226,7 @@ impl Namespaces {
             let scope = (generation, NamespaceId(id));
             match ObjectPolicy::try_from(policy) {
                 Ok(policy) => {
-                    let open = || Namespace::new(scope, policy, &self.config).map(Arc::new);
+                    let open = || Namespace::new(scope, policy, &self.config, &self.settings).map(Arc::new);
                     known.entry(scope).or_insert_with(open);
                 }
                 // A newer meta node may know more kinds of origin.

@@ -3,6 +3,7 @@
 use super::{
     config::{OriginConfig, TransferMemory},
     failure::respond,
+    folders::Inspector,
     messages::change_reply,
     metrics,
     namespaces::Namespaces,
@@ -12,6 +13,7 @@ use super::{
 };
 use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline};
 use futures::{StreamExt as _, stream};
+use quarry_origin::Settings;
 use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +24,7 @@ type Reply<T> = Result<Response<T>, Status>;
 /// The `Origins` service.
 pub(crate) struct OriginService {
     namespaces: Namespaces,
+    inspector: Inspector,
     stager: Arc<Stager>,
     read_through: Arc<ReadThrough>,
 }
@@ -38,8 +41,10 @@ impl OriginService {
     ) -> Self {
         metrics::register();
         let (reads, uploads) = (TransferMemory::of(config.reads), TransferMemory::of(config.uploads));
+        let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
-            namespaces: Namespaces::new(cluster, config),
+            inspector: Inspector::new(Arc::clone(&settings)),
+            namespaces: Namespaces::new(cluster, config, settings),
             stager: Arc::new(Stager::new(sources, throttle, uploads.node_bytes, stop)),
             read_through: Arc::new(ReadThrough::new(cache, reads.node_bytes)),
         }
@@ -71,6 +76,17 @@ impl Origins for OriginService {
     async fn check_origin(&self, request: Request<v1::CheckOriginRequest>) -> Reply<v1::CheckOriginReply> {
         let deadline = call_deadline(request.metadata());
         Ok(Response::new(requests::check(&self.namespaces, request.into_inner(), deadline).await?))
+    }
+
+    async fn inspect_folders(&self, request: Request<v1::InspectFoldersRequest>) -> Reply<v1::InspectFoldersReply> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.inspector.inspect(request.into_inner(), deadline).await?))
+    }
+
+    async fn check_create_once(&self, request: Request<v1::CheckCreateOnceRequest>) -> Reply<v1::CheckCreateOnceReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = requests::check_create_once(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::CheckCreateOnceReply { failure, passed: false })
     }
 
     async fn look(&self, request: Request<v1::LookRequest>) -> Reply<v1::LookReply> {

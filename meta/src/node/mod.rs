@@ -239,8 +239,7 @@ impl MetaNode {
             Arc::clone(&gate),
         ));
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
-        let share = objects.unuploaded_percent;
-        let origins = Arc::new(Origins::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness), share));
+        let origins = Arc::new(Origins::new(Arc::clone(&config), objects, Arc::clone(&groups), Arc::clone(&liveness)));
         spawn_object_tasks(objects, &groups, &origins, &journals, &upgrader, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),
@@ -454,7 +453,7 @@ fn spawn_copy_tasks(
     }
 }
 
-/// Starts the eviction of uploaded objects, and an uploader for every shard.
+/// Starts the checks of origins, the eviction of uploaded objects, and an uploader for every shard.
 fn spawn_object_tasks(
     config: ObjectsConfig,
     groups: &Arc<Groups>,
@@ -463,6 +462,7 @@ fn spawn_object_tasks(
     upgrader: &Arc<Upgrader>,
     tasks: &mut JoinSet<()>,
 ) {
+    tasks.spawn(Arc::clone(origins).run());
     tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
     for index in 0..groups.shards.len() {
         let groups = Arc::clone(groups);

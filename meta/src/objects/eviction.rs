@@ -83,13 +83,14 @@ async fn make_room(groups: &Groups, journals: &Journals, nodes: &BTreeSet<NodeId
     shared.retain(|node, _| answered.contains(node));
     own.retain(|node, _| answered.contains(node));
     let leads: Vec<bool> = groups.shards.iter().map(|shard| shard.hosted.leads().is_ok()).collect();
+    let unverified: BTreeSet<_> = groups.shards.iter().flat_map(|it| it.objects.unverified.lock().clone()).collect();
     let began = Instant::now();
     let scan = move || {
         // Other leaders do not know of this node's waiting grants, so only its own shards can make room for them.
         let (mut wanted, is_own) = if shared.is_empty() { (own, true) } else { (shared, false) };
         let before = wanted.clone();
         let listed = states.iter().enumerate().filter(|(index, _)| !is_own || leads[*index]);
-        let victims = select(oldest_first(listed), &mut wanted);
+        let victims = select(oldest_first(listed, &unverified), &mut wanted);
         let exhausted: Vec<NodeId> = wanted.into_iter().filter(|it| before[&it.0] == it.1).map(|it| it.0).collect();
         (victims, exhausted)
     };
@@ -117,11 +118,13 @@ async fn make_room(groups: &Groups, journals: &Journals, nodes: &BTreeSet<NodeId
 /// versions decide between shards.
 fn oldest_first<'a>(
     states: impl Iterator<Item = (usize, &'a Shard)>,
+    skipped: &BTreeSet<NamespaceId>,
 ) -> impl Iterator<Item = ((usize, ObjectId), BTreeMap<NodeId, u64>)> {
     let mut lists: Vec<_> = states
         .flat_map(|(index, state)| {
             state
                 .object_namespaces()
+                .filter(|namespace| !skipped.contains(namespace))
                 .map(move |namespace| (index, state, state.evictable_objects(namespace).peekable()))
         })
         .collect();
@@ -176,6 +179,9 @@ pub(crate) async fn evict_for_quota(
     bytes: u64,
     deadline: Instant,
 ) -> Result<(), Refusal> {
+    if shard.objects.unverified.lock().contains(&namespace) {
+        return Ok(());
+    }
     let victims = shard.hosted.read(|state| {
         let (used, limit) = state.quota_usage(namespace).filter(|(_, limit)| bytes <= *limit)?;
         let victims = state.evictable_objects(namespace).scan(used.saturating_add(bytes), |used, record| {
@@ -203,8 +209,10 @@ impl LostPages {
             return;
         }
         let state = shard.hosted.frozen();
+        let unverified = shard.objects.unverified.lock().clone();
         let scan = move || -> Vec<ObjectId> {
-            let damaged = state.object_namespaces().flat_map(|namespace| state.objects_with_lost_pages(namespace));
+            let verified = state.object_namespaces().filter(|namespace| !unverified.contains(namespace));
+            let damaged = verified.flat_map(|namespace| state.objects_with_lost_pages(namespace));
             let uploaded = damaged.filter(|record| record.state() == Some(UploadState::Uploaded));
             uploaded.map(|record| record.id.clone()).take(VICTIMS_MAX).collect()
         };

@@ -10,15 +10,20 @@
 //! | `io` | the effects of those steps |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
+//! | `folders`, `identity` | verifying that folder origins are mounted |
+//! | `create_once` | finding stores without conditional writes |
 //! | `error` | causes and delays |
 //! | `eviction` | freeing the pages of uploaded objects |
 //! | `alarms` | warnings |
 
 mod alarms;
 mod attempt;
+mod create_once;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod error;
 mod eviction;
+mod folders;
+mod identity;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod io;
 mod origins;

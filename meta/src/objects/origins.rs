@@ -1,8 +1,12 @@
 //! Calls to the data nodes' `Origins` service. A meta node has no credentials and never contacts an origin itself.
 
-use super::error::{Cause, OriginError};
+use super::{
+    create_once::CreateOnce,
+    error::{Cause, OriginError},
+    folders::Folders,
+};
 use crate::{
-    config::MetaConfig,
+    config::{MetaConfig, ObjectsConfig},
     datanodes::{
         holders::{CallError, Holders},
         liveness::NodeLiveness,
@@ -12,12 +16,15 @@ use crate::{
 };
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use quarry_meta_state::shard::objects::ObjectId;
+use quarry_meta_state::{Shard, shard::objects::ObjectId};
 use quarry_proto::{
     protocol::Announce,
     v1::{self, origin_failure::Kind, origins_client::OriginsClient},
 };
-use quarry_wire::ids::{NamespaceId, NodeId};
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    object::{OriginKind, OriginUrl, UploadState},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -30,7 +37,7 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
 };
-use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::Channel};
+use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService, transport::Channel};
 
 /// Timeout of one call to a data node. If staging a part takes longer, the node asks the leader to repeat the call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +51,9 @@ type Client = OriginsClient<InterceptedService<Channel, Announce>>;
 
 /// The data nodes as gateways to the origins.
 pub(crate) struct Origins {
-    groups: Arc<Groups>,
+    pub(super) groups: Arc<Groups>,
+    pub(super) folders: Folders,
+    pub(super) create_once: CreateOnce,
     liveness: Arc<NodeLiveness>,
     /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
     holders: Holders,
@@ -57,12 +66,58 @@ pub(crate) struct Origins {
 impl Origins {
     pub(crate) fn new(
         config: Arc<MetaConfig>,
+        objects: ObjectsConfig,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
-        unuploaded_percent: u8,
     ) -> Self {
+        let unuploaded_percent = objects.unuploaded_percent;
         let holders = Holders::new(config, Arc::clone(&groups));
-        Self { groups, liveness, holders, unuploaded_percent, turn: AtomicUsize::new(0), part_slots: Mutex::default() }
+        let (folders, create_once) = (Folders::default(), CreateOnce::new(objects.allow_overwrites));
+        Self {
+            groups,
+            folders,
+            create_once,
+            liveness,
+            holders,
+            unuploaded_percent,
+            turn: AtomicUsize::new(0),
+            part_slots: Mutex::default(),
+        }
+    }
+
+    /// Checks folders and stores until dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.watch_folders(), self.check_stores());
+    }
+
+    /// Checks the store of a namespace that is about to be created. Fails only if the store is known to replace
+    /// objects: the first upload repeats any other check.
+    pub(crate) async fn check_new_store(&self, url: &OriginUrl, deadline: Instant) -> Result<(), OriginError> {
+        self.create_once.require(url, deadline).await.or_else(|_| self.create_once.refuse_if_failed(url))
+    }
+
+    /// Waits until the namespace's origin has an identity, if it is a folder.
+    pub(crate) async fn identify(&self, namespace: NamespaceId, deadline: Instant) -> Result<(), OriginError> {
+        match self.folder_of(namespace) {
+            Some(url) => self.ensure_identity(url.container(), deadline).await,
+            None => Ok(()),
+        }
+    }
+
+    fn folder_of(&self, namespace: NamespaceId) -> Option<OriginUrl> {
+        let url = self.groups.directory.read(|directory| directory.object_policy(namespace)?.origin.clone());
+        url.filter(|url| url.kind() == OriginKind::Folder)
+    }
+
+    /// Waits until the namespace's store has passed the check of conditional writes, if it needs one.
+    async fn require_create_once(&self, namespace: NamespaceId, deadline: Instant) -> Result<(), OriginError> {
+        let url = self.groups.directory.read(|directory| {
+            directory.object_policy(namespace).filter(|_| directory.requires_create_once(namespace))?.origin.clone()
+        });
+        match url {
+            Some(url) => self.create_once.require(&url, deadline).await,
+            None => Ok(()),
+        }
     }
 
     /// Sends a HEAD for the object's key. Returns the node that sent it, and the reply.
@@ -72,17 +127,33 @@ impl Origins {
         writable: bool,
         deadline: Instant,
     ) -> Result<(NodeId, v1::LookReply), OriginError> {
+        self.identify(id.namespace, deadline).await?;
+        if writable {
+            self.require_create_once(id.namespace, deadline).await?;
+        }
         let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
         let head = |node| async move {
             let call = self
                 .call(node, message.clone(), deadline, |mut client, request| async move { client.look(request).await });
             let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
-            OriginError::check(reply.failure.take()).map(|()| reply)
+            OriginError::check(reply.failure.take())?;
+            if reply.object.is_none() && self.is_in_unchecked_folder(id, node) {
+                return Err(OriginError::new(Cause::Unreachable, format!("{node} has not verified the folder")));
+            }
+            Ok(reply)
         };
-        self.on_any_node(deadline, head).await
+        self.on_any_node(id.namespace, deadline, head).await
+    }
+
+    /// Whether the object was uploaded to a folder that `node`, as one of an older release, may not have mounted.
+    fn is_in_unchecked_folder(&self, id: &ObjectId, node: NodeId) -> bool {
+        let state = |shard: &Shard| shard.object_version(id).and_then(|record| record.state());
+        self.folder_of(id.namespace).is_some_and(|url| !self.folders.is_checked_by(url.container(), node))
+            && self.groups.shards.iter().any(|shard| shard.hosted.read(state) == Some(UploadState::Uploaded))
     }
 
     pub(super) async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
+        let namespace = NamespaceId(target.namespace);
         let message = &v1::AbortUploadRequest { target: Some(target) };
         let deadline = Instant::now() + CALL_TIMEOUT;
         let abort = |node| async move {
@@ -91,7 +162,7 @@ impl Origins {
             });
             OriginError::check(call.await.map_err(|error| OriginError::unreachable(node, &error))?.failure)
         };
-        self.on_any_node(deadline, abort).await.map(drop)
+        self.on_any_node(namespace, deadline, abort).await.map(drop)
     }
 
     /// Starts an upload, or lists its staged parts if `target` has an upload ID.
@@ -100,6 +171,7 @@ impl Origins {
         node: NodeId,
         target: v1::UploadTarget,
     ) -> Result<v1::BeginUploadReply, OriginError> {
+        self.require_create_once(NamespaceId(target.namespace), Instant::now() + CALL_TIMEOUT).await?;
         let message = v1::BeginUploadRequest { target: Some(target) };
         let deadline = Instant::now() + CALL_TIMEOUT;
         let call =
@@ -123,12 +195,16 @@ impl Origins {
     /// Makes an idempotent call on one live node after another, until one succeeds or the origin is to blame.
     async fn on_any_node<R, F: Future<Output = Result<R, OriginError>>>(
         &self,
+        namespace: NamespaceId,
         deadline: Instant,
         call: impl Fn(NodeId) -> F,
     ) -> Result<(NodeId, R), OriginError> {
         let mut nodes = self.live_nodes();
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
         nodes.rotate_left(first);
+        if let Some(url) = self.folder_of(namespace) {
+            nodes.sort_by_cached_key(|node| !self.folders.is_checked_by(url.container(), *node));
+        }
         let mut nodes = nodes.into_iter();
         let mut calls = FuturesUnordered::new();
         let hedge_after = (deadline.saturating_duration_since(Instant::now()) / 3).clamp(HEDGE_MIN, HEDGE_MAX);
@@ -197,4 +273,23 @@ impl Origins {
         all.insert((namespace, node), Arc::downgrade(&slots));
         Some((node, slots))
     }
+}
+
+/// Whether the node's release lacks the method.
+pub(super) fn is_unimplemented(error: &CallError) -> bool {
+    matches!(error, CallError::Failed(status) if status.code() == Code::Unimplemented)
+}
+
+/// Whether a local replica has an object of `namespace` that the origin holds, or may hold until its delete.
+pub(super) fn has_uploads(groups: &Groups, namespace: NamespaceId) -> bool {
+    groups.shards.iter().any(|shard| {
+        shard.hosted.read(|state| {
+            // The first two tests nearly always spare the scan.
+            let totals = state.object_totals();
+            let is_in_origin = |state: Option<UploadState>| state.is_none_or(|state| state == UploadState::Uploaded);
+            state.evictable_objects(namespace).next().is_some()
+                || (totals.tombstones > 0 || totals.states.contains_key(&UploadState::Uploaded))
+                    && state.list_objects(namespace, &[], None).any(|record| is_in_origin(record.state()))
+        })
+    })
 }

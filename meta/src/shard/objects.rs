@@ -3,7 +3,12 @@
 use parking_lot::Mutex;
 use quarry_meta_state::shard::objects::ObjectId;
 use quarry_proto::v1::OriginFailure;
-use std::{collections::BTreeMap, mem, time::Duration};
+use quarry_wire::ids::NamespaceId;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 use tokio::{sync::Notify, time::Instant};
 
 /// Maximum requests that wait for the uploader. Further objects wait for their turn in the shard's own queue.
@@ -23,6 +28,8 @@ pub(crate) struct ObjectWork {
     awaited_at: Mutex<Option<Instant>>,
     /// Held while an eviction is proposed.
     pub(crate) evicting: tokio::sync::Mutex<()>,
+    /// The namespaces whose folder origin is not verified. Their pages are not evicted.
+    pub(crate) unverified: Mutex<BTreeSet<NamespaceId>>,
 }
 
 /// The tombstones whose last attempt the origin refused. Only the leader has any, and a new leader finds them again by

@@ -470,3 +470,25 @@ async fn a_new_leader_reports_a_refused_delete_until_the_origin_allows_it() {
     fixture.wait_gone("a").await;
     until("a status without refusals", async || shows(0).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional_store_with_a_warning() {
+    let cluster = Cluster::blank_of(1, 1, as_updated).await;
+    cluster.bootstrap().await;
+    let mut request = create_request(&cluster, "saved", 0).await;
+    request.policy.as_mut().unwrap().origin = "s3://saved".to_owned();
+    let create = async |node: &Node| node.objects().create_object_namespace(request.clone()).await;
+    let writer = Writer::new(&cluster.call_leader(create).await.unwrap().namespace.unwrap());
+    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
+    cluster.call_leader(finish).await.unwrap();
+    let store = Arc::default();
+    let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
+    let fixture = Fixture { cluster, node, writer, store };
+
+    fixture.put("first", 1, UploadMode::Auto).await;
+    let status = async |node: &Node| node.objects().objects_status(v1::ObjectsStatusRequest {}).await;
+    let warning = until("a warning", async || fixture.cluster.call_leader(status).await.ok()?.origin_warnings.pop());
+    assert!(warning.await.starts_with("namespace saved uploads to s3://saved, which ignores If-None-Match"));
+    fixture.put("second", 1, UploadMode::Auto).await;
+    fixture.wait_uploaded("second").await;
+}

@@ -1,4 +1,5 @@
 //! A fake of the data nodes' `Origins` service. It stores no bytes, and tests control its clock and its faults.
+//! As an S3 store, it fails the check of conditional writes.
 
 use parking_lot::Mutex;
 use quarry_proto::{
@@ -66,6 +67,10 @@ impl Origins for Gateway {
         store.heads += 1;
         let (failure, object) = (store.failure.map(failure), store.objects.get(&request.get_ref().key[..]).cloned());
         Ok(Response::new(v1::LookReply { failure, object, origin_ms: store.now_ms, version_id: String::new() }))
+    }
+
+    async fn check_create_once(&self, _: Request<v1::CheckCreateOnceRequest>) -> Reply<v1::CheckCreateOnceReply> {
+        Ok(Response::new(v1::CheckCreateOnceReply { failure: None, passed: false }))
     }
 
     async fn begin_upload(&self, request: Request<v1::BeginUploadRequest>) -> Reply<v1::BeginUploadReply> {

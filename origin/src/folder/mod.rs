@@ -5,6 +5,7 @@
 
 mod blocks;
 mod dir;
+pub(crate) mod identity;
 mod list;
 mod staging;
 mod tree;
@@ -49,9 +50,7 @@ enum Sharing {
 
 impl Folder {
     pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self> {
-        let unset = || FailureKind::Refused.because("the data node serves no folder origins: set its origin.folder");
-        let root = settings.folder.clone().ok_or_else(unset)?;
-        let tree = Tree { root, name: url.container().to_owned(), prefix: url.prefix().to_owned() };
+        let tree = Tree::new(settings, url.container(), url.prefix())?;
         Ok(Self { tree: Arc::new(tree), queue: RwLock::new(()) })
     }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ROOT/NAME/PREFIX/KEY              an object: a plain file
+//! ROOT/NAME/.quarry/identity        one line, which every request checks
 //! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
 //! ROOT/NAME/.quarry/metadata/XX/ID  four lines: ETag, version, checksum, content type; ID is a hash of PREFIX/KEY
 //! ```
@@ -9,32 +10,51 @@
 
 use super::{
     dir::{Dir, Result, etag},
+    identity::Expectations,
     list::list,
     staging::{Staging, gone},
 };
 use crate::{
-    Change, FailureKind, Listing, OriginTime, Stored,
+    Change, FailureKind, Listing, OriginTime, Settings, Stored,
     common::{too_late, uploaded_as, version_text},
 };
 use bytes::Bytes;
 use quarry_wire::{object::ObjectKey, version::Version};
 use ring::digest::{SHA256, digest};
 use rustix::fs::{self, Access, AtFlags, OFlags};
-use std::{fs::File, ops::Range, os::unix::fs::FileExt as _, path::PathBuf};
+use std::{fs::File, ops::Range, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc};
 
-const OWN: &str = ".quarry";
+pub(super) const OWN: &str = ".quarry";
+pub(super) const METADATA: &str = ".quarry/metadata";
 const LOCK: &str = "lock";
 
 #[derive(Debug)]
 pub(super) struct Tree {
     pub(super) root: PathBuf,
     pub(super) name: String,
-    pub(super) prefix: String,
+    prefix: String,
+    pub(super) expectations: Arc<Expectations>,
 }
 
 impl Tree {
-    /// `None` before the first write.
-    pub(super) fn container(&self) -> Result<Option<Dir>> {
+    pub(super) fn new(settings: &Settings, name: &str, prefix: &str) -> Result<Self> {
+        let unset = || FailureKind::Refused.because("the data node serves no folder origins: set its origin.folder");
+        let root = settings.folder.clone().ok_or_else(unset)?;
+        let expectations = Arc::clone(&settings.expectations);
+        Ok(Self { root, name: name.to_owned(), prefix: prefix.to_owned(), expectations })
+    }
+
+    /// The folder, if it has the expected identity. `None` before the first write.
+    fn container(&self) -> Result<Option<Dir>> {
+        let container = self.unverified_container()?;
+        self.verify(container.as_ref()).map(|()| container)
+    }
+
+    fn writable_container(&self) -> Result<Dir> {
+        self.container()?.map_or_else(|| Dir::root(&self.root)?.ensure(&self.name), Ok)
+    }
+
+    pub(super) fn unverified_container(&self) -> Result<Option<Dir>> {
         let root = Dir::root(&self.root)?;
         if root.regular(&self.name)?.is_some() {
             return Err(root.collision(&self.name, "a file, but the origin needs a folder there"));
@@ -53,13 +73,13 @@ impl Tree {
     }
 
     pub(super) fn writable_lock(&self) -> Result<File> {
-        let own = Dir::root(&self.root)?.ensure(&self.name)?.ensure(OWN)?;
+        let own = self.writable_container()?.ensure(OWN)?;
         own.open(LOCK, OFlags::RDWR | OFlags::CREATE)?.ok_or_else(gone)
     }
 
     pub(super) fn check_writable(&self) -> Result<()> {
         self.writable_lock()?;
-        let top = Dir::root(&self.root)?.ensure(&self.name)?.ensure(&self.prefix)?;
+        let top = self.writable_container()?.ensure(&self.prefix)?;
         fs::accessat(&top.file, ".", Access::WRITE_OK, AtFlags::empty())
             .map_err(|error| top.failure("write", "", error))
     }
@@ -111,7 +131,7 @@ impl Tree {
     }
 
     pub(super) fn begin(&self, key: &ObjectKey, version: Version) -> Result<String> {
-        let container = Dir::root(&self.root)?.ensure(&self.name)?;
+        let container = self.writable_container()?;
         // Refuse a key that cannot be a file here before any part is written.
         let mut found = container.find("")?;
         for name in self.parent_path(key).split_terminator('/') {
@@ -200,7 +220,7 @@ impl Tree {
 
     fn metadata_place(&self, key: &ObjectKey) -> (String, String) {
         let hash = self.hash(key);
-        (format!("{OWN}/metadata/{}", &hash[..2]), hash)
+        (format!("{METADATA}/{}", &hash[..2]), hash)
     }
 
     fn hash(&self, key: &ObjectKey) -> String {

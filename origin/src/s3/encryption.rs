@@ -6,7 +6,7 @@ const ALGORITHM: &str = "AWS_SERVER_SIDE_ENCRYPTION";
 const KEY: &str = "AWS_SSE_KMS_KEY_ID";
 
 /// An empty field leaves the choice to the bucket.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Encryption {
     algorithm: String,
     key: String,

@@ -12,6 +12,7 @@ mod list;
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
     Settings, Stored, Upload,
+    check::creates_once,
     cloud::{
         self, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted,
         unquoted,
@@ -25,7 +26,7 @@ use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use quarry_wire::object::{ORIGIN_TOKEN_BYTES_MAX, ObjectKey, OriginUrl};
 use reqsign_core::hash::base64_encode;
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 const VERSION: &str = "x-amz-meta-quarry-version";
 const CHECKSUM: &str = "x-amz-meta-quarry-crc32c";
@@ -37,19 +38,19 @@ const EMPTY: &str = "empty";
 /// A bucket with a retention period requires a checksum in each PUT.
 const EMPTY_MD5: &str = "1B2M2Y8AsgTpgAmY7PhCfg==";
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct S3 {
     /// The URL, for messages.
     name: String,
     prefix: String,
-    client: Client,
+    client: Arc<Client>,
     encryption: Encryption,
 }
 
 impl S3 {
     pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
         let (client, encryption) = (Client::new(url.container(), settings), Encryption::new(settings)?);
-        Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client, encryption })
+        Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Arc::new(client), encryption })
     }
 
     fn request(&self, method: Method, key: &str) -> Request {
@@ -179,6 +180,13 @@ impl Origin for S3 {
         Box::pin(async move {
             let id = self.create_upload(self.request(Method::POST, PROBE_NAME)).await?;
             self.abort_upload(PROBE_NAME, &id).await
+        })
+    }
+
+    fn check_create_once(&self) -> Reply<'_, bool> {
+        Box::pin(async move {
+            let hidden = Self { prefix: format!("{}.quarry/", self.prefix), ..self.clone() };
+            Ok(self.client.is_amazon().await || creates_once(&hidden).await?)
         })
     }
 

@@ -302,6 +302,7 @@ async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
 async fn the_check_passes_and_leaves_no_object(store: &Store) {
     let origin = &*store.open("check");
     passes_check(origin).await;
+    assert_eq!(origin.check_create_once().await, Ok(true));
     assert!(list(origin, "", "", 10).await.is_empty());
     assert_eq!(store.get("check/.quarry/probe"), None);
     assert_eq!(quarry_origin::check(origin, true).await.len(), 1);

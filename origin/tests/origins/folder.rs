@@ -1,8 +1,8 @@
 //! What only a folder can meet: links, collisions, its lock and its own files.
 
-use crate::fixture::{Object, Store, delete, head, key, later, list, now, open_with};
+use crate::fixture::{Object, Store, delete, head, key, later, list, now, open_with, passes_check, revision};
 use futures::{StreamExt as _, stream};
-use quarry_origin::{Change, FailureKind, OriginTime, Part, Settings};
+use quarry_origin::{Change, Expected, FailureKind, ListRequest, OriginTime, Part, Settings};
 use std::{
     fs::{self, File},
     os::unix::fs::{MetadataExt as _, symlink},
@@ -154,4 +154,62 @@ async fn a_stopped_writer_neither_blocks_the_upload_nor_changes_the_object() {
     resume.send(()).unwrap();
     assert!(writer.await.unwrap().is_err());
     assert_eq!((head(&*origin, "key").await, store.get("key")), (Some(stored), Some(b"bytes".into())));
+}
+
+fn settings(container: &Path) -> Settings {
+    Settings::with_environment(container.parent().map(Path::to_owned), [("", "")])
+}
+
+#[tokio::test]
+async fn a_folder_without_the_expected_identity_answers_no_request_and_stays_empty() {
+    let (_store, container) = store();
+    let settings = settings(&container);
+    let origin = &*open_with("folder://saved", &settings);
+    let identity = settings.inspect_folder("saved", true).unwrap().identity.unwrap();
+    settings.expect_folder("saved", Expected::Identity(identity));
+    settings.expect_folder("saved", Expected::Any);
+    let (stored, mut object) = (Object::new("old", "bytes").put(origin).await, Object::new("new", "bytes"));
+    let (receipts, end) = (object.stage(origin).await, later(origin).await);
+
+    let (away, old, upload) = (container.with_extension("away"), key("old"), &object.upload);
+    let failed = |change| if let Change::Failed(error) = change { Some(error) } else { None };
+    fs::rename(&container, &away).unwrap();
+    for strays in [0, 1] {
+        let errors = [
+            origin.head(&old).await.err(),
+            origin.read(&old, &stored.etag, 0..1).await.err(),
+            origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 1 }).await.err(),
+            origin.check_writable().await.err(),
+            origin.begin(upload).await.err(),
+            origin.staged(upload).await.err(),
+            origin.stage(upload, object.part(0)).await.err(),
+            origin.abort(upload).await.err(),
+            failed(origin.commit(upload, &receipts, end).await),
+            failed(origin.delete(&old, revision(&stored), end).await),
+            settings.inspect_folder("saved", true).err(),
+        ];
+        assert_eq!(errors.map(|error| error.map(|error| error.kind)), [Some(FailureKind::Unavailable); 11]);
+        assert_eq!(if container.exists() { files(&container).len() } else { 0 }, strays);
+        // The next round finds the folder of another cluster.
+        self::settings(&container).inspect_folder("saved", true).unwrap();
+    }
+    fs::remove_dir_all(&container).and_then(|()| fs::rename(&away, &container)).unwrap();
+    assert_eq!(object.commit(origin, &receipts).await, Change::Done);
+}
+
+#[tokio::test]
+async fn a_folder_gets_an_identity_unasked_only_where_it_has_uploads() {
+    let (store, container) = store();
+    let settings = settings(&container);
+    settings.expect_folder("saved", Expected::Nothing("in doubt".to_owned()));
+    let doubted = open_with("folder://saved", &settings).head(&key("key")).await;
+    assert!(doubted.unwrap_err().why.ends_with("in doubt"));
+
+    passes_check(&*store.open("")).await;
+    store.put("theirs", b"bytes");
+    assert_eq!(settings.inspect_folder("saved", false).unwrap().identity, None);
+    Object::new("key", "bytes").put(&*store.open("")).await;
+    let report = settings.inspect_folder("saved", false).unwrap();
+    assert!(report.has_uploads && report.identity.is_some());
+    assert_eq!(settings.inspect_folder("saved", true), Ok(report));
 }

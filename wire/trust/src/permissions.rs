@@ -90,6 +90,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Origins/CommitUpload", &[Meta]),
     ("/quarry.v1.Origins/AbortUpload", &[Meta]),
     ("/quarry.v1.Origins/DeleteOrigin", &[Meta]),
+    ("/quarry.v1.Origins/InspectFolders", &[Meta]),
+    ("/quarry.v1.Origins/CheckCreateOnce", &[Meta]),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),

@@ -37,7 +37,7 @@ use quarry_proto::{
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::{FeedNumber, NamespaceId, ShardId},
-    object::{ObjectKey, ObjectPolicy},
+    object::{ObjectKey, ObjectPolicy, UploadMode},
     units::LogTime,
 };
 use std::sync::Arc;
@@ -110,7 +110,30 @@ impl ObjectsService {
         let policies = self.groups.directory.read(|directory| {
             directory.object_policies().map(|(namespace, policy)| (namespace.0, policy.into())).collect()
         });
-        Ok(v1::DescribeObjectsReply { policies })
+        Ok(v1::DescribeObjectsReply { policies, folders: self.origins.expected_folders() })
+    }
+
+    /// Creates a namespace. The checks of its origin get half of the time, and its first upload finishes them.
+    async fn create(
+        &self,
+        request: v1::CreateObjectNamespaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateNamespaceReply, Refusal> {
+        let halfway = || Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        let policy = ObjectPolicy::try_from(required("policy", request.policy.clone())?)?;
+        if let Some(url) = policy.origin.filter(|_| policy.upload != UploadMode::Never) {
+            self.groups.directory.leads()?;
+            let checked = self.origins.check_new_store(&url, halfway()).await;
+            checked
+                .map_err(|error| Refusal::malformed("origin", "conditional writes, or upload mode never", error.why))?;
+        }
+        let reply = namespaces::create_objects(&self.groups, &self.upgrader, request, deadline).await?;
+        if let Some(namespace) = &reply.namespace
+            && let Err(error) = self.origins.identify(NamespaceId(namespace.id), halfway()).await
+        {
+            tracing::debug!(namespace = namespace.name, why = error.why, "folder origin not identified");
+        }
+        Ok(reply)
     }
 
     async fn grant(
@@ -150,7 +173,7 @@ impl Objects for ObjectsService {
         request: Request<v1::CreateObjectNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(namespaces::create_objects(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
+        self.gate.call(self.create(request.into_inner(), deadline)).await
     }
 
     async fn describe_objects(
@@ -243,6 +266,8 @@ impl Objects for ObjectsService {
         _: Request<v1::ObjectsStatusRequest>,
     ) -> Result<Response<v1::ObjectsStatusReply>, Status> {
         let shards = async { Ok(self.groups.shards.iter().filter_map(records::status).collect()) };
-        Ok(self.gate.call(shards).await?.map(|shards| v1::ObjectsStatusReply { shards }))
+        let (origin_problems, origin_warnings) = (self.origins.folder_problems(), self.origins.store_warnings());
+        let reply = |shards| v1::ObjectsStatusReply { shards, origin_problems, origin_warnings };
+        Ok(self.gate.call(shards).await?.map(reply))
     }
 }

@@ -31,6 +31,7 @@ pub use namespaces::{Namespace, Policy};
 use namespaces::{NamespaceEntry, NamespaceRefusal};
 pub use nodes::{Node, Standing};
 use nodes::{NodeRefusal, Numbered};
+use objects::OriginRecords;
 use quarry_wire::{
     certificate::{Certificate, Revocations},
     ids::{
@@ -159,6 +160,13 @@ pub enum DirectoryCommand {
     /// Raises the directory to state version 9, after which each shard's leader raises its shard. The leader proposes
     /// it only if every member reads that version.
     EnableCold,
+    /// Records the identity of a folder origin, unless it has one. The leader proposes it only in state version 9.
+    IdentifyFolder {
+        /// The folder's name.
+        name: String,
+        /// The text of its identity file.
+        identity: String,
+    },
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -189,6 +197,8 @@ pub enum DirectoryOutcome {
     Member(Result<Ordinal, MemberRefusal>),
     /// Result of `EnableCold`.
     Enabled,
+    /// Result of `IdentifyFolder`.
+    Identified,
 }
 
 /// The parameters that a cluster is created with.
@@ -290,6 +300,9 @@ pub struct Directory {
     /// Whether the state has version 9. A snapshot's version stores this field.
     #[serde(skip)]
     is_cold_enabled: bool,
+    /// Empty before state version 9. Snapshots store this field separately.
+    #[serde(skip)]
+    origins: OriginRecords,
 }
 
 impl Default for Directory {
@@ -301,7 +314,7 @@ impl Default for Directory {
 impl snapshot::Stored for Directory {
     type Durable = ();
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
-    type Cold = Option<Self::Objects>;
+    type Cold = (Option<Self::Objects>, OriginRecords);
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
@@ -312,11 +325,11 @@ impl snapshot::Stored for Directory {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled.then_some(&self.object_policies)
+        self.is_cold_enabled.then_some((&self.object_policies, &self.origins))
     }
 
-    fn cold_extended(self, object_policies: Self::Cold) -> Self {
-        Self { object_policies, is_cold_enabled: true, ..self }
+    fn cold_extended(self, (object_policies, origins): Self::Cold) -> Self {
+        Self { object_policies, origins, is_cold_enabled: true, ..self }
     }
 }
 
@@ -344,6 +357,7 @@ impl Directory {
             keyring: None,
             object_policies: None,
             is_cold_enabled: false,
+            origins: OriginRecords::default(),
         }
     }
 
@@ -385,8 +399,13 @@ impl Directory {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
             DirectoryCommand::EnableCold => {
+                self.origins.exempt_up_to.get_or_insert(self.namespace_last);
                 self.is_cold_enabled = true;
                 DirectoryOutcome::Enabled
+            }
+            DirectoryCommand::IdentifyFolder { name, identity } => {
+                self.identify_folder(name, identity);
+                DirectoryOutcome::Identified
             }
         }
     }

@@ -5,8 +5,39 @@
 use super::{Directory, Policy, namespaces::NamespaceRefusal};
 use crate::requests::RequestId;
 use quarry_wire::{grant::Class, ids::NamespaceId, object::ObjectPolicy};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// What state version 9 records about origins.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct OriginRecords {
+    /// The last namespace that is older than version 9.
+    pub(super) exempt_up_to: Option<NamespaceId>,
+    /// The identities of folder origins, by name. They never change.
+    folders: BTreeMap<String, String>,
+}
 
 impl Directory {
+    pub(super) fn identify_folder(&mut self, name: String, identity: String) {
+        // A snapshot of an older version would lose it.
+        if self.is_cold_enabled {
+            self.origins.folders.entry(name).or_insert(identity);
+        }
+    }
+
+    /// The recorded identity of the folder origin `name`.
+    #[must_use]
+    pub fn folder_identity(&self, name: &str) -> Option<&str> {
+        self.origins.folders.get(name).map(String::as_str)
+    }
+
+    /// Whether the namespace uploads only to a store that has passed a check of conditional writes. An older release
+    /// may have uploaded for the others.
+    #[must_use]
+    pub fn requires_create_once(&self, namespace: NamespaceId) -> bool {
+        self.origins.exempt_up_to.is_some_and(|last| namespace > last)
+    }
+
     pub(super) fn create_object_namespace(
         &mut self,
         request: RequestId,

@@ -38,8 +38,8 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage, and an upgrade that is not finished. They do not change
-    /// the state.
+    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, and an upgrade that
+    /// is not finished. They do not change the state.
     pub warnings: Vec<String>,
 }
 
@@ -67,7 +67,10 @@ impl Checkup {
             ObjectCounts::fetch(trust, metas.clone(), deadline),
         );
         match objects {
-            Ok(objects) => objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it)),
+            Ok(objects) => {
+                objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it));
+                checkup.warnings.extend(objects.origin_warnings);
+            }
             Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
         }
         let now_ms = SystemClock.wall_ms();

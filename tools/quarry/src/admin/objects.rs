@@ -7,7 +7,10 @@ use quarry_proto::v1::{self, objects_client::ObjectsClient};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::object::UploadState;
 use serde_json::{Map, Value, json};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tonic::Code;
 
 /// The states of objects that the cluster still has to upload.
@@ -18,6 +21,9 @@ const DUE: [UploadState; 3] = [UploadState::Pending, UploadState::Uploading, Upl
 pub struct ObjectCounts {
     /// In shard order. Only shards that can hold objects appear.
     shards: Vec<v1::ShardObjects>,
+    /// What any meta node reports about origins.
+    origin_problems: BTreeSet<String>,
+    pub(super) origin_warnings: BTreeSet<String>,
 }
 
 impl ObjectCounts {
@@ -44,6 +50,8 @@ impl ObjectCounts {
         if let Some(Err(error)) = answers.first().filter(|_| answers.iter().all(Result::is_err)) {
             return Err(error.clone());
         }
+        let origin_problems = answers.iter().flatten().flat_map(|reply| reply.origin_problems.clone()).collect();
+        let origin_warnings = answers.iter().flatten().flat_map(|reply| reply.origin_warnings.clone()).collect();
         let mut rows: Vec<_> = answers.into_iter().flatten().flat_map(|reply| reply.shards).collect();
         rows.sort_by_key(|row| row.applied);
         let mut shards = BTreeMap::<u32, v1::ShardObjects>::new();
@@ -55,7 +63,7 @@ impl ObjectCounts {
             }
             shards.insert(row.shard, row);
         }
-        Ok(Self { shards: shards.into_values().collect() })
+        Ok(Self { shards: shards.into_values().collect(), origin_problems, origin_warnings })
     }
 
     /// The findings that degrade a cluster, each with its remedy.
@@ -70,7 +78,7 @@ impl ObjectCounts {
             let (objects, _) = count(&self.shards, &[state]);
             (objects > 0).then(|| format!("{} in state {state}: {advice}", plural(objects, "object")))
         });
-        found.chain(self.refused_deletes()).collect()
+        self.origin_problems.iter().cloned().chain(found).chain(self.refused_deletes()).collect()
     }
 
     fn refused_deletes(&self) -> Option<String> {
@@ -151,7 +159,7 @@ mod tests {
         };
         let counts = states.iter().map(count).collect();
         let shard = v1::ShardObjects { shard: 1, applied, staged_bytes, counts, ..Default::default() };
-        v1::ObjectsStatusReply { shards: vec![shard] }
+        v1::ObjectsStatusReply { shards: vec![shard], ..Default::default() }
     }
 
     #[test]

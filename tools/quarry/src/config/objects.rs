@@ -87,6 +87,8 @@ pub struct ObjectsSection {
     /// How much longer a tombstone waits for an unanswered request, because an origin's clocks may differ.
     #[serde(deserialize_with = "span::deserialize")]
     pub clock_margin: Option<Duration>,
+    /// Whether to upload to S3 stores that ignore `If-None-Match`, where an upload can replace another writer's object.
+    pub allow_overwrites: Option<bool>,
 }
 
 impl Section for ObjectsSection {
@@ -112,6 +114,7 @@ impl From<ObjectsSection> for ObjectsConfig {
         config.unuploaded_percent = share.unwrap_or(config.unuploaded_percent);
         config.request_ttl = section.request_ttl.unwrap_or(config.request_ttl);
         config.clock_margin = section.clock_margin.unwrap_or(config.clock_margin);
+        config.allow_overwrites = section.allow_overwrites.unwrap_or(config.allow_overwrites);
         config
     }
 }

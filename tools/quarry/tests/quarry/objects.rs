@@ -317,6 +317,8 @@ async fn every_command_shows_the_states_of_objects() {
     fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();
     let check = saved.command("origin check folder://saved -o json").output().unwrap();
     assert!(code(&check) != 0 && text(&check.stdout).contains("no_container"), "{}", text(&check.stdout));
+    fs::create_dir(saved.path("cluster/origin")).unwrap();
+    saved.shows("doctor", ["folder://saved is not verified", "is not the origin's folder"]).await;
 }
 
 #[tokio::test]

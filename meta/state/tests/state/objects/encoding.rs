@@ -95,3 +95,21 @@ fn the_most_objects_of_one_call_fit_in_an_entry() {
     let entry = Entry { at: LogTime(u64::MAX), commands: vec![command] };
     assert_eq!(Entry::decode(&entry.encode().unwrap()), Ok(entry));
 }
+
+#[test]
+fn version_9_keeps_the_first_identity_of_a_folder_and_exempts_only_older_namespaces() {
+    let (mut bench, objects) = (DirectoryBench::new(1), ObjectPolicy::new(Some("folder://saved".parse().unwrap())));
+    let identify =
+        |identity: &str| DirectoryCommand::IdentifyFolder { name: "saved".into(), identity: identity.into() };
+    bench.apply(create(1, "old", &objects));
+    bench.apply(identify("early"));
+    assert!(bench.directory.folder_identity("saved").is_none());
+    assert!(!bench.directory.requires_create_once(NamespaceId(1)));
+    let enable = || DirectoryCommand::EnableCold;
+    for command in [enable(), create(2, "new", &objects), enable(), identify("first"), identify("second")] {
+        bench.apply(command);
+    }
+    let decoded = Directory::decode(&bench.directory.encode()).unwrap();
+    assert_eq!(decoded.folder_identity("saved"), Some("first"));
+    assert_eq!([1, 2].map(|id| decoded.requires_create_once(NamespaceId(id))), [false, true]);
+}

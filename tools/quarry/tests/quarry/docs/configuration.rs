@@ -69,6 +69,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("objects.unuploaded_share", format!("`{}`", objects.unuploaded_percent)),
         ("objects.request_ttl", span(objects.request_ttl)),
         ("objects.clock_margin", span(objects.clock_margin)),
+        ("objects.allow_overwrites", format!("`{}`", objects.allow_overwrites)),
         ("reads.leader_lease", format!("`{}`", ReadsConfig::default().leader_lease)),
     ])
 }

@@ -1,0 +1,202 @@
+//! Finds the S3 stores that ignore `If-None-Match`, where a commit replaces another writer's object.
+//!
+//! A namespace uploads only after its store has passed a check. One that is older than state version 9 keeps uploading,
+//! and health has a warning. The results are not replicated: a meta node checks each store once per start.
+
+use super::{
+    error::{Cause, OriginError},
+    origins::{CALL_TIMEOUT, Origins, has_uploads, is_unimplemented},
+};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_wire::{
+    ids::NamespaceId,
+    object::{OriginKind, OriginUrl},
+};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep_until, timeout_at},
+};
+
+/// Interval of the search for older namespaces that have uploaded.
+const POLL: Duration = Duration::from_secs(2);
+/// How long a refusal stands. Each check writes to the store.
+const REFUSED_FOR: Duration = Duration::from_secs(60);
+/// The interval of the checks that only lead to a warning, after a verdict and after an error.
+const WARNED_FOR: Duration = Duration::from_secs(3600);
+const FAILED_FOR: Duration = Duration::from_secs(60);
+const REMEDY: &str = "use another store, or set objects.allow_overwrites on the meta nodes to accept that";
+
+/// The checks of this meta node, by URL.
+pub(super) struct CreateOnce {
+    is_waived: bool,
+    checks: watch::Sender<BTreeMap<String, Check>>,
+    wake: Notify,
+}
+
+#[derive(Clone, Default)]
+struct Check {
+    phase: Phase,
+    /// The last verdict: whether the store refuses to create an object twice.
+    passed: Option<bool>,
+    /// When the last check ended, and its error. It has none and no verdict if all data nodes are too old.
+    ended: Option<(Instant, Option<OriginError>)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    Requested,
+    Running,
+}
+
+impl CreateOnce {
+    pub(super) fn new(is_waived: bool) -> Self {
+        Self { is_waived, checks: watch::Sender::default(), wake: Notify::new() }
+    }
+
+    /// Whether `url` needs no further check. Azure has the condition by definition, and a folder uses hard links.
+    fn is_settled(&self, url: &OriginUrl) -> bool {
+        self.is_waived || url.kind() != OriginKind::S3 || self.verdict(url) == Some(true)
+    }
+
+    fn verdict(&self, url: &OriginUrl) -> Option<bool> {
+        self.checks.borrow().get(&url.to_string())?.passed
+    }
+
+    /// Requests a check, unless the last one has ended more recently than the interval for its outcome.
+    fn request(&self, url: &OriginUrl, after_verdict: Duration, after_error: Duration) {
+        self.checks.send_modify(|checks| {
+            let check = checks.entry(url.to_string()).or_default();
+            let is_recent = check.ended.as_ref().is_some_and(|(at, error)| match (error, check.passed) {
+                (Some(error), _) => error.cause != Cause::Unreachable && at.elapsed() < after_error,
+                (None, Some(_)) => at.elapsed() < after_verdict,
+                (None, None) => false,
+            });
+            if check.phase == Phase::Idle && !is_recent {
+                check.phase = Phase::Requested;
+                self.wake.notify_one();
+            }
+        });
+    }
+
+    /// Waits until the store has passed a check.
+    pub(super) async fn require(&self, url: &OriginUrl, deadline: Instant) -> Result<(), OriginError> {
+        if self.is_settled(url) {
+            return Ok(());
+        }
+        self.request(url, REFUSED_FOR, Duration::ZERO);
+        let key = url.to_string();
+        let mut checks = self.checks.subscribe();
+        let ended = async { Some(checks.wait_for(|all| all[&key].phase == Phase::Idle).await.ok()?[&key].clone()) };
+        let check = timeout_at(deadline, ended).await.ok().flatten();
+        self.refuse_if_failed(url)?;
+        let Some(Check { ended: Some((_, error)), .. }) = check else {
+            return Err(OriginError::new(Cause::Unreachable, "the check of conditional writes is still running"));
+        };
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Fails if the store is known to replace objects.
+    pub(super) fn refuse_if_failed(&self, url: &OriginUrl) -> Result<(), OriginError> {
+        if self.verdict(url) != Some(false) {
+            return Ok(());
+        }
+        let why = format!("{url} ignores If-None-Match, so an upload could replace another writer's object: {REMEDY}");
+        Err(OriginError::new(Cause::Origin(Kind::Refused), why))
+    }
+}
+
+impl Origins {
+    /// Runs the requested checks until dropped. They outlive their callers, whose deadlines may be shorter.
+    pub(super) async fn check_stores(&self) {
+        let CreateOnce { checks, wake, .. } = &self.create_once;
+        let mut running = FuturesUnordered::new();
+        let mut poll_at = Instant::now();
+        loop {
+            if poll_at <= Instant::now() {
+                for (namespace, _, url) in self.exempt_namespaces() {
+                    if has_uploads(&self.groups, namespace) {
+                        self.create_once.request(&url, WARNED_FOR, FAILED_FOR);
+                    }
+                }
+                poll_at = Instant::now() + POLL;
+            }
+            checks.send_modify(|checks| {
+                for (url, check) in checks.iter_mut().filter(|(_, check)| check.phase == Phase::Requested) {
+                    check.phase = Phase::Running;
+                    running.push(self.check_store(url.clone()));
+                }
+            });
+            tokio::select! {
+                Some(()) = running.next() => {}
+                () = wake.notified() => {}
+                () = sleep_until(poll_at) => {}
+            }
+        }
+    }
+
+    /// One sentence for each namespace that uploads to a store which has failed its check.
+    pub(crate) fn store_warnings(&self) -> Vec<String> {
+        let failed = self.exempt_namespaces().into_iter().filter(|it| self.create_once.verdict(&it.2) == Some(false));
+        let risk = "which ignores If-None-Match, so an upload can replace another writer's object";
+        failed.map(|(_, name, url)| format!("namespace {name} uploads to {url}, {risk}: {REMEDY}")).collect()
+    }
+
+    /// The namespaces that upload although their store has passed no check. Only the directory's leader lists them.
+    fn exempt_namespaces(&self) -> Vec<(NamespaceId, String, OriginUrl)> {
+        if self.groups.directory.leads().is_err() {
+            return Vec::new();
+        }
+        let mut exempt: Vec<_> = self.groups.directory.read(|directory| {
+            let policies = directory.object_policies().filter(|(id, _)| !directory.requires_create_once(*id));
+            policies
+                .filter_map(|(id, policy)| Some((id, directory.namespace(id)?.name.clone(), policy.origin.clone()?)))
+                .collect()
+        });
+        exempt.retain(|(_, _, url)| !self.create_once.is_settled(url));
+        exempt
+    }
+
+    async fn check_store(&self, url: String) {
+        let result = self.probe(&url).await;
+        self.create_once.checks.send_modify(|checks| {
+            let check = checks.entry(url).or_default();
+            check.phase = Phase::Idle;
+            check.passed = result.as_ref().ok().copied().flatten().or(check.passed);
+            check.ended = Some((Instant::now(), result.err()));
+        });
+    }
+
+    /// Has one node after another check the store. Returns `None` if all run a release without this check.
+    async fn probe(&self, url: &str) -> Result<Option<bool>, OriginError> {
+        let mut failure = None;
+        let mut has_old_node = false;
+        for node in self.live_nodes() {
+            let message = v1::CheckCreateOnceRequest { origin: url.to_owned() };
+            let call = self.call(node, message, Instant::now() + CALL_TIMEOUT, |mut client, request| async move {
+                client.check_create_once(request).await
+            });
+            match call.await {
+                Ok(v1::CheckCreateOnceReply { failure: None, passed }) => return Ok(Some(passed)),
+                Ok(v1::CheckCreateOnceReply { failure: Some(next), .. }) => {
+                    // A refusal may come from one node's own credentials, so it needs a second opinion.
+                    let is_second = matches!(failure, Some(OriginError { cause: Cause::Origin(_), .. }));
+                    if is_second || next.kind() == Kind::Unavailable {
+                        return Err(next.into());
+                    }
+                    failure = Some(next.into());
+                }
+                Err(error) if is_unimplemented(&error) => has_old_node = true,
+                Err(error) => failure = failure.or_else(|| Some(OriginError::unreachable(node, &error))),
+            }
+        }
+        match failure {
+            Some(failure) => Err(failure),
+            None if has_old_node => Ok(None),
+            None => Err(OriginError::new(Cause::Unreachable, "no data node is available to contact the origin")),
+        }
+    }
+}
