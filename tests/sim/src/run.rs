@@ -82,6 +82,8 @@ pub enum Mutant {
     UnversionedBlocks,
     /// An uploader frees the pages when it sends the commit, without a HEAD that confirms the object.
     UnpinAtCommit,
+    /// A data node takes an empty mount point for the folder origin, and reports every key absent.
+    UnverifiedFolder,
     /// A delete ends as soon as the origin lacks the object, although a commit may still arrive.
     NoTombstone,
     /// A data node serves a cached reply of the origin that is older than a delete.
@@ -100,9 +102,12 @@ impl Mutant {
             Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::NoQuarantine | Self::UnmarkedVoter => {
                 Scenario::Cache
             }
-            Self::TrustAny409 | Self::UnversionedBlocks | Self::UnpinAtCommit | Self::NoTombstone | Self::StaleFill => {
-                Scenario::Objects
-            }
+            Self::TrustAny409
+            | Self::UnversionedBlocks
+            | Self::UnpinAtCommit
+            | Self::UnverifiedFolder
+            | Self::NoTombstone
+            | Self::StaleFill => Scenario::Objects,
             Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
             _ => Scenario::Journals,

@@ -124,7 +124,12 @@ impl AttemptIo for SimIo {
     }
 
     async fn head(&self) -> Result<(NodeId, v1::LookReply), OriginError> {
-        let (origin_ms, blob) = self.link.read(|origin| origin.head(&self.id.key)).await?;
+        let (origin_ms, blob) = match self.link.read(|origin| origin.head(&self.id.key)).await {
+            Err(RequestError::Unmounted) if self.is(Mutant::UnverifiedFolder) => {
+                (self.link.origin().head(&self.id.key).0, None)
+            }
+            reply => reply?,
+        };
         let version_id = blob.as_ref().map(|blob| blob.version_id.clone()).unwrap_or_default();
         let object = blob.map(|blob| v1::OriginObject {
             etag: blob.etag,
@@ -209,7 +214,7 @@ impl From<RequestError> for OriginError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::Denied => failure(Kind::Denied).into(),
-            RequestError::Unanswered => failure(Kind::Unavailable).into(),
+            RequestError::Unmounted | RequestError::Unanswered => failure(Kind::Unavailable).into(),
         }
     }
 }
@@ -218,6 +223,7 @@ impl From<RequestError> for ChangeResult {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::Denied => reply(Outcome::Failed, Some(Kind::Denied)),
+            RequestError::Unmounted => reply(Outcome::Failed, Some(Kind::Unavailable)),
             RequestError::Unanswered => reply(Outcome::Unanswered, Some(Kind::Unavailable)),
         }
     }

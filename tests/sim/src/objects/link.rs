@@ -1,8 +1,10 @@
 //! The way to the origin. A request can be refused, delayed, cut short, or take effect after its caller gave up.
+//! A folder is also unmounted from time to time.
 
 use super::{origin::Origin, pause};
 use crate::checks::Checks;
 use quarry_raft::sim;
+use quarry_wire::object::OriginKind;
 use std::{
     cell::{Cell, RefCell, RefMut},
     rc::Rc,
@@ -12,12 +14,16 @@ use tokio::task::spawn_local;
 
 /// The longest delay of a request whose caller gave up. It exceeds the life of a lease and the clock margin.
 const LATE_MS_MAX: u64 = 5_000;
+/// A folder is unmounted in the last second of each period of this many.
+const MOUNT_PERIOD_SECONDS: u64 = 7;
 
 /// Why a request has no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RequestError {
     /// The origin refused it.
     Denied,
+    /// The data node did not find the folder's identity, and did nothing.
+    Unmounted,
     /// It may have taken effect, or may still do so.
     Unanswered,
 }
@@ -52,6 +58,16 @@ impl Link {
         occurs
     }
 
+    fn is_unmounted(&self) -> bool {
+        let is_folder = self.origin().rules.kind == OriginKind::Folder;
+        let occurs =
+            self.is_faulty.get() && is_folder && (sim::now().as_secs() + 1).is_multiple_of(MOUNT_PERIOD_SECONDS);
+        if occurs {
+            self.checks.count("unmounted");
+        }
+        occurs
+    }
+
     /// Sends a request that only reads.
     pub(super) async fn read<R>(&self, request: impl FnOnce(&mut Origin) -> R) -> Result<R, RequestError> {
         self.deliver(request, 30).await
@@ -65,7 +81,9 @@ impl Link {
         let link = self.clone();
         spawn_local(async move {
             pause(200, LATE_MS_MAX).await;
-            request(&mut link.origin());
+            if !link.is_unmounted() {
+                request(&mut link.origin());
+            }
         });
         pause(50, 150).await;
         Err(RequestError::Unanswered)
@@ -73,6 +91,9 @@ impl Link {
 
     async fn deliver<R>(&self, request: impl FnOnce(&mut Origin) -> R, lost_per_mille: u64) -> Result<R, RequestError> {
         self.travel().await;
+        if self.is_unmounted() {
+            return Err(RequestError::Unmounted);
+        }
         if self.injects("denied", 15) {
             return Err(RequestError::Denied);
         }
