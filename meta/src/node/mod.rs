@@ -266,6 +266,7 @@ impl MetaNode {
             origins,
             journals,
             reservations: parking_lot::Mutex::default(),
+            #[expect(clippy::disallowed_methods, reason = "a reader must not be able to derive the secret")]
             mark_secret: rand::random(),
         };
         let control = ControlService::new(

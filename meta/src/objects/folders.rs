@@ -34,6 +34,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ROUNDS_MAX: usize = 4;
 
 type ByName<T> = BTreeMap<String, T>;
+type Waiter = oneshot::Sender<Result<(), OriginError>>;
 
 /// The folder origins as this meta node knows them.
 #[derive(Default)]
@@ -41,7 +42,7 @@ pub(super) struct Folders {
     /// The result of the last survey.
     surveyed: Mutex<ByName<Folder>>,
     /// The callers that need an identity for a folder.
-    waiting: Mutex<ByName<Vec<oneshot::Sender<Result<(), OriginError>>>>>,
+    waiting: Mutex<ByName<Vec<Waiter>>>,
     wake: Notify,
 }
 

@@ -36,7 +36,13 @@ enum KeyCheck {
     /// The shard does not know the key, and the origin is unavailable. The upload will find any clash.
     Unanswered,
     /// The call ends without a new session.
-    Reply(Opened),
+    Reply(Box<Opened>),
+}
+
+impl KeyCheck {
+    fn reply(outcome: Opened) -> Self {
+        Self::Reply(Box::new(outcome))
+    }
 }
 
 impl ObjectsService {
@@ -57,7 +63,7 @@ impl ObjectsService {
             KeyCheck::Unanswered => true,
             KeyCheck::Reply(outcome) => {
                 let applied_ms = shard.hosted.read(Shard::log_time).0;
-                return Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms, unchecked: false });
+                return Ok(v1::OpenObjectReply { outcome: Some(*outcome), applied_ms, unchecked: false });
             }
         };
         // The outage or a conflict may outlast any hold, and the journals have the only copy until the upload.
@@ -97,10 +103,10 @@ impl ObjectsService {
             None => state.session_end(object).map(|end| Opened::TtlMs(millis(end.since(now)))),
         };
         if let Some(outcome) = shard.hosted.read_linearized(deadline, read).await? {
-            return Ok(KeyCheck::Reply(outcome));
+            return Ok(KeyCheck::reply(outcome));
         }
         match self.origins.head(object, true, reply_deadline(deadline)).await {
-            Ok((_, reply)) => Ok(reply.object.map_or(KeyCheck::Passed, |it| KeyCheck::Reply(Opened::InOrigin(it)))),
+            Ok((_, reply)) => Ok(reply.object.map_or(KeyCheck::Passed, |it| KeyCheck::reply(Opened::InOrigin(it)))),
             Err(failure) if failure.cause == Cause::Origin(Kind::Unavailable) && !needs_check => {
                 Ok(KeyCheck::Unanswered)
             }
@@ -197,7 +203,7 @@ impl ObjectsService {
 /// Ends an open whose HEAD has failed.
 fn not_checked(OriginError { cause, why }: OriginError) -> Result<KeyCheck, Refusal> {
     match cause {
-        Cause::Origin(kind) => Ok(KeyCheck::Reply(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why }))),
+        Cause::Origin(kind) => Ok(KeyCheck::reply(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why }))),
         _ => Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY)),
     }
 }

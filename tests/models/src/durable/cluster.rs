@@ -237,7 +237,7 @@ impl Cluster {
             NodeAction::CutPower => *node = node.without_power(),
             NodeAction::LoseDisk => (*node, self.unmounted) = (Node::wiped(), self.unmounted - Set::of(at)),
             NodeAction::Unmount => (*node, self.unmounted) = (node.without_power(), self.unmounted | Set::of(at)),
-            NodeAction::Mount => _ = self.unmounted.take(at)?,
+            NodeAction::Mount => self.unmounted.take(at)?,
             NodeAction::DeclareDead => {
                 node.unregistered = true;
                 self.raise_incarnation(scenario, at, Phase::Down);

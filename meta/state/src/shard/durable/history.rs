@@ -160,7 +160,7 @@ impl Shard {
 
     fn begin_branch(&mut self, id: u64) {
         let skip = SKIP_MIN + id % SKIP_SPREAD;
-        let Some(skipped_to) = self.plan_branch(id).and(self.sequence_last.checked_add(skip)) else { return };
+        let Some(skipped_to) = self.plan_branch(id).and_then(|_| self.sequence_last.checked_add(skip)) else { return };
         let history = &mut self.history;
         if history.root.is_none() {
             history.root = Some(id);

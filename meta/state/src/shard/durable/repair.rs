@@ -77,7 +77,7 @@ impl Shard {
         });
         let room_for = |spread: &Spread| {
             let others = room.iter().filter(|(node, _)| spread.copies.iter().all(|copy| copy.0 != **node));
-            self.copies_if_due(spread, limits).and(others.map(|(_, free)| *free).max())
+            self.copies_if_due(spread, limits).and_then(|_| others.map(|(_, free)| *free).max())
         };
         let catalog = &self.durable.catalog;
         let due: BTreeMap<&Spread, u64> = catalog.spreads().filter_map(|(it, _)| Some((it, room_for(it)?))).collect();
