@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 /// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1_000;
 
-const UPGRADE_UNFINISHED: &str = "the upgrade is not finished, so a full cache takes stores slowly: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade";
+const UPGRADE_UNFINISHED: &str = "the upgrade is not finished, so a full cache takes stores slowly and rolled-back meta folders go unnoticed: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade";
 
 /// A data node as the directory knows it, and its own reply.
 type DataReply = (v1::DataNodeStatus, Result<v1::NodeStatusReply, CallError>);
@@ -41,6 +41,9 @@ pub struct Checkup {
     /// Journals that are slow, nearly full or have found damage, origins without conditional writes, and an upgrade that
     /// is not finished. They do not change the state.
     pub warnings: Vec<String>,
+    /// What each warning is about.
+    #[serde(skip)]
+    topics: Vec<&'static str>,
 }
 
 impl Checkup {
@@ -57,9 +60,9 @@ impl Checkup {
         let leader = leader_of(metas.iter().map(|(_, reply)| *reply), DIRECTORY);
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
-        checkup.warnings = durable::warnings(data_nodes);
+        checkup.warn("journal", durable::warnings(data_nodes));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
-            checkup.warnings.push(UPGRADE_UNFINISHED.to_owned());
+            checkup.warn("upgrade", [UPGRADE_UNFINISHED.to_owned()]);
         }
         let (data_nodes, verdicts, objects) = tokio::join!(
             call_data_nodes(trust, data_nodes, deadline),
@@ -69,7 +72,7 @@ impl Checkup {
         match objects {
             Ok(objects) => {
                 objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it));
-                checkup.warnings.extend(objects.origin_warnings);
+                checkup.warn("origin", objects.origin_warnings);
             }
             Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
         }
@@ -83,8 +86,18 @@ impl Checkup {
         checkup
     }
 
+    /// The warnings, each after its topic: `journal`, `origin` or `upgrade`.
+    pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
+        self.topics.iter().copied().zip(&self.warnings)
+    }
+
     const fn new(health: Health) -> Self {
-        Self { health, expiring: Vec::new(), unchecked: Vec::new(), warnings: Vec::new() }
+        Self { health, expiring: Vec::new(), unchecked: Vec::new(), warnings: Vec::new(), topics: Vec::new() }
+    }
+
+    fn warn(&mut self, topic: &'static str, warnings: impl IntoIterator<Item = String>) {
+        self.warnings.extend(warnings);
+        self.topics.resize(self.warnings.len(), topic);
     }
 
     fn credentials(&mut self, now_ms: u64, owner: &str, status: Option<&v1::CredentialsStatus>) {

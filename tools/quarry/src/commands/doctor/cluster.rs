@@ -61,8 +61,8 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
     }
     let checkup = Checkup::run(&trust, &metas, &answers, timeout).await;
     findings.extend(checkup.expiring.iter().map(|found| Finding::warn(CREDENTIALS, found, RENEW)));
-    let remedy = "follow that advice, then check the journal with raft-admin node list";
-    findings.extend(checkup.warnings.iter().map(|found| Finding::warn("journal", found, remedy)));
+    let remedy = "follow that advice, then check with raft-admin health";
+    findings.extend(checkup.warnings_by_topic().map(|(topic, found)| Finding::warn(topic, found, remedy)));
     findings.push(of_health(&checkup.health));
 }
 
