@@ -82,19 +82,23 @@ impl CreateOnce {
         });
     }
 
-    /// Waits until the store has passed a check.
+    /// Waits until the store has passed a check. A check that outlasts `deadline` counts as an outage of the store.
     pub(super) async fn require(&self, url: &OriginUrl, deadline: Instant) -> Result<(), OriginError> {
         if self.is_settled(url) {
             return Ok(());
         }
+        let called = Instant::now();
         self.request(url, REFUSED_FOR, Duration::ZERO);
         let key = url.to_string();
         let mut checks = self.checks.subscribe();
-        let ended = async { Some(checks.wait_for(|all| all[&key].phase == Phase::Idle).await.ok()?[&key].clone()) };
+        // Another caller may request the next check before this one sees the end of the last.
+        let has_ended = |it: &Check| it.phase == Phase::Idle || it.ended.as_ref().is_some_and(|(at, _)| *at > called);
+        let ended = async { Some(checks.wait_for(|all| has_ended(&all[&key])).await.ok()?[&key].clone()) };
         let check = timeout_at(deadline, ended).await.ok().flatten();
         self.refuse_if_failed(url)?;
         let Some(Check { ended: Some((_, error)), .. }) = check else {
-            return Err(OriginError::new(Cause::Unreachable, "the check of conditional writes is still running"));
+            let why = format!("{url} has not answered the check of conditional writes yet");
+            return Err(OriginError::new(Cause::Origin(Kind::Unavailable), why));
         };
         error.map_or(Ok(()), Err)
     }

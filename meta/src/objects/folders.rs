@@ -49,8 +49,14 @@ pub(super) struct Folders {
 impl Folders {
     /// Whether the node checks the folder's identity, and found no fault in the last survey.
     pub(super) fn is_checked_by(&self, name: &str, node: NodeId) -> bool {
-        let surveyed = self.surveyed.lock();
-        matches!(surveyed.get(name).and_then(|folder| folder.reports.get(&node)), Some(Report::Found { .. }))
+        self.surveyed.lock().get(name).is_some_and(|folder| folder.is_verified_by(node))
+    }
+
+    /// Applies [`Folder::select`] to the last survey.
+    pub(super) fn select(&self, name: &str, nodes: &mut Vec<NodeId>) {
+        if let Some(folder) = self.surveyed.lock().get(name) {
+            folder.select(nodes);
+        }
     }
 }
 

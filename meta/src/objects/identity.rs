@@ -73,6 +73,27 @@ impl Folder {
         Err(OriginError::new(Cause::Origin(Kind::Unavailable), format!("folder://{name} is not verified: {why}")))
     }
 
+    /// Whether the node has found the folder's identity, and so checks it in every request.
+    pub(super) fn is_verified_by(&self, node: NodeId) -> bool {
+        self.found().any(|(finder, identity, _)| finder == node && self.identity.as_deref() == Some(identity))
+    }
+
+    /// Keeps those of `nodes` that may answer for the folder, the verified ones first.
+    ///
+    /// A node of an older release takes an empty mount point for the folder. It is used only while no node checks.
+    pub(super) fn select(&self, nodes: &mut Vec<NodeId>) {
+        let checks = |node: &NodeId| match self.reports.get(node) {
+            Some(Report::Found { .. }) => true,
+            // After any other failure, the node may have no `origin.folder` at all.
+            Some(Report::Failed(failure)) => failure.cause == Cause::Origin(Kind::Unavailable),
+            Some(Report::Unchecked) | None => false,
+        };
+        if nodes.iter().any(checks) {
+            nodes.retain(checks);
+        }
+        nodes.sort_by_key(|node| !self.is_verified_by(*node));
+    }
+
     /// Whether the pages of uploaded objects may be evicted.
     pub(super) fn allows_eviction(&self) -> bool {
         !self.reports.is_empty() && self.problem().is_none()
@@ -155,6 +176,19 @@ mod tests {
             assert!(lost.identity.is_none() && lost.creators().is_empty() && !lost.allows_eviction());
             assert!(lost.admit("f").is_err() && !lost.expected("f").doubt.is_empty());
         }
+    }
+
+    #[test]
+    fn a_node_of_an_older_release_is_used_only_while_no_node_checks_the_folder() {
+        let selected = |reports: &[&str]| {
+            let mut nodes = (1..=3).map(NodeId).collect();
+            folder(true, reports).select(&mut nodes);
+            nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
+        };
+        assert_eq!(selected(&["old", "failed", "a+"]), [3, 2]);
+        assert_eq!(selected(&["", "a+"]), [2, 1]);
+        assert_eq!(selected(&["old", "failed"]), [2]);
+        assert_eq!(selected(&["old", "old"]), [1, 2, 3]);
     }
 
     #[test]

@@ -203,7 +203,7 @@ impl Origins {
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
         nodes.rotate_left(first);
         if let Some(url) = self.folder_of(namespace) {
-            nodes.sort_by_cached_key(|node| !self.folders.is_checked_by(url.container(), *node));
+            self.folders.select(url.container(), &mut nodes);
         }
         let mut nodes = nodes.into_iter();
         let mut calls = FuturesUnordered::new();

@@ -21,7 +21,7 @@ use quarry_wire::{
     object::{Checksum, Layout, ObjectKey, PAGE_PAYLOAD_BYTES},
     version::{HybridClock, Version},
 };
-use std::{fs, sync::Arc};
+use std::{fs, sync::Arc, time::Duration};
 
 const PAGE_SLOT: u32 = 4 << 20;
 
@@ -54,6 +54,22 @@ impl Fixture {
         cluster.bootstrap().await;
         let writer = Writer::new(&create(&cluster, "saved", quota_bytes).await.unwrap().namespace.unwrap());
         let store = Arc::default();
+        let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
+        Self { cluster, node, writer, store }
+    }
+
+    /// One meta node, and a namespace with this origin, which `store` plays.
+    async fn with_origin(url: &str, store: Store) -> Self {
+        let cluster = Cluster::blank_of(1, 1, |config| {
+            (config.call_deadline, config.node_silence) = (Duration::from_secs(2), Duration::from_secs(600));
+        })
+        .await;
+        cluster.bootstrap().await;
+        let mut request = create_request(&cluster, "saved", 0).await;
+        url.clone_into(&mut request.policy.as_mut().unwrap().origin);
+        let create = async |node: &Node| node.objects().create_object_namespace(request.clone()).await;
+        let writer = Writer::new(&cluster.call_leader(create).await.unwrap().namespace.unwrap());
+        let store = Arc::new(Mutex::new(store));
         let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
         Self { cluster, node, writer, store }
     }
@@ -491,4 +507,39 @@ async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional
     assert!(warning.await.starts_with("namespace saved uploads to s3://saved, which ignores If-None-Match"));
     fixture.put("second", 1, UploadMode::Auto).await;
     fixture.wait_uploaded("second").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_put_outlasts_a_store_that_does_not_answer_its_check_but_is_not_uploaded_unchecked() {
+    let fixture = Fixture::with_origin("s3://saved", Store { delays_checks: true, ..Store::default() }).await;
+    fixture.put("a", 0, UploadMode::Auto).await;
+    fixture.store.lock().delays_checks = false;
+    let info = fixture.wait_for("a", |info| info.state() == UploadState::Failed).await;
+    assert!(info.detail.contains("ignores If-None-Match"), "{info:?}");
+    assert_eq!(fixture.store.lock().begun, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_of_an_older_release_does_not_answer_for_a_folder_that_a_newer_one_misses() {
+    let fixture = Fixture::with_origin("folder://saved", Store { identity: Some("a"), ..Store::default() }).await;
+    fixture.put("deleted", 0, UploadMode::Auto).await;
+    fixture.wait_uploaded("deleted").await;
+    fixture.store.lock().failure = Some(Kind::Unavailable);
+    let mount_point = Arc::default();
+    let _older = Journaled::join_with(&fixture.cluster, 102, 1 << 30, origin::service(&mount_point)).await;
+    let status = async |node: &Node| node.objects().objects_status(v1::ObjectsStatusRequest {}).await;
+    until("the mismatch", async || fixture.cluster.call_leader(status).await.ok()?.origin_problems.pop()).await;
+
+    // The nodes take turns, so one of two HEADs would reach the older node.
+    for key in ["first", "second"] {
+        fixture.put(key, 0, UploadMode::Auto).await;
+    }
+    fixture.delete("deleted").await;
+    fixture.wait_for("deleted", |info| info.deleted && info.detail.contains("UNAVAILABLE")).await;
+    assert_eq!(mount_point.lock().heads, 0);
+
+    fixture.store.lock().failure = None;
+    fixture.delete("deleted").await;
+    fixture.wait_gone("deleted").await;
+    assert!(!fixture.store.lock().objects.contains_key(&b"deleted"[..]));
 }

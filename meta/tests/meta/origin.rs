@@ -9,8 +9,10 @@ use quarry_proto::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
-use tonic::{Request, Response, service::Routes};
+use tokio::time::sleep;
+use tonic::{Request, Response, Status, service::Routes};
 
 /// An origin that all fake data nodes share.
 #[derive(Default)]
@@ -25,8 +27,12 @@ pub(crate) struct Store {
     /// Whether the last call to stage a part was urgent.
     pub(crate) urgent: Option<bool>,
     pub(crate) heads: u32,
-    /// Fails every HEAD.
+    /// Fails every HEAD, and every inspection of a folder.
     pub(crate) failure: Option<Kind>,
+    /// Its identity as a folder. Without one, the node is of a release that inspects no folders.
+    pub(crate) identity: Option<&'static str>,
+    /// The check of conditional writes gets no answer while this is set.
+    pub(crate) delays_checks: bool,
     /// Parts from this number on get backpressure.
     pub(crate) parts_allowed: Option<u32>,
     /// Commits get no answer, and land only through [`Store::commit`].
@@ -69,7 +75,18 @@ impl Origins for Gateway {
         Ok(Response::new(v1::LookReply { failure, object, origin_ms: store.now_ms, version_id: String::new() }))
     }
 
+    async fn inspect_folders(&self, request: Request<v1::InspectFoldersRequest>) -> Reply<v1::InspectFoldersReply> {
+        let store = self.0.lock();
+        let identity = store.identity.ok_or_else(|| Status::unimplemented("InspectFolders"))?.to_owned();
+        let report =
+            v1::inspect_folders_reply::Report { failure: store.failure.map(failure), identity, has_uploads: false };
+        Ok(Response::new(v1::InspectFoldersReply { reports: vec![report; request.get_ref().folders.len()] }))
+    }
+
     async fn check_create_once(&self, _: Request<v1::CheckCreateOnceRequest>) -> Reply<v1::CheckCreateOnceReply> {
+        while self.0.lock().delays_checks {
+            sleep(Duration::from_millis(20)).await;
+        }
         Ok(Response::new(v1::CheckCreateOnceReply { failure: None, passed: false }))
     }
 
