@@ -106,6 +106,16 @@ async fn an_operator_adds_removes_and_replaces_meta_nodes_while_a_client_writes(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_replaces_the_only_meta_node() {
+    let mut cluster = TestCluster::start_small(1, 64 << 20).await;
+    let (_, at) = cluster.add_meta().unwrap();
+    let done = cluster.change_members(&["member", "replace", "1", "2", &at.to_string()]).await;
+    assert_eq!(done["state"], "done");
+    eventually(TIMEOUT, "only the second votes", async || (members(&cluster, "voter").await == [2]).then_some(()))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_drains_decommissions_and_forgets_a_data_node() {
     let mut cluster = TestCluster::start_small(3, 64 << 20).await;
     let client = cluster.client().await;

@@ -134,8 +134,12 @@ pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
                 (None, _) => Step::AddLearner { node: new, address: address.clone() },
                 (Some(true), None) if view.settled => Step::Done,
                 (Some(true), Some(false)) if view.settled => removal_step(old, view),
+                // The only voter needs a successor before it can transfer the leadership.
+                (Some(false), _) if voters_with(view.members, None, Some(old)).is_empty() => {
+                    promotion_step(new, false, [old, new].into(), view)
+                }
                 (Some(_), _) if view.leader == Some(old) => Step::TransferLeadership,
-                (Some(false), _) if !view.may_leave => Step::Wait(Wait::Shards),
+                (Some(_), _) if !view.may_leave => Step::Wait(Wait::Shards),
                 (Some(voter), _) => promotion_step(new, voter, voters_with(view.members, Some(new), Some(old)), view),
             }
         }
@@ -480,6 +484,22 @@ mod tests {
     }
 
     #[test]
+    fn the_only_voter_promotes_its_successor_and_leaves_the_directory_last() {
+        let (mut group, change) = (Group::of(&[1], &[2]), replace(1, 2));
+        assert_eq!(group.next(&change, None, true), Step::Wait(Wait::Behind { node: RaftNodeId(2), lag: None }));
+        for (may_leave, step) in [
+            (false, Step::SetVoters([RaftNodeId(1), RaftNodeId(2)].into())),
+            (false, Step::TransferLeadership),
+            (false, Step::Wait(Wait::Shards)),
+            (true, Step::SetVoters([RaftNodeId(2)].into())),
+            (true, Step::Done),
+        ] {
+            assert_eq!(group.next(&change, Some(0), may_leave), step);
+            group.execute(&step, false);
+        }
+    }
+
+    #[test]
     fn retired_members_are_removed_except_the_last_voter() {
         let stray = |group: &Group| {
             let leader = Some(RaftNodeId(group.leader));
@@ -507,17 +527,21 @@ mod tests {
         #[test]
         fn an_interrupted_change_always_completes(
             halves in proptest::collection::vec(any::<bool>(), 12),
-            kind in 0..4,
+            kind in 0..5,
             leader in 0..3_usize,
             begun in 0..3,
         ) {
             let mut group = Group::of(&[1, 2, 3], if kind == 1 || begun == 1 { &[4] } else { &[] });
             group.leader = [1, 2, 3][leader];
+            if kind == 4 {
+                group = Group::of(&[1], if begun == 1 { &[4] } else { &[] });
+            }
             let (change, expected): (_, &[u64]) = match kind {
                 0 => (add(4), &[1, 2, 3]),
                 1 => (promote(4), &[1, 2, 3, 4]),
                 2 => (remove(2), &[1, 3]),
-                _ => (replace(2, 4), &[1, 3, 4]),
+                3 => (replace(2, 4), &[1, 3, 4]),
+                _ => (replace(1, 4), &[4]),
             };
             let mut taken = 0;
             loop {
