@@ -340,6 +340,7 @@ async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
         saved.refuses(&copy(second), 4, cause);
         assert_eq!(saved.rows(&copy(first), 0)[0]["already_there"], true);
     }
+    saved.refuses("cp file quarry://saved/4 --content-type a/c", 4, "also deletes it from the origin");
     saved.refuses("ls quarry://saved/", 2, "not a URL");
 }
 

@@ -20,18 +20,18 @@ impl Requested {
         let upload = self.upload.unwrap_or(policy.upload);
         let holds = self.hold.or(policy.hold).is_some();
         if self.content_type.is_some() && self.content_type != found.content_type {
-            return Some("with another content type: delete it first");
+            return Some("with another content type");
         }
         match found.state {
             // Holds and copies do not decide whether an object survives once the origin has it.
             None | Some(UploadState::Uploaded) => None,
-            Some(UploadState::Never) if upload != UploadMode::Never => Some("is never uploaded: delete it first"),
+            Some(UploadState::Never) if upload != UploadMode::Never => Some("is never uploaded"),
             Some(UploadState::Manual) if upload == UploadMode::Auto && !persists => Some("waits for a persist"),
             // A put that the origin could not check gets no hold, so the same command may have stored this object.
             Some(state) if found.hold_left.is_some() != holds && (!holds || state == UploadState::Never) => {
-                Some("with another hold: delete it first")
+                Some("with another hold")
             }
-            _ if found.copies < copies => Some("with fewer copies: delete it first"),
+            _ if found.copies < copies => Some("with fewer copies"),
             _ => None,
         }
     }
