@@ -62,18 +62,19 @@ impl Positions {
 
     /// Writes the file after each change, until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut is_failing = false;
+        let mut last_error = None;
         loop {
             self.changed.notified().await;
             let (path, bytes) = (self.path.clone(), encode(&self.held.lock()));
             let Ok(written) = spawn_blocking(move || disk::replace_lazily(&path, &bytes)).await else { return };
-            if let Err(error) = &written {
-                if !is_failing {
-                    tracing::warn!(%error, "history positions not written, retrying");
+            let failure = written.err().map(|error| error.to_string());
+            if let Some(error) = &failure {
+                if failure != last_error {
+                    tracing::warn!(error, "history positions not written, retrying");
                 }
                 self.changed.notify_one();
             }
-            is_failing = written.is_err();
+            last_error = failure;
             sleep(WRITE_PAUSE).await;
         }
     }

@@ -167,7 +167,7 @@ impl Reporter {
     /// Carries out the steps of one dialogue until the session ends.
     async fn drive(&self, session: &Session, dialogue: &SharedDialogue) {
         let SharedDialogue { shard, state, wake, stepped } = dialogue;
-        let mut is_failing = false;
+        let mut last_error = None;
         while !session.ended.is_cancelled() {
             let step = state.lock().step(self.store.now(), &self.journal);
             stepped.notify_waiters();
@@ -175,10 +175,12 @@ impl Reporter {
                 Step::Report(report) => {
                     let reply = session.ended.run_until_cancelled(self.send(session, *shard, &report));
                     let Some(reply) = reply.await else { return };
-                    if let (Err(error), false) = (&reply, is_failing) {
+                    if let Err(error) = &reply
+                        && last_error.as_ref() != Some(error)
+                    {
                         tracing::warn!(shard = shard.0, error, "page report failed, retrying");
                     }
-                    is_failing = reply.is_err();
+                    last_error = reply.as_ref().err().cloned();
                     match reply {
                         Ok(reply) => state.lock().answered(self.store.now(), *report, reply),
                         Err(_) => state.lock().unanswered(self.store.now()),

@@ -85,6 +85,8 @@ pub(crate) struct State {
     /// Pages whose damage is not on disk yet.
     pub(crate) unrecorded: BTreeSet<PageName>,
     pub(crate) failure: Option<String>,
+    /// The read failures that were logged.
+    pub(crate) read_failures: BTreeSet<String>,
     pub(crate) latency: Latency,
     pub(crate) reserved: Ledger,
     pub(crate) usable_bytes: u64,
@@ -186,13 +188,24 @@ impl Contents {
                 Err(error) if is_data_loss(&error) && (!is_repeat || self.entry(name).as_ref() != Some(&entry)) => {}
                 Err(error) => {
                     if is_data_loss(&error) {
-                        self.state.lock().failure.get_or_insert_with(|| format!("cannot read {file}: {error}"));
+                        self.record_read_failure(&format!("cannot read {file}: {error}"));
                     }
                     return Err(JournalError::io("read", &file)(error));
                 }
             }
         }
         Ok(None)
+    }
+
+    /// Fails the journal. The status keeps the first reason, and the log gets each one once.
+    fn record_read_failure(&self, reason: &str) {
+        let mut state = self.state.lock();
+        let is_new = state.read_failures.insert(reason.to_owned());
+        state.failure.get_or_insert_with(|| reason.to_owned());
+        drop(state);
+        if is_new {
+            error!(reason, "journal read failed");
+        }
     }
 
     /// Verifies the pages after `after` until it has read `bytes`, and at least one page. Blocks on the disk.
