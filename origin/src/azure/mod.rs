@@ -9,9 +9,9 @@ mod list;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
-    Settings, Stored, Upload,
+    Settings, Upload,
     cloud::{self, Delivery, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
-    common::{CheckedPart, crc_text, random, uploaded_as, version_text},
+    common::{CheckedPart, crc_text, random, version_text},
 };
 use bytes::Bytes;
 use client::Client;
@@ -52,13 +52,7 @@ impl Azure {
             return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
         }
         let reply = reply.success(&self.name)?;
-        let object = Stored {
-            etag: reply.etag()?,
-            version_id: None,
-            length: reply.object_length()?,
-            content_type: reply.content_type(),
-            uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
-        };
+        let object = reply.stored(VERSION, CHECKSUM)?;
         let is_stub = object.length == 0 && reply.header("x-ms-meta-hdi_isfolder") == "true";
         let is_directory = is_stub || reply.header("x-ms-resource-type") == "directory";
         Ok(Lookup {

@@ -2,7 +2,7 @@
 //! which can repeat a signature or a token.
 
 use super::{Element, SKEW_MAX, Skew, malformed, transport::causes, unquoted};
-use crate::{Change, FailureKind, OriginError, OriginTime};
+use crate::{Change, FailureKind, OriginError, OriginTime, Stored, common::uploaded_as};
 use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response::Parts};
 use http_body_util::BodyExt as _;
@@ -67,13 +67,24 @@ impl Response {
         (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&etag.len()).then(|| etag.to_owned()).ok_or_else(|| malformed("ETag"))
     }
 
+    /// The object that the headers describe. `version` and `checksum` name the headers of Quarry's metadata.
+    pub(crate) fn stored(&self, version: &str, checksum: &str) -> Result<Stored, OriginError> {
+        Ok(Stored {
+            etag: self.etag()?,
+            version_id: None,
+            length: self.object_length()?,
+            content_type: self.content_type(),
+            uploaded_as: uploaded_as(self.header(version), self.header(checksum)),
+        })
+    }
+
     /// Empty if another program stored one that Quarry cannot pass on.
-    pub(crate) fn content_type(&self) -> String {
+    fn content_type(&self) -> String {
         Some(self.header("content-type")).filter(|text| is_content_type(text)).unwrap_or_default().to_owned()
     }
 
     /// The length of the whole object.
-    pub(crate) fn object_length(&self) -> Result<u64, OriginError> {
+    fn object_length(&self) -> Result<u64, OriginError> {
         let total = self.header("content-range").rsplit_once('/').map(|(_, total)| total);
         total.unwrap_or_else(|| self.header("content-length")).parse().map_err(|_| malformed("length"))
     }

@@ -11,13 +11,13 @@ mod list;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
-    Settings, Stored, Upload,
+    Settings, Upload,
     check::creates_once,
     cloud::{
         self, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted,
         unquoted,
     },
-    common::{CheckedPart, crc_text, uploaded_as, version_text},
+    common::{CheckedPart, crc_text, version_text},
 };
 use bytes::Bytes;
 use client::Client;
@@ -89,13 +89,7 @@ impl S3 {
             return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
         }
         let mut reply = reply.success(&self.name)?;
-        let object = Stored {
-            etag: reply.etag()?,
-            version_id: None,
-            length: reply.object_length()?,
-            content_type: reply.content_type(),
-            uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
-        };
+        let object = reply.stored(VERSION, CHECKSUM)?;
         if reply.status() == StatusCode::PARTIAL_CONTENT {
             // Reading the byte keeps the connection open.
             reply.bytes().await?;
