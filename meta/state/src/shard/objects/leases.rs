@@ -56,7 +56,7 @@ pub struct LeaseId(pub(super) u64);
 
 /// The condition that stops a request before its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-enum Fence {
+enum Precondition {
     /// A commit of the current upload. S3 does not promise that the abort stops it.
     Abort,
     /// A commit of a replaced upload. Its ID is forgotten, so it cannot be aborted.
@@ -67,25 +67,25 @@ enum Fence {
     VersionId,
 }
 
-impl Fence {
+impl Precondition {
     const fn holds(self, kind: OriginKind) -> bool {
         matches!((self, kind), (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Lease {
+struct RequestLease {
     /// `None` once it can no longer be returned.
     id: Option<LeaseId>,
-    fence: Fence,
+    precondition: Precondition,
     not_after_ms: u64,
 }
 
 /// The leases of one object's unanswered requests. Only the newest lease can be returned. Older ones are merged into
-/// one per [`Fence`], with the latest end, so the list has at most five entries.
+/// one per [`Precondition`], with the latest end, so the list has at most five entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Leases {
-    unanswered: Vec<Lease>,
+    unanswered: Vec<RequestLease>,
     /// When the shard was last restored. The restored state may lack leases that were taken before then.
     pub(super) restored_at: Option<LogTime>,
 }
@@ -96,18 +96,18 @@ impl Leases {
     }
 
     pub(super) fn take(&mut self, id: LeaseId, request: &OriginRequest, not_after_ms: u64) {
-        let fence = match request {
-            OriginRequest::Commit { .. } => Fence::Abort,
-            OriginRequest::Delete => Fence::Etag,
-            OriginRequest::DeleteVersion => Fence::VersionId,
+        let precondition = match request {
+            OriginRequest::Commit { .. } => Precondition::Abort,
+            OriginRequest::Delete => Precondition::Etag,
+            OriginRequest::DeleteVersion => Precondition::VersionId,
         };
         for lease in std::mem::take(&mut self.unanswered) {
-            match self.unanswered.iter_mut().find(|kept| kept.fence == lease.fence) {
+            match self.unanswered.iter_mut().find(|kept| kept.precondition == lease.precondition) {
                 Some(kept) => kept.not_after_ms = kept.not_after_ms.max(lease.not_after_ms),
-                None => self.unanswered.push(Lease { id: None, ..lease }),
+                None => self.unanswered.push(RequestLease { id: None, ..lease }),
             }
         }
-        self.unanswered.push(Lease { id: Some(id), fence, not_after_ms });
+        self.unanswered.push(RequestLease { id: Some(id), precondition, not_after_ms });
     }
 
     /// Removes the lease `id` if it is the newest, and returns whether it did.
@@ -119,15 +119,15 @@ impl Leases {
 
     /// Records that the upload of all commits so far has been replaced.
     pub(super) fn replace_upload(&mut self) {
-        for lease in self.unanswered.iter_mut().filter(|lease| lease.fence == Fence::Abort) {
-            lease.fence = Fence::None;
+        for lease in self.unanswered.iter_mut().filter(|lease| lease.precondition == Precondition::Abort) {
+            lease.precondition = Precondition::None;
         }
     }
 
     /// How long a request may still take effect after a HEAD that was sent at `sent_at` and is dated `origin_ms`.
     pub(super) fn wait(&self, rules: &OriginRules, origin_ms: u64, sent_at: LogTime) -> Duration {
-        let unfenced = self.unanswered.iter().filter(|lease| !lease.fence.holds(rules.kind));
-        let end = unfenced.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();
+        let unguarded = self.unanswered.iter().filter(|lease| !lease.precondition.holds(rules.kind));
+        let end = unguarded.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();
         let known = Duration::from_millis(end.unwrap_or(0).saturating_sub(origin_ms));
         // Log time never runs faster than real time, so it measures the life of a forgotten lease.
         let forgotten = self.restored_at.map(|at| at.after(rules.request_ttl).after(rules.margin()).since(sent_at));
