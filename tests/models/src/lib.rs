@@ -23,6 +23,8 @@ mod rollback;
 #[cfg(test)]
 mod set;
 #[cfg(test)]
+mod staging;
+#[cfg(test)]
 mod voter;
 
 use std::{collections::HashSet, hash::Hash};
