@@ -204,6 +204,15 @@ fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
 /// Both ranges are mapped for `length` bytes and do not overlap.
 #[cfg(target_arch = "x86_64")]
 pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
+    // On AMD processors `rep movsb` is many times slower if the destination lies just past the source, modulo 4096.
+    // That is the usual distance between a payload in its slot and in its journal record.
+    let is_slow = (1..BLOCK_BYTES).contains(&(to.addr().wrapping_sub(from.addr()) % 4096));
+    let done = if is_slow { length - length % BLOCK_BYTES } else { 0 };
+    if done > 0 {
+        // SAFETY: the caller guarantees both ranges, and `done` is a multiple of the block size within them.
+        unsafe { copy_blocks(from, to, done) };
+    }
+    let (from, to, length) = (from.wrapping_add(done), to.wrapping_add(done), length - done);
     // SAFETY: the caller guarantees both ranges, and the ABI guarantees that the direction flag is clear.
     unsafe {
         std::arch::asm!(
@@ -212,6 +221,44 @@ pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
             inout("rsi") from => _,
             inout("rdi") to => _,
             options(nostack, preserves_flags)
+        );
+    }
+}
+
+/// The bytes that one round of [`copy_blocks`] moves.
+#[cfg(target_arch = "x86_64")]
+const BLOCK_BYTES: usize = 64;
+
+/// Copies each byte once through SSE2 registers, which every x86-64 processor has.
+///
+/// # Safety
+/// As for [`copy_opaque`], and `length` is a positive multiple of [`BLOCK_BYTES`].
+#[cfg(target_arch = "x86_64")]
+unsafe fn copy_blocks(from: *const u8, to: *mut u8, length: usize) {
+    // SAFETY: the loop accesses exactly `length` bytes of each range, with instructions that need no alignment.
+    unsafe {
+        std::arch::asm!(
+            "2:",
+            "movdqu {a}, [{from} + {at}]",
+            "movdqu {b}, [{from} + {at} + 16]",
+            "movdqu {c}, [{from} + {at} + 32]",
+            "movdqu {d}, [{from} + {at} + 48]",
+            "movdqu [{to} + {at}], {a}",
+            "movdqu [{to} + {at} + 16], {b}",
+            "movdqu [{to} + {at} + 32], {c}",
+            "movdqu [{to} + {at} + 48], {d}",
+            "add {at}, 64",
+            "cmp {at}, {length}",
+            "jb 2b",
+            from = in(reg) from,
+            to = in(reg) to,
+            length = in(reg) length,
+            at = inout(reg) 0_usize => _,
+            a = out(xmm_reg) _,
+            b = out(xmm_reg) _,
+            c = out(xmm_reg) _,
+            d = out(xmm_reg) _,
+            options(nostack)
         );
     }
 }
@@ -255,6 +302,20 @@ mod tests {
             memory.copy_out(offset, &mut out).unwrap();
             assert_eq!(out, bytes);
             assert_eq!(memory.copy_to_vec(offset, 1000).unwrap(), bytes);
+        }
+    }
+
+    #[test]
+    fn a_copy_is_exact_at_every_distance_within_a_page() {
+        let memory = Memory::allocate(8192).unwrap();
+        let bytes: Vec<u8> = (1..=251).cycle().take(8192).collect();
+        memory.copy_in(0, &bytes).unwrap();
+        for length in [0, 63, 64, 65, 1000] {
+            let mut out = vec![0; length + 1];
+            for offset in 0..4096 {
+                memory.copy_out(offset, &mut out[..length]).unwrap();
+                assert!(out[..length] == bytes[offset..offset + length] && out[length] == 0, "{length} at {offset}");
+            }
         }
     }
 
