@@ -13,6 +13,7 @@ const GET_VALUES: &str = "quarry_client_get_values_total";
 const PUT_BYTES: &str = "quarry_client_put_bytes_total";
 const GET_BYTES: &str = "quarry_client_get_bytes_total";
 const JOURNAL_READ_BYTES: &str = "quarry_client_journal_read_bytes_total";
+const STAGED_READS: &str = "quarry_client_staged_reads_total";
 const OBJECT_CALLS: &str = "quarry_client_object_calls_total";
 const OBJECT_PUT_BYTES: &str = "quarry_client_object_put_bytes_total";
 const OBJECT_READ_BYTES: &str = "quarry_client_object_read_bytes_total";
@@ -39,7 +40,12 @@ pub fn describe_metrics() {
     describe_counter!(GET_VALUES, Unit::Count, "Keys read, by result: found, absent, error.");
     describe_counter!(PUT_BYTES, Unit::Bytes, "Bytes of the values that were put, copies not counted.");
     describe_counter!(GET_BYTES, Unit::Bytes, "Bytes of the values read.");
-    describe_counter!(JOURNAL_READ_BYTES, Unit::Bytes, "Bytes of the values streamed from journals.");
+    describe_counter!(JOURNAL_READ_BYTES, Unit::Bytes, "Bytes of the values read from journals.");
+    describe_counter!(
+        STAGED_READS,
+        Unit::Count,
+        "Reads of staged pages by RDMA, by result: ok, error (then streamed)."
+    );
     describe_counter!(OBJECT_CALLS, Unit::Count, "Calls on objects, by call and result: ok, error.");
     describe_counter!(OBJECT_PUT_BYTES, Unit::Bytes, "Bytes of the pages that puts stored, copies not counted.");
     describe_counter!(OBJECT_READ_BYTES, Unit::Bytes, "Bytes of the pages read, by source: cluster, origin.");
@@ -67,6 +73,11 @@ pub(crate) fn record_call(method: &'static str) {
 /// Counts one completed call on objects.
 pub(crate) fn record_object_call(call: &'static str, is_ok: bool) {
     counter!(OBJECT_CALLS, "call" => call, "result" => if is_ok { "ok" } else { "error" }).increment(1);
+}
+
+/// Counts one read from a staging area.
+pub(crate) fn record_staged_read(is_ok: bool) {
+    counter!(STAGED_READS, "result" => if is_ok { "ok" } else { "error" }).increment(1);
 }
 
 /// Counts one stored page of an object.
@@ -129,7 +140,7 @@ impl Meters {
         }
     }
 
-    /// Records a value that was streamed from a journal.
+    /// Records a value that was read from a journal.
     pub(crate) fn record_journal_read(&self, bytes: u64) {
         self.journal_read_bytes.increment(bytes);
     }

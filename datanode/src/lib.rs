@@ -12,6 +12,7 @@
 //! | `copies` | moving, replenishing and checking copies in memory |
 //! | `durable` | writing, reading and repairing pages; [`offer`] decides what the node reports about them |
 //! | `origins` | uploads to object stores, and reads from them |
+//! | `staging` | the memory from which clients read pages of journals and origins by RDMA |
 //! | `service` | routing gRPC calls to the components |
 //! | `node` | the data folder; building, starting and stopping the components |
 //!
@@ -29,6 +30,7 @@ mod metrics;
 mod node;
 mod origins;
 mod service;
+mod staging;
 
 pub use config::{DataNodeConfig, KeySource, Labels};
 pub use durable::offer;

@@ -3,7 +3,7 @@
 use crate::{
     journal::{Health, Status},
     memory::{rotations::Cause, store::Store},
-    origins,
+    origins, staging,
 };
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 
@@ -75,6 +75,7 @@ pub fn describe_metrics() {
         "Requested copies of pages from other nodes, by verdict: repaired, failed."
     );
     origins::metrics::describe();
+    staging::metrics::describe();
 }
 
 /// The node's counters.

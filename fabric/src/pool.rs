@@ -95,7 +95,8 @@ pub struct Pool {
 /// Exclusively owned bytes of a pool, freed on drop. The module documentation explains why borrowing them is sound.
 pub struct Span {
     pool: Arc<Pool>,
-    /// Begins and ends at multiples of [`SPAN_ALIGN`], unless the pool is used with [`Pool::take_range`].
+    /// Begins and ends at multiples of [`SPAN_ALIGN`], unless the pool is used with [`Pool::take_range`] or
+    /// [`Span::split_unaligned`].
     range: Range<usize>,
     /// At most as long as `range`.
     length: usize,
@@ -227,8 +228,16 @@ impl Span {
     ///
     /// # Errors
     /// Returns the span unchanged unless `at` is a multiple of [`SPAN_ALIGN`] and both parts are non-empty.
-    pub fn split(mut self, at: usize) -> Result<(Self, Self), Self> {
-        if at == 0 || at >= self.length || !at.is_multiple_of(SPAN_ALIGN) {
+    pub fn split(self, at: usize) -> Result<(Self, Self), Self> {
+        if at.is_multiple_of(SPAN_ALIGN) { self.split_unaligned(at) } else { Err(self) }
+    }
+
+    /// Like [`split`](Self::split) at any byte, for parts that will be joined again.
+    ///
+    /// # Errors
+    /// Returns the span unchanged unless both parts are non-empty.
+    pub fn split_unaligned(mut self, at: usize) -> Result<(Self, Self), Self> {
+        if at == 0 || at >= self.length {
             return Err(self);
         }
         let middle = self.range.start + at;

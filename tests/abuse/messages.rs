@@ -396,8 +396,12 @@ async fn mutated_durable_requests_lose_no_page() {
     let before: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
     let v1::JournaledCopy { grant, slot, .. } = before.items[0].journaled[0];
     let name = v1::PageName { namespace, key: key.clone(), version: version.clone(), number: 0, grant, slot };
-    let read = v1::ReadPageRequest { name: Some(name.clone()) };
+    let options =
+        v1::ReadOptions { by_rdma: true, range: Some(v1::PageRange { offset: 0, bytes: 5 }), released: vec![7] };
+    let read = v1::ReadPageRequest { name: Some(name.clone()), options: Some(options) };
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
+    send_mutants(node, "/quarry.v1.Journal/ReleaseTickets", &v1::ReleaseTicketsRequest { tickets: vec![7] }, seed)
+        .await;
     let page = v1::Page { name: Some(name), payload_bytes: 5, ..Default::default() };
     // The node has used higher sequence numbers, so the shard must ignore the wrong checksum.
     let incarnation = calls::node_status(node).await.unwrap().regions[0].incarnation;
@@ -545,7 +549,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let mark = Some(v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal { generation: 1, number: 1 }), tag: 1 });
     let request = v1::StatOriginRequest { namespace, key: key.clone(), mark, fresh: false };
     send_with_mutants(node, "/quarry.v1.Origins/StatOrigin", &request, seed).await;
-    let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, page: 0 };
+    let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, page: 0, options: None };
     send_mutants(node, "/quarry.v1.Origins/ReadOrigin", &read, seed).await;
     let part: v1::OriginPagePart = expect_reply(node, "/quarry.v1.Origins/ReadOrigin", &read).await;
     assert_eq!(part.chunk, "object", "a mutant has left other bytes in the cache");

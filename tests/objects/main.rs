@@ -14,6 +14,7 @@ mod reads;
 mod rig;
 mod site;
 mod space;
+mod staging;
 mod store;
 mod uploads;
 mod writes;

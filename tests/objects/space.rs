@@ -67,8 +67,8 @@ async fn a_large_object_streams_through_little_memory_and_survives_a_node_lost_i
     for (member, before) in before {
         let growth = peak(&rig, member) - before;
         eprintln!("{member} grew by {} MiB", growth / MIB);
-        // A data node's region of 256 MiB becomes resident when it is first written.
-        assert!(growth <= if rig.cluster.metas().contains(&member) { 64 } else { 256 + 256 } * MIB);
+        // A data node's region of 256 MiB and staging area of 128 MiB become resident when they are first written.
+        assert!(growth <= if rig.cluster.metas().contains(&member) { 64 } else { 256 + 128 + 256 } * MIB);
     }
 }
 

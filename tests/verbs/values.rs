@@ -2,7 +2,7 @@
 
 use crate::support::{CLIENT_IP, MIB, NODE, NODE_IPS, cluster, options, pattern, pinned_mib, raw, shell};
 use quarry_client::{NamespaceSpec, ObjectOptions, ObjectsSpec, Options, UploadState};
-use quarry_tests::{Member, Signal, cluster::create_namespace, raw::reader, rounds::rounds, wait::TIMEOUT};
+use quarry_tests::{Member, Signal, cluster::create_namespace, raw::reader, rounds::rounds, soon, wait::TIMEOUT};
 use quarry_wire::ids::{NodeId, RegionId, RegionIndex};
 
 const SIZES: [usize; 4] = [0, 4096, 100_001, MIB];
@@ -42,6 +42,13 @@ async fn both_classes_and_objects_work_on_two_nodes_and_survive_the_loss_of_one(
         }
         assert!(client.stats().fabric_read_bytes - before >= 2 * MIB as u64, "the values came over the fabric");
         assert!(objects.get("object").await.unwrap().unwrap() == object);
+        // A range always comes from a journal. It is streamed while the card is still registering the staging area.
+        let is_staged = async || {
+            let (opened, before) = (objects.open("object").await.unwrap().unwrap(), client.stats().fabric_read_bytes);
+            assert!(opened.read(7..100_007).await.unwrap() == object[7..100_007]);
+            (client.stats().fabric_read_bytes - before == 100_000).then_some(())
+        };
+        soon("a range of the object is read by RDMA from the staging area", is_staged).await;
     }
 }
 

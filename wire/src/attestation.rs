@@ -6,6 +6,7 @@
 //!            ‖ grant: shard (4), generation (4), sequence (8) ‖ lend number: generation (4), number (8) ‖ slot (4)
 //!            ‖ region: node (8), index (4) ‖ incarnation: generation (4), number (8)
 //!            ‖ placement: 0 resident, 1 journaled (1) ‖ offset (8; zero when journaled) ‖ key length (2) ‖ key
+//! range leaf = hash of the page's leaf (32) ‖ offset (8) ‖ length (8) ‖ CRC-32C of the range (4)
 //! batch body = node (8) ‖ leaves (4) ‖ Merkle root over the leaves (32)
 //! ```
 //! A holder signs only the Merkle root of each commit batch, and a descriptor carries the path of its leaf. Read keys
@@ -24,6 +25,7 @@ use crate::{
     version::Version,
 };
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// The location of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -120,6 +122,21 @@ impl Attestation {
         out.u16(u16::try_from(key.len()).expect("KEY_BYTES_MAX fits in a u16"));
         out.bytes(key);
         merkle::leaf(&out.finish())
+    }
+
+    /// The leaves that a holder signs for a read of this page, or of a range of it with the given CRC-32C.
+    ///
+    /// A range leaf is shorter than the leaf of any attestation, so it cannot be taken for one.
+    #[must_use]
+    pub fn leaves_of_read(&self, range: Option<(Range<u64>, u32)>) -> Vec<Hash> {
+        let page = self.leaf();
+        let Some((range, crc)) = range else { return vec![page] };
+        let mut out = Writer::new();
+        out.bytes(&page);
+        out.u64(range.start);
+        out.u64(range.end - range.start);
+        out.u32(crc);
+        vec![page, merkle::leaf(&out.finish())]
     }
 }
 

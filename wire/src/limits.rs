@@ -40,6 +40,8 @@ pub const KEYS_PER_CALL_MAX: usize = 4096;
 pub const COMMAND_BYTES_MAX: usize = 32 << 10;
 /// Largest gRPC message that any server accepts, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// A page or range of up to this size is streamed: a read by RDMA would cost another round trip.
+pub const STREAMED_BYTES_MAX: u64 = 64 << 10;
 /// Maximum lifetime of a grant. Grants cannot be renewed.
 pub const GRANT_TTL_MAX: Duration = Duration::from_secs(30);
 /// A lane accepts new slabs for this long.

@@ -14,8 +14,9 @@ use peer_settings::PeerSettings;
 use provider::{LazyProvider, NotReady};
 use quarry_fabric::{
     ClientEndpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, Pool, Provider,
-    RemoteSpan, SharedDomains, Wait,
+    RemoteSpan, SharedDomains, Wait, has_card,
 };
+use quarry_proto::v1;
 use quarry_wire::{
     backoff::Backoff,
     ids::{NodeId, RegionEpoch},
@@ -176,6 +177,19 @@ impl Endpoints {
         };
         let stripes = [first].into_iter().chain(further).enumerate().map(open).collect::<Result<_, FabricError>>()?;
         Ok(Source { node, epoch: record.epoch, stripes, base: record.base, key: record.read_key })
+    }
+
+    /// Prepares to read the bytes that `node` has staged. They begin at offset 0, and belong to no region record.
+    pub(crate) fn staged_source(&self, node: NodeId, staged: &v1::StagedPage) -> Result<Source, FabricError> {
+        let address = FabricAddress::from_bytes(&staged.address)?;
+        let stripes = vec![(self.endpoint(node, &address, &staged.provider, Direction::Read, 0)?, address)];
+        Ok(Source { node, epoch: RegionEpoch(0), stripes, base: staged.start, key: staged.read_key })
+    }
+
+    /// Whether many reads can target `pool`. A card would register all of it for each, unless it is kept.
+    pub(crate) fn is_cheap_target(&self, pool: &Arc<Pool>) -> bool {
+        let is_kept = self.readers.lock().iter().any(|kept| Arc::ptr_eq(kept, pool));
+        is_kept || !has_card()
     }
 
     /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.

@@ -7,6 +7,8 @@ use std::{
     sync::{Arc, Weak},
 };
 
+const EXCLUSIVE: &str = "an operation releases its span before it reports completion";
+
 /// A pool of registered memory for [`Namespace::get_into`](crate::Namespace::get_into). Clones share the pool.
 ///
 /// The memory stays registered until the last clone and the last [`Buffer`] are dropped.
@@ -75,7 +77,7 @@ impl Buffers {
 impl Buffer {
     /// The contents of the buffer.
     pub fn bytes(&mut self) -> &mut [u8] {
-        Arc::get_mut(&mut self.span).expect("an operation releases its span before it reports completion").bytes()
+        Arc::get_mut(&mut self.span).expect(EXCLUSIVE).bytes()
     }
 
     /// The length in bytes, at least one.
@@ -83,6 +85,22 @@ impl Buffer {
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.span.len()
+    }
+
+    /// Cuts the buffer after `at` bytes, which are at least one. There is no second part if that is all of it.
+    pub(crate) fn split(self, at: usize) -> (Self, Option<Self>) {
+        let part = |span| Self { span: Arc::new(span), _registered: self._registered.clone() };
+        match Arc::into_inner(self.span).expect(EXCLUSIVE).split_unaligned(at) {
+            Ok((first, second)) => (part(first), Some(part(second))),
+            Err(whole) => (part(whole), None),
+        }
+    }
+
+    /// Undoes [`Self::split`].
+    pub(crate) fn join(self, next: Self) -> Self {
+        let [first, second] = [self.span, next.span].map(|span| Arc::into_inner(span).expect(EXCLUSIVE));
+        let span = first.join(second).expect("the parts of a split are adjacent");
+        Self { span: Arc::new(span), _registered: self._registered }
     }
 
     /// Whether an operation still holds the memory.

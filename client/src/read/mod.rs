@@ -1,7 +1,7 @@
 //! The read path.
 //!
 //! `resolve` locates the copies of a value, `fetch` reads one and `check` verifies it. `journal` reads a durable value
-//! that memory cannot supply. `steps` decides which of them runs next, and when a get ends.
+//! that memory cannot supply, through `staged` if it can. `steps` decides which of them runs next, and when a get ends.
 //!
 //! All gets use one loop, and differ only in the source and the destination of the payload.
 
@@ -13,6 +13,7 @@ mod payload_target;
 mod pending;
 pub(crate) mod probe;
 pub(crate) mod resolve;
+pub(crate) mod staged;
 mod steps;
 mod value_pools;
 
@@ -30,6 +31,7 @@ use fetch::Fetcher;
 use fetch::records::{FailedRegions, RecordLookups};
 use futures::future::BoxFuture;
 use journal::JournalReader;
+pub(crate) use journal::locate::Located;
 use parking_lot::Mutex;
 use pending::{PendingGet, State, VerifiedValue, final_error};
 use quarry_fabric::Pool;
@@ -40,7 +42,8 @@ use quarry_wire::{
 };
 use resolve::batcher::ResolveBatcher;
 use resolve::cache::{Cache, Resolved, ValueLocation};
-use std::sync::Arc;
+use staged::StagedReader;
+use std::{ops::Range, sync::Arc};
 use steps::{Event, Source, Step, Steps};
 use tokio::time::Instant;
 
@@ -58,6 +61,39 @@ pub(crate) enum Access {
     Scan,
 }
 
+/// A get of one page of an object.
+pub(crate) struct PageGet {
+    pub(crate) namespace: NamespaceId,
+    pub(crate) key: Key,
+    pub(crate) access: Access,
+    /// The part of the page that suffices, if it is worth reading alone.
+    pub(crate) range: Option<Range<u64>>,
+    /// The page's holders, if a scan has located them already.
+    pub(crate) located: Option<Located>,
+    /// Otherwise the get tries each copy once and does not wait for a holder.
+    pub(crate) is_patient: bool,
+}
+
+/// Verified bytes of a page: all of them, or the requested range.
+#[derive(Debug)]
+pub(crate) struct PageBytes {
+    /// Empty if they were read into the caller's buffer.
+    pub(crate) bytes: Bytes,
+    /// Their offset in the page.
+    pub(crate) offset: u64,
+    /// The length and the CRC of the whole page.
+    pub(crate) page_bytes: u64,
+    pub(crate) page_crc: u32,
+}
+
+impl PageBytes {
+    /// Where the `wanted` part of the page lies in `bytes`.
+    pub(crate) fn indices(&self, wanted: &Range<u64>) -> Range<usize> {
+        let index = |offset: u64| usize::try_from(offset - self.offset).expect("a page fits in memory");
+        index(wanted.start)..index(wanted.end)
+    }
+}
+
 /// The read path: locates values, fetches them and retries after failed reads.
 ///
 /// Gets return boxed futures. The path is thus compiled once, with this crate's settings, and not in each caller.
@@ -69,6 +105,7 @@ pub(crate) struct Reader {
     fetcher: Fetcher,
     records: RecordLookups,
     journal: JournalReader,
+    pub(crate) staged: Arc<StagedReader>,
 }
 
 impl Reader {
@@ -80,13 +117,17 @@ impl Reader {
         values: Arc<Pool>,
     ) -> Self {
         let damage = DamageReporter::new(Arc::clone(session), Arc::clone(cache));
+        let fetcher = Fetcher::new(Arc::clone(session), Arc::clone(endpoints), window, values, damage);
+        let (window, values) = (Arc::clone(&fetcher.window), Arc::clone(&fetcher.values));
+        let staged = StagedReader::new(Arc::clone(session), Arc::clone(endpoints), window, values);
         Self {
             session: Arc::clone(session),
             cache: Arc::clone(cache),
             resolves: ResolveBatcher::default(),
-            fetcher: Fetcher::new(Arc::clone(session), Arc::clone(endpoints), window, values, damage),
+            fetcher,
             records: RecordLookups::new(Arc::clone(endpoints)),
-            journal: JournalReader::new(Arc::clone(session)),
+            journal: JournalReader::new(Arc::clone(session), Arc::clone(&staged)),
+            staged,
         }
     }
 
@@ -119,24 +160,41 @@ impl Reader {
         })
     }
 
-    /// Reads one page of an object. Unless `is_patient`, tries each copy once and does not wait for a holder.
+    /// Reads one page of an object, into the buffer in `into` if there is one. A range takes no buffer.
     pub(crate) async fn get_page(
         &self,
-        namespace: NamespaceId,
-        key: Key,
-        access: Access,
-        is_patient: bool,
+        page: PageGet,
+        into: &mut Option<Buffer>,
         deadline: Instant,
-    ) -> Result<Option<Bytes>, GetError> {
-        let mut gets = [PendingGet::new(key, None)];
-        match access {
-            Access::Leased => self.apply_cache(namespace, &mut gets),
-            Access::Fresh => {}
-            Access::Scan => self.journal.read_cold(namespace, &mut gets[0], deadline).await,
+    ) -> Result<Option<PageBytes>, GetError> {
+        let PageGet { namespace, key, access, range, located, is_patient } = page;
+        let mut gets = [PendingGet::new(key, into.take())];
+        if access == Access::Leased {
+            self.apply_cache(namespace, &mut gets);
+        }
+        let mut offset = 0;
+        if access == Access::Scan || range.is_some() {
+            let start = range.as_ref().map_or(0, |range| range.start);
+            self.journal.read_page(namespace, &mut gets[0], located, range, deadline).await;
+            offset = if gets[0].is_done() { start } else { 0 };
         }
         self.run(namespace, &mut gets, Source::Durable { is_patient }, access == Access::Fresh, deadline).await;
-        let [get] = gets;
-        Ok(get.outcome()?.map(|value| value.bytes))
+        let [mut get] = gets;
+        *into = get.into.take();
+        let page =
+            |it: VerifiedValue| PageBytes { bytes: it.bytes, offset, page_bytes: it.len as u64, page_crc: it.crc };
+        Ok(get.outcome()?.map(page))
+    }
+
+    /// Locates pages in one call per shard. `None` for a page that no holder can serve now.
+    pub(crate) async fn locate_pages(
+        &self,
+        namespace: NamespaceId,
+        keys: &[Key],
+        deadline: Instant,
+    ) -> Vec<Option<Located>> {
+        let located = journal::locate::locate(&self.session.control, namespace, keys, deadline).await;
+        located.into_iter().map(|it| it.ok().flatten().filter(|it| !it.pages.is_empty())).collect()
     }
 
     /// Reads pinned values, which must not be resolved again. One result per key, in order.

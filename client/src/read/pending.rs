@@ -51,6 +51,7 @@ pub(crate) enum State {
 pub(crate) struct VerifiedValue {
     pub(crate) version: Version,
     pub(crate) len: usize,
+    pub(crate) crc: u32,
     /// The payload; empty if it was read into the caller's buffer.
     pub(crate) bytes: Bytes,
 }
@@ -107,7 +108,8 @@ impl PendingGet {
     /// Completes the get with a verified payload.
     pub(crate) fn complete(&mut self, bytes: Bytes, len: usize) {
         let State::Found { found, .. } = &self.state else { return };
-        self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
+        self.state =
+            State::Done(Ok(Some(VerifiedValue { version: found.version, len, crc: found.payload_crc, bytes })));
     }
 
     /// Gives back the caller's buffer after a direct read, and moves into it a value that a hedge has read meanwhile.

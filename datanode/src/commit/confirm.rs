@@ -26,6 +26,7 @@ use quarry_wire::{
     frame::{FrameError, FrameHeader, HEADER_BYTES_MAX, header_bytes},
     grant::Grant,
     ids::{GrantId, NodeId, SlotIndex, WriterId},
+    merkle::Hash,
     page::Page,
     units::{Offset, SlotSize},
     version::{HybridClock, Version},
@@ -211,7 +212,12 @@ impl Attestor {
         if leaves.is_empty() {
             return Bytes::new();
         }
-        self.view.sign(AttestationBatch::of(self.node, &leaves)).encode().into()
+        self.sign_leaves(&leaves)
+    }
+
+    /// Signs a batch of at least one leaf.
+    pub(crate) fn sign_leaves(&self, leaves: &[Hash]) -> Bytes {
+        self.view.sign(AttestationBatch::of(self.node, leaves)).encode().into()
     }
 }
 

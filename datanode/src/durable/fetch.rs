@@ -71,7 +71,7 @@ impl<'a> Incoming<'a> {
         page: &'a Page,
         deadline: Instant,
     ) -> Result<Self, FetchError> {
-        let request = with_timeout(v1::ReadPageRequest { name: Some((&page.name).into()) }, deadline);
+        let request = with_timeout(v1::ReadPageRequest { name: Some((&page.name).into()), options: None }, deadline);
         let mut rest = meta_client::journal(peers, source, address)?.fetch_page(request).await?.into_inner();
         let first = rest.message().await?.filter(|part| !part.missing).ok_or(FetchError::Missing)?;
         Ok(Self { source, page, first, rest })

@@ -1,10 +1,16 @@
-//! Reads pages from the journal and streams them with an attestation.
+//! Reads pages from the journal and streams or stages them, with an attestation.
 //!
 //! A page is read and verified as a whole. Admission control accounts only for the first part of a stream, so this
 //! module charges each page to a budget of its own.
 
 use super::{budget::ByteBudget, chunks, reporter::Reporter};
-use crate::{commit::confirm::Attestor, journal::Journal, memory::store::Store, service::refusals};
+use crate::{
+    commit::confirm::Attestor,
+    journal::Journal,
+    memory::store::Store,
+    service::refusals,
+    staging::{PageKey, Staging},
+};
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -49,18 +55,25 @@ pub(crate) struct PageReader {
     store: Arc<Store>,
     attestor: Arc<Attestor>,
     reporter: Arc<Reporter>,
+    staging: Arc<Staging>,
     client_budget: ByteBudget,
     cluster_budget: ByteBudget,
 }
 
 impl PageReader {
-    pub(crate) fn new(journal: Journal, store: Arc<Store>, attestor: Arc<Attestor>, reporter: Arc<Reporter>) -> Self {
+    pub(crate) fn new(
+        journal: Journal,
+        store: Arc<Store>,
+        attestor: Arc<Attestor>,
+        reporter: Arc<Reporter>,
+        staging: Arc<Staging>,
+    ) -> Self {
         let client_budget = ByteBudget::new(BUDGET_BYTES);
         let cluster_budget = ByteBudget::new(BUDGET_BYTES);
-        Self { journal, store, attestor, reporter, client_budget, cluster_budget }
+        Self { journal, store, attestor, reporter, staging, client_budget, cluster_budget }
     }
 
-    /// Streams the requested page, or a single part that marks it as missing.
+    /// Streams the requested bytes, or a single part that says where they are staged or that the page is missing.
     pub(crate) async fn stream(
         &self,
         request: v1::ReadPageRequest,
@@ -69,16 +82,34 @@ impl PageReader {
     ) -> Result<PageStream, Refusal> {
         let name: PageName = required("name", request.name)?.try_into()?;
         let incarnation = self.store.journal_incarnation()?;
-        let Some(payload) = self.read(&name, requester, deadline).await? else {
-            return Ok(stream::iter([Ok(v1::PagePart { missing: true, ..Default::default() })]).boxed());
+        let options = request.options.filter(|_| requester == Requester::Client).unwrap_or_default();
+        self.staging.release(&options.released);
+        let missing = || Ok(stream::iter([Ok(v1::PagePart { missing: true, ..Default::default() })]).boxed());
+        // The area may still have a page that the journal has forgotten or found damaged.
+        let Some(content) = self.journal.content(&name) else {
+            self.report_missing(&name, requester);
+            return missing();
         };
-        let page = Page { name, content: payload.content };
-        let (chunk, rest) = chunks::split(payload.bytes, payload.permit, deadline);
+        let key = PageKey::Journal { name: name.clone(), bytes: content.payload_bytes, crc: content.payload_crc };
+        let plan = self.staging.plan(key, &options, deadline).await?;
+        let mut turn = self.staging.turn(&plan, deadline).await?;
+        let (delivery, permit) = match plan.answer_cached(&mut turn).await {
+            Some(delivery) => (delivery, None),
+            None => match self.read(&name, requester, deadline).await?.filter(|it| it.content == content) {
+                Some(payload) => (plan.answer(payload.bytes, content.payload_crc).await, Some(payload.permit)),
+                None => return missing(),
+            },
+        };
+        drop(turn);
+        let attestation = Attestation::of_page(&Page { name, content }, self.attestor.node(), incarnation);
+        let (chunk, rest) = chunks::split(delivery.bytes, permit, deadline);
         let first = v1::PagePart {
-            attested: self.attestor.sign(&[Attestation::of_page(&page, self.attestor.node(), incarnation)]),
+            attested: self.attestor.sign_leaves(&attestation.leaves_of_read(plan.range().zip(delivery.range_crc))),
             incarnation: Some(incarnation.into()),
+            missing: false,
             chunk,
-            ..Default::default()
+            range_crc: delivery.range_crc,
+            staged: delivery.staged,
         };
         let rest = rest.map_ok(|chunk| v1::PagePart { chunk, ..Default::default() });
         Ok(stream::iter([Ok(first)]).chain(rest).boxed())
@@ -104,9 +135,13 @@ impl PageReader {
                 None => self.reporter.check_damage(),
             }
         }
+        self.report_missing(name, requester);
+        Ok(None)
+    }
+
+    fn report_missing(&self, name: &PageName, requester: Requester) {
         if requester == Requester::Cluster {
             self.reporter.missing(name.clone());
         }
-        Ok(None)
     }
 }

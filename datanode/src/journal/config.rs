@@ -12,11 +12,13 @@ pub struct JournalConfig {
     pub capacity_bytes: u64,
     /// The rate at which the scrub verifies pages; 0 turns it off.
     pub scrub_bytes_per_second: u64,
+    /// The memory from which clients read pages of the journal and of origins by RDMA. With 0, they are streamed.
+    pub staging_bytes: u64,
 }
 
 impl Default for JournalConfig {
     fn default() -> Self {
-        Self { capacity_bytes: 64 << 30, scrub_bytes_per_second: 8 << 20 }
+        Self { capacity_bytes: 64 << 30, scrub_bytes_per_second: 8 << 20, staging_bytes: 128 << 20 }
     }
 }
 

@@ -174,6 +174,11 @@ impl Holdings {
         reader.addresses().skip(1).collect()
     }
 
+    /// The reader of the first region, which also serves the staging area.
+    pub(crate) fn first_reader(&mut self) -> Option<&mut Reader> {
+        self.regions.get_mut(&RegionIndex(0))?.active.as_mut()?.reader.as_mut()
+    }
+
     /// Notes that the directory has stored `record`. Returns false if its incarnation has ended.
     pub(crate) fn recorded(&mut self, index: RegionIndex, record: Signed<RegionRecord>, feed: FeedNumber) -> bool {
         let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());

@@ -5,6 +5,9 @@
 use quarry_fabric::FabricError;
 use quarry_wire::limits::extent_bytes;
 
+/// One page of an object.
+const STAGING_UNIT_BYTES: u64 = 4 << 20;
+
 /// The memory that a data node locks.
 pub(crate) struct LockBudget<'a> {
     pub(crate) region_bytes: &'a [u64],
@@ -34,6 +37,12 @@ impl LockBudget<'_> {
         }
     }
 
+    /// How much of a staging area of `wanted` bytes fits into `limit`. It gets only what `lanes` lanes leave over.
+    pub(crate) fn staging_bytes(&self, wanted: u64, lanes: usize, limit: u64) -> u64 {
+        let spare = limit.saturating_sub(self.peak(lanes));
+        wanted.min(spare - spare % STAGING_UNIT_BYTES)
+    }
+
     /// The regions and their readers.
     fn idle(&self) -> u64 {
         self.region_bytes.iter().map(|bytes| bytes + self.endpoint_bytes).sum()
@@ -55,5 +64,13 @@ mod tests {
         assert_eq!(budget.lanes(4, 500 * MIB), Ok(4));
         assert_eq!(budget.lanes(256, (256 + 17 + 17 + 16) * MIB), Ok(1));
         assert_eq!(budget.lanes(256, 264 * MIB), Err(FabricError::LockLimit { needed, limit: 264 * MIB }));
+    }
+
+    #[test]
+    fn the_staging_area_takes_no_locked_memory_from_writers() {
+        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB };
+        let fitted = |limit| budget.staging_bytes(128 * MIB, 4, limit) / MIB;
+        let peak = budget.peak(4);
+        assert_eq!([peak - MIB, peak + 3 * MIB, peak + 9 * MIB, u64::MAX].map(fitted), [0, 0, 8, 128]);
     }
 }

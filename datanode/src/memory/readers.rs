@@ -7,17 +7,29 @@ use crate::memory::lanes;
 use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricAddress, FabricError, Memory, Registration};
 use std::sync::Arc;
 
-/// An open reader. Each of its domains holds only the read key and is not shared with any lane.
+/// An open reader. Each of its domains holds only read keys and is not shared with any lane.
 pub(crate) struct Reader {
     /// The region record names the first. The others open on request, with the same key.
     stripes: Vec<(Endpoint, Registration)>,
+    /// The node's staging area, on the first stripe.
+    staging: Option<Registration>,
+    previous_keys: Vec<u64>,
+}
+
+/// How peers read the staging area during one epoch.
+pub(crate) struct StagingAccess {
+    pub(crate) provider: String,
+    pub(crate) address: FabricAddress,
+    /// The remote address of offset 0.
+    pub(crate) base: u64,
+    pub(crate) key: u64,
 }
 
 /// What a reader needs to know of the one before it.
 #[derive(Clone, Default)]
 pub(crate) struct Previous {
     ports: Vec<u16>,
-    key: Option<u64>,
+    keys: Vec<u64>,
 }
 
 impl Reader {
@@ -28,14 +40,14 @@ impl Reader {
         memory: &Arc<Memory>,
         previous: &Previous,
     ) -> Result<Self, FabricError> {
-        let Previous { ports, key } = previous;
+        let Previous { ports, keys } = previous;
         let endpoint = open_endpoint(endpoints, 0, ports)?;
         let readable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead)?;
         // A card chooses its own keys, and may reuse one that was just released.
-        if Some(readable.key()) == *key {
+        if keys.contains(&readable.key()) {
             return Err(FabricError::KeyInUse { key: readable.key() });
         }
-        let mut reader = Self { stripes: vec![(endpoint, readable)] };
+        let mut reader = Self { stripes: vec![(endpoint, readable)], staging: None, previous_keys: keys.clone() };
         reader.open_stripes(endpoints, memory, ports.len(), ports);
         Ok(reader)
     }
@@ -60,6 +72,25 @@ impl Reader {
         }
     }
 
+    /// The endpoint on which to register the staging area.
+    pub(crate) fn endpoint(&self) -> Endpoint {
+        self.stripes[0].0.clone()
+    }
+
+    /// Keeps a registration of the staging area on [`Self::endpoint`] until the epoch ends.
+    pub(crate) fn set_staging(&mut self, staging: Registration) -> Result<(), FabricError> {
+        if self.previous_keys.contains(&staging.key()) {
+            return Err(FabricError::KeyInUse { key: staging.key() });
+        }
+        self.staging = Some(staging);
+        Ok(())
+    }
+
+    pub(crate) fn staging_access(&self, provider: &str) -> Option<StagingAccess> {
+        let (base, key) = self.staging.as_ref().map(|staging| (staging.base(), staging.key()))?;
+        Some(StagingAccess { provider: provider.to_owned(), address: self.address(), base, key })
+    }
+
     pub(crate) fn address(&self) -> FabricAddress {
         self.stripes[0].0.address()
     }
@@ -80,7 +111,7 @@ impl Reader {
 
     /// The number of readable bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.stripes[0].1.len() as u64
+        (self.stripes[0].1.len() + self.staging.as_ref().map_or(0, Registration::len)) as u64
     }
 
     /// How often the node's CPU has served this reader.
@@ -92,7 +123,8 @@ impl Reader {
     /// registered until the reader is dropped.
     pub(crate) fn close(&self) -> Previous {
         self.stripes.iter().for_each(|(endpoint, _)| endpoint.close());
-        Previous { ports: self.addresses().filter_map(|address| address.port()).collect(), key: Some(self.key()) }
+        let keys = self.staging.iter().map(Registration::key).chain([self.key()]).collect();
+        Previous { ports: self.addresses().filter_map(|address| address.port()).collect(), keys }
     }
 }
 

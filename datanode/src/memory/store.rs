@@ -11,14 +11,14 @@ use crate::{
         claims::{Claims, NodeTime},
         clock::Clock,
         holdings::{ArmError, Holdings},
-        lanes::WriteRegion,
-        readers::{Previous, Reader},
+        lanes::{self, WriteRegion},
+        readers::{Previous, Reader, StagingAccess},
         rotations::{Rotated, Rotations},
     },
     service::refusals,
 };
 use parking_lot::{Mutex, MutexGuard};
-use quarry_fabric::{EndpointConfig, FabricError, Memory};
+use quarry_fabric::{Access, EndpointConfig, FabricError, Memory};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
@@ -150,6 +150,23 @@ impl Store {
             Reader::open(&endpoints, &memory, &previous)
         })
         .await
+    }
+
+    /// How peers read the staging area, if it is registered in this epoch.
+    pub(crate) fn staging_access(&self) -> Option<StagingAccess> {
+        self.lock().first_reader()?.staging_access(self.endpoints.provider.name())
+    }
+
+    /// Registers the staging area for the current epoch of the first region. Does nothing between epochs. Blocks.
+    pub(crate) fn register_staging(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
+        let Some((endpoint, key)) = self.lock().first_reader().map(|it| (it.endpoint(), it.key())) else {
+            return Ok(());
+        };
+        let registered = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead);
+        match self.lock().first_reader().filter(|reader| reader.key() == key && !endpoint.is_closed()) {
+            Some(reader) => reader.set_staging(registered?),
+            None => Ok(()),
+        }
     }
 
     /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.

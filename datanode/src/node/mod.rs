@@ -25,6 +25,7 @@ use crate::{
     metrics::Meters,
     origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
     service::{self, Service},
+    staging::Staging,
 };
 use futures::future::BoxFuture;
 use identity::Identity;
@@ -117,7 +118,8 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, positions, scrub_rate, origins, page_cache, provider, memories } = prepared;
+        let Prepared { config, folder, positions, scrub_rate, origins, page_cache, provider, memories, staging } =
+            prepared;
         let journal = folder.journal().clone();
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -133,6 +135,7 @@ impl DataNode {
         let counters = Counters::default();
 
         let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), endpoints, memories));
+        let staging = Arc::new(Staging::new(staging, Arc::clone(&store)));
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::new(trust.clone());
         let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
@@ -154,6 +157,7 @@ impl DataNode {
             Arc::clone(&store),
             Arc::clone(&attestor),
             Arc::clone(&reporter),
+            Arc::clone(&staging),
         ));
         // Repairs have their own connections, so that page streams do not delay Confirm calls.
         let repairer = Repairer::new(
@@ -170,8 +174,15 @@ impl DataNode {
         let sources =
             PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
         let throttle = Throttle::new(Arc::clone(&store));
-        let origins =
-            OriginService::new(Arc::clone(&cluster), origins, sources, throttle, Arc::clone(&page_cache), stop.clone());
+        let origins = OriginService::new(
+            Arc::clone(&cluster),
+            origins,
+            sources,
+            throttle,
+            Arc::clone(&page_cache),
+            Arc::clone(&staging),
+            stop.clone(),
+        );
         let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
             provider: provider.clone(),
@@ -182,6 +193,7 @@ impl DataNode {
             journal: journal.clone(),
             loader: Loader::new(Arc::clone(&page_reader), slabs.clone(), Arc::clone(&meters)),
             page_reader,
+            staging,
             repairer: Arc::new(repairer),
             mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
             replenisher: Replenisher::new(
@@ -315,6 +327,7 @@ struct Prepared {
     page_cache: Arc<PageCache>,
     provider: Provider,
     memories: Vec<Arc<Memory>>,
+    staging: Option<Arc<Memory>>,
 }
 
 impl Prepared {
@@ -326,7 +339,9 @@ impl Prepared {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
         };
+        let mut staging_bytes = journal.staging_bytes;
         if provider.is_card() {
+            staging_bytes = staging_on_card(&config, &provider, staging_bytes);
             config.lanes_max = lanes_on_card(&config, &provider)?;
             // Report a wrong address or setting now. The registration of a region would retry forever.
             let provider = provider.clone();
@@ -338,9 +353,27 @@ impl Prepared {
             if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
         };
         let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
+        let staging_bytes = usize::try_from(staging_bytes).unwrap_or(usize::MAX);
+        let staging = (staging_bytes > 0).then(|| Memory::allocate(staging_bytes)).transpose()?;
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, positions, scrub_rate, origins, page_cache, provider, memories })
+        Ok(Self { config, folder, positions, scrub_rate, origins, page_cache, provider, memories, staging })
     }
+}
+
+/// The part of the staging area that fits into the limit of locked memory.
+fn staging_on_card(config: &DataNodeConfig, provider: &Provider, wanted_bytes: u64) -> u64 {
+    let Some(limit) = lock_limit() else { return wanted_bytes };
+    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
+    let staging_bytes = budget.staging_bytes(wanted_bytes, config.lanes_max, limit);
+    if staging_bytes < wanted_bytes {
+        tracing::warn!(
+            limit_bytes = limit,
+            wanted_bytes = budget.peak(config.lanes_max).saturating_add(wanted_bytes),
+            staging_bytes,
+            "the limit of locked memory shrinks the staging area; raise it (ulimit -l, LimitMEMLOCK)"
+        );
+    }
+    staging_bytes
 }
 
 /// The number of lanes that fit into the limit of locked memory.

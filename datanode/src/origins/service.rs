@@ -11,7 +11,7 @@ use super::{
     requests,
     upload::{part::PageSources, staging::Stager, throttle::Throttle},
 };
-use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline};
+use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline, staging::Staging};
 use futures::{StreamExt as _, stream};
 use quarry_origin::Settings;
 use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
@@ -37,6 +37,7 @@ impl OriginService {
         sources: PageSources,
         throttle: Throttle,
         cache: Arc<PageCache>,
+        staging: Arc<Staging>,
         stop: CancellationToken,
     ) -> Self {
         metrics::register();
@@ -46,7 +47,7 @@ impl OriginService {
             inspector: Inspector::new(Arc::clone(&settings)),
             namespaces: Namespaces::new(cluster, config, settings),
             stager: Arc::new(Stager::new(sources, throttle, uploads.node_bytes, stop)),
-            read_through: Arc::new(ReadThrough::new(cache, reads.node_bytes)),
+            read_through: Arc::new(ReadThrough::new(cache, staging, reads.node_bytes)),
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::{
     memory::store::Store,
     node::{entropy, probe::DataProbe},
     origins::OriginService,
+    staging::Staging,
 };
 use deadlines::{DEADLINE_MAX, call_deadline, call_timeout};
 use quarry_fabric::Provider;
@@ -64,6 +65,7 @@ pub(crate) struct Service {
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) journal: Journal,
     pub(crate) page_reader: Arc<PageReader>,
+    pub(crate) staging: Arc<Staging>,
     pub(crate) loader: Loader,
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) mover: Mover,
@@ -305,6 +307,14 @@ impl journal_server::Journal for Service {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Client, deadline).await?))
+    }
+
+    async fn release_tickets(
+        &self,
+        request: Request<v1::ReleaseTicketsRequest>,
+    ) -> Result<Response<v1::ReleaseTicketsReply>, Status> {
+        self.staging.release(&request.get_ref().tickets);
+        Ok(Response::new(v1::ReleaseTicketsReply {}))
     }
 
     async fn fetch_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {

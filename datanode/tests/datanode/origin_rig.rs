@@ -236,7 +236,8 @@ impl Node {
 
     pub(crate) async fn read(&self, key: &str, object: &v1::OriginObject, page: u32) -> Result<Vec<u8>, Kind> {
         let (key, etag) = (Bytes::from(key.to_owned()), object.etag.clone());
-        let request = v1::ReadOriginRequest { namespace: NAMESPACE.0, key, etag, length: object.length, page };
+        let request =
+            v1::ReadOriginRequest { namespace: NAMESPACE.0, key, etag, length: object.length, page, options: None };
         let parts = self.client().read_origin(call(request)).await.unwrap().into_inner();
         let parts: Vec<_> = parts.try_collect().await.unwrap();
         if let Some(failure) = &parts[0].failure {

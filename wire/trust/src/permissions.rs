@@ -60,6 +60,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Durability/ListOrphans", &[Admin]),
     ("/quarry.v1.Durability/DecideOrphans", &[Admin]),
     ("/quarry.v1.Journal/ReadPage", &[Reader, Writer]),
+    ("/quarry.v1.Journal/ReleaseTickets", &[Reader, Writer]),
     ("/quarry.v1.Journal/FetchPage", &[DataNode]),
     ("/quarry.v1.Journal/LoadPages", &[Meta]),
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
@@ -201,7 +202,8 @@ mod tests {
             .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
-        let durable_calls = ["Durability/Locate", "Journal/ReadPage"].map(|call| format!("/quarry.v1.{call}"));
+        let durable_calls = ["Durability/Locate", "Journal/ReadPage", "Journal/ReleaseTickets"]
+            .map(|call| format!("/quarry.v1.{call}"));
         // The first opens a bounded number of read-only endpoints.
         let stripes = ["Stripes/OpenStripes", "Fabric/DescribeFabric"].map(|call| format!("/quarry.v1.{call}"));
         let object_calls =

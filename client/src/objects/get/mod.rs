@@ -1,8 +1,11 @@
 //! Reads an object from the cluster or its origin.
 //!
-//! `object` and `stream` request pages, `page_reader` chooses the source of each, and `tally` sums their CRCs.
+//! `object`, `stream` and `direct` request the pages that `plan` names. `page_reader` chooses the source of each, and
+//! `tally` sums their CRCs.
 
+pub(crate) mod direct;
 pub(crate) mod object;
 pub(crate) mod page_reader;
+pub(crate) mod plan;
 pub(crate) mod stream;
 pub(crate) mod tally;

@@ -1,19 +1,22 @@
 //! The handle of an opened object.
 
-use super::{page_reader::PageReader, stream::ObjectStream};
+use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream};
 use crate::{
+    namespace::buffers::Buffer,
     objects::{error::ObjectError, types::ObjectStat},
     read::Access,
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
+use quarry_wire::object::PAGE_PAYLOAD_BYTES;
 use std::{fmt, mem, ops::Range, sync::Arc};
 
 /// One version of an object; see [`Objects::open`](crate::Objects::open). Cloning is cheap.
 ///
 /// Every read returns bytes of this version or fails. A range is cut at the end of the object, like that of a file, so
-/// `0..u64::MAX` is the whole object. A read fetches and verifies the whole pages that it touches.
+/// `0..u64::MAX` is the whole object. Every byte is verified. A small range moves only its own bytes, unless it
+/// continues the previous read.
 #[derive(Clone)]
 pub struct Object {
     reader: Arc<PageReader>,
@@ -56,9 +59,30 @@ impl Object {
         Ok(filled)
     }
 
+    /// Like [`read_into`](Self::read_into), but whole pages of the cluster arrive in `buffer` by RDMA, without a copy.
+    ///
+    /// On a host with an RDMA card, that needs a buffer of [`Buffers`](crate::Buffers). Returns the buffer with the
+    /// result. A cancelled call frees it once its reads have ended.
+    pub async fn read_into_buffer(&self, offset: u64, mut buffer: Buffer) -> (Buffer, Result<usize, ObjectError>) {
+        let range = self.clamp(offset..offset.saturating_add(buffer.len() as u64));
+        let objects = &self.reader.objects;
+        if range.end - range.start < PAGE_PAYLOAD_BYTES
+            || !objects.shared.endpoints.is_cheap_target(buffer.span().pool())
+        {
+            let result = self.read_into(offset, buffer.bytes()).await;
+            return (buffer, result);
+        }
+        let mut buffer = Some(buffer);
+        let result = objects.call("read_object", Box::pin(direct::read(&self.reader, range, &mut buffer))).await;
+        (buffer.expect("a read returns its buffer"), result)
+    }
+
     /// Streams a range. The stream reads a few pages ahead, so it needs little memory for a range of any size.
     pub fn stream(&self, range: Range<u64>) -> ObjectStream {
-        ObjectStream::new(Arc::clone(&self.reader), self.clamp(range), Access::Fresh)
+        ObjectStream::new(
+            Arc::clone(&self.reader),
+            ReadPlan::new(self.reader.layout, self.clamp(range), Access::Fresh, false),
+        )
     }
 
     pub(crate) async fn collect(&self, range: Range<u64>, access: Access) -> Result<Bytes, ObjectError> {
@@ -91,7 +115,9 @@ impl Object {
         if range.is_empty() {
             return Ok(());
         }
-        let mut stream = ObjectStream::new(Arc::clone(&self.reader), range.clone(), access);
+        let is_sequential = range.start > 0 && range.start == self.rest.lock().0;
+        let plan = ReadPlan::new(self.reader.layout, range.clone(), access, is_sequential);
+        let mut stream = ObjectStream::new(Arc::clone(&self.reader), plan);
         while let Some(chunk) = stream.try_next().await? {
             take(chunk);
         }

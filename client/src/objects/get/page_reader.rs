@@ -2,10 +2,11 @@
 //!
 //! A page key names the version, and an origin read names one ETag, so a read never mixes two objects.
 
-use super::tally::Tally;
+use super::{plan::PageRequest, tally::Tally};
 use crate::{
     error::GetError,
     metrics,
+    namespace::buffers::Buffer,
     objects::{
         Objects,
         error::ObjectError,
@@ -13,12 +14,14 @@ use crate::{
         shards::Lookup,
         types::{ObjectStat, Record},
     },
-    read::Access,
+    read::{Located, PageBytes, PageGet},
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_proto::v1;
-use quarry_wire::object::{Layout, OBJECT_BYTES_MAX, UploadState};
+use quarry_wire::{
+    key::Key,
+    object::{Checksum, Layout, OBJECT_BYTES_MAX, UploadState},
+};
 use std::sync::OnceLock;
 use tokio::time::Instant;
 
@@ -50,16 +53,22 @@ impl PageReader {
         Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), mark, origin_etag })
     }
 
-    /// Reads and verifies page `number`.
-    pub(crate) async fn read(&self, number: u32, access: Access, limit: Limit) -> Result<Bytes, ObjectError> {
+    /// Reads and verifies at least the wanted bytes of a page. If `into` has a buffer, which takes exactly the whole
+    /// page, they may go there instead.
+    pub(crate) async fn read(
+        &self,
+        page: &PageRequest,
+        into: &mut Option<Buffer>,
+        limit: Limit,
+    ) -> Result<PageBytes, ObjectError> {
         if let Some(etag) = self.origin_etag.get() {
-            return self.read_origin(etag, number, limit).await;
+            return self.read_origin(etag, page, limit).await;
         }
         // The first pass waits for no holder, because the origin may have the object by now.
         let deadline = limit.step();
         let mut is_patient = false;
         loop {
-            let error = match self.read_cluster(number, access, is_patient, deadline).await {
+            let error = match self.read_cluster(page, into, is_patient, deadline).await {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
@@ -73,7 +82,7 @@ impl PageReader {
             if !now.cached || now.state == Some(UploadState::Uploaded) {
                 let etag = etag_of(&self.objects, &now, mark, limit).await?;
                 let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
-                return self.read_origin(etag, number, limit).await;
+                return self.read_origin(etag, page, limit).await;
             }
             if is_patient || !error.is_retryable() || Instant::now() >= deadline {
                 return Err(error);
@@ -82,28 +91,66 @@ impl PageReader {
         }
     }
 
+    /// Adds the CRC of a page to `tally`, or else to the shared one. Compares the checksum once all pages are known.
+    pub(crate) fn verify(&self, tally: Option<&mut Tally>, number: u32, crc: u32) -> Result<(), ObjectError> {
+        let Some(expected) = self.stat.checksum else { return Ok(()) };
+        let found = match tally {
+            Some(tally) => tally.add(self.layout, number, crc),
+            None => self.tally.lock().add(self.layout, number, crc),
+        };
+        match found {
+            Some(Checksum(found)) if found != expected => {
+                let what = format!("its bytes have the checksum {found:08x}, not {expected:08x}");
+                Err(ObjectError::Corrupt { key: self.stat.key.clone(), what })
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn read_cluster(
         &self,
-        number: u32,
-        access: Access,
+        page: &PageRequest,
+        into: &mut Option<Buffer>,
         is_patient: bool,
         deadline: Instant,
-    ) -> Result<Bytes, ObjectError> {
-        let reader = &self.objects.shared.reader;
-        let key = &self.stat.key;
-        let page = key.page(self.stat.version.expect("an object with pages has a version"), number).to_key();
-        match Box::pin(reader.get_page(self.objects.info().id, page, access, is_patient, deadline)).await {
-            Ok(Some(bytes)) => self.check_length(number, bytes),
+    ) -> Result<PageBytes, ObjectError> {
+        let (key, number) = (&self.stat.key, page.number);
+        let get = PageGet {
+            namespace: self.objects.info().id,
+            key: self.page_key(number),
+            access: page.access,
+            range: page.is_ranged.then(|| page.wanted.clone()),
+            located: if is_patient { None } else { Box::pin(self.located(page, deadline)).await },
+            is_patient,
+        };
+        match Box::pin(self.objects.shared.reader.get_page(get, into, deadline)).await {
+            Ok(Some(found)) => self.check_length(number, found),
             Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
             Err(GetError::Waiting { holders }) => Err(ObjectError::Waiting { key: key.clone(), page: number, holders }),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn read_origin(&self, etag: &str, number: u32, limit: Limit) -> Result<Bytes, ObjectError> {
-        let result = self.objects.origin().read(&self.stat.key, etag, self.layout, number, limit.step()).await;
+    /// The holders of a page when its group was located. A holder that has lost it since only costs a retry.
+    async fn located(&self, page: &PageRequest, deadline: Instant) -> Option<Located> {
+        let group = page.group.as_ref()?;
+        let locate = || async {
+            let keys: Vec<Key> = group.pages.clone().map(|number| self.page_key(number)).collect();
+            self.objects.shared.reader.locate_pages(self.objects.info().id, &keys, deadline).await
+        };
+        group.located.get_or_init(locate).await[(page.number - group.pages.start) as usize].clone()
+    }
+
+    fn page_key(&self, number: u32) -> Key {
+        self.stat.key.page(self.stat.version.expect("an object with pages has a version"), number).to_key()
+    }
+
+    async fn read_origin(&self, etag: &str, page: &PageRequest, limit: Limit) -> Result<PageBytes, ObjectError> {
+        let range = page.is_ranged.then_some(&page.wanted);
+        let result =
+            self.objects.origin().read(&self.stat.key, etag, self.layout, page.number, range, limit.step()).await;
         match &result {
-            Ok(bytes) => metrics::record_page_read("origin", bytes.len() as u64),
+            Ok(found) => metrics::record_page_read("origin", found.bytes.len() as u64),
             Err(ObjectError::Changed { .. }) => {
                 // A delete through Quarry also removes the origin's object.
                 if self.stat.state.is_some()
@@ -129,15 +176,15 @@ impl PageReader {
         }
     }
 
-    fn check_length(&self, number: u32, bytes: Bytes) -> Result<Bytes, ObjectError> {
+    fn check_length(&self, number: u32, page: PageBytes) -> Result<PageBytes, ObjectError> {
         let range = self.layout.page(number);
-        let (expected, found) = (range.end - range.start, bytes.len() as u64);
+        let (expected, found) = (range.end - range.start, page.page_bytes);
         if found != expected {
             let what = format!("page {number} has {found} bytes, not {expected}");
             return Err(ObjectError::Corrupt { key: self.stat.key.clone(), what });
         }
-        metrics::record_page_read("cluster", found);
-        Ok(bytes)
+        metrics::record_page_read("cluster", if page.bytes.is_empty() { found } else { page.bytes.len() as u64 });
+        Ok(page)
     }
 }
 

@@ -12,6 +12,7 @@ use crate::{
     checksum,
     client::shared::Shared,
     error::untrusted,
+    read::{PageBytes, staged::StagedRead},
     session::{control, retry::Fault},
 };
 use bytes::Bytes;
@@ -21,7 +22,9 @@ use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::{Layout, ObjectKey},
 };
+use std::ops::Range;
 use tokio::time::{Instant, timeout_at};
+use tonic::Streaming;
 
 const REMOVED: &str = "another program has removed it from the origin: put it again, or delete the key";
 
@@ -127,26 +130,27 @@ impl Origin<'_> {
         Ok(OriginPage { entries, left_out, resume: reply.resume })
     }
 
-    /// Reads one page of the object with this `etag`, and verifies its length and CRC.
+    /// Reads one page of the object with this `etag`, or at least a `range` of it, and verifies length and CRC.
     pub(crate) async fn read(
         self,
         key: &ObjectKey,
         etag: &str,
         layout: Layout,
         page: u32,
+        range: Option<&Range<u64>>,
         deadline: Instant,
-    ) -> Result<Bytes, ObjectError> {
+    ) -> Result<PageBytes, ObjectError> {
         let request = &v1::ReadOriginRequest {
             namespace: self.namespace.0,
             key: key_bytes(key),
             etag: etag.to_owned(),
             length: layout.length(),
             page,
+            options: None,
         };
-        let range = layout.page(page);
-        let bytes = usize::try_from(range.end - range.start).expect("a page fits in memory");
+        let Range { start, end } = layout.page(page);
         let attempt = |node| async move {
-            match timeout_at(deadline, self.read_from(node, request.clone(), bytes, deadline)).await {
+            match timeout_at(deadline, self.read_from(node, request, end - start, range, deadline)).await {
                 Ok(Err(Miss::Origin(failure))) if failure.kind() == Kind::Changed => {
                     Err(Miss::Final(ObjectError::Changed { key: key.clone() }))
                 }
@@ -157,33 +161,72 @@ impl Origin<'_> {
         Box::pin(ask(self.shared, rendezvous::item(self.namespace, key.as_ref(), Some(page)), deadline, attempt)).await
     }
 
+    /// Reads from the staging area of `node` if possible, and otherwise by a stream.
     async fn read_from(
         self,
         node: NodeId,
-        request: v1::ReadOriginRequest,
-        bytes: usize,
+        request: &v1::ReadOriginRequest,
+        page_bytes: u64,
+        range: Option<&Range<u64>>,
         deadline: Instant,
-    ) -> Result<Bytes, Miss> {
+    ) -> Result<PageBytes, Miss> {
+        let wanted = range.map_or(page_bytes, |range| range.end - range.start);
+        if self.shared.reader.staged.is_preferred(node, wanted, deadline).await
+            && let Some(page) = self.attempt(node, request, page_bytes, range, true, deadline).await?
+        {
+            return Ok(page);
+        }
+        let streamed = self.attempt(node, request, page_bytes, range, false, deadline).await?;
+        streamed.ok_or_else(|| Fault::Untrusted(format!("{node} staged the page instead of streaming it")).into())
+    }
+
+    /// Returns `None` if the node has staged the bytes, and they could not be read.
+    async fn attempt(
+        self,
+        node: NodeId,
+        request: &v1::ReadOriginRequest,
+        page_bytes: u64,
+        range: Option<&Range<u64>>,
+        by_rdma: bool,
+        deadline: Instant,
+    ) -> Result<Option<PageBytes>, Miss> {
+        let Shared { session, reader, .. } = self.shared;
+        let (options, sent) = reader.staged.begin(node, by_rdma, range);
+        let request = v1::ReadOriginRequest { options: Some(options), ..request.clone() };
         let send = |link, request| async move {
             control::origins(link).read_origin(request).await.map_err(refuse_unimplemented)
         };
-        let mut parts = self.shared.session.control.try_node_over(node, "ReadOrigin", request, deadline, send).await?;
-        let mut page = Vec::with_capacity(bytes);
-        let mut crc = None;
-        while let Some(part) = parts.message().await.map_err(|status| Fault::of(&status))? {
-            if let Some(failure) = part.failure {
-                return Err(Miss::Origin(failure));
-            }
-            crc.get_or_insert(part.crc);
-            if page.len() + part.chunk.len() > bytes {
-                return Err(Fault::Untrusted(format!("{node} sent more than the page's {bytes} bytes")).into());
-            }
-            page.extend_from_slice(&part.chunk);
+        let mut parts = session.control.try_node_over(node, "ReadOrigin", request, deadline, send).await?;
+        let first = next_part(&mut parts).await?.unwrap_or_default();
+        // An older node ignores the range.
+        let (held, crc) = range.cloned().zip(first.range_crc).unwrap_or((0..page_bytes, first.crc));
+        let len = usize::try_from(held.end - held.start).expect("a page fits in memory");
+        let page_crc = first.crc;
+        let verified = |bytes| PageBytes { bytes, offset: held.start, page_bytes, page_crc };
+        if let Some(staged) = &first.staged {
+            let read = StagedRead { node, staged, sent, len, crc, until: deadline };
+            return Ok(if by_rdma { reader.staged.read(&read, None).await.map(verified) } else { None });
         }
-        if page.len() != bytes || crc != Some(checksum::of(&page)) {
-            self.shared.session.counters.damaged.add(1);
+        let mut bytes = Vec::with_capacity(len);
+        let mut part = Some(first);
+        while let Some(v1::OriginPagePart { chunk, .. }) = part {
+            if bytes.len() + chunk.len() > len {
+                return Err(Fault::Untrusted(format!("{node} sent more than the expected {len} bytes")).into());
+            }
+            bytes.extend_from_slice(&chunk);
+            part = next_part(&mut parts).await?;
+        }
+        if bytes.len() != len || crc != checksum::of(&bytes) {
+            session.counters.damaged.add(1);
             return Err(Fault::Untrusted(format!("the page from {node} has the wrong length or CRC")).into());
         }
-        Ok(page.into())
+        Ok(Some(verified(bytes.into())))
+    }
+}
+
+async fn next_part(parts: &mut Streaming<v1::OriginPagePart>) -> Result<Option<v1::OriginPagePart>, Miss> {
+    match parts.message().await.map_err(|status| Fault::of(&status))? {
+        Some(v1::OriginPagePart { failure: Some(failure), .. }) => Err(Miss::Origin(failure)),
+        part => Ok(part),
     }
 }

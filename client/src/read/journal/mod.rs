@@ -7,11 +7,13 @@ pub(crate) mod locate;
 pub(crate) mod page;
 
 use crate::{
+    checksum,
     endpoints::transfer_time,
     error::GetError,
     read::{
         check::CopyError,
         pending::{PendingGet, State, VerifiedValue, check_fit, final_error},
+        staged::StagedReader,
     },
     session::{Session, retry},
     types::Availability,
@@ -24,10 +26,10 @@ use quarry_wire::{
     backoff::Backoff,
     ids::{NamespaceId, NodeId},
     key::Key,
-    page::Page,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     slice,
     sync::{
         Arc,
@@ -51,6 +53,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct JournalReader {
     session: Arc<Session>,
+    staged: Arc<StagedReader>,
     window: Semaphore,
     /// Rotates the first holder, which spreads reads over the disks.
     turn: AtomicUsize,
@@ -59,9 +62,9 @@ pub(crate) struct JournalReader {
 }
 
 impl JournalReader {
-    pub(crate) fn new(session: Arc<Session>) -> Self {
+    pub(crate) fn new(session: Arc<Session>, staged: Arc<StagedReader>) -> Self {
         let turn = AtomicUsize::new(usize::try_from(session.options.entropy.bits() % 1024).expect("below 1024"));
-        Self { session, window: Semaphore::new(READS_MAX), turn, failed: Mutex::default() }
+        Self { session, staged, window: Semaphore::new(READS_MAX), turn, failed: Mutex::default() }
     }
 
     /// Runs round number `round`, counted from 0. Returns true, after a pause, if another round should follow.
@@ -84,7 +87,8 @@ impl JournalReader {
             if reads.len() == READS_PER_CALL_MAX {
                 reads.next().await;
             }
-            reads.push(self.read(get, located, round, deadline));
+            let first = self.turn.fetch_add(1, Ordering::Relaxed);
+            reads.push(self.read(get, located, first, None, round, deadline));
         }
         while reads.next().await.is_some() {}
         drop(reads);
@@ -96,36 +100,64 @@ impl JournalReader {
         again
     }
 
-    /// Tries the journals once, unless a node has the value in memory or is loading it.
-    pub(crate) async fn read_cold(&self, namespace: NamespaceId, get: &mut PendingGet, deadline: Instant) {
-        let located = locate(&self.session.control, namespace, slice::from_ref(&get.key), deadline).await.pop();
-        let is_cold = |it: &Located| it.status.resident.is_empty() && it.status.availability != Availability::Loading;
-        if let Some(located) = located.and_then(|located| readable(get, located)).filter(is_cold) {
-            self.read(get, located, 0, deadline).await;
+    /// Tries the journals once for a page of an object, or for a `range` of it.
+    ///
+    /// Leaves a whole page to memory if a node has it there or is loading it. A range of such a copy could not be verified.
+    pub(crate) async fn read_page(
+        &self,
+        namespace: NamespaceId,
+        get: &mut PendingGet,
+        known: Option<Located>,
+        range: Option<Range<u64>>,
+        deadline: Instant,
+    ) {
+        let located = match known {
+            Some(known) => Some(Ok(Some(known))),
+            None => locate(&self.session.control, namespace, slice::from_ref(&get.key), deadline).await.pop(),
+        };
+        let is_wanted = |Located { status, .. }: &Located| match &range {
+            Some(range) => range.end <= status.payload_bytes,
+            None => status.resident.is_empty() && status.availability != Availability::Loading,
+        };
+        if let Some(located) = located.and_then(|located| readable(get, located)).filter(is_wanted) {
+            // All clients prefer the same holder, so that they share one read of its disk.
+            let first = checksum::of(get.key.as_bytes()) as usize;
+            self.read(get, located, first, range, 0, deadline).await;
         }
     }
 
-    /// Tries the available holders in turn.
-    async fn read(&self, get: &mut PendingGet, Located { status, mut pages }: Located, round: u32, deadline: Instant) {
+    /// Tries the available holders in turn. The value that results has the bytes of `range`, but the page's length.
+    async fn read(
+        &self,
+        get: &mut PendingGet,
+        located: Located,
+        first: usize,
+        range: Option<Range<u64>>,
+        round: u32,
+        deadline: Instant,
+    ) {
         let permit = timeout_at(deadline, self.window.acquire()).await;
         if permit.is_err() || Instant::now() >= deadline {
             get.last.get_or_insert(CopyError::WindowFull);
             return;
         }
-        self.rank(&mut pages);
+        let Located { status, pages } = self.ranked(located, first);
         let Session { control, counters, options, .. } = &*self.session;
         let len = usize::try_from(status.payload_bytes).expect("a slot's bytes fit in a usize");
-        let mut owned = vec![0; if get.into.is_some() { 0 } else { len }];
         let mut corrupt = 0;
         for (tried, (node, page)) in pages.iter().enumerate() {
             let now = Instant::now();
             let usual = options.attempt_timeout + transfer_time(len);
             let until = now + attempt_time(usual, round, deadline.saturating_duration_since(now), pages.len() - tried);
-            let payload = get.into.as_mut().map_or(&mut owned[..], |buffer| &mut buffer.bytes()[..len]);
-            let Err(error) = (PageRead { control, node: *node, page, until }).fill(payload).await else {
-                counters.meters.record_journal_read(status.payload_bytes);
-                get.state = State::Done(Ok(Some(VerifiedValue { version: status.version, len, bytes: owned.into() })));
-                return;
+            let read = PageRead { control, staged: &self.staged, node: *node, page, range: range.clone(), until };
+            let error = match read.read(get.into.as_mut()).await {
+                Ok(bytes) => {
+                    counters.meters.record_journal_read(read.wanted_bytes());
+                    let value = VerifiedValue { version: status.version, len, crc: status.payload_crc, bytes };
+                    get.state = State::Done(Ok(Some(value)));
+                    return;
+                }
+                Err(error) => error,
             };
             tracing::debug!(key = %get.key, ?error, "page read failed");
             if matches!(error, CopyError::Corrupt { .. }) {
@@ -142,12 +174,14 @@ impl JournalReader {
         }
     }
 
-    /// Puts the holders in the order in which to try them.
-    fn rank(&self, pages: &mut [(NodeId, Page)]) {
-        pages.rotate_left(self.turn.fetch_add(1, Ordering::Relaxed) % pages.len());
+    /// Puts the holders in the order in which to try them. It starts at number `first`, unless that one has failed.
+    fn ranked(&self, mut located: Located, first: usize) -> Located {
+        let holders = located.pages.len();
+        located.pages.rotate_left(first % holders);
         let mut failed = self.failed.lock();
         failed.retain(|_, at| at.elapsed() < SUSPECT_PERIOD);
-        pages.sort_by_key(|(node, _)| failed.get(node).copied());
+        located.pages.sort_by_key(|(node, _)| failed.get(node).copied());
+        located
     }
 }
 

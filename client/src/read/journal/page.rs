@@ -1,37 +1,63 @@
-//! Streams one page from one holder's journal and verifies it.
+//! Reads one page, or a range of it, from one holder's journal and verifies it.
 //!
 //! The holder must sign exactly the expected page (*Nothing unsigned*), and the payload must have the signed length and
-//! CRC (*No wrong value*). No lease is needed, because a page never changes.
+//! CRC (*No wrong value*). For a range, the holder verifies the page and also signs the CRC of the range. A stream
+//! needs no lease, because a page never changes.
 
 use crate::{
     error::CallError,
-    read::check::{CopyError, check_payload},
+    namespace::buffers::Buffer,
+    read::{
+        check::{CopyError, check_payload},
+        staged::{StagedRead, StagedReader},
+    },
     session::{
         control::{self, Control},
         retry::Fault,
     },
 };
+use bytes::Bytes;
 use quarry_proto::v1;
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch},
     ids::NodeId,
     page::Page,
 };
+use std::{ops::Range, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
 /// One attempt to read `page` from `node`.
 pub(crate) struct PageRead<'a> {
     pub(crate) control: &'a Control,
+    pub(crate) staged: &'a Arc<StagedReader>,
     pub(crate) node: NodeId,
     pub(crate) page: &'a Page,
+    /// Lies within the page. `None` for all of it.
+    pub(crate) range: Option<Range<u64>>,
     pub(crate) until: Instant,
 }
 
 impl PageRead<'_> {
-    /// Fills `payload`, which has the page's length. After an error its contents are undefined.
-    pub(crate) async fn fill(&self, payload: &mut [u8]) -> Result<(), CopyError> {
-        let request = v1::ReadPageRequest { name: Some((&self.page.name).into()) };
+    /// Returns the verified bytes, or no bytes if it has read them `into` a buffer, which only a whole page may have.
+    /// After an error the contents of that buffer are undefined.
+    pub(crate) async fn read(&self, mut into: Option<&mut Buffer>) -> Result<Bytes, CopyError> {
+        if self.staged.is_preferred(self.node, self.wanted_bytes(), self.until).await
+            && let Some(bytes) = self.attempt(true, into.as_deref_mut()).await?
+        {
+            return Ok(bytes);
+        }
+        self.attempt(false, into).await?.ok_or_else(|| self.unreachable(&"it staged the page instead of streaming it"))
+    }
+
+    pub(crate) fn wanted_bytes(&self) -> u64 {
+        self.range.as_ref().map_or(self.page.content.payload_bytes, |range| range.end - range.start)
+    }
+
+    /// Returns `None` if the holder has staged the bytes, and they could not be read.
+    async fn attempt(&self, by_rdma: bool, into: Option<&mut Buffer>) -> Result<Option<Bytes>, CopyError> {
+        let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref());
+        let request = v1::ReadPageRequest { name: Some((&self.page.name).into()), options: Some(options) };
         let send = |link, request| async move { control::journal(link).read_page(request).await };
         let stream = self.control.try_node_over(self.node, "ReadPage", request, self.until, send).await;
         let mut stream = stream.map_err(|fault| self.unreachable(&fault))?;
@@ -39,7 +65,38 @@ impl PageRead<'_> {
         if first.missing {
             return Err(CopyError::Missing { node: self.node });
         }
-        self.check_signature(&first).await?;
+        let range = self.range.clone().zip(first.range_crc);
+        self.check_signature(&first, range.clone()).await?;
+        let whole = (self.page.content.payload_bytes, self.page.content.payload_crc);
+        let (bytes, crc) = range.map_or(whole, |(range, crc)| (range.end - range.start, crc));
+        let len = index(bytes);
+        if let Some(staged) = &first.staged {
+            if !by_rdma || bytes != self.wanted_bytes() {
+                return Ok(None);
+            }
+            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.until };
+            return Ok(self.staged.read(&read, into).await);
+        }
+        if let Some(buffer) = into {
+            self.receive(first, &mut stream, &mut buffer.bytes()[..len], crc).await?;
+            return Ok(Some(Bytes::new()));
+        }
+        let is_whole = first.range_crc.is_none();
+        let mut owned = vec![0; len];
+        self.receive(first, &mut stream, &mut owned, crc).await?;
+        // An older holder ignores the range.
+        let kept = self.range.as_ref().filter(|_| is_whole).map_or(0..len, |it| index(it.start)..index(it.end));
+        Ok(Some(Bytes::from(owned).slice(kept)))
+    }
+
+    /// Fills `payload`, which has the signed length, and compares it with the signed `crc`.
+    async fn receive(
+        &self,
+        first: v1::PagePart,
+        stream: &mut Streaming<v1::PagePart>,
+        payload: &mut [u8],
+        crc: u32,
+    ) -> Result<(), CopyError> {
         let mut part = Some(first);
         let mut filled = 0;
         while let Some(v1::PagePart { chunk, .. }) = part {
@@ -48,10 +105,9 @@ impl PageRead<'_> {
             };
             target.copy_from_slice(&chunk);
             filled += chunk.len();
-            part = self.next(&mut stream).await?;
+            part = self.next(stream).await?;
         }
-        let content = self.page.content;
-        check_payload(&payload[..filled], content.payload_bytes, content.payload_crc).map_err(|what| self.corrupt(what))
+        check_payload(&payload[..filled], payload.len() as u64, crc).map_err(|what| self.corrupt(what))
     }
 
     async fn next(&self, stream: &mut Streaming<v1::PagePart>) -> Result<Option<v1::PagePart>, CopyError> {
@@ -61,14 +117,15 @@ impl PageRead<'_> {
         }
     }
 
-    async fn check_signature(&self, first: &v1::PagePart) -> Result<(), CopyError> {
+    async fn check_signature(&self, first: &v1::PagePart, range: Option<(Range<u64>, u32)>) -> Result<(), CopyError> {
         let signed = self.control.with_refreshed_view(self.until, |view| view.statement(&first.attested)).await;
         let signed: AttestationBatch = signed.map_err(|error| match error {
             CallError::Untrusted { why } => self.corrupt(why),
             other => self.unreachable(&other),
         })?;
-        let leaf = first.incarnation.map(|it| Attestation::of_page(self.page, self.node, it.into()).leaf());
-        if leaf.is_none_or(|leaf| signed != AttestationBatch::of(self.node, &[leaf])) {
+        let leaves =
+            first.incarnation.map(|it| Attestation::of_page(self.page, self.node, it.into()).leaves_of_read(range));
+        if leaves.is_none_or(|leaves| signed != AttestationBatch::of(self.node, &leaves)) {
             return Err(self.corrupt(format!("the holder did not attest to {}", self.page.name)));
         }
         Ok(())
@@ -81,4 +138,8 @@ impl PageRead<'_> {
     const fn corrupt(&self, what: String) -> CopyError {
         CopyError::Corrupt { node: self.node, what }
     }
+}
+
+fn index(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("a slot's bytes fit in a usize")
 }

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     durable::{budget::ByteBudget, chunks},
     journal,
+    staging::{Delivery, PageKey, Staging},
 };
 use bytes::Bytes;
 use flights::Flights;
@@ -62,6 +63,7 @@ struct LoadedPage {
 pub(crate) struct ReadThrough {
     metadata: Mutex<MetadataCache<(Scope, ObjectKey)>>,
     pages: Arc<PageCache>,
+    staging: Arc<Staging>,
     heads: Flights<(Scope, ObjectKey, MissMark), HeadReply>,
     loads: Flights<PageId, LoadedPage>,
     origin_budget: ByteBudget,
@@ -70,10 +72,11 @@ pub(crate) struct ReadThrough {
 
 impl ReadThrough {
     /// `origin_budget_bytes` limits the pages in memory that come from origins.
-    pub(crate) fn new(pages: Arc<PageCache>, origin_budget_bytes: u32) -> Self {
+    pub(crate) fn new(pages: Arc<PageCache>, staging: Arc<Staging>, origin_budget_bytes: u32) -> Self {
         Self {
             metadata: Mutex::default(),
             pages,
+            staging,
             heads: Flights::default(),
             loads: Flights::default(),
             origin_budget: ByteBudget::new(origin_budget_bytes),
@@ -149,6 +152,8 @@ impl ReadThrough {
         deadline: Instant,
     ) -> Result<PageStream, OriginCallError> {
         let key = objects::readable_key(&request.key)?;
+        let options = request.options.unwrap_or_default();
+        self.staging.release(&options.released);
         let layout = objects::layout(request.length)?;
         messages::check_token("etag", &request.etag)?;
         if request.page >= layout.pages() {
@@ -157,16 +162,26 @@ impl ReadThrough {
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         let range = layout.page(request.page);
         let (offset, bytes) = (range.start, range.end - range.start);
-        let id = PageId { scope: namespace.scope, key, etag: request.etag, offset, bytes };
+        let (scope, etag) = (namespace.scope, request.etag);
+        let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
+        let plan = self.staging.plan(PageKey::Origin { scope, key, etag, offset, bytes }, &options, deadline).await?;
+        if let Some(delivery) = plan.answer_cached(&mut None).await {
+            metrics::page_lookup(Lookup::Hit);
+            return Ok(into_stream(delivery, (), deadline));
+        }
         let load = Arc::clone(self).load(namespace, id.clone());
         let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, deadline).await;
         if is_shared {
             metrics::page_lookup(Lookup::Shared);
         }
         let LoadedPage { bytes, crc, permits } = page?;
-        let (chunk, rest) = chunks::split(bytes, permits, deadline);
-        let rest = rest.map_ok(|chunk| v1::OriginPagePart { chunk, ..Default::default() });
-        Ok(stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk })]).chain(rest).boxed())
+        // The first caller of the flight copies the page into the area, and the others find it there.
+        let mut turn = self.staging.turn(&plan, deadline).await?;
+        let delivery = match plan.answer_cached(&mut turn).await {
+            Some(delivery) => delivery,
+            None => plan.answer(bytes, crc).await,
+        };
+        Ok(into_stream(delivery, permits, deadline))
     }
 
     async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
@@ -219,4 +234,12 @@ impl ReadThrough {
         }
         Ok(LoadedPage { crc: journal::checksum(&bytes), bytes, permits: Arc::new([share, permit]) })
     }
+}
+
+/// `permits` are dropped once the bytes are sent.
+fn into_stream(delivery: Delivery, permits: impl Send + 'static, deadline: Instant) -> PageStream {
+    let Delivery { page_crc: crc, range_crc, bytes, staged } = delivery;
+    let (chunk, rest) = chunks::split(bytes, permits, deadline);
+    let rest = rest.map_ok(|chunk| v1::OriginPagePart { chunk, ..Default::default() });
+    stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk, range_crc, staged })]).chain(rest).boxed()
 }

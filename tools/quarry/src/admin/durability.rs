@@ -95,7 +95,7 @@ impl Durability {
     pub async fn read_page(&self, address: &str, page: &v1::Page) -> Result<Option<Vec<u8>>, CallError> {
         let timeout = self.timeout + Duration::from_millis(page.payload_bytes / READ_BYTES_PER_MS_MIN);
         let read = |calls| async move {
-            let message = request(v1::ReadPageRequest { name: page.name.clone() }, timeout);
+            let message = request(v1::ReadPageRequest { name: page.name.clone(), options: None }, timeout);
             let mut parts = JournalClient::new(calls).read_page(message).await?.into_inner();
             let mut bytes = Vec::new();
             while let Some(part) = parts.message().await? {

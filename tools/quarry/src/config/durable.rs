@@ -10,6 +10,7 @@ use serde::Deserialize;
 use std::{ops::RangeInclusive, time::Duration};
 
 const JOURNAL_BYTES: RangeInclusive<u64> = (1 << 20)..=(1 << 50);
+const STAGING_BYTES: RangeInclusive<u64> = (4 << 20)..=(16 << 30);
 /// Bytes per second. A lower rate is probably a number without its unit.
 const RATES: RangeInclusive<u64> = (1 << 10)..=(1 << 40);
 const HOLDER_GRACE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -25,6 +26,9 @@ pub struct JournalSection {
     /// Bytes per second that the scrub verifies; 0 disables it.
     #[serde(deserialize_with = "units::rate")]
     pub scrub_rate: Option<u64>,
+    /// The memory from which clients read pages of the journal and of origins by RDMA; 0 keeps them on the TLS stream.
+    #[serde(deserialize_with = "units::size")]
+    pub staging: Option<u64>,
 }
 
 impl Section for JournalSection {
@@ -33,6 +37,9 @@ impl Section for JournalSection {
     fn first_invalid(&self) -> Option<(&'static str, String, String)> {
         if let Some(size) = self.size.filter(|size| !JOURNAL_BYTES.contains(size)) {
             return Some(("journal.size", "1MiB to 1024TiB".to_owned(), format!("{size} bytes")));
+        }
+        if let Some(size) = self.staging.filter(|size| *size != 0 && !STAGING_BYTES.contains(size)) {
+            return Some(("journal.staging", "0, or 4MiB to 16GiB".to_owned(), format!("{size} bytes")));
         }
         invalid_rate("journal.scrub_rate", self.scrub_rate?)
     }
@@ -43,6 +50,7 @@ impl From<JournalSection> for JournalConfig {
         let mut config = Self::default();
         config.capacity_bytes = section.size.unwrap_or(config.capacity_bytes);
         config.scrub_bytes_per_second = section.scrub_rate.unwrap_or(config.scrub_bytes_per_second);
+        config.staging_bytes = section.staging.unwrap_or(config.staging_bytes);
         config
     }
 }

@@ -10,7 +10,8 @@ use crate::bench::{
 use std::{fs, io, process};
 
 pub(super) const ROWS: [&str; 2] = ["object/memory/client", "object/memory/datanode"];
-const AIM_BYTES: u32 = 256 << 20;
+/// For each row. A data node also fills its staging area.
+const AIM_BYTES: [u32; 2] = [256 << 20, (256 + 128) << 20];
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let cluster = bench.store.cluster.handle();
@@ -22,9 +23,9 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
     bench.upload(&key).await?;
     read(&bench.objects, key.clone(), bench.data.len()).await?;
 
-    for (case, peaks) in ROWS.into_iter().zip([client, nodes]) {
+    for ((case, aim), peaks) in ROWS.into_iter().zip(AIM_BYTES).zip([client, nodes]) {
         let most = peaks.iter().try_fold(0, |most, peak| peak.growth().map(|bytes| bytes.max(most)))?;
-        session.push(Row::plain(case.to_owned(), Unit::Bytes, most as f64).aiming(Aim::ValueAtMost(AIM_BYTES.into())));
+        session.push(Row::plain(case.to_owned(), Unit::Bytes, most as f64).aiming(Aim::ValueAtMost(aim.into())));
     }
     bench.delete(&[key]).await
 }

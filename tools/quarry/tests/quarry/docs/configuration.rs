@@ -59,6 +59,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
     BTreeMap::from([
         ("journal.size", format!("`\"{}\"`", size(journal.capacity_bytes))),
         ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
+        ("journal.staging", format!("`\"{}\"`", size(journal.staging_bytes))),
         ("origin.folder", origin.folder.map_or_else(|| "unset".to_owned(), |folder| folder.display().to_string())),
         ("origin.cache", format!("`\"{}\"`", size(origin.cache_bytes))),
         ("origin.reads", format!("`{}`", origin.reads)),

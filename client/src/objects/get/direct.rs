@@ -1,0 +1,81 @@
+//! Reads a range of an object straight into the caller's buffer.
+//!
+//! The buffer is cut into one part per page, so that a page can be verified while others arrive. The reads run in the
+//! caller's task: after a cancellation, only operations of the fabric still hold parts.
+
+use super::{
+    page_reader::PageReader,
+    plan::{PageRequest, ReadPlan},
+    stream::{AHEAD_MAX, AHEAD_MIN},
+    tally::Tally,
+};
+use crate::{
+    namespace::buffers::Buffer,
+    objects::{error::ObjectError, limit::Limit},
+    read::Access,
+};
+use futures::{StreamExt as _, stream::FuturesOrdered};
+use std::ops::Range;
+
+/// Reads `range`, which lies within the object and fits the buffer. The buffer is back in its place on return.
+pub(crate) async fn read(
+    reader: &PageReader,
+    range: Range<u64>,
+    buffer: &mut Option<Buffer>,
+) -> Result<usize, ObjectError> {
+    let limit = reader.objects.limit()?;
+    let mut plan = ReadPlan::new(reader.layout, range.clone(), Access::Fresh, false);
+    let mut tally = (plan.pages == (0..reader.layout.pages())).then(Tally::default);
+    let mut unread = buffer.take();
+    let mut reads = FuturesOrdered::new();
+    let mut result = Ok(());
+    let mut permits = Vec::new();
+    loop {
+        let wanted = AHEAD_MAX.min(reads.len() + plan.pages.len()).saturating_sub(AHEAD_MIN + permits.len());
+        permits.extend((0..wanted).map_while(|_| reader.objects.shared.objects.try_read_ahead()));
+        // After an error the reads in flight still finish, because they hold parts of the buffer.
+        while result.is_ok()
+            && reads.len() < AHEAD_MIN + permits.len()
+            && let Some(page) = plan.next()
+        {
+            let (part, rest) = unread.take().expect("the range fits the buffer").split(length(&page.wanted));
+            unread = rest;
+            reads.push_back(fill(reader, page, part, limit));
+        }
+        let Some((part, page)) = reads.next().await else { break };
+        append(buffer, part);
+        result = result.and_then(|()| page.and_then(|(number, crc)| reader.verify(tally.as_mut(), number, crc)));
+    }
+    if let Some(unread) = unread {
+        append(buffer, unread);
+    }
+    result.map(|()| length(&range))
+}
+
+/// Fills `part`, and returns it with the number and the CRC of the page.
+async fn fill(
+    reader: &PageReader,
+    page: PageRequest,
+    part: Buffer,
+    limit: Limit,
+) -> (Buffer, Result<(u32, u32), ObjectError>) {
+    let is_whole = part.len() == length(&reader.layout.page(page.number));
+    let (mut lent, kept) = if is_whole { (Some(part), None) } else { (None, Some(part)) };
+    let result = reader.read(&page, &mut lent, limit).await;
+    let mut part = lent.or(kept).expect("a read returns its buffer");
+    if let Some(found) = result.as_ref().ok().filter(|found| !found.bytes.is_empty()) {
+        part.bytes().copy_from_slice(&found.bytes[found.indices(&page.wanted)]);
+    }
+    (part, result.map(|found| (page.number, found.page_crc)))
+}
+
+fn append(buffer: &mut Option<Buffer>, part: Buffer) {
+    *buffer = Some(match buffer.take() {
+        Some(start) => start.join(part),
+        None => part,
+    });
+}
+
+fn length(range: &Range<u64>) -> usize {
+    usize::try_from(range.end - range.start).expect("the range fits in memory")
+}

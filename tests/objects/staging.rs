@@ -1,0 +1,95 @@
+//! Reads of pages by RDMA from the staging area, and the setting that keeps them on the stream.
+
+use crate::{
+    rig::{FIRST, Rig, Setup},
+    site::{PAGE, PATIENCE, SMALL, Site, content},
+    store::Backend,
+};
+use futures::future::join_all;
+use quarry::admin::scrape::Scrape;
+use quarry_client::{Client, Objects, Options};
+use quarry_proto::v1;
+use quarry_tests::{calls, soon};
+
+/// More than eight pages, so that a read is a scan.
+const PAGES: usize = 9;
+const LENGTH: usize = (PAGES - 1) * PAGE + 100_000;
+
+/// One data node, so that its metrics cover every read.
+async fn start(config: &'static [(&'static str, &'static str)]) -> (Rig, Site) {
+    let rig = Setup { data_nodes: 1, config, change: |spec| spec.node_silence_ms = 120_000, ..Setup::default() };
+    let rig = rig.start().await;
+    let site = rig.site_with(Backend::Folder, |spec| spec.copies(1)).await;
+    (rig, site)
+}
+
+/// A client that does not fall back to the stream just because the machine is slow.
+async fn reader(rig: &Rig, site: &Site) -> (Client, Objects) {
+    let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() };
+    let client = rig.cluster.client_with(options).await;
+    let objects = client.objects(&site.objects.info().name).await.unwrap();
+    (client, objects)
+}
+
+/// The hits and the misses of the staging area.
+async fn lookups(rig: &Rig) -> [f64; 2] {
+    let admin = rig.cluster.admin_address(FIRST).await;
+    let scrape = soon("the node shows its metrics", async || Scrape::of(&admin, PATIENCE).await.ok()).await;
+    ["hit", "miss"].map(|result| scrape.sum("quarry_datanode_staging_lookups_total", &[("result", result)]))
+}
+
+/// Reads 100,000 bytes from the middle of the first page, and returns how many came by RDMA.
+async fn read_range(client: &Client, objects: &Objects, key: &str, bytes: &[u8]) -> u64 {
+    let before = client.stats().fabric_read_bytes;
+    let object = objects.open(key).await.unwrap().unwrap();
+    assert!(object.read(77..100_077).await.unwrap() == bytes[77..100_077]);
+    assert!(object.read(7..17).await.unwrap() == bytes[7..17]);
+    client.stats().fabric_read_bytes - before
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn eight_readers_share_one_read_of_the_disk_and_get_their_bytes_by_rdma() {
+    let (mut rig, site) = start(&[]).await;
+    site.put_manual("key", LENGTH).await;
+    site.put_manual("probe", SMALL).await;
+    // The restart empties the node's memory.
+    rig.kill(&[FIRST]).await;
+    rig.revive().await;
+    let (client, objects) = reader(&rig, &site).await;
+    soon("the journal serves again", async || objects.get("probe").await.ok()).await;
+
+    let (bytes, buffers) = (content("key", LENGTH), client.buffers(8 * LENGTH + 4096).unwrap());
+    let before = client.stats().fabric_read_bytes;
+    let read = async |offset: usize| {
+        let object = objects.open("key").await.unwrap().unwrap();
+        let (mut buffer, filled) = object.read_into_buffer(offset as u64, buffers.take(LENGTH).await.unwrap()).await;
+        assert!(buffer.len() == LENGTH && buffer.bytes()[..filled.unwrap()] == bytes[offset..], "from {offset}");
+    };
+    join_all((0..8).map(read)).await;
+    assert!(client.stats().fabric_read_bytes - before >= 8 * LENGTH as u64);
+    let [hits, misses] = lookups(&rig).await;
+    assert!((1.0..=PAGES as f64).contains(&misses) && hits >= 7.0 * misses, "{hits} hits, {misses} misses");
+
+    // The area gets a new key with each epoch.
+    let mut node = calls::data_node(&rig.cluster.address(FIRST)).await.unwrap();
+    node.rotate_region(v1::RotateRegionRequest { region: None, why: "a test".to_owned() }).await.unwrap();
+    let theirs = content("theirs", PAGE);
+    site.store.put("theirs", theirs.clone()).await;
+    for (key, bytes) in [("key", &bytes), ("theirs", &theirs)] {
+        let is_exact = async || (read_range(&client, &objects, key, bytes).await == 100_000).then_some(());
+        soon("only the range moves, by RDMA", is_exact).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_staging_area_pages_and_ranges_are_streamed() {
+    let (rig, site) = start(&[("journal.staging", "0")]).await;
+    let (ours, theirs) = (content("ours", PAGE), content("theirs", PAGE));
+    site.put_manual("ours", PAGE).await;
+    site.store.put("theirs", theirs.clone()).await;
+    let (client, objects) = reader(&rig, &site).await;
+    assert_eq!(read_range(&client, &objects, "ours", &ours).await, 0);
+    assert_eq!(read_range(&client, &objects, "theirs", &theirs).await, 0);
+    assert!(objects.get("theirs").await.unwrap().unwrap() == theirs);
+    assert_eq!((client.stats().fabric_reads, lookups(&rig).await), (0, [0.0, 0.0]));
+}
