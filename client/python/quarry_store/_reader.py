@@ -16,6 +16,8 @@ from .errors import InvalidArgumentError
 
 CHUNK_PAGES = 8
 """The pages of a stream's chunk, and of the longest read-ahead. They are fetched in parallel."""
+WINDOW_BYTES_MIN = 256 << 10
+"""What a file reads at least after a seek."""
 
 
 class Opened:
@@ -57,7 +59,7 @@ class Opened:
 
 
 class Cursor:
-    """A position in an object. The cluster serves whole pages, so the cursor keeps those of its last short read."""
+    """A position in an object. Each read of the cluster costs round trips, so the cursor reads ahead of short ones."""
 
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
@@ -86,7 +88,7 @@ class Cursor:
         return view.tobytes()
 
     def read_some(self, view: memoryview) -> Steps[int]:
-        """Fills the start of `view` from the kept pages, or with one call."""
+        """Fills the start of `view` from the window, or with one call."""
         span = self.opened.clip(self.position, self.position + len(view))
         if not span:
             return 0
@@ -95,7 +97,7 @@ class Cursor:
             length = yield from self.opened.read_into(range(span.start, span.stop - span.stop % PAGE_BYTES), view)
         else:
             if span.start not in self._window:
-                yield from self._load(span.start - span.start % PAGE_BYTES)
+                yield from self._load(span)
             offset = span.start - self._window.start
             kept = memoryview(self._kept)[offset : offset + len(span)]
             view[: (length := len(kept))] = kept
@@ -105,10 +107,14 @@ class Cursor:
     def release(self) -> None:
         self._window, self._kept = range(0), b""
 
-    def _load(self, start: int) -> Steps[None]:
-        """Doubles the window while reads are sequential."""
-        size = 2 * len(self._window) if start == self._window.stop else 0
-        window = self.opened.clip(start, start + min(max(size, PAGE_BYTES), CHUNK_PAGES * PAGE_BYTES))
+    def _load(self, span: range) -> Steps[None]:
+        """Reads little after a seek. While reads are sequential, the window doubles and ends between pages."""
+        if self._window and span.start == self._window.stop:
+            end = span.start + min(max(2 * len(self._window), PAGE_BYTES), CHUNK_PAGES * PAGE_BYTES)
+            end -= end % PAGE_BYTES
+        else:
+            end = max(span.stop, span.start + WINDOW_BYTES_MIN)
+        window = self.opened.clip(span.start, end)
         self.release()
         self._window, self._kept = window, (yield from self.opened.read(window))
 

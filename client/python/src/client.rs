@@ -65,14 +65,17 @@ impl Client {
     }
 
     fn objects(&self, name: String, timeout: Option<f64>) -> PyResult<Call> {
-        let client = self.0.get()?.client.clone();
-        Call::new(timeout, async move { Ok(Objects::new(client.objects(&name).await?)) }.boxed())
+        let connection = self.0.get()?.clone();
+        Call::new(timeout, async move { Ok(Objects::new(connection.client.objects(&name).await?, connection)) }.boxed())
     }
 
     fn create_objects(&self, spec: objects::Spec, timeout: Option<f64>) -> PyResult<Call> {
-        let client = self.0.get()?.client.clone();
+        let connection = self.0.get()?.clone();
         let spec = spec.try_into()?;
-        Call::new(timeout, async move { Ok(Objects::new(client.create_objects(spec).await?)) }.boxed())
+        Call::new(
+            timeout,
+            async move { Ok(Objects::new(connection.client.create_objects(spec).await?, connection)) }.boxed(),
+        )
     }
 
     fn namespaces(&self, timeout: Option<f64>) -> PyResult<Call> {

@@ -14,6 +14,7 @@ pub(crate) use writer::Writer;
 use crate::{
     arguments::{self, with_key_bytes},
     call::Call,
+    connection::Connection,
     failure::{Exception, items},
     loans::Loans,
     memory::Exported,
@@ -32,11 +33,11 @@ use terms::Terms;
 const LIST_LIMIT: usize = 1000;
 
 #[pyclass(frozen, module = "quarry_store._native")]
-pub(crate) struct Objects(ProcessLocal<quarry_client::Objects>);
+pub(crate) struct Objects(ProcessLocal<quarry_client::Objects>, ProcessLocal<Connection>);
 
 impl Objects {
-    pub(crate) fn new(objects: quarry_client::Objects) -> Self {
-        Self(ProcessLocal::new(objects))
+    pub(crate) fn new(objects: quarry_client::Objects, connection: Connection) -> Self {
+        Self(ProcessLocal::new(objects), ProcessLocal::new(connection))
     }
 
     fn with_key(&self, key: &Bound<'_, PyAny>) -> PyResult<(quarry_client::Objects, ObjectKey)> {
@@ -62,7 +63,7 @@ impl Objects {
     }
 
     fn with_options(&self, terms: Terms) -> PyResult<Self> {
-        Ok(Self::new(self.0.get()?.with_options(terms.try_into()?)))
+        Ok(Self::new(self.0.get()?.with_options(terms.try_into()?), self.1.get()?.clone()))
     }
 
     fn put(&self, key: &Bound<'_, PyAny>, data: &Bound<'_, PyAny>) -> PyResult<Call> {
@@ -85,7 +86,8 @@ impl Objects {
 
     fn open(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
         let (objects, key) = self.with_key(key)?;
-        Call::new(None, async move { Ok(objects.open(key).await?.map(Reader::new)) }.boxed())
+        let connection = self.1.get()?.clone();
+        Call::new(None, async move { Ok(objects.open(key).await?.map(|it| Reader::new(it, connection))) }.boxed())
     }
 
     fn stat(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {

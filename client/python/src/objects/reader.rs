@@ -1,23 +1,30 @@
 //! Reads of one version of an object.
 
 use super::Stat;
-use crate::{call::Call, memory::Exported, process::ProcessLocal};
+use crate::{call::Call, connection::Connection, loans::Loans, memory::Exported, process::ProcessLocal};
 use futures::FutureExt as _;
 use pyo3::prelude::*;
-use quarry_client::Object;
+use quarry_client::{Object, PAGE_PAYLOAD_BYTES};
 
 #[pyclass(frozen, module = "quarry_store._native")]
-pub(crate) struct Reader(ProcessLocal<Object>);
+pub(crate) struct Reader(ProcessLocal<Object>, ProcessLocal<Connection>);
 
 impl Reader {
-    pub(super) fn new(object: Object) -> Self {
-        Self(ProcessLocal::new(object))
+    pub(super) fn new(object: Object, connection: Connection) -> Self {
+        Self(ProcessLocal::new(object), ProcessLocal::new(connection))
     }
 
-    /// The client copies verified pages only while the call is polled, so a cancelled call has no loan to reclaim.
     fn fill(&self, start: u64, mut target: Exported) -> PyResult<Call> {
         let object = self.0.get()?.clone();
-        Call::new(None, async move { Ok(object.read_into(start, target.as_mut_slice()).await?) }.boxed())
+        if (target.len() as u64) < PAGE_PAYLOAD_BYTES {
+            // The client copies verified bytes only while the call is polled, so there is no loan to reclaim.
+            return Call::new(None, async move { Ok(object.read_into(start, target.as_mut_slice()).await?) }.boxed());
+        }
+        let (Connection { client, registry }, loans) = (self.1.get()?.clone(), Loans::default());
+        let lender = loans.clone();
+        let read =
+            async move { Ok(object.read_into_buffer(start, lender.target(&client, &registry, target)?).await.1?) };
+        Call::lending(loans, None, read.boxed())
     }
 }
 
