@@ -56,8 +56,9 @@ pub use namespace::pins::Pin;
 pub use namespace::put_options::PutOptions;
 pub use namespace::reserve::{Reserved, ReservedMany};
 pub use objects::{
-    Deletion, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects,
-    ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, Progress,
+    Deletion, FolderPage, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream,
+    ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,
+    Progress,
 };
 pub use options::{Options, with_deadline};
 pub use quarry_fabric::FabricError;

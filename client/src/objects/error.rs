@@ -137,7 +137,7 @@ pub enum ObjectError {
         stat: Box<ObjectStat>,
     },
     /// Only the origin has the object to delete.
-    #[error("{key} is only in the origin, and Quarry deletes only objects that it wrote: use the origin's own tools")]
+    #[error("{key} is only in the origin, and is not deleted without the option to include such objects")]
     OnlyInOrigin {
         /// The key.
         key: ObjectKey,

@@ -27,7 +27,7 @@ pub use get::object::Object;
 pub use get::stream::ObjectStream;
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
-pub use types::{Deletion, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep};
+pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};
 
 use crate::{
     client::shared::Shared,
@@ -235,6 +235,22 @@ impl Objects {
         self.call("list_objects", list::list(self, prefix.as_ref(), after, limit)).await
     }
 
+    /// Like [`list`](Self::list), but keys with a slash after `prefix` appear only as their folder. The listing skips
+    /// the rest of a large folder. A page may be empty although more follow.
+    ///
+    /// # Errors
+    /// As for [`list`](Self::list).
+    pub async fn list_folder(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        after: Option<&ObjectKey>,
+        limit: usize,
+    ) -> Result<FolderPage, ObjectError> {
+        let prefix = prefix.as_ref();
+        let page = self.list(prefix, after, list::folders::limit_after(after, limit)).await?;
+        Ok(list::folders::fold(page, prefix.len(), after))
+    }
+
     /// Starts the uploads that are manual or have failed, and waits at most `timeout` until the origin has the objects.
     ///
     /// An uploaded object that the origin has lost is uploaded again, if it still has its pages.
@@ -251,12 +267,21 @@ impl Objects {
     /// Deletes an object from the cluster, and waits until the timeout for its removal from the origin. Idempotent.
     ///
     /// # Errors
-    /// [`ObjectError::OnlyInOrigin`] if the cluster has no record of writing the origin's object;
+    /// [`ObjectError::OnlyInOrigin`] if only the origin has it, without [`ObjectOptions::include_origin_only`];
     /// [`ObjectError::DeleteRefused`] if the origin refuses to remove it;
     /// [`ObjectError::Indeterminate`] if the shard's reply was lost.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deletion, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("delete_object", async { delete::delete(self, key?).await }).await
+    }
+
+    /// Deletes all objects whose keys start with `prefix`, which is not empty. `run/1` also covers `run/10`: end the
+    /// prefix with a slash for a folder. Objects fail independently, as in [`delete`](Self::delete).
+    ///
+    /// # Errors
+    /// As for [`list`](Self::list). Nothing is deleted unless the listing is complete.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<PrefixDeletion, ObjectError> {
+        Box::pin(delete::delete_prefix(self, prefix.as_ref())).await
     }
 
     async fn get_once(&self, key: &ObjectKey) -> Result<Option<Bytes>, ObjectError> {
@@ -355,6 +380,7 @@ mod tests {
         send((objects.put("a", "b"), objects.put_reader("a", &b"b"[..]), objects.host_write("a", file, 0..1)));
         send((objects.create("a"), objects.open("a"), objects.get("a"), objects.stat("a"), objects.delete("a")));
         send((objects.list("", None, 1), objects.persist(&[], Duration::ZERO)));
+        send((objects.list_folder("", None, 1), objects.delete_prefix("a")));
         send((object.read(0..1), object.read_into(0, &mut []), object.stream(0..1)));
         send(writer.write(b"b"));
         send(writer.write_page(0, "b"));

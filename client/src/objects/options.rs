@@ -113,6 +113,7 @@ pub struct ObjectOptions {
     pub(crate) progress: Option<Progress>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) cluster_only: bool,
+    pub(crate) include_origin_only: bool,
 }
 
 impl ObjectOptions {
@@ -176,6 +177,12 @@ impl ObjectOptions {
     /// An uploaded object without pages is still read from the origin.
     pub const fn cluster_only(mut self, cluster_only: bool) -> Self {
         self.cluster_only = cluster_only;
+        self
+    }
+
+    /// Lets deletes remove objects that only the origin has. Those that Quarry did not upload need the role admin too.
+    pub const fn include_origin_only(mut self, include: bool) -> Self {
+        self.include_origin_only = include;
         self
     }
 

@@ -139,11 +139,21 @@ impl Shards {
         Ok((reply.entries.into_iter().map(Record::decode).collect::<Result<_, _>>()?, reply.more))
     }
 
-    /// Deletes an object. Returns its version, or `None` if the shard does not know the key.
-    pub(crate) async fn delete(&self, key: &ObjectKey, deadline: Instant) -> Result<Option<Version>, CallError> {
+    /// Deletes an object. Returns its version, or `None` if the shard does not know the key. `found` is the
+    /// origin's object to delete in that case.
+    pub(crate) async fn delete(
+        &self,
+        key: &ObjectKey,
+        found: Option<&v1::OriginObject>,
+        deadline: Instant,
+    ) -> Result<Option<Version>, CallError> {
         let call = |shard: ShardId| async move {
             let keys = self.keys(shard, &[key]);
-            let make = |request| v1::DeleteObjectsRequest { keys: Some(keys.clone()), request: Some(request) };
+            let make = |request| v1::DeleteObjectsRequest {
+                keys: Some(keys.clone()),
+                request: Some(request),
+                found: found.cloned(),
+            };
             let send = |link, request| async move { control::objects(link).delete_objects(request).await };
             let control = self.control();
             let reply =

@@ -1,6 +1,6 @@
 //! The results of calls on objects.
 
-use super::error::OriginFailure;
+use super::error::{ObjectError, OriginFailure};
 use crate::error::{CallError, untrusted};
 use quarry_proto::{convert, objects, refusal::Refusal, v1};
 use quarry_wire::{
@@ -51,6 +51,31 @@ pub struct ObjectPage {
     /// The `after` argument for the next page, or `None` on the last page.
     pub after: Option<ObjectKey>,
     /// The origin's objects in this page's range that Quarry cannot read. A copy of `entries` lacks them.
+    pub left_out: Vec<LeftOut>,
+}
+
+/// One page of a listing by folder.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct FolderPage {
+    /// The objects whose keys have no slash after the prefix, in byte order.
+    pub entries: Vec<ObjectStat>,
+    /// The other keys up to and including their first slash after the prefix, in byte order. No page repeats one.
+    pub folders: Vec<String>,
+    /// The `after` argument for the next page, or `None` on the last page.
+    pub after: Option<ObjectKey>,
+    /// As in [`ObjectPage`], without the names in `folders`.
+    pub left_out: Vec<LeftOut>,
+}
+
+/// The result of a delete by prefix. It is complete if no result is an error and nothing is left out.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+#[must_use]
+pub struct PrefixDeletion {
+    /// The result for each listed key, in byte order.
+    pub results: Vec<(ObjectKey, Result<Deletion, ObjectError>)>,
+    /// The origin's objects that Quarry can neither read nor delete.
     pub left_out: Vec<LeftOut>,
 }
 

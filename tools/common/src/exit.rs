@@ -215,6 +215,7 @@ const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data 
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
 const EXISTS_HINT: &str =
     "an object is created once: choose another key; quarry rm frees this one, but also deletes it from the origin";
+const ORIGIN_ONLY_HINT: &str = "--include-origin-only also deletes objects that this cluster has no record of";
 const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
 const DELETE_REFUSED_HINT: &str =
     "allow the delete in the origin; the cluster tries again every minute, and quarry rm does so at once";
@@ -383,6 +384,7 @@ impl From<ObjectError> for Failure {
             ObjectError::UploadTimeout { .. } => (Code::Unavailable, Some(UPLOAD_HINT)),
             ObjectError::DeletePending { .. } => (Code::Unavailable, Some(DELETE_PENDING_HINT)),
             ObjectError::DeleteRefused { .. } => (Code::Error, Some(DELETE_REFUSED_HINT)),
+            ObjectError::OnlyInOrigin { .. } => (Code::Error, Some(ORIGIN_ONLY_HINT)),
             ObjectError::Waiting { .. } => (Code::Unavailable, Some(WAITING_HINT)),
             ObjectError::Origin(failure) if failure.kind == OriginFailureKind::Unavailable => {
                 (Code::Unavailable, Some(ORIGIN_HINT))

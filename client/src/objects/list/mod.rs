@@ -1,5 +1,6 @@
 //! Lists the objects of a namespace: those of every shard, and those of the origin.
 
+pub(crate) mod folders;
 pub(crate) mod merge;
 
 use super::{
