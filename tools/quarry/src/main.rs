@@ -4,7 +4,7 @@ mod cli;
 mod commands;
 mod daemon;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 use cli::{Cli, Command, DaemonArgs, LogFormat};
 use commands::launcher::launcher;
 use daemon::serve::ShutdownSignals;
@@ -20,16 +20,20 @@ const PROGRAM: &str = "quarry";
 fn main() -> ExitCode {
     // This changes the environment, so it must run before any other thread starts.
     quarry_fabric::prepare_environment();
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
+    let parsed = Cli::command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (cli, matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => return exit::usage(&error, PROGRAM),
     };
     if cli.build_id {
         return if line(BUILD_ID).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let Some(command) = cli.command else {
+    let Some(mut command) = cli.command else {
         return Failure::usage("a command is missing").hint("quarry --help lists them").report(PROGRAM, cli.output);
     };
+    if let Err(failure) = command.resolve_urls(&matches) {
+        return failure.report(PROGRAM, cli.output);
+    }
     if matches!(command, Command::Meta(_) | Command::Datanode(_)) {
         quarry_fabric::keep_freed_memory(few_processors());
     }
@@ -83,6 +87,8 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Ls(args) => commands::values::ls(args, format).await,
         Command::Rm(args) => commands::values::rm(args, format).await,
         Command::Cp(args) => commands::values::cp(args, format).await,
+        Command::Mv(args) => commands::values::mv(args, format).await,
+        Command::Sync(args) => commands::values::sync(args, format).await,
         Command::Persist(args) => commands::values::persist(args, format).await,
         Command::Origin(command) => commands::values::origin(command, format).await,
         Command::Doctor(args) => commands::doctor::run(&args, format).await,

@@ -1,8 +1,11 @@
 //! Subcommands, flags and their defaults.
 
 mod objects;
+mod urls;
 
-pub(crate) use objects::{ByteRange, CopyArgs, OriginCommand, PersistArgs, PolicyArgs, UploadArgs};
+pub(crate) use objects::{
+    ByteRange, CopyArgs, MoveArgs, OriginCommand, PersistArgs, PolicyArgs, SyncArgs, TransferArgs, UploadArgs,
+};
 
 use crate::{
     commands::{doctor::DoctorArgs, inspect::InspectCommand},
@@ -78,12 +81,16 @@ pub(crate) enum Command {
     Stat(StatArgs),
     /// Count the leading keys that exist; exits with code 3 if any key is missing.
     Exists(ExistsArgs),
-    /// List keys in byte order.
+    /// List keys in byte order; quarry://NAMESPACE/PREFIX lists by folder, with sizes and a total.
     Ls(ListArgs),
     /// Delete keys.
     Rm(RmArgs),
     /// Copy files, folders and objects into, out of and between namespaces of objects.
     Cp(CopyArgs),
+    /// Copy like cp, and delete each source once its copy is safe.
+    Mv(MoveArgs),
+    /// Copy the contents of a folder into another, except what is there already.
+    Sync(SyncArgs),
     /// Start the upload of objects and wait until their origin has them.
     Persist(PersistArgs),
     /// Check the object store behind a namespace.
@@ -286,8 +293,8 @@ pub(crate) struct Connect {
 
 #[derive(Args, Debug)]
 pub(crate) struct InNamespace {
-    /// Namespace.
-    #[arg(long, short, env = "QUARRY_NAMESPACE")]
+    /// Namespace. Without this flag, a key may be quarry://NAMESPACE/KEY.
+    #[arg(long, short, env = "QUARRY_NAMESPACE", default_value = "", hide_default_value = true)]
     pub(crate) namespace: String,
     #[command(flatten)]
     pub(crate) connect: Connect,
@@ -438,6 +445,12 @@ pub(crate) struct ExistsArgs {
 pub(crate) struct ListArgs {
     /// List only keys with this prefix.
     pub(crate) prefix: Option<OsString>,
+    /// Whether the prefix was a URL.
+    #[arg(skip)]
+    pub(crate) is_url: bool,
+    /// With a URL: list the keys in subfolders too.
+    #[arg(long, short, short_alias = 'R')]
+    pub(crate) recursive: bool,
     /// Maximum number of keys.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) limit: Option<usize>,
@@ -461,6 +474,18 @@ pub(crate) struct RmArgs {
     /// Keys.
     #[arg(required = true, value_name = "KEY")]
     pub(crate) keys: Vec<OsString>,
+    /// Also delete all keys that begin with KEY and a slash. KEY/ spares KEY itself, and . is the whole namespace.
+    #[arg(long, short, short_alias = 'R')]
+    pub(crate) recursive: bool,
+    /// Print what would be deleted, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// With -r: skip the objects that only the origin knows, so that its outage is no error.
+    #[arg(long, requires = "recursive", conflicts_with = "include_origin_only")]
+    pub(crate) cluster_only: bool,
+    /// Also delete objects that only the origin has.
+    #[arg(long)]
+    pub(crate) include_origin_only: bool,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
@@ -525,7 +550,6 @@ mod tests {
     fn missing_or_invalid_arguments_are_usage_errors() {
         let kind = |line| parse(line).unwrap_err().kind();
         assert_eq!(kind("rm -n ns --cluster c.toml"), ErrorKind::MissingRequiredArgument);
-        assert_eq!(kind("get k --cluster c.toml"), ErrorKind::MissingRequiredArgument);
         assert_eq!(kind("get k -n ns"), ErrorKind::MissingRequiredArgument);
         assert_eq!(kind("meta"), ErrorKind::MissingRequiredArgument);
         assert_eq!(kind("up --metas 0"), ErrorKind::ValueValidation);

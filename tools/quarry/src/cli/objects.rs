@@ -14,6 +14,15 @@ sources. A source that ends with /. stands for the contents of its folder.
 
 An existing object with the same length and checksum counts as copied, and any other is a conflict.";
 
+const MV_HELP: &str = "\
+Sources and destination are as in cp. If an origin has the source, it is deleted only once an origin has the copy.";
+
+const SYNC_HELP: &str = "\
+Files and objects are compared by length and checksum. A file that differs is replaced, and an object that differs is a
+conflict.
+
+In a pattern, * and ? match within a name, and ** matches any folders. It matches at any depth unless it starts with /.";
+
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum UploadArg {
     /// In the background, right after the put.
@@ -94,6 +103,60 @@ pub(crate) struct CopyArgs {
     /// Copy only these bytes of one file or object, counted from 0: FIRST-LAST (inclusive), FIRST-, or the last -COUNT.
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true, conflicts_with = "recursive", value_parser = range)]
     pub(crate) range: Option<ByteRange>,
+    #[command(flatten)]
+    pub(crate) transfer: TransferArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = MV_HELP)]
+#[command(mut_arg("timeout", |it| it.help("Deadline of each step of a transfer, not of the whole.")))]
+pub(crate) struct MoveArgs {
+    /// The sources, then the destination: files, folders or quarry://NAMESPACE/KEY.
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<OsString>,
+    /// Move folders, and all objects whose keys begin with KEY and a slash.
+    #[arg(long, short, short_alias = 'R')]
+    pub(crate) recursive: bool,
+    /// Make the destination the new name of the source, even if it is an existing folder.
+    #[arg(long, short = 'T')]
+    pub(crate) no_target_directory: bool,
+    /// Also delete sources that only the origin has.
+    #[arg(long)]
+    pub(crate) include_origin_only: bool,
+    #[command(flatten)]
+    pub(crate) transfer: TransferArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = SYNC_HELP)]
+#[command(mut_arg("timeout", |it| it.help("Deadline of each step of a transfer, not of the whole.")))]
+pub(crate) struct SyncArgs {
+    /// A folder, or quarry://NAMESPACE/FOLDER.
+    pub(crate) source: OsString,
+    /// The folder that gets the contents of the source.
+    pub(crate) destination: OsString,
+    /// Afterwards delete what only the destination has, unless anything has failed.
+    #[arg(long)]
+    pub(crate) delete: bool,
+    /// Neither copy nor delete the matching files and folders; may be repeated.
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) exclude: Vec<String>,
+    /// Print what would be copied and deleted, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Skip the objects that only the origin knows, so that its outage is no error.
+    #[arg(long, conflicts_with = "delete")]
+    pub(crate) cluster_only: bool,
+    /// With --delete: also delete objects that only the origin has.
+    #[arg(long, requires = "delete")]
+    pub(crate) include_origin_only: bool,
+    #[command(flatten)]
+    pub(crate) transfer: TransferArgs,
+}
+
+// The options that `cp`, `mv` and `sync` share.
+#[derive(Args, Debug)]
+pub(crate) struct TransferArgs {
     /// Journaled copies of each object, instead of the namespace's number.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     pub(crate) copies: Option<u8>,

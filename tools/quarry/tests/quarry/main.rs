@@ -10,6 +10,7 @@ mod docs;
 mod doctor;
 mod exits;
 mod files;
+mod folders;
 mod library;
 mod local;
 mod objects;

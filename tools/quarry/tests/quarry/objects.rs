@@ -19,10 +19,10 @@ use std::{
 use tokio::time::Instant;
 
 /// A cluster with the namespace of objects `saved`. Commands run in the fixture's folder.
-struct Saved(Fixture);
+pub(crate) struct Saved(pub(crate) Fixture);
 
 impl Saved {
-    async fn new(options: &str) -> Self {
+    pub(crate) async fn new(options: &str) -> Self {
         let saved = Self(Fixture::with_region("256MiB").await);
         saved.run(&format!("namespace create saved --class objects --copies 1 {options}"), 0);
         saved
@@ -35,7 +35,7 @@ impl Saved {
     }
 
     #[track_caller]
-    fn run(&self, line: &str, expected: i32) -> Output {
+    pub(crate) fn run(&self, line: &str, expected: i32) -> Output {
         let output = self.command(line).output().unwrap();
         let shown = text(&output.stdout[..output.stdout.len().min(2000)]);
         assert_eq!(code(&output), expected, "{line}: {shown} {}", text(&output.stderr));
@@ -43,7 +43,7 @@ impl Saved {
     }
 
     #[track_caller]
-    fn refuses(&self, line: &str, expected: i32, cause: &str) {
+    pub(crate) fn refuses(&self, line: &str, expected: i32, cause: &str) {
         let error = text(&self.run(line, expected).stderr);
         assert!(error.contains(cause), "{line}: {error}");
     }
@@ -62,11 +62,11 @@ impl Saved {
         output
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.dir.path().join(name)
     }
 
-    fn in_origin(&self, key: &str) -> PathBuf {
+    pub(crate) fn in_origin(&self, key: &str) -> PathBuf {
         self.path("cluster/origin/saved").join(key)
     }
 
@@ -104,7 +104,7 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 /// All files under `folder`, by relative path.
-fn tree(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn tree(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let name = PathBuf::from(entry.file_name());
@@ -234,6 +234,8 @@ async fn streams_and_ranges_carry_more_than_a_value_can_hold() {
         );
     }
     saved.refuses("cp --range 1GiB- quarry://saved/large -", 2, "past the end");
+    saved.run("cp quarry://saved/large direct", 0);
+    assert!(fs::read(saved.path("direct")).unwrap() == bytes);
     saved.0.file("digits", b"0123456789");
     saved.run("cp --range 2-4 digits quarry://saved/window", 0);
     saved.run("cp --range 1-2 quarry://saved/large quarry://saved/piece", 0);
@@ -341,7 +343,7 @@ async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
         assert_eq!(saved.rows(&copy(first), 0)[0]["already_there"], true);
     }
     saved.refuses("cp file quarry://saved/4 --content-type a/c", 4, "also deletes it from the origin");
-    saved.refuses("ls quarry://saved/", 2, "not a URL");
+    saved.refuses("ls -n saved quarry://saved/", 2, "not a URL");
 }
 
 #[tokio::test]

@@ -169,7 +169,27 @@ pub(super) fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
             // The same pid may belong to another host or container, or to a killed process.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
-            Ok(file) => return Ok((path, file)),
+            Ok(file) => {
+                // The lock only tells `remove_abandoned` that the file is in use.
+                let _ = file.try_lock();
+                return Ok((path, file));
+            }
+        }
+    }
+}
+
+/// Whether `path` has the name of a file from [`create`].
+pub(super) fn is_temporary(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    name.starts_with(".quarry-get-") && name.ends_with(".partial")
+}
+
+/// Removes a temporary file unless its writer is still running.
+pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
+    match File::open(path).map(|file| file.try_lock_shared()) {
+        Ok(Err(fs::TryLockError::WouldBlock)) => Ok(()),
+        _ => {
+            fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
         }
     }
 }
@@ -306,6 +326,18 @@ mod tests {
         reader.read_to_end(&mut bytes).unwrap();
         assert_eq!(bytes, b"new");
         assert!(names(dir.path()).is_empty());
+    }
+
+    #[test]
+    fn a_temporary_file_is_abandoned_once_its_writer_is_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, file) = create(dir.path(), 0o600).unwrap();
+        remove_abandoned(&path).unwrap();
+        assert!(is_temporary(&path) && path.exists());
+        // A child of another test may share the descriptor for a moment, so closing it is not enough.
+        file.unlock().unwrap();
+        remove_abandoned(&path).unwrap();
+        assert!(!path.exists());
     }
 
     #[test]

@@ -1,42 +1,63 @@
 //! `ls` and `exists`: commands that read only metadata.
 
-use super::{DeadlineScope, Opened, close, in_namespace, objects};
+use super::{
+    DeadlineScope, Opened, close,
+    folder::{Printer, Row},
+    in_namespace, objects,
+};
 use crate::{
     cli::{ExistsArgs, KeyForm, ListArgs},
     exit::{Code, Failure, Format},
 };
 use quarry::stdout;
 use quarry_client::{Key, Listed};
-use quarry_wire::limits::KEYS_PER_CALL_MAX;
+use quarry_wire::limits::{KEY_BYTES_MAX, KEYS_PER_CALL_MAX};
 use serde_json::{Value, json};
 
 pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
     let prefix = args.prefix.as_deref().map_or(Ok(Vec::new()), |prefix| args.form.bytes(prefix))?;
     let mut after = args.after.as_deref().map(|key| args.form.read(key)).transpose()?;
-    let mut left = args.limit.unwrap_or(usize::MAX);
     let (client, namespace) = match in_namespace(&args.namespace, DeadlineScope::Series).await? {
         Opened::Values(client, namespace) => (client, namespace),
         Opened::Objects(opened) => return objects::ls(opened, &args, &prefix, after, format).await,
     };
-    while left > 0 {
-        let page = namespace.list(&prefix, after.as_ref(), left.min(KEYS_PER_CALL_MAX)).await?;
-        left -= page.entries.len().min(left);
-        let mut text = String::new();
+    let mut printer = Printer::new(&args, format);
+    while printer.left > 0 {
+        let page = namespace.list(&prefix, after.as_ref(), printer.left.min(KEYS_PER_CALL_MAX)).await?;
+        let folder = |key: &Key| folder_of(key, prefix.len()).filter(|_| printer.is_by_folder());
+        let mut rows = Vec::new();
         for entry in &page.entries {
-            text.push_str(&row(&args, entry, format));
-            text.push('\n');
+            match folder(&entry.key) {
+                Some(folder) if matches!(rows.last(), Some(Row::Folder(last)) if *last == folder) => {}
+                Some(folder) => rows.push(Row::Folder(folder)),
+                None => {
+                    let (key, bytes) = (entry.key.clone(), entry.payload_bytes);
+                    rows.push(Row::Key { key, bytes, row: row(&args, entry, format) });
+                }
+            }
         }
-        // Stop if the reader has closed the pipe.
-        if !stdout::part(text.as_bytes())? {
-            break;
-        }
-        after = page.after;
-        if after.is_none() {
+        after = page.after.map(|end| match rows.last() {
+            Some(Row::Folder(last)) if end.as_bytes().starts_with(last.as_bytes()) => last_key_in(last),
+            _ => end,
+        });
+        if !printer.page(rows)? || after.is_none() {
             break;
         }
     }
     close(client).await;
-    Ok(())
+    printer.total()
+}
+
+/// `key` up to and including its first slash after the prefix.
+fn folder_of(key: &Key, prefix_bytes: usize) -> Option<Key> {
+    let slash = key.as_bytes().iter().skip(prefix_bytes).position(|byte| *byte == b'/')?;
+    Key::new(&key.as_bytes()[..=prefix_bytes + slash]).ok()
+}
+
+fn last_key_in(folder: &Key) -> Key {
+    let mut bytes = folder.as_bytes().to_vec();
+    bytes.resize(KEY_BYTES_MAX, u8::MAX);
+    Key::new(bytes).expect("it has the length of the longest key")
 }
 
 fn row(args: &ListArgs, entry: &Listed, format: Format) -> String {

@@ -1,12 +1,14 @@
 //! The client commands: namespaces, values and objects.
 
 mod destination;
+mod folder;
 mod inspect;
 mod interrupt;
 mod namespaces;
 mod objects;
 mod progress;
 mod read;
+mod remove;
 mod sources;
 mod stat;
 mod tally;
@@ -14,20 +16,19 @@ mod write;
 
 pub(crate) use inspect::{exists, ls};
 pub(crate) use namespaces::namespace;
-pub(crate) use objects::{cp, origin, persist};
+pub(crate) use objects::{cp, mv, origin, persist, sync};
 pub(crate) use read::{cat, get};
+pub(crate) use remove::rm;
 pub(crate) use stat::stat;
 pub(crate) use write::put;
 
 use crate::{
-    cli::{Connect, InNamespace, RmArgs},
-    exit::{Failure, Format},
+    cli::{Connect, InNamespace},
+    exit::Failure,
 };
-use quarry::{named::cluster, stderr, stdout::line};
+use quarry::{named::cluster, stderr};
 use quarry_client::{Class, Client, Namespace, Objects, Options};
-use serde_json::json;
 use std::time::Duration;
-use tally::{Tally, error_field, missing};
 use tokio::time::Instant;
 
 /// Whether `--timeout` applies to the whole command or to each operation of a series.
@@ -86,32 +87,6 @@ async fn close(client: Client) {
     if let Err(error) = client.close().await {
         stderr::line(format_args!("quarry: {error}"));
     }
-}
-
-pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
-    let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = match in_namespace(&args.namespace, DeadlineScope::One).await? {
-        Opened::Values(client, namespace) => (client, namespace),
-        Opened::Objects(opened) => return objects::rm(opened, &args.form, &keys, format).await,
-    };
-    let results = namespace.delete_many(&keys).await;
-    close(client).await;
-    let mut tally = Tally::default();
-    for (key, result) in keys.iter().zip(results) {
-        let name = args.form.text(key);
-        let removed = result.map_err(Failure::from).and_then(|version| version.ok_or_else(|| missing(&name)));
-        line(match (&removed, format) {
-            (Ok(version), Format::Json) => args.form.json(key, json!({ "deleted": version.to_string() })).to_string(),
-            (Ok(version), Format::Text) => format!("{name}: deleted {version}"),
-            (Err(failure), Format::Json) => args.form.json(key, error_field(failure)).to_string(),
-            (Err(failure), Format::Text) => format!("{name}: {failure}"),
-        })?;
-        match removed {
-            Ok(_) => tally.record_success(),
-            Err(failure) => tally.record_failure(name, failure),
-        }
-    }
-    tally.end()
 }
 
 #[cfg(test)]

@@ -25,6 +25,17 @@ impl Tally {
         }
     }
 
+    pub(super) fn record(&mut self, key: String, result: Result<(), Failure>) {
+        match result {
+            Ok(()) => self.record_success(),
+            Err(failure) => self.record_failure(key, failure),
+        }
+    }
+
+    pub(super) const fn has_failures(&self) -> bool {
+        self.failed > 0
+    }
+
     /// The command's overall result.
     pub(super) fn end(self) -> Result<(), Failure> {
         match self.worst {

@@ -1,8 +1,9 @@
-//! `cp`: expands its sources and gives each file or object its target.
+//! `cp`: expands its sources and gives each file or object its target. `mv` and `sync` use the same steps.
 
 use super::{
     super::{
         DeadlineScope, connect,
+        destination::is_temporary,
         progress::Progress,
         sources::walk,
         tally::{Tally, error_field},
@@ -14,48 +15,83 @@ use super::{
     transfer::{Copied, Job, Target, Transfers},
 };
 use crate::{
-    cli::{CopyArgs, UploadArgs},
+    cli::{CopyArgs, TransferArgs, UploadArgs},
     exit::{Failure, Format},
 };
-use quarry_client::{Client, ObjectOptions, Objects, UploadState};
-use std::{collections::BTreeMap, path::Path};
+use quarry::stderr;
+use quarry_client::{Client, ObjectOptions, ObjectStat, Objects, UploadState};
+use serde_json::json;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
 
 const RECURSIVE_HINT: &str = "-r copies a folder, or all objects under a prefix";
 
 /// One file or object of a source.
-struct Entry {
-    name: String,
+pub(super) struct Entry {
+    pub(super) name: String,
     /// Its path in the source; empty if it is the source itself.
-    relative: Vec<u8>,
-    source: Result<Source, Failure>,
+    pub(super) relative: Vec<u8>,
+    pub(super) source: Result<Source, Failure>,
+    /// What a listing says about the object.
+    pub(super) stat: Option<ObjectStat>,
+}
+
+/// The open namespaces by name.
+pub(super) type Namespaces = BTreeMap<String, Objects>;
+
+/// The transfers of a `cp` or `mv`.
+pub(super) struct Plan {
+    pub(super) client: Client,
+    pub(super) jobs: Vec<Job>,
+    /// The source and the target of each job, as shown.
+    pub(super) names: Vec<(String, String)>,
+    pub(super) progress: Progress,
+    has_rows: bool,
 }
 
 pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
+    let Plan { client, jobs, names, progress, has_rows } = plan(&args, format).await?;
+    let mut transfers = transfers(&args.transfer);
+    transfers.range = args.range;
+    let row = |index: usize, result: &_| row(&names[index], result, format, names.len()).filter(|_| has_rows);
+    transfers.run(client, jobs, progress, Tally::default(), row).await
+}
+
+pub(super) fn transfers(args: &TransferArgs) -> Transfers {
+    let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
+    transfers.skip_same = true;
+    transfers
+}
+
+pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failure> {
     let locations = args.paths.iter().map(|path| Location::parse(path)).collect::<Result<Vec<_>, _>>()?;
     let (destination, sources) = locations.split_last().expect("the parser requires a path");
     let into_folder = !args.no_target_directory && (sources.len() > 1 || destination.is_folder());
-    check(&args, sources, destination, into_folder)?;
-    if let Location::Remote { namespace, path, .. } = destination
-        && !path.is_empty()
-    {
-        parse_key(path)
-            .map_err(|failure| failure.about(|why| format!("{}: {why}", url(namespace, path.as_bytes()))))?;
+    check(&args.transfer, sources, destination)?;
+    if sources.len() > 1 && (args.range.is_some() || args.no_target_directory) {
+        return Err(Failure::usage("--range and -T take one source"));
     }
-    let client = connect(&args.connect, DeadlineScope::Series).await?;
-    let mut namespaces = BTreeMap::new();
-    for location in &locations {
-        if let Location::Remote { namespace, .. } = location
-            && !namespaces.contains_key(namespace)
-        {
-            namespaces.insert(namespace.clone(), open(&client, namespace).await?);
-        }
+    if into_folder && sources.contains(&Location::Standard) {
+        return Err(Failure::usage("standard input has no name: the destination must be a whole key"));
     }
+    let (client, namespaces) = open_all(&args.transfer, &locations).await?;
     let mut jobs = Vec::new();
     let mut names = Vec::new();
     let mut sources_by_target = BTreeMap::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
-        for Entry { name, relative, source } in expand(source, &args, &namespaces).await {
+        let entries = expand(source, args, &namespaces).await;
+        if let Location::Local(root) = destination
+            && sources.len() == 1
+            && !above.is_empty()
+            && has_earlier_copy(root, &entries)
+        {
+            warn_of_nesting(root, above, format);
+        }
+        for Entry { name, relative, source, .. } in entries {
             let (shown, target) = target(destination, &join(above, &relative), &namespaces);
             let plan = source.and_then(|source| Ok((source, target?)));
             if matches!(plan, Ok((_, Target::Object(..) | Target::InFolder(..))))
@@ -67,35 +103,67 @@ pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
             names.push((name, shown));
         }
     }
-    let mut progress = Progress::new(&args.watch, format, jobs.len());
+    let mut progress = Progress::new(&args.transfer.watch, format, jobs.len());
     if matches!(destination, Location::Local(_)) && args.recursive && !into_folder && !args.no_target_directory {
         progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";
     }
-    let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
-    (transfers.skip_same, transfers.range) = (true, args.range);
-    let has_rows = *destination != Location::Standard;
-    let row = |index: usize, result: &_| row(&names[index], result, format, names.len()).filter(|_| has_rows);
-    transfers.run(client, jobs, progress, Tally::default(), row).await
+    Ok(Plan { client, jobs, names, progress, has_rows: *destination != Location::Standard })
+}
+
+/// Whether `root` itself looks like a whole or partial copy of the folder that has `entries`.
+fn has_earlier_copy(root: &Path, entries: &[Entry]) -> bool {
+    let tops = entries.iter().filter_map(|entry| entry.relative.split(|byte| *byte == b'/').next());
+    let tops: BTreeSet<&[u8]> = tops.filter(|top| !top.is_empty()).collect();
+    let is_copied =
+        |path: PathBuf| is_temporary(&path) || path.file_name().is_some_and(|it| tops.contains(it.as_bytes()));
+    !tops.is_empty() && root.read_dir().is_ok_and(|found| found.flatten().map(|it| it.path()).any(is_copied))
+}
+
+fn warn_of_nesting(root: &Path, name: &[u8], format: Format) {
+    let warning = printable(&format!(
+        "{} seems to hold an earlier copy, and this one goes into {}; -T or quarry sync completes the earlier one",
+        root.display(),
+        root.join(path_of(name)).display()
+    ));
+    stderr::line(match format {
+        Format::Json => json!({ "warning": warning }).to_string(),
+        Format::Text => format!("quarry: warning: {warning}"),
+    });
 }
 
 /// Refuses the combinations that make no sense, before any connection.
-fn check(args: &CopyArgs, sources: &[Location], destination: &Location, into_folder: bool) -> Result<(), Failure> {
+pub(super) fn check(args: &TransferArgs, sources: &[Location], destination: &Location) -> Result<(), Failure> {
     let is_remote = |location: &Location| matches!(location, Location::Remote { .. });
     let has_put_options = args.copies.is_some() || args.hold.is_some() || args.upload != UploadArgs::default();
     let problem = if sources.is_empty() {
         "the destination is missing"
     } else if !is_remote(destination) && !sources.iter().all(is_remote) {
         "either all sources or the destination must be quarry://NAMESPACE/KEY"
-    } else if sources.len() > 1 && (args.range.is_some() || args.no_target_directory) {
-        "--range and -T take one source"
-    } else if into_folder && sources.contains(&Location::Standard) {
-        "standard input has no name: the destination must be a whole key"
     } else if has_put_options && !is_remote(destination) {
         "--copies, --hold, --upload, --content-type and --wait-origin need a destination in a namespace"
+    } else if let Location::Remote { namespace, path, .. } = destination
+        && !path.is_empty()
+    {
+        let about = |failure: Failure| failure.about(|why| format!("{}: {why}", url(namespace, path.as_bytes())));
+        return parse_key(path).map(drop).map_err(about);
     } else {
         return Ok(());
     };
     Err(Failure::usage(problem))
+}
+
+/// Connects, and opens the namespaces of `locations`.
+pub(super) async fn open_all(args: &TransferArgs, locations: &[Location]) -> Result<(Client, Namespaces), Failure> {
+    let client = connect(&args.connect, DeadlineScope::Series).await?;
+    let mut namespaces = Namespaces::new();
+    for location in locations {
+        if let Location::Remote { namespace, .. } = location
+            && !namespaces.contains_key(namespace)
+        {
+            namespaces.insert(namespace.clone(), open(&client, namespace).await?);
+        }
+    }
+    Ok((client, namespaces))
 }
 
 async fn open(client: &Client, namespace: &str) -> Result<Objects, Failure> {
@@ -105,7 +173,7 @@ async fn open(client: &Client, namespace: &str) -> Result<Objects, Failure> {
     })
 }
 
-async fn expand(source: &Location, args: &CopyArgs, namespaces: &BTreeMap<String, Objects>) -> Vec<Entry> {
+async fn expand(source: &Location, args: &CopyArgs, namespaces: &Namespaces) -> Vec<Entry> {
     let recursive = args.recursive;
     let (name, source) = match source {
         Location::Standard => ("-".to_owned(), Ok(Source::File("-".into()))),
@@ -132,7 +200,7 @@ async fn expand(source: &Location, args: &CopyArgs, namespaces: &BTreeMap<String
             (name, source)
         }
     };
-    vec![Entry { name, relative: Vec::new(), source }]
+    vec![Entry { name, relative: Vec::new(), source, stat: None }]
 }
 
 fn is_a_folder(name: impl std::fmt::Display) -> Failure {
@@ -140,14 +208,17 @@ fn is_a_folder(name: impl std::fmt::Display) -> Failure {
 }
 
 /// The files under `folder`. Any other entry is a failure, so that exit code 0 means a complete copy.
-fn files_in(folder: &Path) -> Vec<Entry> {
+pub(super) fn files_in(folder: &Path) -> Vec<Entry> {
     let mut found = Vec::new();
     walk(folder, b"", &mut found, &|_, why| Some(Failure::error(format!("it is {why}, and is not copied"))));
-    let entry = |(relative, path): (Result<Vec<u8>, Failure>, std::path::PathBuf)| {
+    let entry = |(relative, path): (Result<Vec<u8>, Failure>, PathBuf)| {
         let name = path.display().to_string();
         match relative {
-            Ok(relative) => Entry { name, relative, source: Ok(Source::File(path)) },
-            Err(failure) => Entry { name, relative: Vec::new(), source: Err(failure) },
+            Ok(relative) => Entry { name, relative, source: Ok(Source::File(path)), stat: None },
+            Err(failure) => {
+                let relative = path.strip_prefix(folder).map(|it| it.as_os_str().as_bytes()).unwrap_or_default().into();
+                Entry { name, relative, source: Err(failure), stat: None }
+            }
         }
     };
     found.into_iter().map(entry).collect()
@@ -155,7 +226,7 @@ fn files_in(folder: &Path) -> Vec<Entry> {
 
 /// The objects under `folder`. A failed listing of the origin and each object that it leaves out are failures, so that
 /// exit code 0 means a complete copy.
-async fn objects_in(
+pub(super) async fn objects_in(
     objects: &Objects,
     source: &Location,
     folder: &str,
@@ -163,7 +234,9 @@ async fn objects_in(
 ) -> Result<Vec<Entry>, Failure> {
     let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
     let name = |key: &str| url(&objects.info().name, key.as_bytes());
-    let failed = |key: &str, failure| Entry { name: name(key), relative: Vec::new(), source: Err(failure) };
+    let relative = |key: &str| Vec::from(key.strip_prefix(&prefix).unwrap_or_default());
+    let failed =
+        |key: &str, failure| Entry { name: name(key), relative: relative(key), source: Err(failure), stat: None };
     let mut listing = Listing::new(objects, prefix.as_bytes(), None, cluster_only);
     let (mut stats, mut entries) = (Vec::new(), Vec::new());
     while let Some(page) = listing.next(usize::MAX).await? {
@@ -180,23 +253,23 @@ async fn objects_in(
     }
     for stat in stats {
         let key = stat.key.as_str();
-        let (name, relative) = (name(key), key.strip_prefix(&prefix).unwrap_or_default().into());
+        let (name, relative) = (name(key), relative(key));
         let needs_origin = !stat.cached && matches!(stat.state, None | Some(UploadState::Uploaded));
         let source = match &listing.origin_failure {
             // Each attempt would take a whole timeout.
             Some(failure) if needs_origin => Err(failure.clone().about(|_| "only the origin has its bytes".to_owned())),
-            _ => Ok(Source::Object(objects.clone(), stat.key)),
+            _ => Ok(Source::Object(objects.clone(), stat.key.clone())),
         };
-        entries.push(Entry { name, relative, source });
+        entries.push(Entry { name, relative, source, stat: Some(stat) });
     }
     Ok(entries)
 }
 
 /// The target at `relative` in the destination, with its name.
-fn target(
+pub(super) fn target(
     destination: &Location,
     relative: &[u8],
-    namespaces: &BTreeMap<String, Objects>,
+    namespaces: &Namespaces,
 ) -> (String, Result<Target, Failure>) {
     match destination {
         Location::Standard => ("-".to_owned(), Ok(Target::Stdout)),
@@ -212,12 +285,17 @@ fn target(
     }
 }
 
-fn row(names: &(String, String), result: &Result<Copied, Failure>, format: Format, jobs: usize) -> Option<String> {
+pub(super) fn row(
+    names: &(String, String),
+    result: &Result<Copied, Failure>,
+    format: Format,
+    jobs: usize,
+) -> Option<String> {
     let mut row = match (result, format) {
         (Err(failure), Format::Text) if jobs > 1 => return Some(printable(&format!("{}: {failure}", names.0))),
         (_, Format::Text) => return None,
         (Err(failure), Format::Json) => error_field(failure),
-        (Ok(Copied { stat, bytes, already }), Format::Json) => {
+        (Ok(Copied { stat, bytes, already, .. }), Format::Json) => {
             let mut row = stat_json(stat);
             (row["bytes"], row["already_there"]) = ((*bytes).into(), (*already).into());
             row

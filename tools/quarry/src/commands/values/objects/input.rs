@@ -29,6 +29,16 @@ pub(super) enum Source {
     Object(Objects, ObjectKey),
 }
 
+impl Source {
+    /// The same source for another read, if it is an object.
+    pub(super) fn again(&self) -> Option<Self> {
+        match self {
+            Self::Object(objects, key) => Some(Self::Object(objects.clone(), key.clone())),
+            Self::File(_) | Self::Started(..) => None,
+        }
+    }
+}
+
 /// An open source.
 pub(super) struct Input {
     /// The bytes to read; `None` for a stream.
@@ -135,9 +145,20 @@ impl Input {
         self.stat.as_ref().filter(|stat| Some(stat.length) == self.length)?.checksum
     }
 
+    /// The CRC-32C of all its bytes. Reads them if it is not known.
+    pub(super) async fn checksum(&mut self) -> Result<u32, Failure> {
+        while self.whole_checksum().is_none() && self.next().await?.is_some() {}
+        Ok(self.whole_checksum().unwrap_or(self.seen.1))
+    }
+
+    /// Whether it may have this length. A stream may have any, and so may a file in /proc.
+    pub(super) fn may_have(&self, length: u64) -> bool {
+        self.length.is_none_or(|own| own == length || own == 0)
+    }
+
     /// Whether all its bytes, including those already read, have this length and CRC-32C. Reads no more than needed.
     pub(super) async fn matches(&mut self, length: u64, checksum: u32) -> Result<bool, Failure> {
-        if self.length.is_some_and(|own| own != length && own > 0) {
+        if !self.may_have(length) {
             return Ok(false);
         }
         if let Some(own) = self.whole_checksum() {

@@ -1,8 +1,8 @@
-//! The listing of `ls` and `cp -r`. If the origin fails, it goes on with the cluster's objects and keeps the failure.
+//! The listing of the commands on folders. If the origin fails, it goes on with the cluster's objects and keeps the failure.
 
 use super::{LIST_PAGE, printable};
 use crate::exit::{Code, Failure};
-use quarry_client::{LeftOut, ObjectError, ObjectKey, ObjectOptions, ObjectPage, Objects, OriginFailureKind};
+use quarry_client::{FolderPage, LeftOut, ObjectError, ObjectKey, ObjectOptions, Objects, OriginFailureKind};
 
 const OUTAGE_HINT: &str = "--cluster-only does without the origin; quarry origin check tries it from every data node";
 
@@ -11,6 +11,8 @@ pub(super) struct Listing<'a> {
     pub(super) objects: Objects,
     /// Why the origin's objects are missing.
     pub(super) origin_failure: Option<Failure>,
+    /// Whether subfolders stand for their keys.
+    pub(super) is_by_folder: bool,
     prefix: &'a [u8],
     after: Option<ObjectKey>,
     is_finished: bool,
@@ -19,16 +21,16 @@ pub(super) struct Listing<'a> {
 impl<'a> Listing<'a> {
     pub(super) fn new(objects: &Objects, prefix: &'a [u8], after: Option<ObjectKey>, cluster_only: bool) -> Self {
         let objects = objects.with_options(ObjectOptions::new().cluster_only(cluster_only));
-        Self { objects, origin_failure: None, prefix, after, is_finished: false }
+        Self { objects, origin_failure: None, is_by_folder: false, prefix, after, is_finished: false }
     }
 
     /// The next page of at most `limit` objects; `None` at the end.
-    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<ObjectPage>, Failure> {
+    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<FolderPage>, Failure> {
         if self.is_finished || limit == 0 {
             return Ok(None);
         }
         let limit = limit.min(LIST_PAGE);
-        let page = match self.objects.list(self.prefix, self.after.as_ref(), limit).await {
+        let page = match self.page(limit).await {
             Err(ObjectError::Origin(failure)) => {
                 // A folder that is not mounted is an outage too, but a refusal does not pass by waiting.
                 let is_outage = matches!(failure.kind, OriginFailureKind::Unavailable | OriginFailureKind::NoContainer);
@@ -36,13 +38,23 @@ impl<'a> Listing<'a> {
                 let message = format!("the objects that only the origin has are missing: {failure}");
                 self.origin_failure = Some(Failure::new(code, printable(&message)).hint(OUTAGE_HINT));
                 self.objects = self.objects.with_options(ObjectOptions::new().cluster_only(true));
-                self.objects.list(self.prefix, self.after.as_ref(), limit).await?
+                self.page(limit).await?
             }
             page => page?,
         };
         self.after.clone_from(&page.after);
         self.is_finished = page.after.is_none();
         Ok(Some(page))
+    }
+
+    async fn page(&self, limit: usize) -> Result<FolderPage, ObjectError> {
+        if self.is_by_folder {
+            return self.objects.list_folder(self.prefix, self.after.as_ref(), limit).await;
+        }
+        let page = self.objects.list(self.prefix, self.after.as_ref(), limit).await?;
+        let mut flat = FolderPage::default();
+        (flat.entries, flat.after, flat.left_out) = (page.entries, page.after, page.left_out);
+        Ok(flat)
     }
 }
 

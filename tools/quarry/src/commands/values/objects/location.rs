@@ -3,6 +3,7 @@
 use super::{parse_readable_key, printable};
 use crate::exit::Failure;
 use quarry::named::names_an_object;
+use quarry_client::Objects;
 use std::{
     ffi::OsStr,
     os::unix::ffi::OsStrExt as _,
@@ -90,6 +91,12 @@ pub(super) fn join(above: &[u8], below: &[u8]) -> Vec<u8> {
 
 pub(super) fn url(namespace: &str, key: &[u8]) -> String {
     format!("{SCHEME}{namespace}/{}", String::from_utf8_lossy(key))
+}
+
+/// Where a key or folder is stored. Namespaces with overlapping origins have the same address for the same object.
+pub(super) fn address(objects: &Objects, key: &str) -> String {
+    let root = objects.policy().origin.as_ref().map_or_else(|| url(&objects.info().name, b""), ToString::to_string);
+    format!("{}/{key}", root.trim_end_matches('/'))
 }
 
 pub(super) fn path_of(bytes: &[u8]) -> &Path {

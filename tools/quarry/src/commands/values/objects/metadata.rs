@@ -1,8 +1,9 @@
-//! `stat`, `ls`, `exists`, `rm` and `persist` on objects: the commands that move no bytes through this process.
+//! `stat`, `ls`, `exists` and `persist` on objects: the commands that move no bytes through this process.
 
 use super::{
     super::{
         DeadlineScope, close, connect_with_timeout,
+        folder::{self, Printer},
         tally::{Tally, error_field, missing},
     },
     list_all,
@@ -15,17 +16,15 @@ use crate::{
 };
 use futures::{Stream, StreamExt as _, stream};
 use quarry::{output::plural, stderr, stdout};
-use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
+use quarry_client::{Client, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
 use serde_json::{Value, json};
-use std::{os::unix::ffi::OsStrExt as _, pin::pin, time::Duration};
-use tokio::time::timeout;
+use std::{os::unix::ffi::OsStrExt as _, pin::pin};
 
 /// The most calls at once.
-const CALLS_MAX: usize = 32;
-const STAT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CALLS_MAX: usize = 32;
 
 /// The result for one key, as JSON fields and as text.
-type Row = Result<(Value, String), Failure>;
+pub(super) type Row = Result<(Value, String), Failure>;
 
 pub(in crate::commands::values) async fn stat(
     (client, objects): (Client, Objects),
@@ -62,35 +61,6 @@ fn stat_text(name: &str, stat: &ObjectStat) -> String {
     lines.fold(name.to_owned(), |text, line| text + &line)
 }
 
-pub(in crate::commands::values) async fn rm(
-    (client, objects): (Client, Objects),
-    form: &KeyForm,
-    keys: &[Key],
-    format: Format,
-) -> Result<(), Failure> {
-    let row = async |key: &Key| {
-        let name = form.text(key);
-        let (deletion, text) = match objects.delete(key.as_bytes()).await? {
-            Deletion::Done if is_foreign(&objects, key).await => {
-                let text = format!("{name}: deleted; another program's object of this name stays in the origin");
-                return Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text));
-            }
-            Deletion::Done => ("done", "deleted"),
-            Deletion::Pending => ("pending", "deleted; the cluster is still removing it from the origin"),
-            Deletion::NotFound => return Err(missing(&name)),
-        };
-        Ok((json!({ "deletion": deletion }), format!("{name}: {text}")))
-    };
-    let result = report(form, keys, stream::iter(keys).map(&row).buffered(CALLS_MAX), format).await;
-    close(client).await;
-    result
-}
-
-/// Whether only the origin has `key`. A delete has succeeded even if this call fails, so its timeout is short.
-async fn is_foreign(objects: &Objects, key: &Key) -> bool {
-    matches!(timeout(STAT_TIMEOUT, objects.stat(key.as_bytes())).await, Ok(Ok(Some(stat))) if stat.state.is_none())
-}
-
 pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Failure> {
     let form = KeyForm::default();
     let connect = &args.namespace.connect;
@@ -120,7 +90,12 @@ pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Fai
 }
 
 /// Prints one row per key.
-async fn report(form: &KeyForm, keys: &[Key], rows: impl Stream<Item = Row>, format: Format) -> Result<(), Failure> {
+pub(super) async fn report(
+    form: &KeyForm,
+    keys: &[Key],
+    rows: impl Stream<Item = Row>,
+    format: Format,
+) -> Result<(), Failure> {
     let mut rows = pin!(stream::iter(keys).zip(rows));
     let mut tally = Tally::default();
     while let Some((key, row)) = rows.next().await {
@@ -167,18 +142,22 @@ pub(in crate::commands::values) async fn ls(
     format: Format,
 ) -> Result<(), Failure> {
     if prefix.starts_with(b"quarry://") {
-        return Err(Failure::usage("ls takes the start of a key, not a URL: select the namespace with --namespace"));
+        return Err(Failure::usage("with --namespace, ls takes the start of a key, not a URL"));
     }
     let after = after.map(|key| parse_readable_key(key.as_bytes())).transpose();
     let after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
-    let mut left = args.limit.unwrap_or(usize::MAX);
+    let mut printer = Printer::new(args, format);
     let mut listing = Listing::new(&objects, prefix, after, args.cluster_only);
+    listing.is_by_folder = printer.is_by_folder();
     let mut left_out = 0_usize;
-    while let Some(page) = listing.next(left).await? {
-        left -= page.entries.len().min(left);
-        let text: String = page.entries.iter().map(|stat| list_row(args, stat, format) + "\n").collect();
-        // Stop if the reader has closed the pipe.
-        if !stdout::part(text.as_bytes())? {
+    while let Some(page) = listing.next(printer.left).await? {
+        let row = |stat: &ObjectStat| folder::Row::Key {
+            key: stat.key.clone().into(),
+            bytes: stat.length,
+            row: list_row(args, stat, format),
+        };
+        let folders = page.folders.iter().filter_map(|name| Key::new(name).ok()).map(folder::Row::Folder);
+        if !printer.page(page.entries.iter().map(row).chain(folders).collect())? {
             break;
         }
         left_out += page.left_out.len();
@@ -193,7 +172,7 @@ pub(in crate::commands::values) async fn ls(
     match listing.origin_failure {
         Some(failure) => Err(failure),
         None if left_out > 0 => Err(Failure::error(format!("{} of the origin left out", plural(left_out, "object")))),
-        None => Ok(()),
+        None => printer.total(),
     }
 }
 

@@ -1,22 +1,28 @@
-//! The commands on objects: `cp`, `persist`, `origin check`, and the value commands in a namespace of objects.
+//! The commands on objects: `cp`, `mv`, `sync`, `persist`, `origin check`, and the value commands in a namespace of objects.
 
 mod copy;
+mod delete;
 mod existing;
 mod input;
 mod listing;
 mod location;
 mod metadata;
+mod moves;
 mod origin;
 mod output;
 mod requested;
+mod sync;
 mod transfer;
 mod value_commands;
 
 pub(crate) use copy::cp;
+pub(super) use delete::rm;
 pub(super) use input::Started;
 pub(crate) use metadata::persist;
-pub(super) use metadata::{exists, ls, rm, stat};
+pub(super) use metadata::{exists, ls, stat};
+pub(crate) use moves::mv;
 pub(crate) use origin::origin;
+pub(crate) use sync::sync;
 pub(super) use value_commands::{get, put, to_stdout};
 
 use crate::exit::Failure;

@@ -33,7 +33,7 @@ use tokio::sync::Semaphore;
 
 /// The most transfers at once. Each takes a slot per MiB, and at most half of them, which bounds the memory.
 const SLOTS: u32 = 64;
-const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) enum Target {
     Object(Objects, ObjectKey),
@@ -52,9 +52,12 @@ pub(super) struct Job {
 }
 
 /// The result of a transfer.
+#[derive(Clone)]
 pub(super) struct Copied {
     /// The target if that is an object, else the source.
     pub(super) stat: ObjectStat,
+    /// The source, if that is an object.
+    pub(super) source: Option<ObjectStat>,
     pub(super) bytes: u64,
     /// The target had these bytes before.
     pub(super) already: bool,
@@ -65,6 +68,8 @@ pub(super) struct Copied {
 pub(super) struct Transfers {
     /// Whether a target that has the same bytes counts as copied.
     pub(super) skip_same: bool,
+    /// Only compare. The targets in a namespace must exist.
+    pub(super) dry_run: bool,
     pub(super) range: Option<ByteRange>,
     options: ObjectOptions,
     requested: Requested,
@@ -94,9 +99,24 @@ impl Transfers {
         self,
         client: Client,
         jobs: Vec<Job>,
-        mut progress: Progress,
+        progress: Progress,
         mut tally: Tally,
         row: impl Fn(usize, &Result<Copied, Failure>) -> Option<String>,
+    ) -> Result<(), Failure> {
+        let printed = self.copy_all(&client, jobs, progress, &mut tally, row).await;
+        close(client).await;
+        printed?;
+        tally.end()
+    }
+
+    /// Like [`run`](Self::run), but leaves the results in `tally`, and closes the client only after a signal.
+    pub(super) async fn copy_all(
+        self,
+        client: &Client,
+        jobs: Vec<Job>,
+        mut progress: Progress,
+        tally: &mut Tally,
+        mut row: impl FnMut(usize, &Result<Copied, Failure>) -> Option<String>,
     ) -> Result<(), Failure> {
         let mut interrupted = interruption(&self.is_interrupted)?;
         let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
@@ -125,10 +145,7 @@ impl Transfers {
                         Ok(_) => progress.add(0),
                         Err(_) => {}
                     }
-                    match result {
-                        Ok(_) => tally.record_success(),
-                        Err(failure) => tally.record_failure(name, failure),
-                    }
+                    tally.record(name, result.map(drop));
                 }
             }
             progress.set_bytes(self.stored.bytes() + self.downloaded.get());
@@ -139,38 +156,38 @@ impl Transfers {
         };
         // This removes the temporary files and starts to abort the sessions. The close waits for the aborts.
         drop(results);
-        close(client).await;
-        if let Some(signal) = signal {
+        // A signal that arrived with the last result must stop what follows the transfers.
+        interrupted.close();
+        if let Some(signal) = signal.or_else(|| interrupted.try_recv().ok()) {
+            close(client.clone()).await;
             progress.interrupted();
             end(signal);
         }
         progress.end();
-        printed?;
-        tally.end()
+        Ok(printed?)
     }
 
     async fn copy(&self, plan: Result<(Source, Target), Failure>, slots: &Semaphore) -> Result<Copied, Failure> {
         let (source, target) = plan?;
-        let object = match &source {
-            Source::Object(objects, key) => Some(Source::Object(objects.clone(), key.clone())),
-            Source::File(_) | Source::Started(..) => None,
-        };
+        let object = source.again();
         let input = Input::open(source, self.range).await?;
         let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
         let _slots = slots.acquire_many(mebibytes.clamp(1, SLOTS / 2)).await.map_err(Failure::error)?;
         let path = match target {
             Target::Object(objects, key) => return self.upload(input, &objects, key).await,
             Target::File(path) => Some(path),
-            Target::InFolder(root, relative) => Some(prepare(&root, &relative)?),
+            Target::InFolder(root, relative) => Some(prepare(&root, &relative, self.dry_run)?),
             Target::Stdout => None,
         };
         let mut is_visible = false;
-        match (self.download(input, path.as_deref(), &mut is_visible).await, object) {
+        let Some(Source::Object(objects, key)) = object else { unreachable!("a local target has an object as source") };
+        let open = async || Input::open(Source::Object(objects.clone(), key.clone()), self.range).await;
+        match self.download(input, &open, path.as_deref(), &mut is_visible).await {
             // Another program has replaced the origin's object.
-            (Err(failure), Some(object)) if failure.code == Code::Conflict && !is_visible => {
-                self.download(Input::open(object, self.range).await?, path.as_deref(), &mut is_visible).await
+            Err(failure) if failure.code == Code::Conflict && !is_visible => {
+                self.download(open().await?, &open, path.as_deref(), &mut is_visible).await
             }
-            (result, _) => result,
+            result => result,
         }
     }
 
@@ -181,19 +198,30 @@ impl Transfers {
         let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
         let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
         let objects = objects.with_options(options.progress(self.stored.clone()));
-        let exists = match write(&mut input, &objects, &key, &self.is_interrupted).await? {
-            Ok(stat) => return Ok(Copied { bytes: stat.length, stat, already: false }),
+        let source = input.stat.clone();
+        let stored = match self.dry_run {
+            true => Err(ObjectError::Exists { key: key.clone(), version: None }),
+            false => write(&mut input, &objects, &key, &self.is_interrupted).await?,
+        };
+        let exists = match stored {
+            Ok(stat) => return Ok(Copied { bytes: stat.length, stat, source, already: false }),
             Err(error @ ObjectError::Exists { .. }) => Failure::from(error),
             Err(error) => return Err(error.into()),
         };
-        let found = if self.skip_same { objects.stat(&key).await? } else { None };
-        let Some((checksum, stat)) = found.and_then(|stat| Some((stat.checksum?, stat))) else {
+        let Some(mut stat) = (if self.skip_same { objects.stat(&key).await? } else { None }) else {
             return Err(exists);
         };
         if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
-            return Err(exists.about(|message| format!("{message}, in state {}", state_name(&stat))));
+            return Err(exists.about(|_| format!("the object {key} exists already, in state {}", state_name(&stat))));
         }
-        if !input.matches(stat.length, checksum).await? {
+        let mut checksum = stat.checksum;
+        if checksum.is_none() && input.may_have(stat.length) {
+            // Another program wrote it, so only its bytes tell.
+            let mut theirs = Input::open(Source::Object(objects.clone(), key.clone()), None).await?;
+            checksum = Some(theirs.checksum().await?);
+            stat = theirs.stat.unwrap_or(stat);
+        }
+        if !input.may_have(stat.length) || !input.matches(stat.length, checksum.unwrap_or_default()).await? {
             let message = format!("the object {key} exists with other bytes");
             return Err(exists.about(|_| message));
         }
@@ -201,26 +229,44 @@ impl Transfers {
             let message = format!("the object {key} exists with the same bytes, but {difference}");
             return Err(exists.about(|_| message));
         }
-        let stat = match confirm(&objects, stat, self.wait_origin).await {
+        let confirmed = if self.dry_run { Ok(stat) } else { confirm(&objects, stat, self.wait_origin).await };
+        let stat = match confirmed {
             Err(error @ ObjectError::Changed { .. }) => return Err(exists.about(|it| format!("{it}, but {error}"))),
             result => result?,
         };
-        Ok(Copied { bytes: stat.length, stat, already: true })
+        Ok(Copied { bytes: stat.length, stat, source, already: true })
     }
 
     /// Writes an object to `path`, or to standard output. Sets `is_visible` if a failure would leave bytes there.
-    async fn download(&self, mut input: Input, path: Option<&Path>, is_visible: &mut bool) -> Result<Copied, Failure> {
-        let stat = input.stat.clone().expect("a local target has an object as its source");
-        if let Some(path) = path.filter(|path| self.skip_same && path.is_file())
-            && let (Some(checksum), Ok(mut old)) = (input.whole_checksum(), Input::file(path, None))
-            && old.matches(stat.length, checksum).await.unwrap_or(false)
+    async fn download(
+        &self,
+        mut input: Input,
+        reopen: &impl AsyncFn() -> Result<Input, Failure>,
+        path: Option<&Path>,
+        is_visible: &mut bool,
+    ) -> Result<Copied, Failure> {
+        let mut stat = input.stat.clone().expect("a local target has an object as its source");
+        if let Some(path) = path.filter(|path| self.skip_same && input.length == Some(stat.length) && path.is_file())
+            && let Ok(mut old) = Input::file(path, None)
+            && old.length == input.length
         {
-            return Ok(Copied { bytes: stat.length, stat, already: true });
+            let is_read = input.whole_checksum().is_none();
+            if old.matches(stat.length, input.checksum().await?).await.unwrap_or(false) {
+                return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: true });
+            }
+            if is_read {
+                input = reopen().await?;
+                stat = input.stat.clone().unwrap_or(stat);
+            }
+        }
+        if self.dry_run {
+            return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: false });
         }
         // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
         let mut next = input.next().await?;
         let mut bytes = 0;
-        let output = path.map_or_else(|| Ok(Output::standard()), Output::open)?;
+        let output =
+            path.map_or_else(|| Ok(Output::standard()), |path| Output::open(path, input.length.unwrap_or(0)))?;
         *is_visible = !output.is_temporary();
         while let Some(chunk) = next {
             let length = chunk.len() as u64;
@@ -234,7 +280,7 @@ impl Transfers {
             next = read?;
         }
         output.finish().await?;
-        Ok(Copied { stat, bytes, already: false })
+        Ok(Copied { source: Some(stat.clone()), stat, bytes, already: false })
     }
 }
 

@@ -1,8 +1,12 @@
 //! The local target of a transfer. A regular file is written under a temporary name and then renamed.
 
+mod direct;
+
 use super::super::destination::{Target, copy_permissions, create, folder_of, in_the_way, make_folders};
 use crate::exit::Failure;
 use bytes::Bytes;
+use direct::DirectWriter;
+use parking_lot::Mutex;
 use quarry::stdout;
 use rustix::fs::{NFS_SUPER_MAGIC, fstatfs};
 use std::{
@@ -13,6 +17,9 @@ use std::{
 };
 use tokio::task::spawn_blocking;
 
+/// A smaller file is written through the page cache, where its reader will probably find it.
+const DIRECT_BYTES_MIN: u64 = 32 << 20;
+
 /// An open target. Dropping it removes its temporary file.
 pub(super) struct Output {
     /// The name in messages.
@@ -20,6 +27,7 @@ pub(super) struct Output {
     /// `None` for standard output.
     file: Option<Arc<File>>,
     rename: Option<Rename>,
+    direct: Option<Arc<Mutex<DirectWriter>>>,
 }
 
 struct Rename {
@@ -31,18 +39,19 @@ struct Rename {
 
 impl Output {
     pub(super) const fn standard() -> Self {
-        Self { path: PathBuf::new(), file: None, rename: None }
+        Self { path: PathBuf::new(), file: None, rename: None, direct: None }
     }
 
-    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
-        Self::open_file(path).map_err(|error| match error.kind() {
+    /// Opens the target for `length` bytes.
+    pub(super) fn open(path: &Path, length: u64) -> Result<Self, Failure> {
+        Self::open_file(path, length).map_err(|error| match error.kind() {
             ErrorKind::IsADirectory => in_the_way(path, "a folder"),
             _ => Failure::of_file(path, &error),
         })
     }
 
-    fn open_file(path: &Path) -> io::Result<Self> {
-        let opened = |file, rename| Self { path: path.to_owned(), file: Some(Arc::new(file)), rename };
+    fn open_file(path: &Path, length: u64) -> io::Result<Self> {
+        let opened = |file, rename| Self { path: path.to_owned(), file: Some(Arc::new(file)), rename, direct: None };
         let (to, old) = match Target::of(path)? {
             Target::StandardOutput => return Ok(Self::standard()),
             Target::Stream(file) => return Ok(opened(file, None)),
@@ -50,9 +59,13 @@ impl Output {
             Target::Old(to, old) => (to, Some(old)),
         };
         let (from, file) = create(folder_of(&to), if old.is_some() { 0o600 } else { 0o666 })?;
-        let sync = old.is_some() || fstatfs(&file).is_ok_and(|it| it.f_type == NFS_SUPER_MAGIC);
+        let is_nfs = fstatfs(&file).is_ok_and(|it| it.f_type == NFS_SUPER_MAGIC);
+        let sync = old.is_some() || is_nfs;
         let copied = old.map_or(Ok(()), |old| copy_permissions(&file, &old, &old.metadata()?));
-        let output = opened(file, Some(Rename { from, to, sync }));
+        let mut output = opened(file, Some(Rename { from, to, sync }));
+        // On NFS each direct write would wait for the server's disk.
+        let large = output.file.clone().filter(|_| length >= DIRECT_BYTES_MIN && !is_nfs);
+        output.direct = large.and_then(DirectWriter::new).map(|writer| Arc::new(Mutex::new(writer)));
         copied.map(|()| output)
     }
 
@@ -65,12 +78,18 @@ impl Output {
         let Some(file) = self.file.clone() else {
             return Ok(spawn_blocking(move || stdout::part(&chunk)).await.map_err(Failure::error)??);
         };
+        if let Some(direct) = self.direct.clone() {
+            return self.blocking(move || direct.lock().write(&chunk)).await.map(|()| true);
+        }
         self.blocking(move || (&*file).write_all(&chunk)).await.map(|()| true)
     }
 
     /// Gives the file its name.
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
         let (Some(file), Some(Rename { from, to, sync })) = (self.file.clone(), &self.rename) else { return Ok(()) };
+        if let Some(direct) = self.direct.clone() {
+            self.blocking(move || direct.lock().finish()).await?;
+        }
         if *sync {
             self.blocking(move || file.sync_data()).await?;
         }
@@ -93,9 +112,9 @@ impl Drop for Output {
     }
 }
 
-/// Creates the folders for the file `relative` in `root`, and returns its path. Below `root` it follows no link, so a
-/// key never leads out of it.
-pub(super) fn prepare(root: &Path, relative: &Path) -> Result<PathBuf, Failure> {
+/// Creates the folders for the file `relative` in `root`, except in a dry run, and returns its path. Below `root` it
+/// follows no link, so a key never leads out of it.
+pub(super) fn prepare(root: &Path, relative: &Path, dry_run: bool) -> Result<PathBuf, Failure> {
     if !relative.components().all(|part| matches!(part, Component::Normal(_))) {
         return Err(Failure::error(format!("{} is not a path inside the destination", relative.display())));
     }
@@ -108,6 +127,8 @@ pub(super) fn prepare(root: &Path, relative: &Path) -> Result<PathBuf, Failure> 
             Ok(_) | Err(_) => {}
         }
     }
-    make_folders(folder_of(&path))?;
+    if !dry_run {
+        make_folders(folder_of(&path))?;
+    }
     Ok(path)
 }

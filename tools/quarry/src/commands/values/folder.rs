@@ -1,0 +1,87 @@
+//! The rows of `ls quarry://NAMESPACE/PREFIX`: keys with their sizes, subfolders, and a total.
+
+use crate::{
+    cli::ListArgs,
+    exit::{Failure, Format},
+};
+use quarry::{output::plural, stdout};
+use quarry_client::Key;
+use serde_json::json;
+
+pub(super) enum Row {
+    Folder(Key),
+    /// `row` is what `ls` prints without a URL.
+    Key {
+        key: Key,
+        bytes: u64,
+        row: String,
+    },
+}
+
+impl Row {
+    fn name(&self) -> &[u8] {
+        let (Self::Folder(key) | Self::Key { key, .. }) = self;
+        key.as_bytes()
+    }
+}
+
+/// Prints the pages of a listing and counts them. Without a URL it prints the rows unchanged, and no total.
+pub(super) struct Printer<'a> {
+    args: &'a ListArgs,
+    format: Format,
+    /// The rows that `--limit` still allows.
+    pub(super) left: usize,
+    keys: usize,
+    folders: usize,
+    bytes: u64,
+}
+
+impl<'a> Printer<'a> {
+    pub(super) fn new(args: &'a ListArgs, format: Format) -> Self {
+        Self { args, format, left: args.limit.unwrap_or(usize::MAX), keys: 0, folders: 0, bytes: 0 }
+    }
+
+    pub(super) const fn is_by_folder(&self) -> bool {
+        self.args.is_url && !self.args.recursive
+    }
+
+    /// Prints one page in byte order. Returns `false` if the reader has closed the pipe.
+    pub(super) fn page(&mut self, mut rows: Vec<Row>) -> Result<bool, Failure> {
+        rows.sort_by(|one, other| one.name().cmp(other.name()));
+        rows.truncate(self.left);
+        self.left -= rows.len();
+        let text: String = rows.into_iter().map(|row| self.text(row) + "\n").collect();
+        Ok(stdout::part(text.as_bytes())?)
+    }
+
+    fn text(&mut self, row: Row) -> String {
+        let ListArgs { form, is_url, long, .. } = self.args;
+        match row {
+            Row::Folder(key) => {
+                self.folders += 1;
+                match self.format {
+                    Format::Json => form.json(&key, json!({ "folder": true })).to_string(),
+                    Format::Text => format!("{:>13}  {}", "folder", form.text(&key)),
+                }
+            }
+            Row::Key { bytes, row, .. } => {
+                self.keys += 1;
+                self.bytes += bytes;
+                if *is_url && !long && self.format == Format::Text { format!("{bytes:>13}  {row}") } else { row }
+            }
+        }
+    }
+
+    /// Prints the total of a complete listing. It leaves out the contents of subfolders.
+    pub(super) fn total(&self) -> Result<(), Failure> {
+        let Self { keys, folders, bytes, .. } = *self;
+        if !self.args.is_url || self.left == 0 {
+            return Ok(());
+        }
+        let beside = if folders > 0 { format!(", and {}", plural(folders, "folder")) } else { String::new() };
+        Ok(stdout::line(match self.format {
+            Format::Json => json!({ "total": { "keys": keys, "bytes": bytes, "folders": folders } }).to_string(),
+            Format::Text => format!("{bytes:>13}  bytes in {}{beside}", plural(keys, "key")),
+        })?)
+    }
+}

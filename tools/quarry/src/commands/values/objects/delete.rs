@@ -1,0 +1,133 @@
+//! Deletes objects for `rm`, `mv` and `sync --delete`.
+
+use super::{
+    super::{close, remove::Scope, tally::missing},
+    listing::{Listing, left_out_failure},
+    metadata::{CALLS_MAX, Row, report},
+};
+use crate::{
+    cli::RmArgs,
+    exit::{Code, Failure, Format},
+};
+use futures::{StreamExt as _, stream};
+use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects};
+use serde_json::json;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::timeout;
+
+const STAT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How a command deletes.
+#[derive(Clone, Copy)]
+pub(super) struct Deleter {
+    pub(super) dry_run: bool,
+    pub(super) include_origin_only: bool,
+}
+
+impl Deleter {
+    /// Deletes an object that a listing or a stat has found. One that is gone by now counts as deleted.
+    pub(super) async fn delete_found(self, objects: &Objects, stat: &ObjectStat) -> Row {
+        if stat.state.is_none() && !self.include_origin_only {
+            return Err(ObjectError::OnlyInOrigin { key: stat.key.clone() }.into());
+        }
+        let key = ObjectKey::new(&stat.key).map_err(|error| {
+            Failure::error(format!("Quarry cannot delete this name: {error}")).hint("use the origin's own tools")
+        })?;
+        if self.dry_run {
+            return Ok((json!({ "deletion": "dry_run", "bytes": stat.length }), "would be deleted".to_owned()));
+        }
+        let deletion = self.handle(objects).delete(&key).await?;
+        if deletion == Deletion::Done && is_foreign(objects, key.as_ref()).await {
+            return Err(ObjectError::OnlyInOrigin { key }.into());
+        }
+        Ok(describe(deletion))
+    }
+
+    async fn delete_named(self, objects: &Objects, key: &Key, name: &str) -> Row {
+        if self.dry_run {
+            return self
+                .delete_found(objects, &objects.stat(key.as_bytes()).await?.ok_or_else(|| missing(name))?)
+                .await;
+        }
+        match self.handle(objects).delete(key.as_bytes()).await? {
+            Deletion::NotFound => Err(missing(name)),
+            Deletion::Done if is_foreign(objects, key.as_bytes()).await => {
+                let text = "deleted; another program's object of this name stays in the origin";
+                Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text.to_owned()))
+            }
+            deletion => Ok(describe(deletion)),
+        }
+    }
+
+    fn handle(self, objects: &Objects) -> Objects {
+        objects.with_options(ObjectOptions::new().include_origin_only(self.include_origin_only))
+    }
+}
+
+fn describe(deletion: Deletion) -> (serde_json::Value, String) {
+    let (deletion, text) = match deletion {
+        Deletion::Done | Deletion::NotFound => ("done", "deleted"),
+        Deletion::Pending => ("pending", "deleted; the cluster is still removing it from the origin"),
+    };
+    (json!({ "deletion": deletion }), text.to_owned())
+}
+
+/// Whether only the origin has `key`. A delete has succeeded even if this call fails, so its timeout is short.
+async fn is_foreign(objects: &Objects, key: &[u8]) -> bool {
+    matches!(timeout(STAT_TIMEOUT, objects.stat(key)).await, Ok(Ok(Some(stat))) if stat.state.is_none())
+}
+
+/// Deletes the `named` keys, or the objects in `scopes`.
+pub(in crate::commands::values) async fn rm(
+    (client, objects): (Client, Objects),
+    args: &RmArgs,
+    named: Vec<Key>,
+    scopes: &[Scope],
+    format: Format,
+) -> Result<(), Failure> {
+    let objects = objects.with_options(ObjectOptions::new().cluster_only(args.cluster_only));
+    let deleter = Deleter { dry_run: args.dry_run, include_origin_only: args.include_origin_only };
+    let mut found = Found::new();
+    for scope in scopes {
+        let listed = list(&objects, scope, args.cluster_only).await;
+        found.append(&mut listed.map_err(|failure| failure.about(|why| format!("nothing is deleted: {why}")))?);
+    }
+    let keys = if args.recursive { found.keys().cloned().collect() } else { named };
+    let row = async |key: &Key| {
+        let name = args.form.text(key);
+        let (fields, text) = match found.get(key) {
+            Some(stat) => deleter.delete_found(&objects, stat.as_ref().map_err(Failure::clone)?).await?,
+            None => deleter.delete_named(&objects, key, &name).await?,
+        };
+        Ok((fields, format!("{name}: {text}")))
+    };
+    let result = report(&args.form, &keys, stream::iter(&keys).map(&row).buffered(CALLS_MAX), format).await;
+    close(client).await;
+    result
+}
+
+/// Each object, or why it cannot be deleted.
+type Found = BTreeMap<Key, Result<ObjectStat, Failure>>;
+
+/// Fails unless the listing is complete.
+async fn list(objects: &Objects, scope: &Scope, cluster_only: bool) -> Result<Found, Failure> {
+    let mut found = Found::new();
+    let mut listing = Listing::new(objects, &scope.folder, None, cluster_only);
+    while scope.has_room()
+        && let Some(page) = listing.next(usize::MAX).await?
+    {
+        found.extend(page.entries.into_iter().map(|stat| (stat.key.clone().into(), Ok(stat))));
+        for left_out in &page.left_out {
+            let name = &left_out.name[..left_out.name.floor_char_boundary(quarry_wire::limits::KEY_BYTES_MAX)];
+            found.insert(Key::new(name).unwrap_or_else(|_| scope.name()), Err(left_out_failure(left_out)));
+        }
+    }
+    listing.origin_failure.map_or(Ok(()), Err)?;
+    if let Some(key) = &scope.key {
+        found.extend(objects.stat(key.as_bytes()).await?.map(|stat| (key.clone(), Ok(stat))));
+    }
+    if found.is_empty() {
+        found.insert(scope.name(), Err(Failure::new(Code::NotFound, "there is no such object or folder")));
+    }
+    Ok(found)
+}
