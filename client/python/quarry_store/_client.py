@@ -5,15 +5,20 @@ from typing import Self, Unpack
 from . import _native
 from ._buffers import Data, shared
 from ._calls import complete, complete_async, run
+from ._link import Link
 from ._namespace import AsyncNamespace, Namespace
 from ._object_options import ObjectsOptions
 from ._objects import AsyncObjects, Objects, create_objects
-from ._settings import Location, Options, resolve
+from ._settings import Location, Options, Settings, resolve
 
 
 class _Base:
-    def __init__(self, native: _native.Client) -> None:
-        self._native = native
+    def __init__(self, native: _native.Client, settings: Settings) -> None:
+        self._link = Link(settings, native)
+
+    @property
+    def _native(self) -> _native.Client:
+        return self._link.client()
 
     def register(self, buffer: Data) -> None:
         """Registers memory with the fabric, and keeps it alive until `close`.
@@ -24,11 +29,11 @@ class _Base:
 
 
 class Client(_Base):
-    """A connection to a cluster. Threads may share it; a forked child needs its own."""
+    """A connection to a cluster. Threads may share it; after a fork or pickling it connects again."""
 
     def namespace(self, name: str, *, timeout: float | None = None) -> Namespace:
         """Opens a namespace, or raises `NamespaceNotFoundError`."""
-        return Namespace(self._native.namespace(name, timeout).wait())
+        return Namespace(self._native.namespace(name, timeout).wait(), self._link)
 
     def create_namespace(
         self,
@@ -47,11 +52,11 @@ class Client(_Base):
         by default two. With `exist_ok`, an existing namespace of the same class is opened with its own settings.
         """
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
-        return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait())
+        return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait(), self._link)
 
     def objects(self, name: str, *, timeout: float | None = None) -> Objects:
         """Opens a namespace of objects, or raises `NamespaceNotFoundError`."""
-        return Objects(self._native.objects(name, timeout).wait())
+        return Objects(self._native.objects(name, timeout).wait(), self._link)
 
     def create_objects(
         self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]
@@ -66,7 +71,7 @@ class Client(_Base):
             upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
             revalidate_after: the seconds for which a node relies on the origin's metadata; 5.
         """
-        return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)))
+        return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)), self._link)
 
     def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """Returns the names of all namespaces, sorted."""
@@ -74,7 +79,8 @@ class Client(_Base):
 
     def close(self) -> None:
         """Returns unused memory to the cluster and disconnects, within 2 seconds. Values stay valid."""
-        self._native.close().wait()
+        if closing := self._link.close():
+            closing.wait()
 
     def __enter__(self) -> Self:
         return self
@@ -88,7 +94,7 @@ class AsyncClient(_Base):
 
     async def namespace(self, name: str, *, timeout: float | None = None) -> AsyncNamespace:
         """See `Client.namespace`."""
-        return AsyncNamespace(await run(self._native.namespace(name, timeout)))
+        return AsyncNamespace(await run(self._native.namespace(name, timeout)), self._link)
 
     async def create_namespace(
         self,
@@ -103,17 +109,18 @@ class AsyncClient(_Base):
     ) -> AsyncNamespace:
         """See `Client.create_namespace`."""
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
-        return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)))
+        return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)), self._link)
 
     async def objects(self, name: str, *, timeout: float | None = None) -> AsyncObjects:
         """See `Client.objects`."""
-        return AsyncObjects(await run(self._native.objects(name, timeout)))
+        return AsyncObjects(await run(self._native.objects(name, timeout)), self._link)
 
     async def create_objects(
         self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]
     ) -> AsyncObjects:
         """See `Client.create_objects`."""
-        return AsyncObjects(await complete_async(create_objects(self._native, name, settings, exist_ok, timeout)))
+        native = await complete_async(create_objects(self._native, name, settings, exist_ok, timeout))
+        return AsyncObjects(native, self._link)
 
     async def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """See `Client.namespaces`."""
@@ -121,7 +128,8 @@ class AsyncClient(_Base):
 
     async def close(self) -> None:
         """See `Client.close`."""
-        await run(self._native.close())
+        if closing := self._link.close():
+            await run(closing)
 
     async def __aenter__(self) -> Self:
         return self
@@ -139,9 +147,11 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         window_bytes: the limit of bytes in flight per direction; 128 MiB.
         provider, fabric_bind: the libfabric provider and the local IP address; detected.
     """
-    return Client(_native.connect(resolve(cluster, **options)).wait())
+    settings = resolve(cluster, **options)
+    return Client(_native.connect(settings).wait(), settings)
 
 
 async def connect_async(cluster: Location | None = None, **options: Unpack[Options]) -> AsyncClient:
     """`connect` for asyncio."""
-    return AsyncClient(await run(_native.connect(resolve(cluster, **options))))
+    settings = resolve(cluster, **options)
+    return AsyncClient(await run(_native.connect(settings)), settings)

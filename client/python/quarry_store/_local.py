@@ -40,7 +40,8 @@ class LocalCluster:
 
     def connect(self, **options: Unpack[Options]) -> Client:
         """Like `quarry_store.connect`, but ignores the environment."""
-        return Client(_native.connect(Settings(str(self.file), **options)).wait())
+        settings = Settings(str(self.file), **options)
+        return Client(_native.connect(settings).wait(), settings)
 
     def close(self) -> None:
         """Stops the nodes and removes a temporary folder. Does nothing in a forked child."""

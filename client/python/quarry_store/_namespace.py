@@ -9,6 +9,7 @@ from . import _native
 from ._batches import Items, Key, checked, key_list, read_into, single, split
 from ._buffers import Data, source
 from ._calls import Steps, awaitable, blocking, run, step
+from ._link import Handle, Link
 from ._native import Call, Value
 from ._object_options import seconds
 from ._pin import AsyncPin, Pin
@@ -30,12 +31,15 @@ class Stat:
     """The seconds until the value is removed, if it was put with a hold."""
 
 
-class _Base:
-    def __init__(self, native: _native.Namespace) -> None:
-        self._native = native
+class _Base(Handle[_native.Namespace]):
+    def __init__(self, native: _native.Namespace, link: Link) -> None:
+        super().__init__(native, link)
         self.name = native.name
         self.durable = native.durable
         self.copies = native.copies
+
+    def _reopen(self, client: _native.Client) -> _native.Namespace:
+        return client.namespace(self.name, None).wait()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, durable={self.durable}, copies={self.copies}>"

@@ -118,8 +118,16 @@ class Objects:
     def list(
         self, prefix: _Key, after: str | None
     ) -> Call[tuple[Sequence[_Fields], Sequence[tuple[str, str]], str | None]]: ...
+    def list_folder(
+        self, prefix: _Key, after: str | None
+    ) -> Call[tuple[Sequence[_Fields], Sequence[str], Sequence[tuple[str, str]], str | None]]: ...
     def persist(self, keys: _Keys, timeout: float) -> _Batch[_Fields]: ...
     def delete(self, key: _Key) -> Call[Literal["done", "pending"] | None]: ...
+    def delete_prefix(
+        self, prefix: _Key
+    ) -> Call[
+        tuple[Sequence[str], Sequence[Literal["done", "pending"] | QuarryError | None], Sequence[tuple[str, str]]]
+    ]: ...
 
 @final
 class Writer:

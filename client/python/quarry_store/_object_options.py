@@ -62,6 +62,7 @@ class Terms:
     wait_for_origin: bool | Seconds | None = None
     timeout: float | None = None
     cluster_only: bool = False
+    include_origin_only: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.wait_for_origin, bool):

@@ -15,13 +15,14 @@ from . import _native
 from ._batches import Key, about, checked, key_list
 from ._buffers import Data, source
 from ._calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
+from ._link import Handle, Link
 from ._native import PAGE_BYTES
 from ._object_options import UPLOAD_TIMEOUT, ObjectsOptions, PutOptions, Spec, Terms
 from ._object_stat import ObjectStat
 from ._reader import AsyncObjectReader, ObjectReader, Opened
 from ._settings import Location
 from ._writer import AsyncObjectWriter, ObjectWriter, Put
-from .errors import AlreadyExistsError, ConflictError, InvalidArgumentError, ObjectNotFoundError
+from .errors import AlreadyExistsError, ConflictError, InvalidArgumentError, ObjectNotFoundError, RefusedError
 
 T = TypeVar("T")
 
@@ -47,12 +48,15 @@ def create_objects(
     return (yield from step(client.objects(name, timeout)))
 
 
-class _Base:
-    def __init__(self, native: _native.Objects) -> None:
-        self._native = native
+class _Base(Handle[_native.Objects]):
+    def __init__(self, native: _native.Objects, link: Link) -> None:
+        super().__init__(native, link)
         self.name = native.name
         self.origin = native.origin
         self.copies = native.copies
+
+    def _reopen(self, client: _native.Client) -> _native.Objects:
+        return client.objects(self.name, None).wait()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, origin={self.origin!r}, copies={self.copies}>"
@@ -181,14 +185,57 @@ def persist(self: _Base, keys: Key | Iterable[Key], timeout: float = UPLOAD_TIME
     return checked(keys, [ObjectStat(**result) if isinstance(result, dict) else result for result in results])
 
 
-def delete(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Literal["done", "pending"] | None]:
+def delete(
+    self: _Base, key: Key, *, include_origin_only: bool = False, timeout: float | None = None
+) -> Steps[Literal["done", "pending"] | None]:
     """Deletes the object here and in the origin. Returns `None` if the key does not exist.
 
     After "pending" the cluster is still removing it from the origin, and refuses puts of the key until then.
     If the origin refuses the delete, this raises `OriginError`, and the cluster keeps trying.
+    An object that only the origin has raises `RefusedError`, unless `include_origin_only` is set.
     """
     with about(key):
-        return (yield from step(self._with(timeout=timeout).delete(key)))
+        native = self._native.with_options(Terms(timeout=timeout, include_origin_only=include_origin_only))
+        return (yield from step(native.delete(key)))
+
+
+def delete_prefix(
+    self: _Base,
+    prefix: Key,
+    *,
+    include_origin_only: bool = False,
+    cluster_only: bool = False,
+    timeout: float | None = None,
+) -> Steps[list[str]]:
+    """Deletes the objects that `scan` finds, and returns their keys. Unlike `run/1/`, `run/1` covers `run/10`.
+
+    Nothing is deleted if the listing fails. After that, items fail independently, with `BatchError`.
+    """
+    terms = Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only)
+    keys, results, left_out = yield from step(self._native.with_options(terms).delete_prefix(prefix))
+    refused = [RefusedError(f"the origin's object is left out: {why}") for _, why in left_out]
+    checked([*keys, *(name for name, _ in left_out)], [*results, *refused])
+    return [*keys]
+
+
+def list_folder(
+    self: _Base, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None
+) -> Steps[tuple[list[str], list[ObjectStat]]]:
+    """Returns the folders and the objects of `scan` up to the next slash, without reading all keys in the folders.
+
+    A folder is the start of its keys, including that slash. End `prefix` with a slash for the contents of a folder.
+    """
+    native = self._native.with_options(Terms(timeout=timeout, cluster_only=cluster_only))
+    folders: list[str] = []
+    objects: list[ObjectStat] = []
+    after: str | None = None
+    while True:
+        entries, more, left_out, after = yield from step(native.list_folder(prefix, after))
+        _warn_of(left_out)
+        folders += more
+        objects += (ObjectStat(**fields) for fields in entries)
+        if after is None:
+            return folders, objects
 
 
 def _warn_of(left_out: Iterable[tuple[str, str]]) -> None:
@@ -206,6 +253,8 @@ class Objects(_Base):
     stat = blocking(stat)
     persist = blocking(persist)
     delete = blocking(delete)
+    delete_prefix = blocking(delete_prefix)
+    list_folder = blocking(list_folder)
 
     def create(self, key: Key, **options: Unpack[PutOptions]) -> ObjectWriter:
         """Starts a put with the options of `put`, and returns a binary file for its bytes."""
@@ -254,6 +303,8 @@ class AsyncObjects(_Base):
     stat = awaitable(stat)
     persist = awaitable(persist)
     delete = awaitable(delete)
+    delete_prefix = awaitable(delete_prefix)
+    list_folder = awaitable(list_folder)
 
     async def create(self, key: Key, **options: Unpack[PutOptions]) -> AsyncObjectWriter:
         """See `Objects.create`."""

@@ -80,7 +80,7 @@ class PinExpiredError(QuarryError):
 
 
 class ClosedError(QuarryError):
-    """The client, pin or writer is closed, or belongs to the parent of a forked process."""
+    """The client, pin or writer is closed, or a pin or open object belongs to the parent of a forked process."""
 
 
 class RefusedError(QuarryError):

@@ -38,6 +38,21 @@ def origin(cluster: LocalCluster, objects: Objects) -> Path:
     return cluster.origin_folder / objects.name
 
 
+def test_a_folder_is_listed_and_deleted_and_foreign_objects_need_the_option(objects: Objects, origin: Path) -> None:
+    for key in ("run/1/a", "run/1/b/c", "run/10/a", "run/note"):
+        objects.put(key, b"ours", wait_for_origin=True)
+    (origin / "run/1/theirs").write_bytes(b"theirs")
+    folders, found = objects.list_folder("run/")
+    assert (folders, [it.key for it in found]) == (["run/1/", "run/10/"], ["run/note"])
+    with pytest.raises(qs.BatchError) as failed:
+        objects.delete_prefix("run/1/")
+    assert [error.key for error in failed.value.errors] == ["run/1/theirs"]
+    assert objects.delete_prefix("run/1/", include_origin_only=True) == ["run/1/theirs"]
+    assert list(objects.list()) == ["run/10/a", "run/note"]
+    with pytest.raises(qs.InvalidArgumentError):
+        objects.delete_prefix("")
+
+
 def test_an_object_is_uploaded_created_once_and_deleted_in_the_origin(objects: Objects, origin: Path) -> None:
     stat = objects.put("größe/1", DATA, content_type="text/csv", hold=timedelta(days=1), wait_for_origin=True)
     assert (stat.key, stat.size, stat.state, stat.content_type) == ("größe/1", len(DATA), "uploaded", "text/csv")

@@ -1,14 +1,18 @@
 """Timeouts, signals, forks, exits and local clusters."""
 
+import multiprocessing
 import os
+import pickle
 import signal
 import threading
+from concurrent.futures import ProcessPoolExecutor
+from operator import methodcaller
 from pathlib import Path
 
 import pytest
 
 import quarry_store as qs
-from quarry_store import LocalCluster, Namespace
+from quarry_store import Client, LocalCluster, Namespace
 from support import eventually, frozen, nodes, run_python
 
 
@@ -53,9 +57,10 @@ def test_a_forked_child_connects_anew_and_leaves_its_parent_intact() -> None:
                 if os.fork() == 0:
                     assert value == data
                     try:
-                        space.get("parent")
+                        pin.get("parent")
                     except qs.ClosedError as error:
                         print(error)
+                    assert space.get("parent") == data
                     own = cluster.connect().namespace("kv")
                     own.put(child, own.get_many(["parent"] * 4)[0])
                     asyncio.run(qs.connect_async(cluster.file))
@@ -65,6 +70,25 @@ def test_a_forked_child_connects_anew_and_leaves_its_parent_intact() -> None:
             space.put("later", data)
     """
     assert run_python(script).count("connect after a fork") == 3
+
+
+def test_pickled_handles_connect_again_in_a_spawned_worker(client: Client, namespace: Namespace) -> None:
+    objects = client.create_objects(namespace.name + "-objects", origin=None)
+    namespace.put("key", b"value")
+    objects.put("key", b"object")
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as worker:
+        assert worker.submit(methodcaller("get", "key"), namespace).result(200) == b"value"
+        assert worker.submit(methodcaller("get", "key"), objects).result(200) == b"object"
+        assert namespace.name in worker.submit(methodcaller("namespaces"), client).result(200)
+
+
+def test_closing_a_copy_of_a_client_leaves_the_original_and_later_copies_open(client: Client) -> None:
+    for _ in range(2):
+        with pickle.loads(pickle.dumps(client)) as copy:
+            copy.namespaces()
+        with pytest.raises(qs.ClosedError):
+            copy.namespaces()
+    client.namespaces()
 
 
 def test_the_interpreter_exits_while_threads_are_in_calls(cluster: LocalCluster, namespace: Namespace) -> None:

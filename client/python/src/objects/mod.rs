@@ -109,6 +109,20 @@ impl Objects {
         Call::new(None, list.boxed())
     }
 
+    /// Like `list`, with the page's folders after its objects.
+    fn list_folder(&self, prefix: &Bound<'_, PyAny>, after: Option<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let objects = self.0.get()?.clone();
+        let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
+        let after = after.as_ref().map(object_key).transpose()?;
+        let list = async move {
+            let page = objects.list_folder(prefix, after.as_ref(), LIST_LIMIT).await?;
+            let entries = Vec::from_iter(page.entries.into_iter().map(Stat::from));
+            let left_out = Vec::from_iter(page.left_out.into_iter().map(|it| (it.name, it.why)));
+            Ok((entries, page.folders, left_out, page.after.map(|key| key.to_string())))
+        };
+        Call::new(None, list.boxed())
+    }
+
     fn persist(&self, keys: Vec<Bound<'_, PyAny>>, timeout: f64) -> PyResult<Call> {
         let objects = self.0.get()?.clone();
         let timeout = arguments::seconds("timeout", timeout)?;
@@ -118,14 +132,29 @@ impl Objects {
 
     fn delete(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
         let (objects, key) = self.with_key(key)?;
+        Call::new(None, async move { Ok(deletion_name(objects.delete(key).await?)) }.boxed())
+    }
+
+    /// The listed keys, the result for each, and the names and reasons of the objects left out.
+    fn delete_prefix(&self, prefix: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let objects = self.0.get()?.clone();
+        let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
         let delete = async move {
-            Ok(match objects.delete(key).await? {
-                Deletion::Done => Some("done"),
-                Deletion::Pending => Some("pending"),
-                Deletion::NotFound => None,
-            })
+            let deleted = objects.delete_prefix(prefix).await?;
+            let (keys, results): (Vec<_>, Vec<_>) =
+                deleted.results.into_iter().map(|(key, result)| (key.to_string(), result)).unzip();
+            let left_out = Vec::from_iter(deleted.left_out.into_iter().map(|it| (it.name, it.why)));
+            Ok((keys, items(results, deletion_name), left_out))
         };
         Call::new(None, delete.boxed())
+    }
+}
+
+const fn deletion_name(deletion: Deletion) -> Option<&'static str> {
+    match deletion {
+        Deletion::Done => Some("done"),
+        Deletion::Pending => Some("pending"),
+        Deletion::NotFound => None,
     }
 }
 

@@ -66,14 +66,17 @@ pub(super) struct Terms {
     wait_for_origin: Option<f64>,
     timeout: Option<f64>,
     cluster_only: bool,
+    include_origin_only: bool,
 }
 
 impl TryFrom<Terms> for ObjectOptions {
     type Error = Exception;
 
     fn try_from(terms: Terms) -> Result<Self, Exception> {
-        let mut options =
-            Self::new().content_type(terms.content_type.unwrap_or_default()).cluster_only(terms.cluster_only);
+        let mut options = Self::new()
+            .content_type(terms.content_type.unwrap_or_default())
+            .cluster_only(terms.cluster_only)
+            .include_origin_only(terms.include_origin_only);
         if let Some(copies) = terms.copies {
             options = options.copies(number("copies", copies)?);
         }

@@ -1,0 +1,75 @@
+"""Gives each process its own connection, so that handles survive pickling and forks."""
+
+import os
+import threading
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
+
+from ._native import Call, Client, connect
+from ._settings import Settings
+from .errors import ClosedError
+
+N = TypeVar("N")
+
+# A worker may unpickle a handle for each of its tasks. They share one connection.
+_unpickled: dict[Settings, "Link"] = {}
+# By process, because a fork may copy a lock that another thread holds.
+_locks: dict[int, threading.Lock] = {}
+
+
+class Link:
+    """The settings of a connection, and the connection of this process once it is needed."""
+
+    def __init__(self, settings: Settings, client: Client | None = None) -> None:
+        # A worker may have another working directory.
+        cluster = settings.cluster if settings.cluster.startswith("quarry://") else os.path.abspath(settings.cluster)
+        credentials = os.path.abspath(settings.credentials) if settings.credentials else None
+        self._settings = replace(settings, cluster=cluster, credentials=credentials)
+        self._clients = {os.getpid(): client} if client else {}
+        self._closed = False
+
+    def client(self) -> Client:
+        pid = os.getpid()
+        if pid not in self._clients:
+            with _locks.setdefault(pid, threading.Lock()):
+                if self._closed:
+                    raise ClosedError("the client is closed")
+                if pid not in self._clients:
+                    self._clients = {pid: connect(self._settings).wait()}
+        return self._clients[pid]
+
+    def close(self) -> Call[object] | None:
+        """Starts to close the connection of this process, if it has one."""
+        self._closed = True
+        if _unpickled.get(self._settings) is self:
+            _unpickled.pop(self._settings, None)
+        client = self._clients.get(os.getpid())
+        return client.close() if client else None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickle, (self._settings,)
+
+
+def _unpickle(settings: Settings) -> Link:
+    return _unpickled.setdefault(settings, Link(settings))
+
+
+class Handle(Generic[N]):
+    """A namespace that is opened again by its name at its first use in another process."""
+
+    def __init__(self, native: N, link: Link) -> None:
+        self._opened = {os.getpid(): native}
+        self._link = link
+
+    def _reopen(self, client: Client) -> N:
+        raise NotImplementedError
+
+    @property
+    def _native(self) -> N:
+        pid = os.getpid()
+        if pid not in self._opened:
+            self._opened = {pid: self._reopen(self._link.client())}
+        return self._opened[pid]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return self.__dict__ | {"_opened": {}}
