@@ -54,6 +54,19 @@ impl Caller {
         }
     }
 
+    /// Checks that the caller is an administrator. Always passes without TLS.
+    ///
+    /// # Errors
+    /// [`Refusal::Forbidden`].
+    pub fn is_admin(&self, method: &str) -> Result<(), Refusal> {
+        match self {
+            Self::Known(identity) if !identity.is(Role::Admin) => {
+                Err(forbidden(method, identity, vec![Role::Admin.to_string()]))
+            }
+            Self::Known(_) | Self::Unchecked => Ok(()),
+        }
+    }
+
     /// Checks that the caller owns `writer`. Always passes without TLS.
     ///
     /// # Errors

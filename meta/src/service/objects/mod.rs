@@ -258,7 +258,8 @@ impl Objects for ObjectsService {
         request: Request<v1::DeleteObjectsRequest>,
     ) -> Result<Response<v1::DeleteObjectsReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(self.delete(request.into_inner(), deadline)).await
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.delete(request.into_inner(), caller, deadline)).await
     }
 
     async fn objects_status(

@@ -12,18 +12,20 @@ use crate::{
 use futures::future::try_join_all;
 use quarry_meta_state::{
     Shard,
-    shard::objects::{ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord},
+    shard::objects::{ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, foreign_version},
 };
 use quarry_proto::{
     convert::required,
     refusal::Refusal,
     v1::{self, delete_objects_reply, shard_objects::Count, stat_objects_reply::Item},
 };
+use quarry_trust::Caller;
 use quarry_wire::{
     ids::NamespaceId,
     limits::MESSAGE_BYTES_MAX,
     object::{OBJECTS_PER_CALL_MAX, ObjectKey, UploadState},
     units::{LogTime, millis},
+    version::Version,
 };
 use tokio::time::Instant;
 
@@ -102,11 +104,19 @@ impl ObjectsService {
     pub(crate) async fn delete(
         &self,
         request: v1::DeleteObjectsRequest,
+        caller: Caller,
         deadline: Instant,
     ) -> Result<v1::DeleteObjectsReply, Refusal> {
         let request_id = request_id(request.request, 0)?;
         let Keys { shard, namespace, keys, .. } = self.keys(required("keys", request.keys)?, deadline).await?;
-        let command = ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() };
+        let command = match (request.found, &keys[..]) {
+            (None, _) => ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() },
+            (Some(found), [key]) => {
+                let object = ObjectId { namespace, key: key.clone(), version: admit_found(shard, found, &caller)? };
+                ObjectCommand::DeleteFound { request: request_id, object }
+            }
+            (Some(_), _) => return Err(Refusal::malformed("keys", "one key with `found`", keys.len())),
+        };
         let done = shard.propose_object(command, deadline).await?;
         let versions = match done.outcome.map_err(|refusal| refused(refusal, done.at))? {
             ObjectOutcome::Deleted(versions) => versions,
@@ -175,6 +185,20 @@ impl ObjectsService {
         let changes = messages::changes_since(&self.groups, seen);
         Ok(v1::StatObjectsReply { items, mark: Some(mark), changes, applied_ms })
     }
+}
+
+/// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.
+fn admit_found(shard: &HostedShard, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
+    if !shard.hosted.read(Shard::is_cold_enabled) {
+        let expected = "9 to delete an object that only the origin has (raft-admin finish-upgrade)";
+        return Err(Refusal::malformed("state version", expected, "an older one"));
+    }
+    let version = found.version.map(Version::try_from).transpose()?.unwrap_or_else(|| foreign_version(&found.etag));
+    // Judged by the version, so that a writer cannot pass a foreign one as Quarry's.
+    if version.clock.0 == 0 {
+        caller.is_admin("DeleteObjects of another program's object")?;
+    }
+    Ok(version)
 }
 
 /// Describes a manifest or tombstone at the leader's clock `now`.

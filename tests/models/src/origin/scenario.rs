@@ -18,6 +18,8 @@ pub(super) struct Scenario {
     pub(super) has_restores: bool,
     /// Uploaded objects may be evicted, and a put or a persist has the leader check that the origin still has them.
     pub(super) has_rechecks: bool,
+    /// The first life may be an object that only the origin has, which a client deletes.
+    pub(super) has_found: bool,
     pub(super) mutant: Option<Mutant>,
 }
 
@@ -71,4 +73,5 @@ pub(super) enum Mutant {
     UploadedIsFinal,
     VanishedIgnoresLeases,
     VanishedIgnoresRevision,
+    FoundDeleteLeavesNoTombstone,
 }

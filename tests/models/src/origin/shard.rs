@@ -168,6 +168,16 @@ impl Shard {
         Some(())
     }
 
+    /// Starts the delete of an object that only the origin has.
+    pub(super) fn delete_found(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.life == 0)?;
+        *self = Self { life: 1, record: Record::Tombstone, has_begun: true, ..*self };
+        if rules.has(Mutant::FoundDeleteLeavesNoTombstone) {
+            self.remove();
+        }
+        Some(())
+    }
+
     pub(super) fn end_tombstone(&mut self, rules: &Scenario, life: Life) -> Option<()> {
         require(life == self.life && self.record == Record::Tombstone)?;
         require(!self.must_wait(rules) || rules.has(Mutant::TombstoneIgnoresLaterLeases))?;

@@ -36,6 +36,8 @@ pub(super) enum Action {
     PutManual,
     Persist,
     Delete,
+    /// The origin has an object that the shard does not know, and a client deletes it.
+    DeleteFound,
     EndHold,
     Postpone,
     Evict,
@@ -65,6 +67,16 @@ impl State {
             Action::PutManual => shard.publish(Record::Manual)?,
             Action::Persist => shard.record = (shard.record == Record::Manual).then_some(Record::Pending)?,
             Action::Delete => shard.delete()?,
+            Action::DeleteFound => {
+                require(store.blob.is_none())?;
+                shard.delete_found(rules)?;
+                if shard.record == Record::Tombstone {
+                    store.blob = Some(Blob::Ours { version: shard.life, bytes: shard.life });
+                } else {
+                    // The first request has removed it, and an unanswered second one is still on its way.
+                    store.delay(Request::Delete { life: shard.life });
+                }
+            }
             Action::EndHold => shard.end_hold(rules)?,
             Action::Postpone => shard.postpone(rules)?,
             Action::Evict => shard.has_pages &= shard.record != Record::Uploaded,
@@ -149,12 +161,13 @@ impl Model for Scenario {
         let rechecks =
             (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
         let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();
-        let optional: [(bool, &[Action]); 5] = [
+        let optional: [(bool, &[Action]); 6] = [
             (!self.strangers.is_empty(), &[Action::StrangerDeletes]),
             (self.has_holds, &[Action::PutManual, Action::Persist, Action::EndHold]),
             (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
             (self.has_restores, &[Action::Restore]),
             (self.has_rechecks, &rechecks),
+            (self.has_found, &[Action::DeleteFound]),
         ];
         actions.extend(optional.into_iter().filter(|(is_on, _)| *is_on).flat_map(|(_, more)| more));
         actions

@@ -18,6 +18,7 @@ const AZURE: Scenario = Scenario {
     has_reads: false,
     has_restores: false,
     has_rechecks: false,
+    has_found: false,
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
@@ -113,6 +114,11 @@ fn an_object_that_vanished_is_uploaded_again_or_frees_its_key() {
         let lives = if is_long_form() { 2 } else { 1 };
         verify(Scenario { lives, has_rechecks: true, strangers: &[Blob::Foreign], ..scenario }, &mutants);
     }
+}
+
+#[test]
+fn a_late_delete_of_an_object_that_only_the_origin_had_spares_the_next_life() {
+    verify(Scenario { has_found: true, ..S3 }, &[(FoundDeleteLeavesNoTombstone, NOT_UPLOADED)]);
 }
 
 #[test]

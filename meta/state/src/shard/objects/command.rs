@@ -136,6 +136,14 @@ pub enum ObjectCommand {
         /// The revision that the record had before the HEAD.
         revision: u64,
     },
+    /// Like `Delete` of one key. If the key has no record, it gets a tombstone for this version, which only the origin
+    /// has. This is a command of state version 9, and raises the shard to it.
+    DeleteFound {
+        /// Request ID, for deduplication.
+        request: RequestId,
+        /// The origin's object, with the version from its metadata or else from [`super::foreign_version`].
+        object: ObjectId,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {

@@ -5,7 +5,13 @@
 //! only a HEAD does.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
-use quarry_wire::{object::UploadState, units::LogTime, version::Version};
+use quarry_wire::{
+    ids::WriterId,
+    object::UploadState,
+    units::LogTime,
+    version::{HybridClock, Version},
+};
+use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 
 /// The longest pause between HEADs while a request may still land. It bounds how long a late commit goes unnoticed.
@@ -35,6 +41,19 @@ pub struct SeenObject {
     pub uploaded_as: Option<(Version, u32)>,
 }
 
+impl SeenObject {
+    fn version(&self) -> Version {
+        self.uploaded_as.map_or_else(|| foreign_version(&self.etag), |(version, _)| version)
+    }
+}
+
+/// The version under which a tombstone names another program's object: clock 0, and a hash of the ETag as the writer.
+#[must_use]
+pub fn foreign_version(etag: &str) -> Version {
+    let digest = Sha256::new().chain_update(b"quarry-foreign-v1").chain_update(etag).finalize();
+    Version { clock: HybridClock(0), writer: WriterId(*digest.first_chunk().expect("a digest has 32 bytes")) }
+}
+
 /// The leader's next step after a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextStep {
@@ -52,7 +71,7 @@ impl ObjectRecord {
     pub fn judge(&self, seen: &Seen, rules: &OriginRules) -> NextStep {
         let end = |end| NextStep::Propose(ObjectCommand::EndUpload { object: self.id.clone(), end });
         match (&self.manifest, &seen.object) {
-            (None, Some(found)) if found.uploaded_as.is_some_and(|(version, _)| version == self.id.version) => {
+            (None, Some(found)) if found.version() == self.id.version => {
                 // A bucket with suspended versioning gives every new object the ID "null".
                 let has_version_id = !matches!(found.version_id.as_str(), "" | "null");
                 NextStep::Delete(if has_version_id { OriginRequest::DeleteVersion } else { OriginRequest::Delete })

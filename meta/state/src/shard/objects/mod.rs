@@ -32,7 +32,7 @@ pub use command::{
     DETAIL_BYTES_MAX, Detail, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
     UploadEnd,
 };
-pub use judge::{NextStep, Seen, SeenObject};
+pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
 pub use read::{ObjectCount, ObjectTotals};
 pub use record::{Manifest, ObjectRecord};
@@ -100,7 +100,7 @@ impl Shard {
                 objects.iter().for_each(|object| self.persist(object));
                 Ok(ObjectOutcome::Done)
             }
-            ObjectCommand::Delete { request, namespace, keys } => self.delete_objects(request, namespace, &keys),
+            ObjectCommand::Delete { request, namespace, keys } => self.delete_objects(request, namespace, &keys, None),
             ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
             ObjectCommand::EndUpload { object, end } => self.end_upload(&object, end).map(done),
             ObjectCommand::TakeLease { object, request, not_after_ms } => {
@@ -118,6 +118,10 @@ impl Shard {
             ObjectCommand::Vanished { object, revision } => {
                 self.cold.since.get_or_insert(self.now);
                 self.record_vanished(&object, revision).map(done)
+            }
+            ObjectCommand::DeleteFound { request, object } => {
+                self.cold.since.get_or_insert(self.now);
+                self.delete_objects(request, object.namespace, &[object.key], Some(object.version))
             }
         };
         // The command may have ended the upload that a hold was waiting for.

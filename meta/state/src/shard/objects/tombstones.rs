@@ -1,7 +1,7 @@
 //! Deletes. If the origin may hold the object, a tombstone keeps its key until the leader has shown that the origin
 //! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
 
-use super::{Detail, Leases, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult};
+use super::{Detail, Leases, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::Shard,
@@ -13,11 +13,13 @@ use std::time::Duration;
 pub const TOMBSTONE_QUOTA_BYTES: u64 = 1024;
 
 impl Shard {
+    /// A key without a record gets a tombstone for the version `found`, if there is one.
     pub(super) fn delete_objects(
         &mut self,
         request: RequestId,
         namespace: NamespaceId,
         keys: &[ObjectKey],
+        found: Option<Version>,
     ) -> ObjectResult {
         match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome.clone()),
@@ -25,7 +27,11 @@ impl Shard {
             None => {}
         }
         keys.iter().try_for_each(|key| self.admit_object(namespace, key))?;
-        let outcome = ObjectOutcome::Deleted(keys.iter().map(|key| self.delete_object(namespace, key)).collect());
+        let delete = |key: &ObjectKey| {
+            let unknown = |version| ObjectId { namespace, key: key.clone(), version };
+            self.delete_object(namespace, key).or_else(|| found.map(|version| self.add_tombstone(unknown(version))))
+        };
+        let outcome = ObjectOutcome::Deleted(keys.iter().map(delete).collect());
         self.objects.requests.record(request, outcome.clone());
         Ok(outcome)
     }
@@ -46,6 +52,23 @@ impl Shard {
             self.store(record);
         }
         Some(version)
+    }
+
+    fn add_tombstone(&mut self, id: ObjectId) -> Version {
+        let record = ObjectRecord {
+            id,
+            manifest: None,
+            // The version may have had a record before. Late commands about that one must match no revision or lease.
+            revision: self.objects.counters.removals << 24,
+            since: self.now,
+            due_at: Some(self.now),
+            failures: 0,
+            detail: Detail::default(),
+            upload_id: String::new(),
+            exposed: true,
+            leases: Leases::default(),
+        };
+        self.store(record).id.version
     }
 
     pub(super) fn defer(

@@ -5,7 +5,8 @@ use crate::bench::{SPACE, version};
 use quarry_meta_state::shard::{
     durable::Verdict,
     objects::{
-        Detail, NextStep, ObjectCommand, ObjectOutcome, ObjectRefusal, OriginRequest, SeenObject, TOMBSTONE_QUOTA_BYTES,
+        Detail, NextStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, OriginRequest, SeenObject,
+        TOMBSTONE_QUOTA_BYTES, foreign_version,
     },
 };
 use quarry_wire::{
@@ -51,6 +52,39 @@ fn a_delete_whose_requests_are_all_answered_does_not_wait() {
         assert!(store.shard.removals() > removals);
         store.put("model", 2, Auto, None);
     }
+}
+
+fn delete_found(store: &mut Store, object: &ObjectId) -> ObjectOutcome {
+    let request = store.request();
+    store.run(ObjectCommand::DeleteFound { request, object: object.clone() }).unwrap()
+}
+
+#[test]
+fn an_object_that_only_the_origin_has_gets_a_tombstone_that_deletes_no_other() {
+    let foreign = |etag: &str| SeenObject { etag: etag.into(), uploaded_as: None, ..uploaded(&id("model", 1)) };
+    let theirs = ObjectId { version: foreign_version("e1"), ..id("model", 1) };
+    for (object, seen) in [(id("model", 1), uploaded(&id("model", 1))), (theirs, foreign("e1"))] {
+        let mut store = Store::new();
+        assert_eq!(delete_found(&mut store, &object), ObjectOutcome::Deleted(vec![Some(object.version)]));
+        assert_eq!(store.judge(&object, S3, 0, Some(seen)), NextStep::Delete(OriginRequest::Delete));
+        for other in [foreign("e2"), uploaded(&id("model", 2))] {
+            assert!(matches!(store.judge(&object, S3, 0, Some(other)), NextStep::Propose(_)));
+        }
+        let early = ObjectCommand::Settle { object: object.clone(), revision: store.record(&object).revision };
+        store.lease(&object, OriginRequest::Delete, T).unwrap();
+        assert!(!store.settles(&object, S3, T), "an unanswered delete could hit the next life");
+        store.head(&object, S3, PAST_MARGIN, None);
+        delete_found(&mut store, &object);
+        assert_eq!(store.run(early), Err(ObjectRefusal::Outdated { state: None }));
+    }
+}
+
+#[test]
+fn a_delete_of_what_the_origin_has_is_an_ordinary_one_if_the_key_has_a_record() {
+    let mut store = Store::new();
+    let own = store.put("model", 2, Auto, None);
+    assert_eq!(delete_found(&mut store, &id("model", 1)), ObjectOutcome::Deleted(vec![Some(own.version)]));
+    assert!(!store.exists(&own) && !store.exists(&id("model", 1)));
 }
 
 /// Asserts the origin time of the first empty HEAD that ends the tombstone of "model".
