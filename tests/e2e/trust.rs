@@ -305,6 +305,9 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
     assert_eq!(read.get("ours").await.unwrap().unwrap(), "stored");
     assert_eq!(read.get("theirs").await.unwrap().unwrap(), "found");
     assert!(!read.delete("ours").await.unwrap_err().is_retryable());
+    let pruning = written.with_options(quarry_client::ObjectOptions::new().include_origin_only(true));
+    let refused = pruning.delete("theirs").await.unwrap_err().to_string();
+    assert!(refused.contains("admin") && folder.join("theirs").exists(), "{refused}");
 
     // A writer cannot touch the session of another.
     let open = written.create("open").await.unwrap();
