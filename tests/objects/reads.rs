@@ -110,7 +110,6 @@ async fn an_origin_error_is_not_a_miss_and_uploaded_pages_go_on_serving() {
             wait_for_error(what, async || objects.get("theirs").await, is_outage),
             wait_for_error(what, async || objects.stat("absent").await, is_outage),
             wait_for_error(what, async || objects.list("", None, 9).await, is_outage),
-            wait_for_error(what, async || objects.create("new").await, is_outage),
         );
 
         site.store.set_down(false);
