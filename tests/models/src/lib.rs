@@ -19,6 +19,8 @@ mod lease;
 #[cfg(test)]
 mod origin;
 #[cfg(test)]
+mod removal;
+#[cfg(test)]
 mod rollback;
 #[cfg(test)]
 mod set;
