@@ -7,7 +7,7 @@ use crate::endpoints::provider::NotReady;
 use quarry_fabric::FabricError;
 use quarry_proto::refusal::Refusal;
 use quarry_wire::{
-    ids::NodeId,
+    ids::{NamespaceId, NodeId},
     key::{Key, KeyLengthError},
     version::Version,
 };
@@ -55,6 +55,14 @@ pub enum CallError {
     /// The client was closed.
     #[error("the client is closed")]
     Closed,
+    /// The handle's namespace was deleted. A later namespace of that name needs a new handle.
+    #[error("the namespace {name:?} ({id}) was deleted: if it was created again, open it again")]
+    NamespaceDeleted {
+        /// Its name.
+        name: String,
+        /// Its ID, which is never reused.
+        id: NamespaceId,
+    },
 }
 
 /// Why connecting failed.
@@ -85,7 +93,7 @@ pub enum ConnectError {
     },
 }
 
-/// Why creating, opening or listing namespaces failed.
+/// Why a call that manages namespaces failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NamespaceError {
@@ -108,6 +116,31 @@ pub enum NamespaceError {
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// A clear or delete would lose objects that only the cluster has.
+    #[error(
+        "the namespace {name:?} has objects that are not uploaded ({objects}): persist them, or allow dropping them"
+    )]
+    NotUploaded {
+        /// The name.
+        name: String,
+        /// The number of such objects.
+        objects: u64,
+    },
+    /// A clear or delete has taken effect but was not finished by the deadline. The cluster finishes it by itself.
+    #[error("the cluster is still emptying the namespace {name:?}{}", waits_for(*unsettled, detail))]
+    Pending {
+        /// The name.
+        name: String,
+        /// The uploads and deletes of objects that wait for the origin.
+        unsettled: u64,
+        /// Why one of them waits; may be empty.
+        detail: String,
+    },
+    /// The cluster has an older state version.
+    #[error(
+        "the cluster cannot change, clear or delete namespaces yet: update its nodes and run raft-admin finish-upgrade"
+    )]
+    UpgradeUnfinished,
 }
 
 /// Why a value was not written.
@@ -395,6 +428,14 @@ impl From<CallError> for DeleteError {
             CallError::Indeterminate { why } => Self::Indeterminate { why },
             other => Self::Call(other),
         }
+    }
+}
+
+fn waits_for(unsettled: u64, detail: &str) -> String {
+    match (unsettled, detail) {
+        (0, _) => String::new(),
+        (_, "") => format!("; uploads or deletes wait for the origin ({unsettled})"),
+        _ => format!("; uploads or deletes wait for the origin ({unsettled}): {detail}"),
     }
 }
 

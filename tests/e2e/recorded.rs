@@ -1,7 +1,7 @@
 //! Backward compatibility with the files, logs and snapshots of earlier builds.
 
 use quarry::local::{LocalCluster, LocalSpec, Member};
-use quarry_client::{Client, Cluster, Options};
+use quarry_client::{Client, Cluster, NamespaceChange, NamespaceError, Options, Unuploaded};
 use quarry_tests::{
     Seed, calls,
     cluster::{SHARD, spec},
@@ -99,6 +99,12 @@ async fn cluster_written_by_version_0_1_opens_with_its_state() {
     let admin = async |command| {
         tools::run("raft-admin", &[command, "--cluster", file.to_str().unwrap(), "--timeout", "20s"]).await
     };
+    let refused = [
+        client.set_namespace("lone", NamespaceChange::new().quota_bytes(None)).await.unwrap_err(),
+        client.clear_namespace("lone", Unuploaded::Drop).await.unwrap_err(),
+        client.delete_namespace("lone", Unuploaded::Drop).await.unwrap_err(),
+    ];
+    assert!(refused.iter().all(|error| matches!(error, NamespaceError::UpgradeUnfinished)), "{refused:?}");
     assert_eq!(fs::read(&node_file).unwrap()[8], 1);
     assert!(admin("health").await.stderr.contains("run raft-admin finish-upgrade"));
     let finished = admin("finish-upgrade").await;

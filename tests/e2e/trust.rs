@@ -261,6 +261,9 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
     let node = authority.node(Role::DataNode, 101);
     let refused = [
         (&meta, "/quarry.v1.Objects/CreateObjectNamespace", &writer, "admin"),
+        (&meta, "/quarry.v1.Namespaces/SetNamespace", &writer, "admin"),
+        (&meta, "/quarry.v1.Namespaces/ClearNamespace", &writer, "admin"),
+        (&meta, "/quarry.v1.Namespaces/DeleteNamespace", &writer, "admin"),
         (&meta, "/quarry.v1.Objects/OpenObject", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/GrantPages", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/RenewObject", &reader, "writer"),

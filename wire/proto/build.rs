@@ -5,7 +5,8 @@ use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(["proto/quarry.proto", "proto/objects.proto"], ["proto"])?;
+    let descriptors =
+        protox::compile(["proto/quarry.proto", "proto/objects.proto", "proto/namespaces.proto"], ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
     tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(descriptors)?;
     Ok(())

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod cluster_file;
 pub(crate) mod host;
+pub(crate) mod manage;
 pub(crate) mod shared;
 
 use crate::{
@@ -93,7 +94,8 @@ impl Client {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Opens a namespace by name.
+    /// Opens a namespace by name. If another client has deleted it, the call that fails with
+    /// [`CallError::NamespaceDeleted`] also makes this client forget it.
     ///
     /// # Errors
     /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist. Only the directory's leader
@@ -105,7 +107,7 @@ impl Client {
         }
         let control = &self.session().control;
         let refresh = async {
-            // Any replica can show that a namespace exists, because none is ever removed.
+            // Any replica may show that a namespace exists. If it was deleted since, the handle's calls say so.
             control.describe(deadline).await?;
             let is_known = control.view().read().namespace(name).is_some();
             if is_known { Ok(()) } else { control.describe_confirmed(deadline).await }
@@ -143,7 +145,13 @@ impl Client {
             Ok(reply) => reply,
             Err(CallError::Refused(refusal)) => {
                 return Err(match *refusal {
-                    Refusal::NamespaceExists(it) => NamespaceError::Exists { name: it.name },
+                    Refusal::NamespaceExists(it) => {
+                        // The caller may open it next, and must not get a deleted one of that name.
+                        if session.control.view().read().namespace(&it.name).is_some_and(|known| known.id.0 != it.id) {
+                            session.control.describe_confirmed(deadline).await?;
+                        }
+                        NamespaceError::Exists { name: it.name }
+                    }
                     Refusal::Malformed(it) => {
                         NamespaceError::Invalid { field: it.field, expected: it.expected, found: it.found }
                     }

@@ -11,7 +11,7 @@
 mod delete;
 mod error;
 mod get;
-mod limit;
+pub(crate) mod limit;
 mod list;
 mod namespaces;
 mod options;
@@ -103,7 +103,7 @@ impl Objects {
         &self.namespace.info
     }
 
-    /// The origin and the defaults of this namespace.
+    /// The origin and the defaults of this namespace, as they were when the handle was opened.
     #[must_use]
     pub fn policy(&self) -> &ObjectPolicy {
         &self.namespace.policy

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use quarry_proto::v1;
 use quarry_wire::{
     grant::Class,
-    ids::NodeId,
+    ids::{NamespaceId, NodeId},
     object::{ObjectPolicy, OriginUrl},
 };
 use std::{sync::Arc, time::Duration};
@@ -43,8 +43,13 @@ impl Client {
         let policy = spec.check()?;
         let session = &shared.session;
         let control = &shared.session.control;
-        if control.view().read().namespace(&spec.namespace.name).is_some() {
-            return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
+        let is_taken = || control.view().read().namespace(&spec.namespace.name).is_some();
+        if is_taken() {
+            // Another client may have deleted it.
+            control.describe_confirmed(session.deadline()?).await?;
+            if is_taken() {
+                return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
+            }
         }
         if let Some(origin) = &policy.origin {
             let deadline = session.deadline()?;
@@ -99,10 +104,14 @@ impl Client {
         if info.class != Class::Durable {
             return Ok(None);
         }
-        if !cache.lock().contains_key(&info.id) {
+        let revision = session.control.view().read().revision(info.id);
+        if cache.lock().get(&info.id).is_none_or(|(fetched, _)| *fetched < revision) {
             calls::call(session, "object_policy", Box::pin(fetch_policies(self.shared(), session.deadline()?))).await?;
         }
-        Ok(cache.lock().get(&info.id).cloned().flatten())
+        if session.control.view().read().is_deleted(info.id) {
+            return Err(CallError::NamespaceDeleted { name: info.name.clone(), id: info.id }.into());
+        }
+        Ok(cache.lock().get(&info.id).and_then(|(_, policy)| policy.clone()))
     }
 
     /// Lets every live data node try each kind of request on `origin`. Unless `read_only`, the nodes write and delete a
@@ -142,17 +151,23 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallEr
     let control = &shared.session.control;
     let (seen, known) = {
         let view = control.view().read();
-        (view.seen(), view.namespaces().map(|namespace| namespace.id).collect::<Vec<_>>())
+        (
+            view.seen(),
+            view.namespaces().map(|namespace| (namespace.id, view.revision(namespace.id))).collect::<Vec<_>>(),
+        )
     };
     let send = |link, request| async move {
         control::objects(link).describe_objects(request).await.map_err(refuse_unimplemented)
     };
     let request = v1::DescribeObjectsRequest { seen };
     let mut reply = control.call_leader_over(DIRECTORY, "DescribeObjects", &request, deadline, send).await?;
-    for id in known {
+    for id in reply.deleted_namespaces {
+        control.view().write().remove_namespace(NamespaceId(id));
+    }
+    for (id, revision) in known {
         let policy = reply.policies.remove(&id.0).map(ObjectPolicy::try_from).transpose();
         let policy = policy.map_err(|error| untrusted(&error.to_string()))?;
-        shared.objects.policies.lock().insert(id, policy);
+        shared.objects.policies.lock().insert(id, (revision, policy));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// The settings of a new namespace of objects. They never change.
+/// The settings of a new namespace of objects. [`Client::set_namespace`](crate::Client::set_namespace) changes some.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct ObjectsSpec {

@@ -32,8 +32,8 @@ pub(crate) struct Resources {
     /// Counts stored pages, so that a put that waits for permits can tell progress from a stall.
     stored_pages: AtomicU64,
     read_ahead: Arc<Semaphore>,
-    /// The policy of each durable namespace, which never changes. `None` for a namespace of values.
-    pub(crate) policies: Mutex<BTreeMap<NamespaceId, Option<ObjectPolicy>>>,
+    /// The policy of each durable namespace, with its revision in the view. `None` for a namespace of values.
+    pub(crate) policies: Mutex<BTreeMap<NamespaceId, (u64, Option<ObjectPolicy>)>>,
     /// When each data node last failed to answer a call about an origin.
     pub(crate) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
 }

@@ -212,8 +212,11 @@ impl Control {
                         // The caller regroups its keys if this reveals another shard count.
                         self.describe(deadline).await?;
                     }
-
-                    return Err(failed.last.into_error(&what));
+                    let error = failed.last.into_error(&what);
+                    if let CallError::NamespaceDeleted { id, .. } = &error {
+                        self.view.write().remove_namespace(*id);
+                    }
+                    return Err(error);
                 }
                 Err(timeout_error(failed.last, &what, call.contacted.summary(group, &self.metas())))
             }

@@ -9,7 +9,7 @@
 use crate::error::{CallError, PutError};
 use quarry_cluster::{AttemptError, AttemptFailure, BACKOFF};
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_wire::version::Version;
+use quarry_wire::{ids::NamespaceId, version::Version};
 use std::{fmt, time::Duration};
 
 /// Rewrites after `StaleVersion` before it is reported.
@@ -85,6 +85,9 @@ impl Fault {
         match self {
             Self::Refused(refusal) => match *refusal {
                 Refusal::Indeterminate(it) => CallError::Indeterminate { why: it.why },
+                Refusal::UnknownNamespace(it) if it.is_deleted() => {
+                    CallError::NamespaceDeleted { name: it.name, id: NamespaceId(it.id) }
+                }
                 Refusal::UnknownNamespace(it) => CallError::UnknownNamespace {
                     what: if it.name.is_empty() { format!("ns-{}", it.id) } else { it.name },
                 },

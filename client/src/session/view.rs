@@ -62,6 +62,10 @@ pub(crate) struct View {
     shards_generation: Option<Generation>,
     namespaces: BTreeMap<String, NamespaceInfo>,
     classes: BTreeMap<NamespaceId, Class>,
+    /// How often each namespace was reported. A change of its settings reports it again.
+    revisions: BTreeMap<NamespaceId, u64>,
+    /// The deleted namespaces of this generation, which a lagging meta node may still report.
+    deleted: HashSet<NamespaceId>,
     metas: MetaMembers,
     /// Whether each data node was alive and trusted when the directory last reported it.
     liveness: BTreeMap<NodeId, bool>,
@@ -79,6 +83,8 @@ impl View {
             shards_generation: None,
             namespaces: BTreeMap::new(),
             classes: BTreeMap::new(),
+            revisions: BTreeMap::new(),
+            deleted: HashSet::new(),
             metas: MetaMembers::default(),
             liveness: BTreeMap::new(),
             records: HashMap::new(),
@@ -113,7 +119,22 @@ impl View {
     }
     pub(crate) fn insert_namespace(&mut self, namespace: NamespaceInfo) {
         self.classes.insert(namespace.id, namespace.class);
-        self.namespaces.insert(namespace.name.clone(), namespace);
+        *self.revisions.entry(namespace.id).or_default() += 1;
+        if !self.deleted.contains(&namespace.id) {
+            self.namespaces.insert(namespace.name.clone(), namespace);
+        }
+    }
+    pub(crate) fn remove_namespace(&mut self, id: NamespaceId) {
+        if self.deleted.insert(id) && self.classes.contains_key(&id) {
+            self.namespaces.retain(|_, namespace| namespace.id != id);
+        }
+    }
+    pub(crate) fn is_deleted(&self, id: NamespaceId) -> bool {
+        self.deleted.contains(&id)
+    }
+    /// Rises whenever the settings of the namespace may have changed.
+    pub(crate) fn revision(&self, id: NamespaceId) -> u64 {
+        self.revisions.get(&id).copied().unwrap_or(0)
     }
 
     /// The gRPC address of a data node.
@@ -220,8 +241,12 @@ impl View {
                 Err(why) => tracing::warn!(%why, "region record failed verification"),
             }
         }
+        for id in changes.deleted_namespaces {
+            self.remove_namespace(NamespaceId(id));
+        }
         for namespace in changes.namespaces {
             match NamespaceInfo::try_from(namespace) {
+                Ok(namespace) if !is_newest && self.namespaces.contains_key(&namespace.name) => {}
                 Ok(namespace) => self.insert_namespace(namespace),
                 Err(why) => tracing::warn!(%why, "malformed namespace from the directory"),
             }
@@ -234,6 +259,8 @@ impl View {
         if order.is_gt() {
             self.records.clear();
             self.batches.clear();
+            // The backup may be older than a delete.
+            self.deleted.clear();
         }
         order.is_ge()
     }
@@ -378,6 +405,24 @@ mod tests {
         let at = Some(FeedNumber::new(Generation(1), 9).into());
         view.apply_changes(v1::Changes { at, metas: vec![meta(5)], retired: vec![1], ..Default::default() });
         assert_eq!(view.metas().collect::<Vec<_>>(), ["h:3", "h:4", "h:5"]);
+    }
+
+    #[test]
+    fn lagging_replies_restore_neither_a_deleted_namespace_nor_its_old_settings() {
+        let mut view = view();
+        let kv = |id, quota_bytes| v1::Namespace { id, name: "kv".into(), class: 1, copies: 1, least: 1, quota_bytes };
+        let with = |number, namespace| v1::Changes { namespaces: vec![namespace], ..changes(number, Vec::new()) };
+        view.apply_changes(with(2, kv(1, 9)));
+        view.apply_changes(with(1, kv(1, 5)));
+        assert_eq!(view.namespace("kv").unwrap().quota_bytes, Some(9));
+        view.apply_changes(v1::Changes { deleted_namespaces: vec![1], ..changes(3, Vec::new()) });
+        view.apply_changes(with(2, kv(1, 9)));
+        assert_eq!(view.namespace("kv"), None);
+        view.apply_changes(v1::Changes { deleted_namespaces: vec![1], ..with(4, kv(2, 0)) });
+        assert_eq!(view.namespace("kv").unwrap().id, NamespaceId(2));
+        let restored = Some(FeedNumber::new(Generation(2), 1).into());
+        view.apply_changes(v1::Changes { at: restored, namespaces: vec![kv(1, 9)], ..Default::default() });
+        assert_eq!(view.namespace("kv").unwrap().id, NamespaceId(1));
     }
 
     #[test]

@@ -491,6 +491,7 @@ impl ClusterState {
             revocations,
             data_nodes: self.holders.iter().map(info).collect(),
             retired: Vec::new(),
+            deleted_namespaces: Vec::new(),
             metas: Vec::new(),
         }
     }

@@ -12,12 +12,14 @@ use quarry_wire::{
     keyring::{Keyring, TrustError, Verified},
     signed::{SecretKey, Signed, Statement},
 };
+use tokio::sync::Notify;
 
 /// A thread-safe [`ClusterView`] that can also sign as this node.
 pub(crate) struct NodeView {
     cluster: ClusterUuid,
     signer: RwLock<Signer>,
     known: RwLock<ClusterView>,
+    namespace_changed: Notify,
 }
 
 /// The node's current signing key.
@@ -37,6 +39,7 @@ impl NodeView {
             cluster: keyring.cluster(),
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
             known: RwLock::new(ClusterView::new(keyring)),
+            namespace_changed: Notify::new(),
         })
     }
 
@@ -46,6 +49,11 @@ impl NodeView {
 
     pub(crate) fn seen(&self) -> Option<FeedNumber> {
         self.known.read().seen()
+    }
+
+    /// Waits until [`NodeView::seen`] has passed a change of a namespace since the last call. Only one task may wait.
+    pub(crate) async fn namespace_changed(&self) {
+        self.namespace_changed.notified().await;
     }
 
     pub(crate) fn generation(&self) -> Generation {
@@ -67,6 +75,9 @@ impl NodeView {
     pub(crate) fn apply(&self, changes: v1::Changes) {
         let before = self.revoked();
         self.known.write().apply(&changes);
+        if !changes.namespaces.is_empty() || !changes.deleted_namespaces.is_empty() {
+            self.namespace_changed.notify_one();
+        }
         if let (None, Some(serial)) = (before, self.revoked()) {
             tracing::error!(
                 %serial,

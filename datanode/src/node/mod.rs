@@ -225,6 +225,7 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
         if let Some(rate) = scrub_rate {
             tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
         }

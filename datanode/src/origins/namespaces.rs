@@ -1,7 +1,7 @@
 //! The namespaces that have an origin: their policies, clients and limits.
 //!
-//! A policy never changes, so the node fetches it once. A restore can give a namespace's ID to another namespace, so a
-//! new generation starts with none.
+//! The node fetches the policies again after the feed has shown a change of a namespace. A restore can give a
+//! namespace's ID to another namespace, so a new generation starts with none.
 
 use super::{
     config::{OriginConfig, TransferMemory},
@@ -27,11 +27,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{OnceCell, Semaphore, SemaphorePermit},
     task::spawn_blocking,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 use tonic::Status;
 
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause after a failed refresh.
+const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Concurrent head and list requests of readers, per namespace. Each may need a connection.
 const LOOKUPS_MAX: usize = 64;
 
@@ -41,6 +43,7 @@ pub(crate) type Scope = (Generation, NamespaceId);
 /// A namespace with an origin.
 pub(crate) struct Namespace {
     pub(crate) scope: Scope,
+    policy: ObjectPolicy,
     pub(crate) revalidate_after: Duration,
     /// For all requests but parts.
     pub(crate) client: LazyOrigin,
@@ -57,18 +60,28 @@ pub(crate) struct Namespace {
 }
 
 impl Namespace {
-    /// Returns `None` if the policy has no origin.
-    fn new(scope: Scope, policy: ObjectPolicy, config: &OriginConfig, settings: &Arc<Settings>) -> Option<Self> {
-        let url = policy.origin?;
-        let limiter = RateLimiter::new(Instant::now(), policy.upload_bytes_per_second);
-        let parts = usize::try_from(limiter.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
+    /// Returns `None` if the policy has no origin. Shares the limiter of `old`, so running parts follow a new rate.
+    fn new(
+        scope: Scope,
+        policy: ObjectPolicy,
+        old: Option<&Self>,
+        config: &OriginConfig,
+        settings: &Arc<Settings>,
+    ) -> Option<Self> {
+        let url = policy.origin.clone()?;
+        let new_limiter = || Arc::new(Mutex::new(RateLimiter::new(Instant::now(), None)));
+        let limiter = old.map_or_else(new_limiter, |old| Arc::clone(&old.limiter));
+        limiter.lock().set_rate(policy.upload_bytes_per_second);
+        let parts = limiter.lock().parts_max().min(policy.upload_parts.into());
+        let parts = usize::try_from(parts).expect("at most 1,024 parts");
         Some(Self {
             scope,
             revalidate_after: policy.revalidate_after,
+            policy,
             client: LazyOrigin::new(url.clone(), Arc::clone(settings)),
             upload_client: LazyOrigin::new(url, Arc::clone(settings)),
             parts: Semaphore::new(parts),
-            limiter: Arc::new(Mutex::new(limiter)),
+            limiter,
             upload_share: ByteBudget::new(TransferMemory::of(config.uploads).namespace_bytes),
             read_share: ByteBudget::new(TransferMemory::of(config.reads).namespace_bytes),
             lookups: Semaphore::new(LOOKUPS_MAX),
@@ -163,6 +176,39 @@ impl Namespaces {
         Ok(found.ok_or_else(|| Refusal::malformed("namespace", "one with an origin", id))?)
     }
 
+    /// Fetches the policies again after every change of a namespace, until dropped. The old ones serve meanwhile.
+    pub(crate) async fn follow_changes(self: Arc<Self>) {
+        loop {
+            self.cluster.view().namespace_changed().await;
+            while !self.refresh().await {
+                sleep(REFRESH_PAUSE).await;
+            }
+        }
+    }
+
+    /// Returns false if no meta node replied. Any reply will do, because a replica first catches up with this node.
+    async fn refresh(&self) -> bool {
+        // A fetch that began before the change must not end after this one.
+        let _fetching = self.fetched.lock().await;
+        if self.known.lock().is_empty() {
+            return true;
+        }
+        let generation = self.cluster.view().generation();
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+        let addresses = self.cluster.metas().heartbeat_targets();
+        let mut replies: FuturesUnordered<_> = addresses.iter().map(|it| self.describe(it, deadline)).collect();
+        while let Some(reply) = replies.next().await {
+            let Ok(reply) = reply else { continue };
+            // A namespace that is only too new for this replica is fetched again on its next use.
+            self.known.lock().retain(|(_, id), _| reply.policies.contains_key(&id.0));
+            if let Err(why) = self.learn(generation, reply) {
+                tracing::debug!(why, "not all policies refreshed");
+            }
+            return true;
+        }
+        false
+    }
+
     fn lookup(&self, scope: Scope) -> Option<Option<Arc<Namespace>>> {
         self.known.lock().get(&scope).cloned()
     }
@@ -226,8 +272,11 @@ impl Namespaces {
             let scope = (generation, NamespaceId(id));
             match ObjectPolicy::try_from(policy) {
                 Ok(policy) => {
-                    let open = || Namespace::new(scope, policy, &self.config, &self.settings).map(Arc::new);
-                    known.entry(scope).or_insert_with(open);
+                    let entry = known.entry(scope).or_default();
+                    if entry.as_ref().is_none_or(|old| old.policy != policy) {
+                        *entry =
+                            Namespace::new(scope, policy, entry.as_deref(), &self.config, &self.settings).map(Arc::new);
+                    }
                 }
                 // A newer meta node may know more kinds of origin.
                 Err(refusal) => result = Err(format!("this node cannot use the policy of {}: {refusal}", scope.1)),

@@ -23,7 +23,7 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// The `Origins` service.
 pub(crate) struct OriginService {
-    namespaces: Namespaces,
+    namespaces: Arc<Namespaces>,
     inspector: Inspector,
     stager: Arc<Stager>,
     read_through: Arc<ReadThrough>,
@@ -45,10 +45,15 @@ impl OriginService {
         let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
             inspector: Inspector::new(Arc::clone(&settings)),
-            namespaces: Namespaces::new(cluster, config, settings),
+            namespaces: Arc::new(Namespaces::new(cluster, config, settings)),
             stager: Arc::new(Stager::new(sources, throttle, uploads.node_bytes, stop)),
             read_through: Arc::new(ReadThrough::new(cache, staging, reads.node_bytes)),
         }
+    }
+
+    /// The task that keeps the namespaces' policies current.
+    pub(crate) fn follow_changes(&self) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.namespaces).follow_changes()
     }
 }
 

@@ -15,6 +15,6 @@ impl Objects for FakeObjects {
     async fn describe_objects(&self, _: Request<v1::DescribeObjectsRequest>) -> Reply<v1::DescribeObjectsReply> {
         let mut state = self.0.lock();
         state.policy_fetches += 1;
-        Ok(Response::new(v1::DescribeObjectsReply { policies: state.policies.clone(), folders: Vec::new() }))
+        Ok(Response::new(v1::DescribeObjectsReply { policies: state.policies.clone(), ..Default::default() }))
     }
 }

@@ -230,6 +230,7 @@ impl FakeMetaState {
             certificates: self.certificates.iter().map(|signed| signed.encode().into()).collect(),
             records: self.records.values().map(|signed| signed.encode().into()).collect(),
             namespaces: Vec::new(),
+            deleted_namespaces: Vec::new(),
             revocations: self.revocations.clone(),
             data_nodes: self
                 .nodes

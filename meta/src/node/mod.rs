@@ -34,9 +34,12 @@ use crate::{
         upgrade::{INITIAL_VERSIONS, Upgrader},
     },
     objects::{Origins, Uploader, run_journal_evictor},
-    service::{AdminService, Allocator, ControlService, DurabilityService, Gate, ObjectsService, RegistryService},
+    service::{
+        AdminService, Allocator, ControlService, DurabilityService, Gate, NamespacesService, ObjectsService,
+        RegistryService,
+    },
     shard::HostedShard,
-    space::{eviction::Evictor, journals::Journals, lending, reclaimer},
+    space::{eviction::Evictor, journals::Journals, lending, purger, reclaimer},
 };
 use futures::future::{BoxFuture, select_all};
 use health::Health;
@@ -48,7 +51,7 @@ use quarry_proto::{
     telemetry::Telemetry,
     v1::{
         admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
-        objects_server::ObjectsServer, registry_server::RegistryServer,
+        namespaces_server::NamespacesServer, objects_server::ObjectsServer, registry_server::RegistryServer,
     },
 };
 use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
@@ -256,6 +259,9 @@ impl MetaNode {
             Arc::clone(&allocator),
             Arc::clone(&upgrader),
         );
+        tasks.spawn(purger::run(Arc::clone(&groups)));
+        let namespaces =
+            NamespacesService { gate: Arc::clone(&gate), groups: Arc::clone(&groups), origins: Arc::clone(&origins) };
         let objects = ObjectsService {
             gate: Arc::clone(&gate),
             config: Arc::clone(&config),
@@ -308,6 +314,10 @@ impl MetaNode {
             ))
             .add_service(InterceptedService::new(
                 ObjectsServer::new(objects).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                NamespacesServer::new(namespaces).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(

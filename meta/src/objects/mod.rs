@@ -138,7 +138,10 @@ impl Uploader {
                 alarms.observe(Instant::now(), log_now, &shard.hosted.read(Shard::object_totals));
                 self.enable_namespaces().await;
                 lost.evict(shard).await;
-                shard.hosted.read(|state| attempts.update_queues(state));
+                shard.hosted.read(|state| {
+                    attempts.update_queues(state);
+                    shard.objects.refused_deletes.retain(|id| state.object_version(id).is_some());
+                });
                 poll_at = Instant::now() + POLL;
             }
             self.start(&mut attempts, log_now);

@@ -45,6 +45,7 @@ fn changes(directory: &Directory, changes: &directory::Changes) -> v1::Changes {
         certificates: changes.certificates.iter().map(|it| it.encode().into()).collect(),
         records: changes.records.iter().map(|it| it.encode().into()).collect(),
         namespaces: changes.namespaces.iter().map(namespace).collect(),
+        deleted_namespaces: changes.deleted_namespaces.iter().map(|id| id.0).collect(),
         revocations: changes.revocations.as_ref().map(|it| it.encode().into()).unwrap_or_default(),
         data_nodes: touched.into_iter().filter_map(|node| data_node(directory, node)).collect(),
         retired: changes.retired.iter().map(|node| node.0).collect(),

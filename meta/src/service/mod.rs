@@ -5,6 +5,7 @@
 //! | `admin` | bootstrap, status, backups, membership and leadership |
 //! | `control` | namespaces, grants, publishes (*Nothing unsigned*), resolves (*No partial copies*), pins, deletes |
 //! | `durability` | locating pages, reports of data nodes, orphans, evacuation |
+//! | `namespaces` | changing, clearing and deleting namespaces |
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
 //! | `gate` | admission and deadlines of calls |
@@ -15,6 +16,7 @@ pub(crate) mod control;
 pub(crate) mod durability;
 mod gate;
 pub(crate) mod messages;
+mod namespaces;
 mod objects;
 mod registry;
 pub(crate) mod rpc;
@@ -27,5 +29,6 @@ pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
 pub(crate) use gate::Gate;
+pub(crate) use namespaces::NamespacesService;
 pub(crate) use objects::ObjectsService;
 pub(crate) use registry::RegistryService;

@@ -112,8 +112,9 @@ pub(crate) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usi
     Ok((after, limit))
 }
 
-/// Refuses a call about values in a namespace of objects.
+/// Refuses a call about values in a namespace of objects, or in a deleted one.
 pub(crate) fn check_values(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+    check_not_deleted(directory, namespace)?;
     let known = directory.object_policy(namespace).and_then(|_| directory.namespace(namespace));
     known.map_or(Ok(()), |known| Err(holds_objects(known)))
 }
@@ -131,10 +132,17 @@ pub(crate) fn holds_objects(namespace: &Namespace) -> Refusal {
 
 /// Checks that the namespace exists.
 pub(crate) fn check_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+    check_not_deleted(directory, namespace)?;
     match directory.namespace(namespace) {
         Some(_) => Ok(()),
         None => Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })),
     }
+}
+
+/// Refuses a call about a deleted namespace. The name tells the caller that waiting is of no use.
+pub(crate) fn check_not_deleted(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+    let Some(Namespace { id, name, .. }) = directory.deleted_namespace(namespace) else { return Ok(()) };
+    Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: name.clone() }))
 }
 
 pub(crate) fn forgotten(node: NodeId) -> Refusal {

@@ -96,6 +96,11 @@ impl RefusedDeletes {
         (refused.len() as u64, refused.values().next().map(|refusal| refusal.why.clone()).unwrap_or_default())
     }
 
+    /// Forgets the tombstones that the delete of their namespace has abandoned.
+    pub(crate) fn retain(&self, exists: impl Fn(&ObjectId) -> bool) {
+        self.0.lock().retain(|id, _| exists(id));
+    }
+
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }

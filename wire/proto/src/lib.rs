@@ -15,7 +15,7 @@ pub mod refusal;
 pub mod request_id;
 pub mod telemetry;
 
-/// The generated messages and services (`proto/quarry.proto` and `proto/objects.proto`).
+/// The generated messages and services of the files in `proto`.
 #[expect(clippy::allow_attributes, clippy::use_self, unused_qualifications, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("quarry.v1");

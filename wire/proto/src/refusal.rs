@@ -7,7 +7,21 @@ use tonic::{Code, Status};
 
 pub use crate::v1::refusal::Kind as Refusal;
 
+impl v1::UnknownNamespace {
+    /// Whether the namespace has existed and was deleted.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.id != 0 && !self.name.is_empty()
+    }
+}
+
 impl Kind {
+    /// The refusal of a call that needs state version 9.
+    #[must_use]
+    pub fn upgrade_unfinished() -> Self {
+        Self::malformed("state version", "9: update all nodes, then run raft-admin finish-upgrade", "an older one")
+    }
+
     /// The matching gRPC code, for generic gRPC tools.
     #[must_use]
     pub const fn code(&self) -> Code {
@@ -141,6 +155,9 @@ impl fmt::Display for Kind {
                 if it.terminal { Ok(()) } else { write!(f, "; try again in {} ms", it.retry_after_ms) }
             }
             Self::UnknownNamespace(it) if it.name.is_empty() => write!(f, "there is no namespace with id {}", it.id),
+            Self::UnknownNamespace(it) if it.is_deleted() => {
+                write!(f, "the namespace {:?} with id {} was deleted", it.name, it.id)
+            }
             Self::UnknownNamespace(it) => write!(f, "there is no namespace {:?}: create it first", it.name),
             Self::NamespaceExists(it) => write!(f, "the namespace {:?} exists already, with id {}", it.name, it.id),
             Self::Malformed(it) => write!(f, "{} must be {}, found {}", it.field, it.expected, it.found),

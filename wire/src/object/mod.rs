@@ -96,7 +96,7 @@ impl fmt::Display for UploadState {
     }
 }
 
-/// What a namespace of objects adds to a durable namespace. It never changes.
+/// What a namespace of objects adds to a durable namespace. Its origin never changes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectPolicy {
     /// The object store behind the namespace. Without one, `upload` is [`UploadMode::Never`].

@@ -81,6 +81,11 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Objects/PersistObjects", &[Writer]),
     ("/quarry.v1.Objects/DeleteObjects", &[Writer]),
     ("/quarry.v1.Objects/ObjectsStatus", &[Admin, Meta]),
+    ("/quarry.v1.Namespaces/SetNamespace", &[Admin]),
+    ("/quarry.v1.Namespaces/DeleteNamespace", &[Admin]),
+    ("/quarry.v1.Namespaces/DeleteProgress", &[Admin]),
+    ("/quarry.v1.Namespaces/ClearNamespace", &[Admin]),
+    ("/quarry.v1.Namespaces/ClearProgress", &[Admin]),
     ("/quarry.v1.Origins/StatOrigin", &[Reader, Writer]),
     ("/quarry.v1.Origins/ReadOrigin", &[Reader, Writer]),
     ("/quarry.v1.Origins/ListOrigin", &[Reader, Writer]),
@@ -160,6 +165,7 @@ mod tests {
     fn the_table_lists_exactly_the_served_methods() {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
         served.append(&mut calls_in(include_str!("../../proto/proto/objects.proto")));
+        served.append(&mut calls_in(include_str!("../../proto/proto/namespaces.proto")));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
         assert!(served.len() > 20, "{served:?}");
         let listed: Vec<String> = CALLS.iter().map(|(path, _)| (*path).to_owned()).collect();

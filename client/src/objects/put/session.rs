@@ -17,7 +17,7 @@ use crate::{
 use quarry_proto::v1::{self, open_object_reply, publish_object_reply};
 use quarry_wire::{
     ids::ShardId,
-    object::{Checksum, ObjectKey, SESSION_TTL},
+    object::{Checksum, ObjectKey, SESSION_TTL, UploadMode},
     units::millis,
     version::Version,
 };
@@ -100,11 +100,13 @@ impl PutSession {
         deadline: Instant,
     ) -> Result<(open_object_reply::Outcome, bool), CallError> {
         let control = self.shards.control();
+        // The namespace's default may have changed since the options were checked.
+        let upload = options.upload.or_else(|| options.wait_for_origin.map(|_| UploadMode::Auto));
         let call = |shard: ShardId| async move {
             let make = |request| v1::OpenObjectRequest {
                 session: Some(self.message(shard)),
                 request: Some(request),
-                upload: options.upload.map_or(v1::UploadMode::Unspecified, Into::into).into(),
+                upload: upload.map_or(v1::UploadMode::Unspecified, Into::into).into(),
                 hold_ms: options.hold.map_or(0, millis),
                 copies: options.copies.map_or(0, Into::into),
                 content_type: options.content_type.clone(),

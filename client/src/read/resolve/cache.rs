@@ -100,6 +100,12 @@ impl Cache {
         }
     }
 
+    /// Invalidates all keys of `namespace`.
+    pub(crate) fn invalidate_namespace(&mut self, namespace: NamespaceId, now: Duration) {
+        self.entries.retain(|(of, _), _| *of != namespace);
+        self.floor = self.floor.max(Some(now));
+    }
+
     /// Removes a descriptor whose read failed, unless a newer one has replaced it.
     pub(crate) fn forget(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<ValueLocation>) {
         let name = (namespace, key.clone());

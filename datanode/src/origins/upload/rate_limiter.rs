@@ -25,6 +25,10 @@ impl RateLimiter {
         Self { rate, paid_at: now }
     }
 
+    pub(crate) const fn set_rate(&mut self, rate: Option<u64>) {
+        self.rate = rate;
+    }
+
     pub(crate) const fn has_rate(&self) -> bool {
         self.rate.is_some()
     }

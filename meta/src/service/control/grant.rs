@@ -11,7 +11,7 @@ use crate::{
     service::{
         messages,
         rpc::{self, unexpected_outcome},
-        validate::{holds_objects, request_id},
+        validate::{check_not_deleted, holds_objects, request_id},
     },
     shard::HostedShard,
     space::{
@@ -84,6 +84,7 @@ impl Allocator {
         let shard = self.groups.shard(ShardId(request.shard))?;
         shard.hosted.leads()?;
         shard.check_history(NamespaceId(request.namespace))?;
+        self.groups.directory.read(|directory| check_not_deleted(directory, NamespaceId(request.namespace)))?;
         shard.catch_up(request.seen, deadline).await?;
         let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
         let grant_request = GrantRequest {

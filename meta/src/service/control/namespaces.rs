@@ -12,7 +12,7 @@ use crate::{
     space::grants::request_refused,
 };
 use quarry_meta_state::{
-    Directory,
+    Directory, RequestRefusal,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
 };
 use quarry_proto::{
@@ -78,7 +78,22 @@ fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Polic
         policy.least = parse_u8("least", request.least)?;
     }
     policy.quota_bytes = (request.quota_bytes > 0).then_some(request.quota_bytes);
-    let shards = groups.directory.read(Directory::shards);
+    check_quota(policy, groups.directory.read(Directory::shards))?;
+    groups.directory.read(|directory| check_name_is_released(directory, &request.name))?;
+    Ok(policy)
+}
+
+/// Delays a create while a deleted namespace still has the name.
+fn check_name_is_released(directory: &Directory, name: &str) -> Result<(), Refusal> {
+    if directory.running_removals().any(|(namespace, phase)| phase.is_final() && namespace.name == name) {
+        let why = format!("the namespace {name:?} is still being deleted, which quarry namespace delete waits for");
+        return Err(rpc::not_ready(why, rpc::RETRY));
+    }
+    Ok(())
+}
+
+/// Checks that each shard's share of the quota holds a value.
+pub(crate) fn check_quota(policy: Policy, shards: u32) -> Result<(), Refusal> {
     let least = policy.quota_least(shards);
     // The directory reports an invalid number of copies.
     let copies_fit = usize::from(policy.copies) <= COPIES_MAX;
@@ -86,7 +101,7 @@ fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Polic
         let expected = format_args!("0, or at least {least}: each of {shards} shards allows an even share of it");
         return Err(Refusal::malformed("quota_bytes", expected, found));
     }
-    Ok(policy)
+    Ok(())
 }
 
 fn reply(
@@ -99,6 +114,10 @@ fn reply(
         DirectoryOutcome::Namespace(Err(refusal)) => {
             return Err(match refusal {
                 NamespaceRefusal::Request(refusal) => request_refused(refusal, done.at),
+                // The table of outcomes also has those of changes and deletes.
+                NamespaceRefusal::Unknown | NamespaceRefusal::OldVersion => {
+                    request_refused(RequestRefusal::Taken, done.at)
+                }
                 NamespaceRefusal::NotInitialised => not_bootstrapped(),
                 NamespaceRefusal::Exists { id } => Refusal::NamespaceExists(v1::NamespaceExists { id: id.0, name }),
                 NamespaceRefusal::Name { found } => {
@@ -122,6 +141,8 @@ fn reply(
         }
         other => return Err(unexpected_outcome(&other)),
     };
-    let created = groups.directory.read(|directory| directory.namespace(id).map(namespace));
+    let created = groups
+        .directory
+        .read(|directory| directory.namespace(id).or_else(|| directory.deleted_namespace(id)).map(namespace));
     Ok(v1::CreateNamespaceReply { namespace: created, applied_ms: done.at.0 })
 }

@@ -90,6 +90,9 @@ fn foreign_refusal(state: &Shard, id: &VersionId) -> Option<String> {
     let number = id.namespace.0;
     let adopt = format!("raft-admin orphan adopt --namespace {number} --all --into NAME");
     match state.written_to(id.namespace) {
+        WrittenTo::Same if state.is_deleted(id.namespace) => {
+            Some(format!("its namespace was deleted: discard it, or name another with {adopt}"))
+        }
         WrittenTo::Same => None,
         WrittenTo::Named(name) => {
             Some(format!("it was written to the namespace {name}: create that one, or name another with {adopt}"))

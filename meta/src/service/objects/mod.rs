@@ -25,6 +25,7 @@ use crate::{
     space::{
         grants::request_refused,
         journals::{Journals, Reservations},
+        purger::stalled_deletes,
     },
 };
 use parking_lot::Mutex;
@@ -107,10 +108,15 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::DescribeObjectsReply, Refusal> {
         self.catch_up(seen, deadline).await?;
-        let policies = self.groups.directory.read(|directory| {
-            directory.object_policies().map(|(namespace, policy)| (namespace.0, policy.into())).collect()
+        let (policies, deleted) = self.groups.directory.read(|directory| {
+            let policies = directory.object_policies().map(|(namespace, policy)| (namespace.0, policy.into()));
+            (
+                policies.collect(),
+                directory.changes_since(seen.map(FeedNumber::from).unwrap_or_default()).deleted_namespaces,
+            )
         });
-        Ok(v1::DescribeObjectsReply { policies, folders: self.origins.expected_folders() })
+        let deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
+        Ok(v1::DescribeObjectsReply { policies, deleted_namespaces, folders: self.origins.expected_folders() })
     }
 
     /// Creates a namespace. The checks of its origin get half of the time, and its first upload finishes them.
@@ -161,6 +167,7 @@ fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
         ObjectRefusal::UnknownNamespace(id) => {
             Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() })
         }
+        ObjectRefusal::Closing => rpc::not_ready(refusal.to_string(), rpc::RETRY),
         ObjectRefusal::VersionTaken => Refusal::malformed("version", "a new one for each put", "that of another key"),
         other => unexpected_outcome(&other),
     }
@@ -267,7 +274,8 @@ impl Objects for ObjectsService {
         _: Request<v1::ObjectsStatusRequest>,
     ) -> Result<Response<v1::ObjectsStatusReply>, Status> {
         let shards = async { Ok(self.groups.shards.iter().filter_map(records::status).collect()) };
-        let (origin_problems, origin_warnings) = (self.origins.folder_problems(), self.origins.store_warnings());
+        let origin_problems = self.origins.folder_problems();
+        let origin_warnings = [self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
         let reply = |shards| v1::ObjectsStatusReply { shards, origin_problems, origin_warnings };
         Ok(self.gate.call(shards).await?.map(reply))
     }

@@ -7,7 +7,7 @@ use crate::{
     objects::{Cause, OriginError},
     service::{
         rpc::{self, unexpected_outcome},
-        validate::{check_version, copies, request_id},
+        validate::{check_not_deleted, check_version, copies, request_id},
     },
     shard::HostedShard,
 };
@@ -181,6 +181,7 @@ impl ObjectsService {
         let (shard, object) = self.own_session(session, caller, method)?;
         shard.hosted.leads()?;
         shard.check_history(object.namespace)?;
+        self.groups.directory.read(|directory| check_not_deleted(directory, object.namespace))?;
         Ok((shard, object))
     }
 

@@ -4,7 +4,7 @@ use super::{Directory, feed::Topic, namespaces::NamespaceEntry};
 use crate::invariant::{Invariant, Violation};
 use quarry_wire::{
     grant::Class,
-    ids::{ExtentId, ExtentIndex, FeedNumber},
+    ids::{ExtentId, ExtentIndex, FeedNumber, NamespaceId},
     keyring::Keyring,
     limits::extent_bytes,
 };
@@ -50,18 +50,22 @@ impl Directory {
             format!("{generation} generation entries in the feed")
         })?;
         self.check_members()?;
+        Violation::unless(self.are_removals_valid(), Invariant::IndexAgrees, || format!("{:?}", self.removals))?;
         for (id, NamespaceEntry { namespace, .. }) in &self.namespaces {
+            let has_name = self.names.get(&namespace.name) == Some(id);
             let named =
-                namespace.id == *id && self.names.get(&namespace.name) == Some(id) && *id <= self.namespace_last;
+                namespace.id == *id && has_name != self.removals.gone.contains(id) && *id <= self.namespace_last;
             Violation::unless(named, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
         }
         for (id, _) in self.object_policies() {
-            let is_durable = self.namespace(id).is_some_and(|it| it.policy.class == Class::Durable);
+            let is_durable = self.namespaces.get(&id).is_some_and(|it| it.namespace.policy.class == Class::Durable);
             Violation::unless(is_durable, Invariant::IndexAgrees, || format!("{id} has objects but is not durable"))?;
         }
-        Violation::unless(self.names.len() == self.namespaces.len(), Invariant::IndexAgrees, || {
-            "a name without a namespace".to_owned()
-        })
+        Violation::unless(
+            self.names.len() + self.removals.gone.len() == self.namespaces.len(),
+            Invariant::IndexAgrees,
+            || "a name without a namespace".to_owned(),
+        )
     }
 
     fn check_members(&self) -> Result<(), Violation> {
@@ -171,6 +175,9 @@ impl Directory {
             Invariant::EpochsMonotonic,
             || "the generation or the last namespace ID decreased".to_owned(),
         )?;
+        let is_deleted = |directory: &Self, id: &NamespaceId| directory.deleted_namespace(*id).is_some();
+        let returned = before.namespaces.keys().find(|id| is_deleted(before, id) && !is_deleted(self, id));
+        Violation::unless(returned.is_none(), Invariant::EpochsMonotonic, || format!("{returned:?} was deleted"))?;
         let kept = before.retired.keys().all(|node| self.is_retired(*node));
         let one = before.members.under_way.as_ref().is_none_or(|old| {
             let now = self.members.under_way.as_ref();

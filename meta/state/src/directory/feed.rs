@@ -8,7 +8,7 @@
 //! A shard may miss intermediate states, which the current state supersedes. It cannot miss a lending, because a
 //! lending ends only when the shard returns the extent.
 
-use super::{Directory, labels::Labels, namespaces::Namespace, nodes::Standing};
+use super::{Directory, Removal, labels::Labels, namespaces::Namespace, nodes::Standing};
 use quarry_wire::{
     certificate::{Certificate, Revocations, Role},
     ids::{
@@ -82,6 +82,8 @@ pub enum FeedChange {
     },
     /// This node and its memory were removed permanently.
     Retired(NodeId),
+    /// This namespace is being deleted, or is gone. Only state version 9 has this change, which raises a shard to it.
+    Removal(Namespace, Removal),
 }
 
 /// A region as the directory sees it.
@@ -128,8 +130,10 @@ pub struct Changes {
     pub nodes: Vec<super::nodes::Node>,
     /// Nodes that were removed permanently.
     pub retired: Vec<NodeId>,
-    /// Namespaces created.
+    /// Namespaces created or changed.
     pub namespaces: Vec<Namespace>,
+    /// Namespaces deleted.
+    pub deleted_namespaces: Vec<NamespaceId>,
     /// Feed position after these changes.
     pub at: FeedNumber,
 }
@@ -162,7 +166,11 @@ impl Directory {
         match topic {
             Topic::Generation => Some(FeedChange::NewGeneration),
             Topic::Namespace(id) => {
-                self.namespaces.get(&id).map(|stored| FeedChange::Namespace(stored.namespace.clone()))
+                let namespace = self.namespaces.get(&id)?.namespace.clone();
+                Some(match self.removal(id) {
+                    Some(phase) => FeedChange::Removal(namespace, phase),
+                    None => FeedChange::Namespace(namespace),
+                })
             }
             Topic::Region(id) => self.regions.get(&id).map(|stored| FeedChange::Region(stored.state)),
             Topic::Extent(extent) => {
@@ -195,6 +203,7 @@ impl Directory {
             nodes: Vec::new(),
             retired: Vec::new(),
             namespaces: Vec::new(),
+            deleted_namespaces: Vec::new(),
             at: self.last.max(from),
         };
         for topic in self.index.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, topic)| *topic) {
@@ -208,9 +217,10 @@ impl Directory {
                 }
                 Topic::Node(id) => changes.nodes.extend(self.nodes.get(&id).cloned()),
                 Topic::Retired(id) => changes.retired.push(id),
-                Topic::Namespace(id) => {
-                    changes.namespaces.extend(self.namespaces.get(&id).map(|stored| stored.namespace.clone()));
-                }
+                Topic::Namespace(id) => match self.namespace(id) {
+                    Some(namespace) => changes.namespaces.push(namespace.clone()),
+                    None => changes.deleted_namespaces.push(id),
+                },
                 Topic::Region(id) => changes.regions.extend(self.regions.get(&id).map(|stored| stored.state)),
                 Topic::Record(id) => {
                     let record = self.regions.get(&id).and_then(|stored| stored.record.as_ref());

@@ -10,6 +10,7 @@ mod check;
 pub mod extents;
 pub mod feed;
 pub mod labels;
+mod lifecycle;
 pub mod members;
 pub mod namespaces;
 pub mod nodes;
@@ -25,6 +26,8 @@ use extents::{LendRefusal, Lending, ReturnRefusal};
 use feed::Topic;
 pub use feed::{Changes, FEED_SLICE_ENTRIES_MAX, FeedChange, FeedEntry, FeedSlice, RegionState};
 pub use labels::{Labels, SharedDomain};
+use lifecycle::Removals;
+pub use lifecycle::{NamespaceCommand, Remains, Removal, SettingsChange};
 pub use members::{MemberChange, NumberedChange};
 use members::{MemberRefusal, Members};
 pub use namespaces::{Namespace, Policy};
@@ -167,6 +170,8 @@ pub enum DirectoryCommand {
         /// The text of its identity file.
         identity: String,
     },
+    /// Changes or deletes a namespace. The leader proposes it only in state version 9.
+    Namespace(NamespaceCommand),
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -185,7 +190,7 @@ pub enum DirectoryOutcome {
     Record(Result<FeedNumber, RegionRefusal>),
     /// Result of `DeclareDead`: the regions whose incarnation ended.
     Dead(Result<Vec<RegionId>, RegionRefusal>),
-    /// Result of `CreateNamespace` and `CreateObjectNamespace`: the new ID.
+    /// Result of `CreateNamespace`, `CreateObjectNamespace` and `Namespace`: the namespace's ID.
     Namespace(Result<NamespaceId, NamespaceRefusal>),
     /// Result of `LendExtent`: the lend number.
     Lend(Result<LendNumber, LendRefusal>),
@@ -286,7 +291,7 @@ pub struct Directory {
     regions: BTreeMap<RegionId, RegionEntry>,
     extents: BTreeMap<ExtentId, Lending>,
     requests: Requests<Result<NamespaceId, NamespaceRefusal>>,
-    /// Namespace IDs by name.
+    /// Namespace IDs by name, until the namespace is gone.
     #[serde(skip)]
     names: BTreeMap<String, NamespaceId>,
     /// The item that each feed number refers to.
@@ -303,6 +308,9 @@ pub struct Directory {
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     origins: OriginRecords,
+    /// Empty before state version 9. Snapshots store this field separately.
+    #[serde(skip)]
+    removals: Removals,
 }
 
 impl Default for Directory {
@@ -314,7 +322,7 @@ impl Default for Directory {
 impl snapshot::Stored for Directory {
     type Durable = ();
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
-    type Cold = (Option<Self::Objects>, OriginRecords);
+    type Cold = (Option<Self::Objects>, OriginRecords, Removals);
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
@@ -325,11 +333,11 @@ impl snapshot::Stored for Directory {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled.then_some((&self.object_policies, &self.origins))
+        self.is_cold_enabled.then_some((&self.object_policies, &self.origins, &self.removals))
     }
 
-    fn cold_extended(self, (object_policies, origins): Self::Cold) -> Self {
-        Self { object_policies, origins, is_cold_enabled: true, ..self }
+    fn cold_extended(self, (object_policies, origins, removals): Self::Cold) -> Self {
+        Self { object_policies, origins, removals, is_cold_enabled: true, ..self }
     }
 }
 
@@ -358,6 +366,7 @@ impl Directory {
             object_policies: None,
             is_cold_enabled: false,
             origins: OriginRecords::default(),
+            removals: Removals::default(),
         }
     }
 
@@ -407,6 +416,7 @@ impl Directory {
                 self.identify_folder(name, identity);
                 DirectoryOutcome::Identified
             }
+            DirectoryCommand::Namespace(command) => DirectoryOutcome::Namespace(self.apply_namespace(command)),
         }
     }
 
@@ -569,8 +579,8 @@ impl Directory {
 
     /// Rebuilds the derived indexes and the keyring.
     fn rebuild(&mut self) -> Result<(), Violation> {
-        self.names =
-            self.namespaces.values().map(|stored| (stored.namespace.name.clone(), stored.namespace.id)).collect();
+        let named = self.namespaces.iter().filter(|(id, _)| !self.removals.gone.contains(id));
+        self.names = named.map(|(_, stored)| (stored.namespace.name.clone(), stored.namespace.id)).collect();
         self.index = self.index_of_state();
         self.keyring = self.keyring_of_state()?;
         Ok(())

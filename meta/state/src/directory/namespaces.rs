@@ -60,7 +60,7 @@ pub(super) struct NamespaceEntry {
     pub(super) changed: FeedNumber,
 }
 
-/// Why a namespace was not created.
+/// Why a namespace was not created, changed or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum NamespaceRefusal {
     /// The request ID was rejected.
@@ -99,6 +99,12 @@ pub enum NamespaceRefusal {
         /// The limit per generation.
         most: u32,
     },
+    /// The namespace to change or delete does not exist.
+    #[error("there is no such namespace")]
+    Unknown,
+    /// The directory has not entered state version 9.
+    #[error("changing and deleting namespaces needs state version 9")]
+    OldVersion,
 }
 
 pub(crate) fn floor_of(generation: Generation) -> u32 {
@@ -115,10 +121,19 @@ impl Directory {
         if self.cluster.is_none() {
             return Err(NamespaceRefusal::NotInitialised);
         }
+        self.once(request, |directory| directory.new_namespace(name, policy))
+    }
+
+    /// Runs `command`, unless `request` has an outcome already.
+    pub(super) fn once(
+        &mut self,
+        request: RequestId,
+        command: impl FnOnce(&mut Self) -> Result<NamespaceId, NamespaceRefusal>,
+    ) -> Result<NamespaceId, NamespaceRefusal> {
         if let Some(outcome) = self.requests.lookup(self.now, self.outcome_kept, request)? {
             return outcome.clone();
         }
-        let outcome = self.new_namespace(name, policy);
+        let outcome = command(self);
         self.requests.record(request, outcome.clone());
         outcome
     }
@@ -150,10 +165,10 @@ impl Directory {
         Ok(id)
     }
 
-    /// The namespace with this ID.
+    /// The namespace with this ID, unless it is deleted.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.namespaces.get(&id).map(|stored| &stored.namespace)
+        self.namespaces.get(&id).filter(|_| self.deleted_namespace(id).is_none()).map(|stored| &stored.namespace)
     }
 
     /// The namespace with this name.
@@ -162,8 +177,8 @@ impl Directory {
         self.names.get(name).and_then(|id| self.namespace(*id))
     }
 
-    /// All namespaces, ordered by ID.
+    /// All namespaces that are not deleted, ordered by ID.
     pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
-        self.namespaces.values().map(|stored| &stored.namespace)
+        self.namespaces.keys().filter_map(|id| self.namespace(*id))
     }
 }

@@ -1,6 +1,7 @@
 //! Namespaces of objects: durable namespaces with an [`ObjectPolicy`]. State version 8 adds them.
 //!
 //! The feed does not carry the policy, so that its entries keep their version. Each shard's leader tells its shard.
+//! A deleted namespace keeps its policy until it is gone, because its tombstones need the origin.
 
 use super::{Directory, Policy, namespaces::NamespaceRefusal};
 use crate::requests::RequestId;

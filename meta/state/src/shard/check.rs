@@ -35,6 +35,7 @@ impl Shard {
         self.check_durable()?;
         self.check_objects()?;
         self.check_cold()?;
+        self.check_purges()?;
         self.check_feed()
     }
 

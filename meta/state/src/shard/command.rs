@@ -3,7 +3,7 @@
 use super::durable::{DurableCommand, DurableOutcome, HistoryCommand};
 use super::{
     ColdCommand, CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal,
-    PinMiss, PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
+    PinMiss, PinRefusal, PurgeCommand, Purged, ReSignedBatch, RenewRefusal, SealRefusal,
 };
 use crate::{
     directory::FeedSlice,
@@ -126,6 +126,8 @@ pub enum ShardCommand {
     Cold(ColdCommand),
     /// A command of state version 9 about the shard's history.
     History(HistoryCommand),
+    /// A command of state version 9 that empties a namespace.
+    Purge(PurgeCommand),
 }
 
 /// The result of a [`ShardCommand`].
@@ -176,6 +178,8 @@ pub enum ShardOutcome {
     Enabled,
     /// Result of `History`.
     History,
+    /// Result of `Purge`.
+    Purge(Result<Purged, RequestRefusal>),
 }
 
 /// The effect of evicting a slab.

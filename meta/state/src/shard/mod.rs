@@ -15,6 +15,7 @@
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
 //! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
+//! | `purge` | clearing and deleting namespaces | *Nothing leaks* |
 //! | `check` | the checks of all invariants | |
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
 //! | [`objects`] | sessions, manifests and tombstones of objects | *Durable means durable*, *Nothing leaks* |
@@ -29,6 +30,7 @@ mod memory;
 pub mod objects;
 mod pins;
 pub mod plan;
+mod purge;
 mod read;
 mod refusal;
 mod writes;
@@ -63,6 +65,8 @@ use memory::unused::Unused;
 use memory::warm::Warm;
 use objects::Objects;
 use pins::Pin;
+use purge::Purges;
+pub use purge::{PURGE_BATCH, PurgeCommand, Purged};
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::{
@@ -163,6 +167,7 @@ pub struct Shard {
     sequence_last: u64,
     /// Number of the last batch.
     batch_last: u64,
+    /// Deleted ones stay, as in the directory.
     namespaces: BTreeMap<NamespaceId, Namespace>,
     regions: BTreeMap<RegionId, RegionState>,
     /// Nodes that receive no new grants.
@@ -223,12 +228,15 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     history: History,
+    /// Snapshots store this field separately, and only from version 9.
+    #[serde(skip)]
+    purges: Purges,
 }
 
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
-    type Cold = (Durable, Objects, Cold, History);
+    type Cold = (Durable, Objects, Cold, History, Purges);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -239,11 +247,11 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold, &self.history))
+        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold, &self.history, &self.purges))
     }
 
-    fn cold_extended(self, (durable, objects, cold, history): Self::Cold) -> Self {
-        Self { durable, objects, cold, history, ..self }
+    fn cold_extended(self, (durable, objects, cold, history, purges): Self::Cold) -> Self {
+        Self { durable, objects, cold, history, purges, ..self }
     }
 }
 
@@ -290,6 +298,7 @@ impl Shard {
             objects: Objects::default(),
             cold: Cold::default(),
             history: History::default(),
+            purges: Purges::default(),
         }
     }
 
@@ -327,6 +336,7 @@ impl Shard {
             ShardCommand::Durable(command) => self.apply_durable(command),
             ShardCommand::Cold(command) => self.apply_cold(command),
             ShardCommand::History(command) => self.apply_history(command),
+            ShardCommand::Purge(command) => self.apply_purge(command),
         }
     }
 

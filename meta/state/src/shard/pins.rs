@@ -132,7 +132,11 @@ impl Shard {
         if !is_term(duration) {
             return Err(RenewRefusal::Duration { most: PIN_MAX, found: duration });
         }
-        let held = self.pins.get_mut(&id).filter(|pin| pin.owner == owner);
+        // A reader that renews forever must not hold the memory of a deleted namespace.
+        let is_deleted =
+            |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| self.is_deleted(it.grant.namespace));
+        let is_over = self.pins.get(&id).is_some_and(|pin| pin.values.iter().any(is_deleted));
+        let held = self.pins.get_mut(&id).filter(|pin| pin.owner == owner && !is_over);
         let pin = held.ok_or(RenewRefusal::UnknownPin { pin: id })?;
         self.deadlines.remove(&(pin.end, Deadline::Unpin(id)));
         pin.end = pin.end.max(self.now.after(duration));

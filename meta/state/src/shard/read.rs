@@ -257,10 +257,10 @@ impl Shard {
         }
     }
 
-    /// The namespace with this ID, as of the shard's feed position.
+    /// The namespace with this ID, as of the shard's feed position, unless it is deleted.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.namespaces.get(&id)
+        self.namespaces.get(&id).filter(|_| !self.is_deleted(id))
     }
 
     /// The region with this ID, as of the shard's feed position.

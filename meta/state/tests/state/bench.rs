@@ -2,10 +2,11 @@
 
 use quarry_meta_state::{
     RequestId, Shard,
-    directory::{FeedChange, FeedEntry, FeedSlice, Namespace, Policy, RegionState},
+    directory::{FeedChange, FeedEntry, FeedSlice, Namespace, Policy, RegionState, Removal},
     shard::{
         Attested, CommitEntry, CommitOutcome, Covers, DeleteKey, DeleteRefusal, Deleted, GrantRefusal, GrantRequest,
-        Mode, PinRefusal, PinRequest, PinTerm, Pinned, Publish, RenewRefusal, Settings, ShardCommand, ShardOutcome,
+        Mode, PinRefusal, PinRequest, PinTerm, Pinned, Publish, PurgeCommand, Purged, RenewRefusal, Settings,
+        ShardCommand, ShardOutcome,
     },
 };
 use quarry_wire::{
@@ -40,6 +41,7 @@ pub(crate) struct Bench {
     pub(crate) at: u64,
     pub(crate) feed: u64,
     request_count: u64,
+    namespace: Namespace,
 }
 
 pub(crate) fn region(node: u64) -> RegionId {
@@ -102,8 +104,8 @@ impl Bench {
     }
     pub(crate) fn with(nodes: u64, policy: Policy, shards: u32) -> Self {
         let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
-        let mut bench = Self { shard, at: 1_000, feed: 0, request_count: 0 };
         let namespace = Namespace { id: SPACE, name: "blocks".into(), policy };
+        let mut bench = Self { shard, at: 1_000, feed: 0, request_count: 0, namespace: namespace.clone() };
         bench.apply_feed(vec![FeedChange::NewGeneration, FeedChange::Namespace(namespace)]);
         for node in 1..=nodes {
             bench.apply_feed(vec![region_change(node, 1, true)]);
@@ -136,6 +138,29 @@ impl Bench {
         let slice = self.slice(changes);
         let to = slice.to;
         assert_eq!(self.apply(ShardCommand::ApplyFeed(slice)), ShardOutcome::Feed(Ok(to)));
+    }
+    /// Tells the shard the phase of the namespace's delete; `None` calls it off.
+    pub(crate) fn follow_removal(&mut self, phase: Option<Removal>) {
+        let (from, namespace) = (self.shard.feed_position(), self.namespace.clone());
+        let change = match phase {
+            Some(phase) => FeedChange::Removal(namespace, phase),
+            None => FeedChange::Namespace(namespace),
+        };
+        self.feed = from.0.number + 1;
+        let to = FeedNumber::new(from.0.generation, self.feed);
+        self.apply(ShardCommand::ApplyFeed(FeedSlice { from, entries: vec![FeedEntry { number: to, change }], to }));
+    }
+    /// Applies the batches of a delete, as the leader does.
+    pub(crate) fn purge(&mut self) {
+        while let Some(namespace) = self.shard.next_purge() {
+            self.apply(ShardCommand::Purge(PurgeCommand::Continue(namespace)));
+        }
+    }
+    /// Applies the first batch of a clear.
+    pub(crate) fn clear(&mut self, drop_unuploaded: bool) -> Purged {
+        let command = PurgeCommand::Clear { request: self.request(), namespace: SPACE, after: None, drop_unuploaded };
+        let ShardOutcome::Purge(outcome) = self.apply(ShardCommand::Purge(command)) else { unreachable!() };
+        outcome.unwrap()
     }
     pub(crate) fn request(&mut self) -> RequestId {
         self.request_count += 1;

@@ -197,7 +197,7 @@ impl Shard {
 
     /// The copies that a `cache` namespace wants; 0 for any other namespace.
     fn cache_copies(&self, namespace: NamespaceId) -> usize {
-        let cache = self.namespaces.get(&namespace).filter(|known| known.policy.class == Class::Cache);
+        let cache = self.namespace(namespace).filter(|known| known.policy.class == Class::Cache);
         cache.map_or(0, |known| known.policy.copies.into())
     }
 

@@ -183,7 +183,7 @@ pub enum OrphanRefusal {
     /// No node has offered the version, or it was discarded.
     #[error("this version is not an orphan")]
     Unknown,
-    /// The namespace was created after the backup.
+    /// The namespace was created after the backup, or is deleted.
     #[error("the restored cluster has no durable {namespace}")]
     UnknownNamespace {
         /// The namespace of the orphan.

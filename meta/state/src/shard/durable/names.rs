@@ -53,7 +53,9 @@ impl Shard {
     #[must_use]
     pub fn namespace_names(&self) -> BTreeMap<NamespaceId, String> {
         let mut names = self.history.former_names.clone();
-        for namespace in self.namespaces.values().filter(|it| it.policy.class == Class::Durable) {
+        for namespace in
+            self.namespaces.values().filter(|it| it.policy.class == Class::Durable && !self.is_deleted(it.id))
+        {
             names.add(namespace.id, &namespace.name);
         }
         names.0.into_iter().rev().take(NAMES_MAX).collect()

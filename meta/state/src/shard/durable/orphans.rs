@@ -167,7 +167,7 @@ impl Shard {
     }
 
     fn adopt(&mut self, id: &VersionId) -> Result<(), OrphanRefusal> {
-        if !self.is_durable(id.namespace) {
+        if !self.is_durable(id.namespace) || self.is_deleted(id.namespace) {
             return Err(OrphanRefusal::UnknownNamespace { namespace: id.namespace });
         }
         match self.version(id.namespace, &id.key) {

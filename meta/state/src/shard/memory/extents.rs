@@ -54,6 +54,7 @@ impl Shard {
             FeedChange::NewGeneration => self.begin_generation(generation),
             FeedChange::Namespace(namespace) => {
                 let copies = namespace.policy.copies;
+                self.follow_removal(namespace.id, None);
                 // A new position tells the data nodes the name.
                 if namespace.policy.class == Class::Durable && !self.namespaces.contains_key(&namespace.id) {
                     self.history.record_change();
@@ -94,6 +95,11 @@ impl Shard {
                 };
             }
             FeedChange::Retired(node) => self.follow_retirement(node),
+            FeedChange::Removal(namespace, phase) => {
+                let id = namespace.id;
+                self.namespaces.insert(id, namespace);
+                self.follow_removal(id, Some(phase));
+            }
         }
     }
 

@@ -41,7 +41,8 @@ impl Shard {
         let own = self.deadlines.first().map(|(at, _)| *at);
         let requests = self.requests.next_deadline(self.settings.outcome_kept);
         let hold = self.durable.catalog.next_hold_end().map(|(end, _)| *end);
-        [own, requests, hold, self.next_object_deadline()].into_iter().flatten().min()
+        let clears = self.purges.requests.next_deadline(self.settings.outcome_kept);
+        [own, requests, clears, hold, self.next_object_deadline()].into_iter().flatten().min()
     }
 
     /// Advances log time to `at` and processes the due deadlines.
@@ -62,6 +63,7 @@ impl Shard {
         self.expire_holds();
         self.advance_objects();
         self.requests.forget(self.now, self.settings.outcome_kept);
+        self.purges.requests.forget(self.now, self.settings.outcome_kept);
     }
 
     /// Quarantines a range, merging it with adjacent ranges that have the same deadline.

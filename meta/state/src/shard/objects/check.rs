@@ -16,10 +16,12 @@ impl Shard {
         for (put, session) in objects.sessions.by_put() {
             let is_valid = self.admit_object(put.0, &session.id.key).is_ok()
                 && session.end > self.now
+                && !self.is_deleted(put.0)
                 && objects.table.owner_of(put).is_none();
             Violation::unless(is_valid, Invariant::NothingLeaks, || format!("invalid {session:?}"))?;
         }
         objects.table.records().values().try_for_each(|record| self.check_record(record))?;
+        Violation::unless(self.are_released_valid(), Invariant::NothingLeaks, || "released objects".to_owned())?;
         self.check_page_owners()
     }
 
@@ -56,8 +58,8 @@ impl Shard {
         })
     }
 
-    /// A manifest keeps its contents, and keeps its pages until its upload or the end of its hold. It stays uploaded
-    /// unless it has the pages for another upload.
+    /// A manifest keeps its contents, and keeps its pages until its upload, the end of its hold or a purge. It stays
+    /// uploaded unless it has the pages for another upload.
     pub(in crate::shard) fn check_objects_step(&self, before: &Self) -> Result<(), Violation> {
         Violation::unless(self.removals() >= before.removals(), Invariant::EpochsMonotonic, || {
             "the count of removals decreased".to_owned()
@@ -68,7 +70,8 @@ impl Shard {
                 (_, Some(None)) => true,
                 (Some(old), Some(Some(new))) => {
                     let is_uploaded = new.state == UploadState::Uploaded;
-                    let may_lose_pages = is_uploaded || old.hold_end.is_some_and(|end| end <= self.now);
+                    let is_purged = self.purges.batches > before.purges.batches && self.is_released(&record.id);
+                    let may_lose_pages = is_uploaded || is_purged || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
                         && (is_uploaded
                             || old.state != UploadState::Uploaded

@@ -288,4 +288,7 @@ pub enum ObjectRefusal {
     /// An ETag or upload ID is too long.
     #[error("the origin returned an ETag or upload ID of {0} bytes, the limit is {ORIGIN_TOKEN_BYTES_MAX}")]
     LongToken(u64),
+    /// The publish must wait until a delete of the namespace is final or called off.
+    #[error("the namespace is about to be deleted")]
+    Closing,
 }

@@ -8,18 +8,20 @@
 //! | `record`, `table` | manifests and tombstones, with their indexes |
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `tombstones` | deletes |
+//! | `purge` | dropping objects without a delete in the origin |
 //! | `leases` | requests that may still reach the origin |
 //! | `judge` | the leader's decisions after a HEAD request to the origin |
 //! | `restore` | new generations and resharding |
 //! | `read` | queries |
 //!
 //! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
-//! pages only after its upload, its hold or its delete.
+//! pages only after its upload, its hold, its delete or a purge.
 
 mod check;
 mod command;
 mod judge;
 mod leases;
+mod purge;
 mod read;
 mod record;
 mod restore;
@@ -102,7 +104,9 @@ impl Shard {
             }
             ObjectCommand::Delete { request, namespace, keys } => self.delete_objects(request, namespace, &keys, None),
             ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
-            ObjectCommand::EndUpload { object, end } => self.end_upload(&object, end).map(done),
+            ObjectCommand::EndUpload { object, end } => {
+                self.end_upload(&object, end).map(|()| self.end_if_released(&object)).map(done)
+            }
             ObjectCommand::TakeLease { object, request, not_after_ms } => {
                 self.take_lease(&object, &request, not_after_ms).map(ObjectOutcome::Leased)
             }
@@ -110,7 +114,9 @@ impl Shard {
             ObjectCommand::Defer { object, revision, after, detail } => {
                 self.defer(&object, revision, after, detail).map(done)
             }
-            ObjectCommand::Settle { object, revision } => self.settle_object(&object, revision).map(done),
+            ObjectCommand::Settle { object, revision } => {
+                self.settle_object(&object, revision).map(|()| self.end_if_released(&object)).map(done)
+            }
             ObjectCommand::Evict(objects) => {
                 objects.iter().for_each(|object| self.evict_pages(object));
                 Ok(ObjectOutcome::Done)
@@ -197,6 +203,7 @@ impl Shard {
         if self.objects.table.remove(id).is_some_and(|record| record.has_pages()) {
             self.free_pages(id.put());
         }
+        self.purges.released.remove(&(id.namespace, id.key.clone().into()));
         self.objects.counters.removals += 1;
     }
 

@@ -44,7 +44,12 @@ impl Shard {
             if let Some(manifest) = &mut record.manifest {
                 manifest.hold_end = manifest.hold_end.map(shift);
             }
-            new[home(&record.id)].objects.table.insert(Arc::new(record));
+            let to = &mut new[home(&record.id)];
+            if self.is_released(&record.id) {
+                to.cold.since.get_or_insert(now);
+                to.purges.released.insert((record.id.namespace, record.id.key.clone().into()), ());
+            }
+            to.objects.table.insert(Arc::new(record));
         }
     }
 }

@@ -98,6 +98,7 @@ impl Shard {
             None => {}
         }
         self.admit_object(id.namespace, &id.key)?;
+        self.namespace(id.namespace).ok_or(ObjectRefusal::UnknownNamespace(id.namespace))?;
         if let Some(record) = self.object(id.namespace, &id.key) {
             return Err(ObjectRefusal::Exists(Arc::clone(record)));
         }
@@ -170,6 +171,9 @@ impl Shard {
             return Err(ObjectRefusal::Exists(other));
         }
         let session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?;
+        if self.removal(id.namespace).is_some() {
+            return Err(ObjectRefusal::Closing);
+        }
         let manifest = self.manifest_of(session, length, checksum)?;
         self.objects.sessions.remove(id);
         Ok(self.store(ObjectRecord {

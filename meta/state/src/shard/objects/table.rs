@@ -42,10 +42,12 @@ pub(super) struct Table {
     usage: BTreeMap<NamespaceId, Usage>,
 }
 
-/// A namespace's part in the quota, beyond what the catalog counts.
+/// A namespace's totals, beyond what the catalog counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Usage {
     pub(super) tombstones: u64,
+    /// The objects that have pages and are not uploaded.
+    pub(super) only_copies: u64,
     /// The quota bytes of the pages that can be evicted now or after their upload.
     pub(super) reclaimable_bytes: u64,
 }
@@ -123,6 +125,9 @@ impl Table {
         }
         if manifest.state == UploadState::Uploaded {
             toggle(&mut self.evictable, queued(record.since), add);
+        }
+        if record.is_only_copy() {
+            adjust(&mut self.usage, namespace, |usage| count(&mut usage.only_copies, 1, add));
         }
         if matches!(manifest.state, UploadState::Pending | UploadState::Uploading | UploadState::Uploaded) {
             adjust(&mut self.usage, namespace, |usage| count(&mut usage.reclaimable_bytes, manifest.quota_bytes, add));

@@ -150,12 +150,12 @@ impl ObjectRecord {
     }
 
     /// Gives up the upload. If one has begun, the leader must still abort it and check for a late commit.
-    fn abandon(&mut self, state: UploadState, detail: Detail, now: LogTime) {
+    pub(super) fn abandon(&mut self, state: UploadState, detail: Detail, now: LogTime) {
         self.enter(state, now);
         (self.due_at, self.detail) = (self.exposed.then_some(now), detail);
     }
 
-    const fn drop_pages(&mut self) {
+    pub(super) const fn drop_pages(&mut self) {
         let manifest = self.manifest_mut();
         (manifest.has_pages, manifest.hold_end) = (false, None);
     }

@@ -272,7 +272,7 @@ impl Shard {
 
     /// Validates the slab parameters and returns the namespace's policy.
     pub(in crate::shard) fn admit_slab(&self, requested: MoveRequest) -> Result<Policy, GrantRefusal> {
-        let Some(namespace) = self.namespaces.get(&requested.namespace) else {
+        let Some(namespace) = self.namespace(requested.namespace) else {
             return Err(GrantRefusal::UnknownNamespace { namespace: requested.namespace, position: self.feed });
         };
         let size = requested.slot_size.0;
@@ -349,7 +349,7 @@ impl Shard {
 
     /// The namespace's quota share in this shard and its copy count; `None` if it has no quota.
     pub(in crate::shard) fn quota_of(&self, namespace: NamespaceId) -> Option<(u64, u8)> {
-        let policy = self.namespaces.get(&namespace)?.policy;
+        let policy = self.namespace(namespace)?.policy;
         Some((policy.quota_bytes?.div_ceil(u64::from(self.settings.shards)), policy.copies))
     }
 

@@ -6,6 +6,7 @@ mod fixture;
 mod history;
 mod memory;
 mod orphans;
+mod purges;
 mod random;
 mod repair;
 mod reports;

@@ -11,6 +11,7 @@ use proptest::{
 };
 use quarry_meta_state::{
     Shard,
+    directory::Removal,
     shard::objects::{Detail, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd},
 };
 use quarry_wire::{
@@ -99,6 +100,10 @@ impl History {
             24 | 25 => self.fail_node(),
             26 if self.roll(4) == 0 => self.store.restore(self.backup.clone()),
             26 => self.backup = self.store.shard.clone(),
+            27 if self.roll(4) == 0 => {
+                let drop_unuploaded = self.roll(2) == 0;
+                self.store.clear(drop_unuploaded);
+            }
             _ => {
                 let ms = self.pick(&[1, 900, 900, 30_000]);
                 self.store.wait(ms);
@@ -148,6 +153,8 @@ impl History {
         assert_eq!(ids(shard.evictable_objects(SPACE)), scan(&is_cached));
         assert_eq!(ids(shard.objects_with_lost_pages(SPACE)), scan(&|it| holders(&it.id).iter().any(Vec::is_empty)));
         assert_eq!(ids(shard.objects_with_lost_pages(SPACE)), scan(&|it| shard.lost_page(&it.id) == Some(0)));
+        let only_copies = scan(&|it| it.has_pages() && !is_cached(it));
+        assert_eq!(shard.remains(SPACE).unuploaded, only_copies.len() as u64);
         let totals = shard.object_totals();
         assert_eq!(totals.tombstones, scan(&|it| it.manifest.is_none()).len() as u64);
         for state in UploadState::ALL {
@@ -164,11 +171,18 @@ impl History {
         assert_eq!(self.store.unuploaded(), NODES.map(on));
     }
 
-    /// Deletes every object, lets all deadlines pass and asserts that nothing is left.
+    /// Deletes every object or the namespace, lets all deadlines pass and asserts that nothing is left.
     fn drain(&mut self) {
+        let deletes_namespace = self.roll(2) == 0;
+        if deletes_namespace {
+            self.store.follow_removal(Some(Removal::Purging { abandon_origin: false }));
+            self.store.purge();
+        }
         self.store.wait(3_600_000);
         for key in KEYS.map(|name| id(name, 0)) {
-            self.store.remove(&key);
+            if !deletes_namespace {
+                self.store.remove(&key);
+            }
             if let Some(record) = self.store.shard.object(SPACE, &key.key).cloned() {
                 self.store.head(&record.id, OriginKind::Azure, self.store.at, None);
             }
