@@ -220,6 +220,10 @@ const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the 
 const DELETE_REFUSED_HINT: &str =
     "allow the delete in the origin; the cluster tries again every minute, and quarry rm does so at once";
 
+/// Hints for clearing and deleting namespaces.
+const NOT_UPLOADED_HINT: &str = "quarry persist -n NAME --prefix '' uploads them; --drop-unuploaded gives them up";
+const PURGE_HINT: &str = "the cluster goes on by itself; --timeout waits longer, and quarry namespace delete --abandon-origin gives up an origin that is gone";
+
 /// Hint for a full local disk.
 const DISK_HINT: &str =
     "this machine's disk (or a quota on it) is full, not the cluster: free space there, or write elsewhere";
@@ -260,7 +264,7 @@ fn of_call(error: &CallError) -> Code {
         CallError::Unreachable { .. } | CallError::Deadline { .. } | CallError::Indeterminate { .. } => {
             Code::Unavailable
         }
-        CallError::UnknownNamespace { .. } => Code::NotFound,
+        CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Code::NotFound,
         CallError::Refused(refusal) => of_refusal(refusal),
         _ => Code::Error,
     }
@@ -311,6 +315,8 @@ impl From<NamespaceError> for Failure {
     fn from(error: NamespaceError) -> Self {
         match &error {
             NamespaceError::Exists { .. } => Self::new(Code::Conflict, error),
+            NamespaceError::NotUploaded { .. } => Self::new(Code::Conflict, error).hint(NOT_UPLOADED_HINT),
+            NamespaceError::Pending { .. } => Self::new(Code::Unavailable, error).hint(PURGE_HINT),
             NamespaceError::Call(call) => by_call(call, &error),
             _ => Self::error(error),
         }

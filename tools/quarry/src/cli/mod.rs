@@ -1,8 +1,10 @@
 //! Subcommands, flags and their defaults.
 
+mod namespaces;
 mod objects;
 mod urls;
 
+pub(crate) use namespaces::{PurgeArgs, SetArgs};
 pub(crate) use objects::{
     ByteRange, CopyArgs, MoveArgs, OriginCommand, PersistArgs, PolicyArgs, SyncArgs, TransferArgs, UploadArgs,
 };
@@ -68,7 +70,7 @@ pub(crate) enum Command {
     /// Create the root key of a cluster, and keys and credentials for nodes and clients.
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Create and list namespaces.
+    /// Create, list, change, clear and delete namespaces.
     #[command(subcommand)]
     Namespace(NamespaceCommand),
     /// Write values under new keys; prints their versions.
@@ -338,6 +340,20 @@ pub(crate) enum NamespaceCommand {
     List {
         #[command(flatten)]
         connect: Connect,
+    },
+    /// Change the settings of a namespace.
+    Set(SetArgs),
+    /// Drop all values or objects of a namespace from the cluster. The origin keeps its objects.
+    #[command(mut_arg("timeout", |it| it.default_value("60s").help("Deadline of each step.")))]
+    Clear(PurgeArgs),
+    /// Delete a namespace with all its values or objects. The origin keeps its objects.
+    #[command(mut_arg("timeout", |it| it.default_value("60s").help("The longest wait; the delete goes on.")))]
+    Delete {
+        #[command(flatten)]
+        purge: PurgeArgs,
+        /// Do not wait for the origin, which may then keep deleted objects and the parts of unfinished uploads.
+        #[arg(long)]
+        abandon_origin: bool,
     },
 }
 

@@ -234,7 +234,7 @@ fn range(text: &str) -> Result<ByteRange, String> {
     range.ok_or_else(|| "expected FIRST-LAST in ascending order, FIRST- or -COUNT, such as 0-4095".to_owned())
 }
 
-fn rate(text: &str) -> Result<u64, String> {
+pub(super) fn rate(text: &str) -> Result<u64, String> {
     size::parse(text.strip_suffix("/s").unwrap_or(text))
 }
 

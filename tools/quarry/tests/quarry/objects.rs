@@ -154,6 +154,29 @@ async fn a_folder_reaches_the_origin_and_comes_back_and_a_rerun_copies_only_the_
 }
 
 #[tokio::test]
+async fn a_namespace_is_changed_cleared_and_deleted_only_with_consent_and_its_origin_stays() {
+    let saved = Saved::new("--hold 1d").await;
+    fs::write(saved.path("file"), "bytes").unwrap();
+    saved.run("cp file quarry://saved/uploaded --wait-origin", 0);
+    saved.refuses("namespace set saved", 2, "--quota");
+    saved.refuses("namespace set saved --quota 1", 1, "at least");
+    let changed = &saved.rows("namespace set saved --upload manual --hold none --quota 64MiB", 0)[0];
+    assert!(changed["upload"] == "manual" && changed["hold_ms"].is_null() && changed["quota_bytes"] == 64 << 20);
+    saved.run("cp file quarry://saved/manual", 0);
+    for verb in ["clear", "delete"] {
+        saved.refuses(&format!("namespace {verb} saved"), 2, "--yes");
+        saved.refuses(&format!("namespace {verb} saved --yes"), 4, "--drop-unuploaded");
+        saved.refuses(&format!("namespace {verb} other --yes"), 3, "no such namespace");
+    }
+    assert_eq!([saved.state("uploaded"), saved.state("manual")], ["uploaded", "manual"]);
+    assert_eq!(saved.rows("namespace clear saved --yes --drop-unuploaded", 0)[0]["dropped"], 2);
+    saved.run("stat manual", 3);
+    saved.run("namespace delete saved --yes", 0);
+    saved.run("namespace create saved --class objects --copies 1", 0);
+    assert_eq!(saved.run("cat uploaded", 0).stdout, b"bytes");
+}
+
+#[tokio::test]
 async fn bad_names_links_and_arguments_are_refused_with_their_cause() {
     let saved = Saved::new("").await;
     for name in ["line\nbreak", "back\\slash", "dot.", "good", "sub/file"] {

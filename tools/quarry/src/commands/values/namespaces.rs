@@ -1,15 +1,19 @@
-//! `namespace create` and `namespace list`.
+//! The `namespace` commands.
 
 use super::{DeadlineScope, close, connect, objects::parse_origin};
 use crate::{
-    cli::{ClassArg, NamespaceCommand, PolicyArgs},
+    cli::{ClassArg, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
     exit::{Failure, Format},
     output::table,
 };
-use quarry::stdout::line;
-use quarry_client::{Class, Client, NamespaceInfo, NamespaceSpec, ObjectPolicy, ObjectsSpec};
+use quarry::{stderr, stdout::line};
+use quarry_client::{
+    CallError, Class, Client, NamespaceChange, NamespaceInfo, NamespaceSpec, ObjectError, ObjectPolicy, ObjectsSpec,
+    Unuploaded,
+};
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
+use std::io::{self, IsTerminal as _};
 
 /// A namespace, with its policy if it holds objects.
 struct Described(NamespaceInfo, Option<ObjectPolicy>);
@@ -53,14 +57,76 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             }
             close(client).await;
         }
+        NamespaceCommand::Set(args) => {
+            let client = connect(&args.connect, DeadlineScope::One).await?;
+            let info = client.set_namespace(&args.name, change(&args)).await?;
+            match format {
+                Format::Json => line(Described(info, client.object_policy(&args.name).await?).json())?,
+                Format::Text => line(format_args!("changed {} {:?}", info.id, info.name))?,
+            }
+            close(client).await;
+        }
+        NamespaceCommand::Clear(args) => {
+            let unuploaded = confirm(&args, "drop all values or objects of").await?;
+            let client = connect(&args.connect, DeadlineScope::Series).await?;
+            let dropped = client.clear_namespace(&args.name, unuploaded).await?;
+            match format {
+                Format::Json => line(json!({ "name": args.name, "dropped": dropped }))?,
+                Format::Text => line(format_args!("cleared {:?}, keys dropped: {dropped}", args.name))?,
+            }
+            close(client).await;
+        }
+        NamespaceCommand::Delete { purge: args, abandon_origin } => {
+            let unuploaded = confirm(&args, "delete, with all its values or objects,").await?;
+            let client = connect(&args.connect, DeadlineScope::One).await?;
+            let id = match abandon_origin {
+                true => client.abandon_namespace(&args.name, unuploaded).await?,
+                false => client.delete_namespace(&args.name, unuploaded).await?,
+            };
+            match format {
+                Format::Json => line(json!({ "id": id.0, "name": args.name, "deleted": true }))?,
+                Format::Text => line(format_args!("deleted {id} {:?}", args.name))?,
+            }
+            close(client).await;
+        }
     }
     Ok(())
 }
 
-fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec, Failure> {
-    fn set<T>(spec: ObjectsSpec, value: Option<T>, setter: fn(ObjectsSpec, T) -> ObjectsSpec) -> ObjectsSpec {
-        value.into_iter().fold(spec, setter)
+/// Asks for the namespace's name on a terminal, unless `--yes` is given.
+async fn confirm(
+    PurgeArgs { name, yes, drop_unuploaded, .. }: &PurgeArgs,
+    action: &str,
+) -> Result<Unuploaded, Failure> {
+    if !yes {
+        if !io::stdin().is_terminal() {
+            return Err(Failure::usage(format!("--yes is required to {action} the namespace {name:?}")));
+        }
+        let loss = if *drop_unuploaded { " Objects that are not uploaded are lost." } else { "" };
+        stderr::line(format_args!("This will {action} the namespace {name:?}.{loss} Type its name to go on:"));
+        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await;
+        if answer.map_err(Failure::error)??.is_none_or(|answer| answer.trim() != name) {
+            return Err(Failure::error("the answer is not the name of the namespace; nothing was changed"));
+        }
     }
+    Ok(if *drop_unuploaded { Unuploaded::Drop } else { Unuploaded::Refuse })
+}
+
+fn change(args: &SetArgs) -> NamespaceChange {
+    let change = set(NamespaceChange::new(), args.quota.map(|it| it.0), NamespaceChange::quota_bytes);
+    let change = set(change, args.upload.map(Into::into), NamespaceChange::upload);
+    let change = set(change, args.hold.map(|it| it.0), NamespaceChange::hold);
+    let change = set(change, args.upload_rate.map(|it| it.0), NamespaceChange::upload_rate);
+    let change = set(change, args.upload_parts, NamespaceChange::upload_parts);
+    set(change, args.revalidate, NamespaceChange::revalidate_after)
+}
+
+/// Calls a builder's `setter` if the option was given.
+fn set<B, T>(builder: B, value: Option<T>, setter: fn(B, T) -> B) -> B {
+    value.into_iter().fold(builder, setter)
+}
+
+fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec, Failure> {
     let origin = match policy.origin.as_deref() {
         Some(url) if url.trim().eq_ignore_ascii_case("none") => None,
         Some(url) => Some(parse_origin(url)?),
@@ -82,8 +148,12 @@ fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec
 async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
     let mut all = Vec::new();
     for info in client.list_namespaces().await? {
-        let policy = if info.class == Class::Cache { None } else { client.object_policy(&info.name).await? };
-        all.push(Described(info, policy));
+        match client.object_policy(&info.name).await {
+            Ok(policy) => all.push(Described(info, policy)),
+            // It was deleted since the listing.
+            Err(ObjectError::Call(CallError::NamespaceDeleted { .. } | CallError::UnknownNamespace { .. })) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     Ok(all)
 }

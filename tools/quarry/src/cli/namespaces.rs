@@ -1,0 +1,61 @@
+//! The arguments of `namespace set`, `clear` and `delete`.
+
+use super::{
+    Connect, hold,
+    objects::{UploadArg, rate},
+};
+use crate::size;
+use clap::{ArgGroup, Args};
+use quarry_wire::object::UPLOAD_PARTS_MAX;
+use std::time::Duration;
+
+/// A limit, or `none`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limit<T>(pub(crate) Option<T>);
+
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("settings").required(true).multiple(true))]
+pub(crate) struct SetArgs {
+    /// Name of the namespace.
+    pub(crate) name: String,
+    /// Limit for all copies of all values or objects.
+    #[arg(long, group = "settings", value_name = "BYTES|none", value_parser = limit(size::parse))]
+    pub(crate) quota: Option<Limit<u64>>,
+    /// Objects: when later puts are uploaded.
+    #[arg(long, group = "settings", value_enum, value_name = "MODE")]
+    pub(crate) upload: Option<UploadArg>,
+    /// Objects: free the pages of later puts after this time, uploaded or not; at most 30d.
+    #[arg(long, group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
+    pub(crate) hold: Option<Limit<Duration>>,
+    /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
+    #[arg(long, group = "settings", value_name = "RATE|none", value_parser = limit(rate))]
+    pub(crate) upload_rate: Option<Limit<u64>>,
+    /// Objects: the parts that one data node uploads at once.
+    #[arg(long, group = "settings", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(UPLOAD_PARTS_MAX)))]
+    pub(crate) upload_parts: Option<u32>,
+    /// Objects: how long data nodes rely on what they have read from the origin.
+    #[arg(long, group = "settings", value_name = "SPAN", value_parser = humantime::parse_duration)]
+    pub(crate) revalidate: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) connect: Connect,
+}
+
+/// What `clear` and `delete` have in common.
+#[derive(Args, Debug)]
+pub(crate) struct PurgeArgs {
+    /// Name of the namespace.
+    pub(crate) name: String,
+    /// Do not ask; required unless standard input is a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Also drop the objects that are not uploaded.
+    #[arg(long)]
+    pub(crate) drop_unuploaded: bool,
+    #[command(flatten)]
+    pub(crate) connect: Connect,
+}
+
+fn limit<T>(parse: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Limit<T>, String> + Clone {
+    move |text: &str| if text.eq_ignore_ascii_case("none") { Ok(None) } else { parse(text).map(Some) }.map(Limit)
+}
