@@ -7,7 +7,7 @@ from ._buffers import Data, shared
 from ._calls import complete, complete_async, run
 from ._link import Link
 from ._namespace import AsyncNamespace, Namespace
-from ._object_options import ObjectsOptions
+from ._object_options import NamespaceChange, ObjectsOptions, in_seconds
 from ._objects import AsyncObjects, Objects, create_objects
 from ._settings import Location, Options, Settings, resolve
 
@@ -63,7 +63,7 @@ class Client(_Base):
     ) -> Objects:
         """Creates a namespace of objects, which needs admin credentials. `exist_ok` opens an existing one as it is.
 
-        Settings, which never change:
+        Settings:
             origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
                 for no origin. By default the folder with the namespace's name.
             copies, least, quota_bytes: as in `create_namespace`.
@@ -76,6 +76,29 @@ class Client(_Base):
     def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """Returns the names of all namespaces, sorted."""
         return self._native.namespaces(timeout).wait()
+
+    def set_namespace(self, name: str, *, timeout: float | None = None, **settings: Unpack[NamespaceChange]) -> None:
+        """Changes the given settings, which needs admin credentials. `None` removes a quota, hold or rate.
+
+        All but `quota_bytes` need a namespace of objects. `upload` and `hold` apply to later puts.
+        """
+        self._native.set_namespace(name, in_seconds(settings), timeout).wait()
+
+    def clear_namespace(self, name: str, *, drop_unuploaded: bool = False, timeout: float | None = None) -> int:
+        """Drops all values or objects from the cluster and returns their number, which needs admin credentials.
+
+        The origin keeps its objects. Objects that it lacks raise `ConflictError`, unless `drop_unuploaded` is set.
+        """
+        return self._native.clear_namespace(name, drop_unuploaded, timeout).wait()
+
+    def delete_namespace(
+        self, name: str, *, drop_unuploaded: bool = False, abandon_origin: bool = False, timeout: float | None = None
+    ) -> None:
+        """Like `clear_namespace`, and frees the name. Open handles then raise `NamespaceNotFoundError`.
+
+        It waits until earlier deletes and aborted uploads are settled in the origin, unless `abandon_origin` is set.
+        """
+        self._native.delete_namespace(name, drop_unuploaded, abandon_origin, timeout).wait()
 
     def close(self) -> None:
         """Returns unused memory to the cluster and disconnects, within 2 seconds. Values stay valid."""
@@ -125,6 +148,22 @@ class AsyncClient(_Base):
     async def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """See `Client.namespaces`."""
         return await run(self._native.namespaces(timeout))
+
+    async def set_namespace(
+        self, name: str, *, timeout: float | None = None, **settings: Unpack[NamespaceChange]
+    ) -> None:
+        """See `Client.set_namespace`."""
+        await run(self._native.set_namespace(name, in_seconds(settings), timeout))
+
+    async def clear_namespace(self, name: str, *, drop_unuploaded: bool = False, timeout: float | None = None) -> int:
+        """See `Client.clear_namespace`."""
+        return await run(self._native.clear_namespace(name, drop_unuploaded, timeout))
+
+    async def delete_namespace(
+        self, name: str, *, drop_unuploaded: bool = False, abandon_origin: bool = False, timeout: float | None = None
+    ) -> None:
+        """See `Client.delete_namespace`."""
+        await run(self._native.delete_namespace(name, drop_unuploaded, abandon_origin, timeout))
 
     async def close(self) -> None:
         """See `Client.close`."""

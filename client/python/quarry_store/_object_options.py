@@ -25,6 +25,17 @@ class ObjectsOptions(TypedDict, total=False):
     revalidate_after: Seconds | None
 
 
+class NamespaceChange(TypedDict, total=False):
+    """The settings of `set_namespace`. `None` removes a limit."""
+
+    quota_bytes: int | None
+    upload: Upload
+    hold: Seconds | None
+    upload_rate: int | None
+    upload_parts: int
+    revalidate_after: Seconds
+
+
 class PutOptions(TypedDict, total=False):
     """The keyword arguments of `put`, `host_write` and `create`."""
 
@@ -68,6 +79,10 @@ class Terms:
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
         self.hold, self.wait_for_origin = seconds(self.hold), seconds(self.wait_for_origin)
+
+
+def in_seconds(settings: NamespaceChange) -> dict[str, object]:
+    return {name: it.total_seconds() if isinstance(it, timedelta) else it for name, it in settings.items()}
 
 
 def seconds(duration: Seconds | None) -> float | None:

@@ -7,12 +7,13 @@ use crate::{
     failure::{Exception, Kind},
     memory::Exported,
     namespace::Namespace,
+    namespace_change,
     objects::{self, Objects},
     process::ProcessLocal,
 };
 use futures::FutureExt as _;
-use pyo3::prelude::*;
-use quarry_client::{Class, NamespaceError, NamespaceSpec};
+use pyo3::{prelude::*, types::PyDict};
+use quarry_client::{Class, NamespaceError, NamespaceSpec, Unuploaded};
 use std::sync::Arc;
 
 #[pyfunction]
@@ -86,6 +87,35 @@ impl Client {
         )
     }
 
+    fn set_namespace(&self, name: String, settings: &Bound<'_, PyDict>, timeout: Option<f64>) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        let change = namespace_change::parse(settings)?;
+        Call::new(timeout, async move { Ok(client.set_namespace(&name, change).await.map(drop)?) }.boxed())
+    }
+
+    fn clear_namespace(&self, name: String, drop_unuploaded: bool, timeout: Option<f64>) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        Call::new(timeout, async move { Ok(client.clear_namespace(&name, unuploaded(drop_unuploaded)).await?) }.boxed())
+    }
+
+    fn delete_namespace(
+        &self,
+        name: String,
+        drop_unuploaded: bool,
+        abandon_origin: bool,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        let delete = async move {
+            match abandon_origin {
+                true => client.abandon_namespace(&name, unuploaded(drop_unuploaded)).await?,
+                false => client.delete_namespace(&name, unuploaded(drop_unuploaded)).await?,
+            };
+            Ok(())
+        };
+        Call::new(timeout, delete.boxed())
+    }
+
     fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
         self.0.get()?.registry.add(Exported::writable(buffer)?);
         Ok(())
@@ -102,6 +132,10 @@ impl Client {
             Ok(())
         })
     }
+}
+
+const fn unuploaded(drop_unuploaded: bool) -> Unuploaded {
+    if drop_unuploaded { Unuploaded::Drop } else { Unuploaded::Refuse }
 }
 
 /// The settings of a new namespace, from a dictionary.

@@ -103,7 +103,7 @@ impl From<CallError> for Exception {
             CallError::Unreachable { .. } | CallError::Deadline { .. } => Kind::Deadline,
             CallError::Indeterminate { .. } => Kind::Indeterminate,
             CallError::Untrusted { .. } => Kind::Integrity,
-            CallError::UnknownNamespace { .. } => Kind::NamespaceNotFound,
+            CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Kind::NamespaceNotFound,
             CallError::Closed => Kind::Closed,
             CallError::Refused(refusal) => match **refusal {
                 Refusal::NotLeader(_)
@@ -136,6 +136,9 @@ impl From<NamespaceError> for Exception {
         match error {
             NamespaceError::Call(call) => call.into(),
             NamespaceError::Exists { .. } => Self::new(Kind::AlreadyExists, error),
+            NamespaceError::NotUploaded { .. } => Self::new(Kind::Conflict, error),
+            NamespaceError::Pending { .. } => Self::new(Kind::Deadline, error),
+            NamespaceError::UpgradeUnfinished => Self::new(Kind::Refused, error),
             _ => Self::invalid(error),
         }
     }

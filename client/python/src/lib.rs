@@ -19,6 +19,7 @@ mod failure;
 mod loans;
 mod memory;
 mod namespace;
+mod namespace_change;
 mod objects;
 mod pin;
 mod process;

@@ -8,7 +8,7 @@ mod terms;
 mod writer;
 
 pub(crate) use reader::Reader;
-pub(crate) use terms::Spec;
+pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;
 
 use crate::{

@@ -96,7 +96,7 @@ impl TryFrom<Terms> for ObjectOptions {
     }
 }
 
-fn upload_mode(name: &str) -> Result<UploadMode, Exception> {
+pub(crate) fn upload_mode(name: &str) -> Result<UploadMode, Exception> {
     match name {
         "auto" => Ok(UploadMode::Auto),
         "manual" => Ok(UploadMode::Manual),

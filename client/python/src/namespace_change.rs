@@ -1,0 +1,35 @@
+//! The settings of `set_namespace`.
+
+use crate::{
+    arguments::{number, seconds},
+    failure::Exception,
+    objects::upload_mode,
+};
+use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
+use quarry_client::NamespaceChange;
+use std::time::Duration;
+
+/// Converts keyword arguments. `None` removes a limit.
+pub(crate) fn parse(settings: &Bound<'_, PyDict>) -> PyResult<NamespaceChange> {
+    let mut change = NamespaceChange::new();
+    for (name, value) in settings {
+        let name: String = name.extract()?;
+        let limit = || -> PyResult<Option<u64>> {
+            Ok(value.extract::<Option<i128>>()?.map(|it| number(&name, it)).transpose()?)
+        };
+        let span = |found: f64| -> Result<Duration, Exception> { seconds(&name, found) };
+        change = match name.as_str() {
+            "quota_bytes" => change.quota_bytes(limit()?),
+            "upload" => change.upload(upload_mode(&value.extract::<String>()?)?),
+            "hold" => change.hold(value.extract::<Option<f64>>()?.map(span).transpose()?),
+            "upload_rate" => change.upload_rate(limit()?),
+            "upload_parts" => change.upload_parts(number(&name, value.extract()?)?),
+            "revalidate_after" => change.revalidate_after(match value.extract::<f64>()? {
+                0.0 => Duration::ZERO,
+                period => span(period)?,
+            }),
+            _ => return Err(PyTypeError::new_err(format!("set_namespace() got an unexpected setting {name:?}"))),
+        };
+    }
+    Ok(change)
+}

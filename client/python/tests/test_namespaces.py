@@ -1,0 +1,49 @@
+"""Changing, clearing and deleting namespaces."""
+
+import asyncio
+import uuid
+from datetime import timedelta
+
+import pytest
+
+import quarry_store as qs
+from quarry_store import Client, LocalCluster, Namespace
+from support import MIB
+
+
+def test_values_are_limited_cleared_and_deleted(client: Client, namespace: Namespace) -> None:
+    name = namespace.name
+    client.set_namespace(name, quota_bytes=MIB)
+    with pytest.raises(qs.NoSpaceError):
+        namespace.put("large", bytes(MIB))
+    client.set_namespace(name, quota_bytes=None)
+    namespace.put("large", bytes(MIB))
+    with pytest.raises(qs.InvalidArgumentError, match="only the quota"):
+        client.set_namespace(name, hold=1)
+    with pytest.raises(TypeError, match="copies"):
+        client.set_namespace(name, copies=3)
+    assert namespace.get("large") is not None
+    assert (client.clear_namespace(name), namespace.get("large")) == (1, None)
+    client.delete_namespace(name)
+    assert name not in client.namespaces()
+    client.create_namespace(name).put("key", b"new")
+    with pytest.raises(qs.NamespaceNotFoundError, match="was deleted"):
+        namespace.put("key", b"old")
+
+
+def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: LocalCluster) -> None:
+    async def main() -> None:
+        async with await qs.connect_async(cluster.file, timeout=60) as client:
+            name = uuid.uuid4().hex
+            objects = await client.create_objects(name)
+            await client.set_namespace(name, upload="manual", hold=timedelta(days=1))
+            stat = await objects.put("key", b"data")
+            assert stat.state == "manual" and stat.hold
+            for call in (client.clear_namespace, client.delete_namespace):
+                with pytest.raises(qs.ConflictError, match="not uploaded"):
+                    await call(name)
+            await client.delete_namespace(name, drop_unuploaded=True)
+            with pytest.raises(qs.NamespaceNotFoundError):
+                await client.objects(name)
+
+    asyncio.run(main())
