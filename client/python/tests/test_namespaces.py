@@ -38,7 +38,7 @@ def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: Loca
             objects = await client.create_objects(name)
             await client.set_namespace(name, upload="manual", hold=timedelta(days=1))
             stat = await objects.put("key", b"data")
-            assert stat.state == "manual" and stat.hold
+            assert (stat.state, stat.hold is None) == ("manual", False)
             for call in (client.clear_namespace, client.delete_namespace):
                 with pytest.raises(qs.ConflictError, match="not uploaded"):
                     await call(name)
