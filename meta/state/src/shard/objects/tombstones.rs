@@ -27,6 +27,10 @@ impl Shard {
             None => {}
         }
         keys.iter().try_for_each(|key| self.admit_object(namespace, key))?;
+        // The directory may have seen this shard empty, so a deleted namespace must gain no tombstone.
+        if self.is_deleted(namespace) {
+            return Err(ObjectRefusal::UnknownNamespace(namespace));
+        }
         let delete = |key: &ObjectKey| {
             let unknown = |version| ObjectId { namespace, key: key.clone(), version };
             self.delete_object(namespace, key).or_else(|| found.map(|version| self.add_tombstone(unknown(version))))

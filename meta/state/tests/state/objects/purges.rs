@@ -10,7 +10,7 @@ use quarry_meta_state::{
     },
     shard::{
         Purged,
-        objects::{NextStep, ObjectId, ObjectRefusal, OriginRequest},
+        objects::{NextStep, ObjectCommand, ObjectId, ObjectRefusal, OriginRequest},
     },
 };
 use quarry_wire::{
@@ -100,6 +100,8 @@ fn a_delete_ends_sessions_and_waits_for_tombstones_unless_the_origin_is_abandone
         store.follow_removal(Some(PURGING));
         assert_eq!(store.publish(&open, LENGTH), Err(ObjectRefusal::Ended));
         assert_eq!(store.open(&id("late", 1), terms(Auto, None)), Err(ObjectRefusal::UnknownNamespace(SPACE)));
+        let late = ObjectCommand::DeleteFound { request: store.request(), object: id("late", 1) };
+        assert_eq!(store.run(late), Err(ObjectRefusal::UnknownNamespace(SPACE)));
         store.purge();
         assert_eq!((keys(&store), store.pages()), (vec!["deleted"], 0));
         match last {
