@@ -4,6 +4,7 @@ use crate::{cluster, content, timeless};
 use quarry_client::{
     CallError, DeleteError, GetError, Key, NamespaceError, NamespaceSpec, Options, PutError, PutItem, PutMode,
 };
+use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_client_can_read_a_written_value() {
@@ -37,7 +38,10 @@ async fn values_of_every_size_round_trip() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_batches_need_few_rpcs_and_leased_gets_need_none() {
-    let (fake, client, blocks) = cluster(2, timeless()).await;
+    // On a busy host, a repeated call would add to the counts.
+    let timeout = Duration::from_secs(120);
+    let options = Options { timeout, attempt_timeout: timeout / 2, ..timeless() };
+    let (fake, client, blocks) = cluster(2, options).await;
     let keys: Vec<Key> = (0..1000).map(|number| Key::new(format!("block-{number}")).unwrap()).collect();
     let items = keys.iter().zip(0..).map(|(key, seed)| PutItem::create(key.clone(), content(seed, 65_536))).collect();
     let before = client.stats().control_calls_total();
