@@ -1,7 +1,7 @@
 //! The options that choose the fabric of a local cluster, for `quarry up` and `quarry demo`.
 
 use clap::Args;
-use quarry_fabric::Provider;
+use quarry_fabric::{FabricError, Provider, has_card};
 use quarry_tools_common::exit::Failure;
 use std::net::IpAddr;
 
@@ -18,7 +18,6 @@ pub struct FabricArgs {
 impl FabricArgs {
     /// The configuration keys and values for each data node. Fails if this host lacks the provider.
     pub fn settings(&self) -> Result<Vec<(&'static str, String)>, Failure> {
-        let unusable = |error| Failure::error(format!("--provider: {error}"));
         let provider = self.provider.as_deref().map(Provider::named).transpose().map_err(unusable)?;
         let bind = self.bind.or_else(|| provider.as_ref()?.local_address());
         if provider.is_some() && bind.is_none() {
@@ -26,5 +25,16 @@ impl FabricArgs {
         }
         let provider = provider.map(|provider| ("fabric.provider", provider.name().to_owned()));
         Ok(provider.into_iter().chain(bind.map(|bind| ("fabric.bind", bind.to_string()))).collect())
+    }
+}
+
+fn unusable(error: FabricError) -> Failure {
+    let failure = Failure::error(format!("--provider: {error}"));
+    match error {
+        // The library's version is checked before the card, and a newer library would not be enough.
+        FabricError::ProviderTooOld { .. } if !has_card() => {
+            failure.hint("this host also has no RDMA card: leave out --provider to use TCP")
+        }
+        _ => failure,
     }
 }
