@@ -135,6 +135,11 @@ impl Endpoints {
         self.provider.ready(deadline).await
     }
 
+    /// Whether [`Self::ready`] has succeeded.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.provider.is_ready()
+    }
+
     /// Writes `pieces`, `bytes` in total, to `target`. On success the data is visible there.
     ///
     /// A failure does not mark the node as failed: the caller must first rule out a closed lane.

@@ -34,7 +34,7 @@ impl LazyProvider {
 
     /// Waits until the provider is loaded. An error is not cached: later callers try again.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), NotReady> {
-        if self.found.initialized() {
+        if self.is_ready() {
             return Ok(());
         }
         let search = || {
@@ -52,6 +52,10 @@ impl LazyProvider {
             Ok(Err(error)) => Err(NotReady::Fabric(error)),
             Err(_) => Err(NotReady::TimedOut),
         }
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.found.initialized()
     }
 
     /// Returns the provider. May block unless [`ready`](Self::ready) has succeeded.

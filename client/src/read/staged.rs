@@ -81,13 +81,22 @@ impl StagedReader {
         })
     }
 
+    /// Loads libfabric if a read of `bytes` can use it. This precedes the attempts, whose timeouts count against nodes.
+    pub(crate) async fn prepare(&self, bytes: u64, deadline: Instant) {
+        if bytes > STREAMED_BYTES_MAX
+            && let Err(error) = self.endpoints.ready(halfway_to(deadline)).await
+        {
+            tracing::debug!(?error, "libfabric is not ready, so the page is streamed");
+        }
+    }
+
     /// Whether to ask `node` to stage `bytes`. A stream needs neither libfabric nor a working fabric.
-    pub(crate) async fn is_preferred(&self, node: NodeId, bytes: u64, until: Instant) -> bool {
+    pub(crate) fn is_preferred(&self, node: NodeId, bytes: u64) -> bool {
         let is_paused = self.local_faults.lock().get(&node).is_some_and(|at| at.elapsed() < LOCAL_FAULT_PAUSE);
         bytes > STREAMED_BYTES_MAX
             && !is_paused
             && !self.endpoints.avoided(Direction::Read).contains(&node)
-            && self.endpoints.ready(halfway_to(until)).await.is_ok()
+            && self.endpoints.is_ready()
     }
 
     /// The options of a request that is about to be sent to `node`, and the time from which its ticket counts.

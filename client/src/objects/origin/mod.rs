@@ -149,6 +149,7 @@ impl Origin<'_> {
             options: None,
         };
         let Range { start, end } = layout.page(page);
+        self.shared.reader.staged.prepare(range.map_or(end - start, |it| it.end - it.start), deadline).await;
         let attempt = |node| async move {
             match timeout_at(deadline, self.read_from(node, request, end - start, range, deadline)).await {
                 Ok(Err(Miss::Origin(failure))) if failure.kind() == Kind::Changed => {
@@ -171,7 +172,7 @@ impl Origin<'_> {
         deadline: Instant,
     ) -> Result<PageBytes, Miss> {
         let wanted = range.map_or(page_bytes, |range| range.end - range.start);
-        if self.shared.reader.staged.is_preferred(node, wanted, deadline).await
+        if self.shared.reader.staged.is_preferred(node, wanted)
             && let Some(page) = self.attempt(node, request, page_bytes, range, true, deadline).await?
         {
             return Ok(page);

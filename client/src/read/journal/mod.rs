@@ -136,6 +136,8 @@ impl JournalReader {
         round: u32,
         deadline: Instant,
     ) {
+        let wanted_bytes = range.as_ref().map_or(located.status.payload_bytes, |range| range.end - range.start);
+        self.staged.prepare(wanted_bytes, deadline).await;
         let permit = timeout_at(deadline, self.window.acquire()).await;
         if permit.is_err() || Instant::now() >= deadline {
             get.last.get_or_insert(CopyError::WindowFull);
@@ -152,7 +154,7 @@ impl JournalReader {
             let read = PageRead { control, staged: &self.staged, node: *node, page, range: range.clone(), until };
             let error = match read.read(get.into.as_mut()).await {
                 Ok(bytes) => {
-                    counters.meters.record_journal_read(read.wanted_bytes());
+                    counters.meters.record_journal_read(wanted_bytes);
                     let value = VerifiedValue { version: status.version, len, crc: status.payload_crc, bytes };
                     get.state = State::Done(Ok(Some(value)));
                     return;

@@ -42,7 +42,7 @@ impl PageRead<'_> {
     /// Returns the verified bytes, or no bytes if it has read them `into` a buffer, which only a whole page may have.
     /// After an error the contents of that buffer are undefined.
     pub(crate) async fn read(&self, mut into: Option<&mut Buffer>) -> Result<Bytes, CopyError> {
-        if self.staged.is_preferred(self.node, self.wanted_bytes(), self.until).await
+        if self.staged.is_preferred(self.node, self.wanted_bytes())
             && let Some(bytes) = self.attempt(true, into.as_deref_mut()).await?
         {
             return Ok(bytes);
@@ -50,7 +50,7 @@ impl PageRead<'_> {
         self.attempt(false, into).await?.ok_or_else(|| self.unreachable(&"it staged the page instead of streaming it"))
     }
 
-    pub(crate) fn wanted_bytes(&self) -> u64 {
+    fn wanted_bytes(&self) -> u64 {
         self.range.as_ref().map_or(self.page.content.payload_bytes, |range| range.end - range.start)
     }
 
