@@ -160,7 +160,8 @@ impl Checkup {
                 Some(Verdict::Differs { applied, states }) => {
                     let nodes = replicas::outliers(states);
                     let problem = format!(
-                        "the replicas of group {group} differ at index {applied}: look at meta nodes {nodes:?}; raft-admin hash shows the states"
+                        "the replicas of group {group} differ at index {applied}: look at meta nodes {nodes:?}; raft-admin hash shows the states; \
+                         keep all folders, because the minority is right if the others were rolled back"
                     );
                     self.health.add(State::Degraded, problem);
                 }

@@ -108,7 +108,10 @@ fn fault_message(fault: &Fault, data_dir: &Path) -> String {
         FaultCause::Disk => "check the disk of that folder, then start it again",
         FaultCause::Format => "run the newest build that any meta node runs here too, then start it again",
         // A panic, and causes that this program does not know yet.
-        _ => "start it again; if it fails again, report this message with the node's log",
+        _ => {
+            "start it again; if it fails again, report this message with the node's log, and keep the folder: it is the only \
+              current one if the other nodes' folders were rolled back"
+        }
     };
     format!("the meta node failed and must not go on: {fault} (folder {}); {remedy}", data_dir.display())
 }
