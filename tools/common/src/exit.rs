@@ -92,7 +92,10 @@ impl Failure {
             Code::Unavailable => {
                 Some("quarry doctor --cluster FILE shows which processes respond; --timeout waits longer".to_owned())
             }
-            Code::NoSpace => Some("quarry top shows what is free; add data nodes unless a quota is full".to_owned()),
+            Code::NoSpace => Some(
+                "quarry top shows what is free; add data nodes unless a quota is full or a journal has failed"
+                    .to_owned(),
+            ),
             Code::Error | Code::Usage | Code::NotFound | Code::Conflict => None,
         };
         Self { code, message: message.to_string(), hint }

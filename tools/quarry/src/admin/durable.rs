@@ -11,7 +11,7 @@ const JOINING_PER_GRANT: u64 = 256;
 /// A journal with less room than this is nearly full. The alert `QuarryJournalNearlyFull` uses the same share.
 const ROOM_PERCENT_MIN: u64 = 10;
 
-/// One shard's durable values, as its most advanced replica reports them.
+/// One shard's durable values, as its most advanced replica reports them, or one that has lost history.
 #[derive(Clone, Copy, Debug)]
 pub struct DurableShard<'a> {
     /// The counts.
@@ -26,8 +26,11 @@ impl<'a> DurableShard<'a> {
         let mut rows: Vec<Self> = rows.collect();
         let generation = rows.iter().map(|it| it.reply.generation).max();
         rows.retain(|it| Some(it.reply.generation) == generation);
-        // Sort by applied index, so that the map keeps each shard's most advanced replica.
-        rows.sort_by_key(|it| it.reply.groups.iter().find(|of| of.group == it.status.shard).map(|of| of.applied));
+        // The map keeps each shard's last row. If only some folders were rolled back, only their replicas have witnesses.
+        rows.sort_by_key(|it| {
+            let applied = it.reply.groups.iter().find(|of| of.group == it.status.shard).map(|of| of.applied);
+            (!it.status.witnesses.is_empty(), applied)
+        });
         let newest: BTreeMap<u32, Self> = rows.into_iter().map(|it| (it.status.shard, it)).collect();
         newest.into_values().collect()
     }
@@ -113,7 +116,7 @@ fn rollback(shards: &[DurableShard<'_>]) -> Option<String> {
     };
     (!witnesses.is_empty()).then(|| {
         format!(
-            "the meta nodes' folders were rolled back, and lack changes that data nodes have seen ({}); nothing is erased{refusing}: put the current folders back, or accept the loss with raft-admin snapshot save and snapshot restore, and then adopt the orphans",
+            "the meta nodes' folders were rolled back, and lack changes that data nodes have seen ({}); nothing is erased{refusing}: put the current folders back, run raft-admin recover on a node that still has its current folder, or accept the loss with raft-admin snapshot save and snapshot restore, and then adopt the orphans",
             witnesses.join(", ")
         )
     })
@@ -224,6 +227,14 @@ mod tests {
             found,
             ["1 durable value lost", "2 durable values waiting for a holder", "3 orphans left by a restore"]
         );
+    }
+
+    #[test]
+    fn a_rollback_is_named_although_a_more_advanced_replica_has_the_current_folder() {
+        let rolled_back = reply(8, 0, v1::DurableStatus { witnesses: vec![101], ..Default::default() });
+        let current = reply(9, 0, v1::DurableStatus::default());
+        let found = problems(&DurableShard::all([&rolled_back, &current]), &[]);
+        assert!(found.len() == 1 && found[0].contains("rolled back"), "{found:?}");
     }
 
     #[test]
