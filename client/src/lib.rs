@@ -69,8 +69,8 @@ pub use quarry_wire::{
     ids::{ClusterUuid, Incarnation, NamespaceId, NodeId, WriterId},
     key::{Key, KeyLengthError},
     object::{
-        OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError,
-        PAGE_PAYLOAD_BYTES, UploadMode, UploadState,
+        METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError,
+        ObjectPolicy, OriginKind, OriginUrl, OriginUrlError, PAGE_PAYLOAD_BYTES, UploadMode, UploadState,
     },
     signed::PublicKey,
     version::{HybridClock, Version},

@@ -497,6 +497,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         content_type: "a/b".to_owned(),
         seen,
         needs_check: true,
+        metadata: [("a".to_owned(), "b".to_owned())].into(),
     };
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");

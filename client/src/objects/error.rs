@@ -66,8 +66,8 @@ pub enum ObjectError {
         /// The name of the namespace.
         name: String,
     },
-    /// A node runs a release without objects.
-    #[error("the cluster is too old for objects: upgrade all its nodes")]
+    /// A node runs a release without objects, or without this call or option.
+    #[error("the cluster is too old for objects, or for this use of them: upgrade all its nodes")]
     ClusterTooOld,
     /// The key is taken, in the cluster or in the origin.
     #[error("the object {key} exists already{}", if version.is_some() { "" } else { " in the origin" })]

@@ -5,7 +5,7 @@ use crate::client::NamespaceSpec;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     limits::{COPIES_MAX, HOLD_MAX},
-    object::{ObjectPolicy, OriginUrl, UploadMode, is_content_type},
+    object::{Metadata, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
     units::millis,
 };
 use std::{
@@ -109,6 +109,7 @@ pub struct ObjectOptions {
     pub(crate) upload: Option<UploadMode>,
     pub(crate) hold: Option<Duration>,
     pub(crate) content_type: String,
+    pub(crate) metadata: Metadata,
     pub(crate) expected_length: Option<u64>,
     pub(crate) progress: Option<Progress>,
     pub(crate) timeout: Option<Duration>,
@@ -151,6 +152,17 @@ impl ObjectOptions {
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = content_type.into();
         self
+    }
+
+    /// Stores the user's pairs with the object, also in the origin.
+    pub fn metadata(mut self, metadata: Metadata) -> Self {
+        self.metadata = metadata;
+        self
+    }
+
+    /// Whether an option is set that meta nodes ignore before state version 9.
+    pub(crate) fn needs_version_9(&self) -> bool {
+        !self.metadata.is_empty()
     }
 
     /// Announces the length of a put by [`create`](crate::Objects::create) or

@@ -6,11 +6,13 @@
 mod checksum;
 mod key;
 mod layout;
+mod metadata;
 mod origin;
 
 pub use checksum::Checksum;
 pub use key::{Anchor, ObjectKey, ObjectKeyError, PageKey};
 pub use layout::{Layout, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX};
+pub use metadata::{METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError};
 pub use origin::{OriginKind, OriginUrl, OriginUrlError};
 
 use serde::{Deserialize, Serialize};
@@ -132,5 +134,9 @@ impl ObjectPolicy {
 /// Whether `text` can be stored and sent as a `Content-Type` header. An empty text means no content type.
 #[must_use]
 pub fn is_content_type(text: &str) -> bool {
-    text.len() <= CONTENT_TYPE_BYTES_MAX && text.trim() == text && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+    text.len() <= CONTENT_TYPE_BYTES_MAX && is_header_value(text)
+}
+
+fn is_header_value(text: &str) -> bool {
+    text.trim() == text && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }

@@ -63,10 +63,14 @@ impl PutSession {
         let began = Instant::now();
         let wait_end = outage.wait_end(began, deadline, self.shards.session.options.attempt_timeout);
         let attempt = || async {
-            let (outcome, is_unchecked) = self.send_open(options, Instant::now() < wait_end, deadline).await?;
-            match outcome {
+            let reply = self.send_open(options, Instant::now() < wait_end, deadline).await?;
+            // A session that has opened without its options has no pages, and expires.
+            if options.needs_version_9() && !reply.knows_options {
+                return Ok(Err(ObjectError::ClusterTooOld));
+            }
+            match reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))? {
                 open_object_reply::Outcome::TtlMs(_) => {
-                    outage.record_open(Instant::now(), is_unchecked);
+                    outage.record_open(Instant::now(), reply.unchecked);
                     Ok(Ok(()))
                 }
                 open_object_reply::Outcome::Exists(info) => Ok(Err(self.taken(Record::decode(info)?))),
@@ -92,13 +96,12 @@ impl PutSession {
         }
     }
 
-    /// Returns the outcome, and whether the session opened without a check of the origin.
     async fn send_open(
         &self,
         options: &ObjectOptions,
         needs_check: bool,
         deadline: Instant,
-    ) -> Result<(open_object_reply::Outcome, bool), CallError> {
+    ) -> Result<v1::OpenObjectReply, CallError> {
         let control = self.shards.control();
         // The namespace's default may have changed since the options were checked.
         let upload = options.upload.or_else(|| options.wait_for_origin.map(|_| UploadMode::Auto));
@@ -112,11 +115,12 @@ impl PutSession {
                 content_type: options.content_type.clone(),
                 seen: self.shards.seen(),
                 needs_check,
+                metadata: options.metadata.clone().into(),
             };
             let send = |link, request| async move { control::objects(link).open_object(request).await };
             let reply = control.command_over(shard.0, "OpenObject", Duplicate::Harmless, make, deadline, send).await?;
             control.record_reply(shard.0, reply.applied_ms, None);
-            reply.outcome.map(|outcome| (outcome, reply.unchecked)).ok_or_else(|| untrusted("the reply has no outcome"))
+            Ok(reply)
         };
         self.shards.routed(&self.key, call).await
     }

@@ -187,12 +187,18 @@ impl ObjectsService {
     }
 }
 
+/// Refuses what needs state version 9 while the cluster can still roll back.
+pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), Refusal> {
+    if shard.hosted.read(Shard::is_cold_enabled) {
+        return Ok(());
+    }
+    let expected = format_args!("9 to {purpose} (raft-admin finish-upgrade)");
+    Err(Refusal::malformed("state version", expected, "an older one"))
+}
+
 /// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.
 fn admit_found(shard: &HostedShard, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
-    if !shard.hosted.read(Shard::is_cold_enabled) {
-        let expected = "9 to delete an object that only the origin has (raft-admin finish-upgrade)";
-        return Err(Refusal::malformed("state version", expected, "an older one"));
-    }
+    check_version_9(shard, "delete an object that only the origin has")?;
     let version = found.version.map(Version::try_from).transpose()?.unwrap_or_else(|| foreign_version(&found.etag));
     // Judged by the version, so that a writer cannot pass a foreign one as Quarry's.
     if version.clock.0 == 0 {

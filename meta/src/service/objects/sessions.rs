@@ -1,6 +1,10 @@
 //! `OpenObject`, `RenewObject`, `AbortObject` and `PublishObject`: the session of one put.
 
-use super::{ObjectsService, records::info, refused};
+use super::{
+    ObjectsService,
+    records::{check_version_9, info},
+    refused,
+};
 use crate::{
     datanodes::holders::reply_deadline,
     groups::proposer::AppliedCommand,
@@ -13,7 +17,7 @@ use crate::{
 };
 use quarry_meta_state::{
     Shard,
-    shard::objects::{ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms},
+    shard::objects::{ExtraTerms, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms},
 };
 use quarry_proto::{
     convert::required,
@@ -24,7 +28,7 @@ use quarry_proto::{
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
-    object::{CONTENT_TYPE_BYTES_MAX, ObjectPolicy, SESSION_TTL, UploadMode, is_content_type},
+    object::{CONTENT_TYPE_BYTES_MAX, Metadata, ObjectPolicy, SESSION_TTL, UploadMode, is_content_type},
     units::millis,
     version::Version,
 };
@@ -57,24 +61,39 @@ impl ObjectsService {
         check_version(object.version.clock, self.config.wall.now_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
         let needs_check = request.needs_check;
+        let extra = extra_terms(&request)?;
+        let is_plain = extra == ExtraTerms::default();
+        if !is_plain {
+            check_version_9(shard, "put an object with these options")?;
+        }
         let mut terms = object_terms(request, &policy)?;
         let unchecked = match self.check_key(shard, &object, terms.upload, needs_check, deadline).await? {
             KeyCheck::Passed => false,
             KeyCheck::Unanswered => true,
             KeyCheck::Reply(outcome) => {
                 let applied_ms = shard.hosted.read(Shard::log_time).0;
-                return Ok(v1::OpenObjectReply { outcome: Some(*outcome), applied_ms, unchecked: false });
+                return Ok(v1::OpenObjectReply {
+                    outcome: Some(*outcome),
+                    applied_ms,
+                    unchecked: false,
+                    knows_options: true,
+                });
             }
         };
         // The outage or a conflict may outlast any hold, and the journals have the only copy until the upload.
         terms.hold = terms.hold.filter(|_| !unchecked);
-        let done = shard.propose_object(ObjectCommand::Open { request: request_id, object, terms }, deadline).await?;
+        let command = if is_plain {
+            ObjectCommand::Open { request: request_id, object, terms }
+        } else {
+            ObjectCommand::OpenWith { request: request_id, object, terms, extra }
+        };
+        let done = shard.propose_object(command, deadline).await?;
         let (outcome, unchecked) = match done.outcome {
             Ok(_) => (Opened::TtlMs(millis(SESSION_TTL)), unchecked),
             Err(ObjectRefusal::Exists(record)) => (Opened::Exists(info(shard, &record, done.at)), false),
             Err(refusal) => return Err(refused(refusal, done.at)),
         };
-        Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0, unchecked })
+        Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0, unchecked, knows_options: true })
     }
 
     /// Checks the key in the shard and then in the origin.
@@ -239,4 +258,11 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
     }
     let hold = objects::hold(request.hold_ms)?.or(policy.hold);
     Ok(ObjectTerms { upload, hold, copies: copies(request.copies)?, content_type })
+}
+
+/// Validates the options of a put that need state version 9.
+fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
+    let metadata =
+        Metadata::new(&request.metadata).map_err(|error| Refusal::malformed("metadata", "valid pairs", error))?;
+    Ok(ExtraTerms { metadata })
 }

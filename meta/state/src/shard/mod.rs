@@ -236,7 +236,7 @@ pub struct Shard {
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
-    type Cold = (Durable, Objects, Cold, History, Purges);
+    type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -247,11 +247,13 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold, &self.history, &self.purges))
+        self.is_cold_enabled().then(|| {
+            (&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras())
+        })
     }
 
-    fn cold_extended(self, (durable, objects, cold, history, purges): Self::Cold) -> Self {
-        Self { durable, objects, cold, history, purges, ..self }
+    fn cold_extended(self, (durable, objects, cold, history, purges, extras): Self::Cold) -> Self {
+        Self { durable, objects: objects.with_extras(extras), cold, history, purges, ..self }
     }
 }
 

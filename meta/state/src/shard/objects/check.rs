@@ -1,6 +1,6 @@
 //! Invariant checks for objects.
 
-use super::{ObjectRecord, Objects, sessions::Sessions, table::Table};
+use super::{ObjectRecord, Objects, StoredExtras, sessions::Sessions, table::Table};
 use crate::{Invariant, Violation, shard::Shard};
 use quarry_wire::object::{Layout, UploadState};
 
@@ -9,6 +9,8 @@ impl Shard {
         let objects = &self.objects;
         let is_versioned = if objects.enabled { self.durable.enabled } else { *objects == Objects::default() };
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has objects".to_owned())?;
+        let is_versioned = self.is_cold_enabled() || objects.stored_extras() == StoredExtras::default();
+        Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has extras".to_owned())?;
         let is_indexed = Table::from(Vec::from(objects.table.clone())) == objects.table
             && Sessions::from(Vec::from(objects.sessions.clone())) == objects.sessions
             && self.durable.catalog.unuploaded.puts().eq(&objects.unuploaded_puts());

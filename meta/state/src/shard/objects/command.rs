@@ -1,6 +1,6 @@
 //! The commands about objects and their outcomes.
 
-use super::{LeaseId, ObjectRecord, OriginRequest};
+use super::{ExtraTerms, LeaseId, ObjectRecord, OriginRequest};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::{
@@ -143,6 +143,17 @@ pub enum ObjectCommand {
         request: RequestId,
         /// The origin's object, with the version from its metadata or else from [`super::foreign_version`].
         object: ObjectId,
+    },
+    /// Like `Open`, with further options. This is a command of state version 9, and raises the shard to it.
+    OpenWith {
+        /// As in `Open`.
+        request: RequestId,
+        /// The object to be written.
+        object: ObjectId,
+        /// As in `Open`.
+        terms: ObjectTerms,
+        /// The further options.
+        extra: ExtraTerms,
     },
 }
 

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `sessions` | opening and publishing, and which pages may be committed |
 //! | `record`, `table` | manifests and tombstones, with their indexes |
+//! | `extras` | the fields that state version 9 adds to sessions and records |
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `tombstones` | deletes |
 //! | `purge` | dropping objects without a delete in the origin |
@@ -19,6 +20,7 @@
 
 mod check;
 mod command;
+mod extras;
 mod judge;
 mod leases;
 mod purge;
@@ -34,6 +36,8 @@ pub use command::{
     DETAIL_BYTES_MAX, Detail, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
     UploadEnd,
 };
+pub(super) use extras::StoredExtras;
+pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
 pub use read::{ObjectCount, ObjectTotals};
@@ -89,7 +93,9 @@ impl Shard {
         let done = |()| ObjectOutcome::Done;
         let result = match command {
             ObjectCommand::Enable { namespace } => self.enable_objects(namespace).map(done),
-            ObjectCommand::Open { request, object, terms } => self.open_session(request, object, terms),
+            ObjectCommand::Open { request, object, terms } => {
+                self.open_session(request, object, terms, ExtraTerms::default())
+            }
             ObjectCommand::Renew(object) => self.renew_session(&object).map(done),
             ObjectCommand::Abort(object) => {
                 self.end_session(&object);
@@ -128,6 +134,10 @@ impl Shard {
             ObjectCommand::DeleteFound { request, object } => {
                 self.cold.since.get_or_insert(self.now);
                 self.delete_objects(request, object.namespace, &[object.key], Some(object.version))
+            }
+            ObjectCommand::OpenWith { request, object, terms, extra } => {
+                self.cold.since.get_or_insert(self.now);
+                self.open_session(request, object, terms, extra)
             }
         };
         // The command may have ended the upload that a hold was waiting for.

@@ -1,6 +1,6 @@
 //! A shard's record of a published object, kept until its tombstone ends.
 
-use super::{Detail, Leases, ObjectId};
+use super::{Detail, Extras, Leases, ObjectId};
 use quarry_wire::{
     object::{Layout, UploadState},
     units::LogTime,
@@ -30,6 +30,9 @@ pub struct ObjectRecord {
     /// Whether the origin may hold the object, so that a delete must leave a tombstone.
     pub(super) exposed: bool,
     pub(super) leases: Leases,
+    /// Snapshots store this field separately, and only from version 9.
+    #[serde(skip)]
+    pub extras: Extras,
 }
 
 /// A published object.

@@ -1,7 +1,7 @@
 //! Objects across a restore or recovery. The cluster may have gone on after the backup: it may have uploaded any
 //! object and taken leases that the restored shard lacks.
 
-use super::{ObjectId, ObjectRecord, sessions::Session};
+use super::{ExtraTerms, Extras, ObjectId, ObjectRecord, sessions::Session};
 use crate::shard::Shard;
 use quarry_wire::{object::UploadState, units::LogTime};
 use std::sync::Arc;
@@ -36,7 +36,11 @@ impl Shard {
         // The sessions own their pages until the new generation ends both.
         for mut session in Vec::<Session>::from(self.objects.sessions.clone()) {
             session.end = shift(session.end);
-            new[home(&session.id)].objects.sessions.insert(session);
+            let to = &mut new[home(&session.id)];
+            if session.extra != ExtraTerms::default() {
+                to.cold.since.get_or_insert(now);
+            }
+            to.objects.sessions.insert(session);
         }
         for record in self.objects.table.records().values() {
             let mut record = ObjectRecord::clone(record);
@@ -45,6 +49,9 @@ impl Shard {
                 manifest.hold_end = manifest.hold_end.map(shift);
             }
             let to = &mut new[home(&record.id)];
+            if record.extras != Extras::default() {
+                to.cold.since.get_or_insert(now);
+            }
             if self.is_released(&record.id) {
                 to.cold.since.get_or_insert(now);
                 to.purges.released.insert((record.id.namespace, record.id.key.clone().into()), ());

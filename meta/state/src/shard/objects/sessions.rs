@@ -3,7 +3,8 @@
 //! A key can have several sessions, so a dead writer never blocks its successor. The first to publish wins.
 
 use super::{
-    Detail, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult, ObjectTerms,
+    Detail, ExtraTerms, Extras, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
+    ObjectTerms,
 };
 use crate::{
     ordered::{Map, Set},
@@ -28,6 +29,9 @@ pub(super) struct Session {
     pub(super) id: ObjectId,
     pub(super) terms: ObjectTerms,
     pub(super) end: LogTime,
+    /// Snapshots store this field separately, and only from version 9.
+    #[serde(skip)]
+    pub(super) extra: ExtraTerms,
 }
 
 impl Session {
@@ -91,7 +95,13 @@ impl From<Sessions> for Vec<Session> {
 }
 
 impl Shard {
-    pub(super) fn open_session(&mut self, request: RequestId, id: ObjectId, terms: ObjectTerms) -> ObjectResult {
+    pub(super) fn open_session(
+        &mut self,
+        request: RequestId,
+        id: ObjectId,
+        terms: ObjectTerms,
+        extra: ExtraTerms,
+    ) -> ObjectResult {
         match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(ObjectOutcome::Done) => return Ok(ObjectOutcome::Done),
             Some(_) => return Err(RequestRefusal::Taken.into()),
@@ -107,7 +117,7 @@ impl Shard {
         if is_taken || self.objects.table.owner_of(&put).is_some() {
             return Err(ObjectRefusal::VersionTaken);
         }
-        let session = Session { id, terms, end: self.now.after(SESSION_TTL) };
+        let session = Session { id, terms, end: self.now.after(SESSION_TTL), extra };
         self.durable.catalog.set_unuploaded(put, session.awaits_upload());
         self.objects.sessions.insert(session);
         self.objects.requests.record(request, ObjectOutcome::Done);
@@ -175,6 +185,7 @@ impl Shard {
             return Err(ObjectRefusal::Closing);
         }
         let manifest = self.manifest_of(session, length, checksum)?;
+        let extras = Extras { metadata: session.extra.metadata.clone() };
         self.objects.sessions.remove(id);
         Ok(self.store(ObjectRecord {
             id: id.clone(),
@@ -187,6 +198,7 @@ impl Shard {
             upload_id: String::new(),
             exposed: false,
             leases: Leases::default(),
+            extras,
         }))
     }
 

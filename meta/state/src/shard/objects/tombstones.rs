@@ -1,12 +1,16 @@
 //! Deletes. If the origin may hold the object, a tombstone keeps its key until the leader has shown that the origin
 //! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
 
-use super::{Detail, Leases, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
+use super::{Detail, Extras, Leases, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::Shard,
 };
-use quarry_wire::{ids::NamespaceId, object::ObjectKey, version::Version};
+use quarry_wire::{
+    ids::NamespaceId,
+    object::{Metadata, ObjectKey},
+    version::Version,
+};
 use std::time::Duration;
 
 /// The bytes that a tombstone counts against its namespace's quota.
@@ -49,6 +53,7 @@ impl Shard {
         }
         if record.manifest.take().is_some() {
             record.restart(self.now);
+            record.extras.metadata = Metadata::default();
         }
         // A repeated delete ends the backoff, as a persist does for an upload.
         if record.due_at.is_none_or(|due_at| due_at > self.now) {
@@ -71,6 +76,7 @@ impl Shard {
             upload_id: String::new(),
             exposed: true,
             leases: Leases::default(),
+            extras: Extras::default(),
         };
         self.store(record).id.version
     }

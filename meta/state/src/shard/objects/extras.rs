@@ -1,0 +1,53 @@
+//! What state version 9 adds to sessions and records. Their own layouts are frozen, so snapshots store these apart.
+
+use super::{ObjectId, ObjectRecord, Objects, sessions::Session};
+use quarry_wire::object::Metadata;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The options of a put beyond its [`super::ObjectTerms`]. The leader validates their ranges.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ExtraTerms {
+    /// The user's pairs.
+    pub metadata: Metadata,
+}
+
+/// The further fields of an [`ObjectRecord`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Extras {
+    /// The user's pairs. A tombstone has none.
+    pub metadata: Metadata,
+}
+
+/// The extras that differ from their defaults.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredExtras {
+    sessions: Vec<(ObjectId, ExtraTerms)>,
+    records: Vec<(ObjectId, Extras)>,
+}
+
+impl Objects {
+    pub(in crate::shard) fn stored_extras(&self) -> StoredExtras {
+        let sessions = self.sessions.by_put().values().filter(|it| it.extra != ExtraTerms::default());
+        let records = self.table.records().values().filter(|it| it.extras != Extras::default());
+        StoredExtras {
+            sessions: sessions.map(|it| (it.id.clone(), it.extra.clone())).collect(),
+            records: records.map(|it| (it.id.clone(), it.extras.clone())).collect(),
+        }
+    }
+
+    pub(in crate::shard) fn with_extras(mut self, stored: StoredExtras) -> Self {
+        for (id, extra) in stored.sessions {
+            if let Some(session) = self.sessions.get(&id).cloned() {
+                self.sessions.insert(Session { extra, ..session });
+            }
+        }
+        for (id, extras) in stored.records {
+            if let Some(record) = self.table.remove(&id) {
+                self.table.insert(Arc::new(ObjectRecord { extras, ..Arc::unwrap_or_clone(record) }));
+            }
+        }
+        self
+    }
+}
