@@ -1,0 +1,141 @@
+"""One path of the file system: its namespace, its key, and the errors and details that fsspec expects of it."""
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Literal, Self, TypeAlias
+
+from .. import _objects
+from .._calls import Blocking, Steps, step
+from .._link import Link
+from .._object_options import Terms
+from .._object_stat import ObjectStat
+from .._objects import AsyncObjects
+from .._reader import Opened
+from .._settings import Settings
+from ..errors import AlreadyExistsError, NamespaceNotFoundError, ObjectNotFoundError, RefusedError
+
+Details: TypeAlias = dict[str, Any]
+
+# Libraries create a file system per URL and set of options. Those of one cluster share a connection.
+_links: dict[Settings, Link] = {}
+_namespaces: dict[tuple[Settings, str], AsyncObjects] = {}
+
+
+def namespace_names(settings: Settings) -> Steps[list[str]]:
+    client = yield Blocking(_links.setdefault(settings, Link(settings)).client)
+    return (yield from step(client.namespaces(None)))
+
+
+def folder_details(path: str) -> Details:
+    return {"name": path, "type": "directory", "size": 0}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A path, which may name an object, a folder or nothing. The key of a namespace's own folder is empty."""
+
+    settings: Settings
+    objects: AsyncObjects
+    key: str
+    cluster_only: bool
+
+    @classmethod
+    def at(cls, settings: Settings, path: str, cluster_only: bool) -> Steps[Self]:
+        name, _, key = path.partition("/")
+        if (objects := _namespaces.get((settings, name))) is None:
+            link = _links.setdefault(settings, Link(settings))
+            client = yield Blocking(link.client)
+            with _translated(settings, path):
+                objects = _namespaces[settings, name] = AsyncObjects(
+                    (yield from step(client.objects(name, None))), link
+                )
+        return cls(settings, objects, key, cluster_only)
+
+    @property
+    def path(self) -> str:
+        return f"{self.objects.name}/{self.key}".rstrip("/")
+
+    @property
+    def name(self) -> str:
+        return self.key.rpartition("/")[2]
+
+    @property
+    def prefix(self) -> str:
+        """The start of the keys below this path."""
+        return self.key and f"{self.key}/"
+
+    @property
+    def parent(self) -> Self:
+        return replace(self, key=self.key.rpartition("/")[0])
+
+    def sibling(self, name: str) -> Self:
+        return replace(self, key=self.parent.prefix + name)
+
+    @contextmanager
+    def errors(self) -> Iterator[None]:
+        """Raises `OSError`s where callers of a file system expect them. An outage never looks like a missing file."""
+        with _translated(self.settings, self.path):
+            yield
+
+    def missing(self) -> FileNotFoundError:
+        return FileNotFoundError(errno.ENOENT, "no such object", self.path)
+
+    def details(self, stat: ObjectStat) -> Details:
+        return {
+            "name": f"{self.objects.name}/{stat.key}",
+            "type": "file",
+            "size": stat.size,
+            "mtime": stat.modified.timestamp() if stat.modified else None,
+            "version": stat.version or stat.etag,
+            "state": stat.state,
+            "content_type": stat.content_type,
+        }
+
+    def stat(self) -> Steps[ObjectStat | None]:
+        if not self.key:
+            return None
+        with self.errors():
+            native = self.objects._native.with_options(Terms(cluster_only=self.cluster_only))
+            fields = yield from step(native.stat(self.key))
+        return ObjectStat(**fields) if fields else None
+
+    def is_folder(self) -> Steps[bool]:
+        """Folders are not stored: one exists while it has a key."""
+        after: str | None = None
+        with self.errors():
+            native = self.objects._native.with_options(Terms(cluster_only=self.cluster_only))
+            while True:
+                entries, folders, _, after = yield from step(native.list_folder(self.prefix, after))
+                if entries or folders or after is None:
+                    return bool(entries or folders or not self.key)
+
+    def open(self) -> Steps[Opened]:
+        if not self.key:
+            raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", self.path)
+        with self.errors():
+            return (yield from self.objects._open(self.key, None))
+
+    def delete(self) -> Steps[Literal["done", "pending"] | None]:
+        """Deletes what `stat` finds, and so also an object that only the origin has."""
+        if not self.key:
+            return None
+        with self.errors():
+            return (yield from _objects.delete(self.objects, self.key, include_origin_only=not self.cluster_only))
+
+
+@contextmanager
+def _translated(settings: Settings, path: str) -> Iterator[None]:
+    try:
+        yield
+    except NamespaceNotFoundError as error:
+        # The name may return as another namespace.
+        _namespaces.pop((settings, path.partition("/")[0]), None)
+        raise FileNotFoundError(errno.ENOENT, error.args[0], path) from error
+    except ObjectNotFoundError as error:
+        raise FileNotFoundError(errno.ENOENT, error.args[0], path) from error
+    except AlreadyExistsError as error:
+        raise FileExistsError(errno.EEXIST, error.args[0], path) from error
+    except RefusedError as error:
+        raise PermissionError(errno.EACCES, error.args[0], path) from error

@@ -1,0 +1,502 @@
+"""The operations of the file system."""
+
+import asyncio
+import errno
+import os
+import uuid
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from glob import has_magic
+from typing import Any, TypeAlias, TypeVar, cast
+
+from fsspec import AbstractFileSystem
+from fsspec.asyn import AsyncFileSystem, get_loop, sync
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.core import get_compression
+
+from .. import _objects
+from .._calls import Steps, complete, complete_async
+from .._object_options import PutOptions
+from .._settings import Location, Options, Settings, resolve
+from ..errors import ConflictError, InvalidArgumentError
+from . import _checkpoints, _ranges, _writing
+from ._entry import Details, Entry, folder_details, namespace_names
+from ._reading import ReadFile
+from ._writing import CompressedFile, Draft, WriteFile
+
+T = TypeVar("T")
+Pair: TypeAlias = tuple[str, str]
+Bounds: TypeAlias = tuple[int | None, int | None]
+
+_PUT_OPTIONS = ("copies", "upload", "hold", "wait_for_origin", "content_type", "metadata")
+
+
+class QuarryFileSystem(AsyncFileSystem):
+    """Namespaces of objects as folders. Threads may share it, and it survives pickling and forks.
+
+    Options:
+        cluster, credentials, timeout, window_bytes, provider, fabric_bind: as in `connect`.
+        copies, upload, hold, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
+            `copy` also take them.
+        cluster_only: ignores the objects that only the origin has, so that listings and saves work while it is down.
+        batch_size: the transfers that one call runs at once; 16.
+    """
+
+    protocol = "quarry"
+    _loop: asyncio.AbstractEventLoop | None
+    _pid: int
+
+    def __init__(
+        self, cluster: Location | None = None, *, cluster_only: bool = False, batch_size: int = 16, **options: Any
+    ) -> None:
+        self._cluster, self._cluster_only = cluster, cluster_only
+        self._connection = cast(
+            Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
+        )
+        self._defaults = {name: options.pop(name) for name in _PUT_OPTIONS if name in options}
+        if unknown := options.keys() - {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time"}:
+            raise TypeError(f"unknown options of the quarry file system: {', '.join(sorted(unknown))}")
+        if batch_size < 1:
+            raise InvalidArgumentError(f"batch_size must be at least 1, found {batch_size}")
+        super().__init__(batch_size=batch_size, **options)
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop of the blocking methods. A forked child has its own."""
+        if self._loop is None or self._pid != os.getpid():
+            self._loop, self._pid = get_loop(), os.getpid()
+        return self._loop
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        stripped = super()._strip_protocol(path)
+        return stripped.lstrip("/") if isinstance(stripped, str) else stripped
+
+    @property
+    def _settings(self) -> Settings:
+        # fsspec caches instances by their arguments, so an instance must not remember the environment.
+        return resolve(self._cluster, **self._connection)
+
+    def _locate(self, path: str) -> Steps[Entry]:
+        return Entry.at(self._settings, self._strip_protocol(path), self._cluster_only)
+
+    async def _entry(self, path: str) -> Entry:
+        return await complete_async(self._locate(path))
+
+    def _put_options(self, given: dict[str, Any], is_exclusive: bool) -> PutOptions:
+        options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
+        return cast(PutOptions, options | {"if_absent": True} if is_exclusive else options)
+
+    async def _each(self, action: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
+        """Runs `batch_size` actions at once. The first error cancels the others."""
+        queue = iter(items)
+
+        async def work() -> None:
+            for item in queue:
+                await action(item)
+
+        workers = [asyncio.ensure_future(work()) for _ in range(self.batch_size)]
+        try:
+            await asyncio.gather(*workers)
+        except BaseException:
+            for worker in workers:
+                worker.cancel()
+            await asyncio.wait(workers)
+            raise
+
+    # Names
+
+    async def _info(self, path: str, **_: Any) -> Details:
+        if not self._strip_protocol(path):
+            return folder_details("")
+        entry = await self._entry(path)
+        if stat := await complete_async(entry.stat()):
+            return entry.details(stat)
+        if await complete_async(entry.is_folder()):
+            return folder_details(entry.path)
+        raise entry.missing()
+
+    # The base class returns False for any error. A trainer would then delete a complete checkpoint as abandoned.
+    async def _isfile(self, path: str) -> bool:
+        with suppress(FileNotFoundError):
+            return "/" in self._strip_protocol(path) and bool(await complete_async((await self._entry(path)).stat()))
+        return False
+
+    async def _isdir(self, path: str) -> bool:
+        with suppress(FileNotFoundError):
+            return not self._strip_protocol(path) or await complete_async((await self._entry(path)).is_folder())
+        return False
+
+    async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+        if self._strip_protocol(path):
+            entry = await self._entry(path)
+            with entry.errors():
+                folders, stats = await entry.objects.list_folder(entry.prefix, cluster_only=entry.cluster_only)
+            found = [folder_details(f"{entry.objects.name}/{folder.rstrip('/')}") for folder in folders]
+            found += map(entry.details, stats)
+            if entry.key and not found:
+                found = [await self._info(path)]
+        else:
+            found = []
+            for name in await complete_async(namespace_names(self._settings)):
+                # Namespaces of values are no folders.
+                with suppress(InvalidArgumentError, FileNotFoundError):
+                    found.append(folder_details((await self._entry(name)).path))
+        found.sort(key=lambda details: details["name"])
+        return found if detail else [details["name"] for details in found]
+
+    async def _find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **_: Any
+    ) -> Any:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        path = self._strip_protocol(path)
+        found: dict[str, Details] = {}
+        with suppress(FileNotFoundError):
+            if maxdepth is None and path:
+                found = await self._scan(await self._entry(path))
+            else:
+                found = await self._descend(path, maxdepth)
+        if found and path:
+            found.setdefault(path, folder_details(path))
+        names = sorted(name for name, details in found.items() if withdirs or details["type"] == "file")
+        return {name: found[name] for name in names} if detail else names
+
+    async def _scan(self, entry: Entry) -> dict[str, Details]:
+        """Finds all depths by one listing."""
+        found: dict[str, Details] = {}
+        with entry.errors():
+            async for stat in entry.objects.scan(entry.prefix, cluster_only=entry.cluster_only):
+                details = entry.details(stat)
+                folder = details["name"]
+                found[folder] = details
+                while (folder := folder.rpartition("/")[0]) != entry.path and folder not in found:
+                    found[folder] = folder_details(folder)
+        if not found and (own := await complete_async(entry.stat())):
+            found[entry.path] = entry.details(own)
+        return found if found or entry.key else {entry.path: folder_details(entry.path)}
+
+    async def _descend(self, path: str, depth: int | None) -> dict[str, Details]:
+        """Lists folder by folder, which skips the keys below `depth`."""
+        found = {details["name"]: details for details in await self._ls(path)}
+
+        async def enter(folder: str) -> None:
+            found.update(await self._find(folder, depth and depth - 1, withdirs=True, detail=True))
+
+        if depth != 1:
+            await self._each(enter, [name for name, details in found.items() if details["type"] == "directory"])
+        return found
+
+    async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        """Checks that the namespace exists. Folders are not stored."""
+        await self._makedirs(path)
+
+    async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
+        if self._strip_protocol(path):
+            await self._entry(path)
+
+    def modified(self, path: str) -> datetime:
+        if (seconds := self.info(path).get("mtime")) is None:
+            raise OSError(errno.ENODATA, "the path has no time", path)
+        return datetime.fromtimestamp(seconds, UTC)
+
+    created = modified
+
+    def ukey(self, path: str) -> str:
+        """Names the content. Unlike `info`, it stays the same through the upload."""
+        details = self.info(path)
+        return str(details.get("version") or details)
+
+    # Reads
+
+    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+        return (await self._read(path, [(start, end)], asyncio.Semaphore()))[0]
+
+    async def _cat_ranges(
+        self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any
+    ) -> list[bytes | Exception]:
+        """Opens each object once, so that its ranges are of one version, and merges nearby ones."""
+        if not isinstance(paths, list):
+            raise TypeError("paths must be a list")
+        starts, ends = (it if isinstance(it, Iterable) else [it] * len(paths) for it in (starts, ends))
+        by_path: dict[str, dict[int, Bounds]] = {}
+        for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
+            by_path.setdefault(path, {})[index] = start, end
+        results: dict[int, bytes | Exception] = {}
+        slots = asyncio.Semaphore(self.batch_size)
+
+        async def read(path: str) -> None:
+            wanted = by_path[path]
+            try:
+                results.update(zip(wanted, await self._read(path, [*wanted.values()], slots), strict=True))
+            except Exception as error:
+                if on_error != "return":
+                    raise
+                results.update(dict.fromkeys(wanted, error))
+
+        await self._each(read, by_path)
+        return [results[index] for index in range(len(paths))]
+
+    async def _read(self, path: str, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
+        """Starts over once if the object changes meanwhile."""
+        entry = await self._entry(path)
+        with suppress(ConflictError):
+            return await self._read_once(entry, bounds, slots)
+        return await self._read_once(entry, bounds, slots)
+
+    async def _read_once(self, entry: Entry, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
+        opened = await complete_async(entry.open())
+        spans = [range(opened.stat.size)[start:end] for start, end in bounds]
+        results = [b""] * len(spans)
+
+        async def fetch(read: _ranges.Read) -> None:
+            async with slots:
+                data = await complete_async(opened.read(read.span))
+            for index in read.serves:
+                results[index] = data[spans[index].start - read.span.start : spans[index].stop - read.span.start]
+
+        reads = _ranges.plan(spans)
+        with entry.errors():
+            await (fetch(reads[0]) if len(reads) == 1 else self._each(fetch, reads))
+        return results
+
+    async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **_: Any) -> None:
+        """A failed download leaves the local file as it was."""
+        entry = await self._entry(rpath)
+        try:
+            opened = await complete_async(entry.open())
+        except (FileNotFoundError, IsADirectoryError):
+            if not await complete_async(entry.is_folder()):
+                raise
+            os.makedirs(lpath, exist_ok=True)
+            return
+        callback.set_size(opened.stat.size)
+
+        async def download(file: Any) -> None:
+            for span in opened.chunks(range(opened.stat.size)):
+                with entry.errors():
+                    data = await complete_async(opened.read(span))
+                await asyncio.to_thread(file.write, data)
+                callback.relative_update(len(data))
+
+        if hasattr(lpath, "write"):
+            return await download(lpath)
+        if os.path.exists(lpath) and not os.path.isfile(lpath):
+            with open(lpath, "wb") as device:
+                return await download(device)
+        target = os.path.realpath(lpath)
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        partial = os.path.join(os.path.dirname(target), f".quarry-{uuid.uuid4().hex}")
+        try:
+            with open(partial, "xb") as file:
+                await download(file)
+            os.replace(partial, target)
+        finally:
+            with suppress(FileNotFoundError):
+                os.unlink(partial)
+
+    # Files
+
+    def _open(
+        self, path: str, mode: str = "rb", block_size: int | None = None, autocommit: bool = True, **options: Any
+    ) -> ReadFile | WriteFile:
+        if mode not in ("rb", "wb", "xb"):
+            raise NotImplementedError(f"an object is read or written whole: mode {mode!r} is not supported")
+        entry = complete(self._locate(path))
+        if mode == "rb":
+            return ReadFile(self, entry, block_size, options)
+        return WriteFile(self, entry, self._put_options(options, mode == "xb"), autocommit)
+
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        if mode not in ("wb", "xb") or not (compression := get_compression(os.fspath(path), compression)):
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        file = super().open(path, mode, **options)
+        return CompressedFile(compr[compression](file, mode="w"), file)
+
+    # Writes
+
+    async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
+        if self._intrans:
+            await asyncio.to_thread(AbstractFileSystem.pipe_file, self, path, value, mode, **options)
+        else:
+            entry = await self._entry(path)
+            await complete_async(_writing.put(entry, value, self._put_options(options, mode == "create")))
+
+    async def _put_file(
+        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **options: Any
+    ) -> None:
+        if os.path.isdir(lpath):
+            return
+        if self._intrans or _checkpoints.is_marker(os.fspath(rpath)):
+            await asyncio.to_thread(AbstractFileSystem.put_file, self, lpath, rpath, callback, mode, **options)
+            return
+        callback.set_size(os.path.getsize(lpath))
+        entry = await self._entry(rpath)
+        prepared = await complete_async(_writing.prepare(entry, self._put_options(options, mode == "create")))
+        with entry.errors():
+            stat = await complete_async(_objects.host_write(entry.objects, entry.key, lpath, **prepared))
+        callback.relative_update(stat.size)
+
+    async def _put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        planner = _Planner(self)
+        await AsyncFileSystem._put(planner, lpath, rpath, recursive, maxdepth=maxdepth)
+        callback.set_size(len(planner.pairs))
+
+        async def upload(pair: Pair) -> None:
+            with callback.branched(*pair) as child:
+                await self._put_file(*pair, callback=child, **options)
+            callback.relative_update(1)
+
+        await self._markers_last(upload, planner.pairs)
+
+    async def _cp_file(self, path1: str, path2: str, **options: Any) -> bool:
+        """Reads and puts, also during a transaction. Returns False for a folder."""
+        source, target = await self._entry(path1), await self._entry(path2)
+        try:
+            opened = await complete_async(source.open())
+        except (FileNotFoundError, IsADirectoryError):
+            if await complete_async(source.is_folder()):
+                return False
+            raise
+        kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
+        draft = await complete_async(Draft.begin(target, self._put_options(kept | options, False)))
+        try:
+            for span in opened.chunks(range(opened.stat.size)):
+                await complete_async(draft.write(await complete_async(opened.read(span))))
+            await complete_async(draft.publish())
+        finally:
+            draft.abort()
+        return True
+
+    async def _copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        on_error: str | None = None,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        skips_missing = on_error == "ignore" or (on_error is None and recursive)
+
+        async def copy(pair: Pair) -> None:
+            try:
+                await self._cp_file(*pair, **options)
+            except FileNotFoundError as error:
+                # Only a source that has vanished is skipped, not a target's missing namespace or shard.
+                if not skips_missing or error.filename != pair[0]:
+                    raise
+
+        await self._markers_last(copy, await self._pairs(path1, path2, recursive, maxdepth))
+
+    async def _mv(
+        self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> None:
+        """Copies, and then deletes exactly what it has copied."""
+        if self._strip_protocol(path1) == self._strip_protocol(path2):
+            return
+        pairs = await self._pairs(path1, path2, recursive, maxdepth)
+        if not pairs:
+            raise IsADirectoryError(errno.EISDIR, "moving a folder needs recursive=True", path1)
+        copied: list[str] = []
+
+        async def copy(pair: Pair) -> None:
+            if await self._cp_file(*pair, **options):
+                copied.append(pair[0])
+
+        await self._markers_last(copy, pairs)
+        await self._delete(copied)
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
+        sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
+
+    async def _mv_file(self, path1: str, path2: str) -> None:
+        await self._mv([path1], [path2])
+
+    async def _pairs(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> list[Pair]:
+        planner = _Planner(self)
+        await AsyncFileSystem._copy(planner, path1, self._strip_target(path2), recursive, maxdepth=maxdepth)
+        pairs = [(self._strip_protocol(source), self._strip_protocol(target)) for source, target in planner.pairs]
+        if both := {source for source, _ in pairs} & {target for _, target in pairs}:
+            raise OSError(errno.EINVAL, "a path is both a source and a target", min(both))
+        return pairs
+
+    def _strip_target(self, path: Any) -> Any:
+        """Keeps the trailing slash, which names a folder."""
+        return self._strip_protocol(path) + "/" * path.endswith("/") if isinstance(path, str) else path
+
+    async def _markers_last(self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair]) -> None:
+        await self._each(transfer, [pair for pair in pairs if not _checkpoints.is_marker(pair[1])])
+        await self._each(transfer, [pair for pair in pairs if _checkpoints.is_marker(pair[1])])
+
+    # Deletes
+
+    async def _rm_file(self, path: str, **_: Any) -> None:
+        await self._remove([self._strip_protocol(path)])
+
+    async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        """Deletes in the cluster and in the origin. A namespace itself stays."""
+        given = self._strip_protocol([path] if isinstance(path, str | os.PathLike) else [*path])
+        if "" in given:
+            raise PermissionError(errno.EPERM, "rm needs a namespace", "quarry://")
+        if not recursive and not any(map(has_magic, given)):
+            await self._remove(given)
+        elif given:
+            await self._delete(await self._expand_path(given, recursive=recursive, maxdepth=maxdepth))
+
+    async def _remove(self, paths: list[str]) -> None:
+        """Deletes objects that must exist."""
+        for path in await self._delete(paths):
+            if await self._isdir(path):
+                raise IsADirectoryError(errno.EISDIR, "removing a folder needs recursive=True", path)
+            raise FileNotFoundError(errno.ENOENT, "no such object", path)
+
+    async def _delete(self, paths: list[str]) -> list[str]:
+        """Deletes markers before their shards, and returns the paths that name no object."""
+        missing: list[str] = []
+
+        async def delete(path: str) -> None:
+            if not await complete_async((await self._entry(path)).delete()):
+                missing.append(path)
+
+        async def release(shard: str) -> None:
+            await complete_async(_checkpoints.release_shards(await self._entry(shard)))
+
+        await self._each(delete, filter(_checkpoints.is_marker, paths))
+        await self._each(release, {self._parent(path): path for path in paths if _checkpoints.is_shard(path)}.values())
+        await self._each(delete, [path for path in paths if not _checkpoints.is_marker(path)])
+        return missing
+
+
+class _Planner:
+    """Stands in for the file system in fsspec's `put` and `copy`, and records their transfers instead."""
+
+    def __init__(self, fs: QuarryFileSystem) -> None:
+        self._fs = fs
+        self.pairs: list[Pair] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fs, name)
+
+    async def _put_file(self, source: str, target: str, **_: Any) -> None:
+        self.pairs.append((source, target))
+
+    _cp_file = _put_file
