@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
 use quarry_wire::{
-    object::{Checksum, Layout, ObjectKey},
+    object::{Checksum, Layout, Metadata, ObjectKey},
     version::Version,
 };
 use std::{fmt, ops::Range};
@@ -79,6 +79,10 @@ pub struct Stored {
     pub content_type: String,
     /// The version and checksum in its metadata, if Quarry uploaded it.
     pub uploaded_as: Option<(Version, Checksum)>,
+    /// The user's pairs, as far as Quarry can pass them on.
+    pub metadata: Metadata,
+    /// When it was last changed, if the origin says so.
+    pub modified: Option<OriginTime>,
 }
 
 /// The condition of a delete, from [`Stored`].
@@ -123,6 +127,8 @@ pub struct Entry {
     pub etag: String,
     /// Its length in bytes.
     pub length: u64,
+    /// As in [`Stored::modified`].
+    pub modified: Option<OriginTime>,
 }
 
 /// A listed name that Quarry cannot read.
@@ -147,6 +153,8 @@ pub struct Upload {
     pub checksum: Checksum,
     /// Empty if it has none.
     pub content_type: String,
+    /// The user's pairs.
+    pub metadata: Metadata,
     /// The result of [`Origin::begin`].
     pub id: String,
 }

@@ -118,6 +118,7 @@ fn probe(key: &ObjectKey, bytes: &[u8]) -> Upload {
         layout: Layout::new(bytes.len() as u64).expect("the probe is small"),
         checksum: Checksum(crc_fast::crc32_iscsi(bytes)),
         content_type: "text/plain".to_owned(),
+        metadata: quarry_wire::object::Metadata::default(),
         id: String::new(),
     }
 }

@@ -29,6 +29,14 @@ impl OriginTime {
     pub(crate) fn of(time: SystemTime) -> Self {
         Self(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
     }
+
+    pub(crate) fn of_http_date(text: &str) -> Option<Self> {
+        httpdate::parse_http_date(text).ok().map(Self::of)
+    }
+
+    pub(crate) fn of_rfc_3339(text: &str) -> Option<Self> {
+        text.parse::<reqsign_core::time::Timestamp>().ok().map(|time| Self::of(time.as_system_time()))
+    }
 }
 
 pub(crate) fn too_late() -> OriginError {

@@ -1,6 +1,6 @@
 //! Sorts the names of a listing into keys and names that are left out, so that no object goes unmentioned.
 
-use crate::{Entry, LeftOut, Listing};
+use crate::{Entry, LeftOut, Listing, OriginTime};
 use quarry_wire::object::{ObjectKey, ObjectKeyError};
 
 /// The folder of Quarry's own files.
@@ -8,13 +8,24 @@ const OWN: &str = ".quarry/";
 
 pub(crate) type Listed = Result<Entry, LeftOut>;
 
+/// What a listing says about an object.
+pub(crate) struct Properties {
+    pub(crate) etag: String,
+    pub(crate) length: u64,
+    pub(crate) modified: Option<OriginTime>,
+}
+
 /// `None` for the stub of a folder, and for Quarry's own files.
-pub(crate) fn classify(name: &str, etag: String, length: u64) -> Option<Listed> {
+pub(crate) fn classify(name: &str, Properties { etag, length, modified }: Properties) -> Option<Listed> {
     let is_stub = length == 0 && (name.is_empty() || name.ends_with('/'));
     if is_stub || is_own(name) {
         return None;
     }
-    Some(ObjectKey::for_reading(name).map(|key| Entry { key, etag, length }).map_err(|error| invalid(name, error)))
+    Some(
+        ObjectKey::for_reading(name)
+            .map(|key| Entry { key, etag, length, modified })
+            .map_err(|error| invalid(name, error)),
+    )
 }
 
 pub(crate) fn is_own(name: &str) -> bool {

@@ -17,7 +17,9 @@ async fn objects_are_uploaded_read_and_deleted(rig: &Rig, backend: Backend) {
     let mirror = site.mirror().await;
     let cases = [("empty", 0), ("run 7/é+%41&<b>?#.bin", SMALL), ("two-parts", TWO_PARTS)];
     for (key, length) in cases {
-        let put = site.put_with(key, length, ObjectOptions::new().content_type("text/x-test; v=1")).await;
+        let metadata = quarry_client::Metadata::new([("Run-Id", "7"), ("mtime", "1.5")]).unwrap();
+        let options = ObjectOptions::new().content_type("text/x-test; v=1").metadata(metadata.clone());
+        let put = site.put_with(key, length, options).await;
         let checksum = Some(crc32c::crc32c(&content(key, length)));
         assert_eq!((put.length, put.checksum, put.copies), (length as u64, checksum, 2));
         site.assert_reads(key, length).await;
@@ -27,6 +29,8 @@ async fn objects_are_uploaded_read_and_deleted(rig: &Rig, backend: Backend) {
         let stored = mirror.stat(key).await.unwrap().unwrap();
         assert_eq!((stored.version, stored.checksum, stored.state), (put.version, checksum, None));
         assert_eq!((stored.content_type.as_deref(), stored.etag), (Some("text/x-test; v=1"), uploaded.etag));
+        assert_eq!((&uploaded.metadata, &stored.metadata), (&metadata, &metadata));
+        assert!(put.modified.is_some() && put.modified == uploaded.modified && stored.modified.is_some());
         assert!(mirror.get(key).await.unwrap().unwrap() == content(key, length));
         assert_fails!(site.objects.put(key, "again").await, ObjectError::Exists { version, .. } if version == put.version);
     }

@@ -1,5 +1,6 @@
 """The settings of a namespace of objects, and the options of its calls."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypedDict
@@ -43,6 +44,7 @@ class PutOptions(TypedDict, total=False):
     upload: Upload | None
     hold: Seconds | None
     content_type: str | None
+    metadata: Mapping[str, str] | None
     wait_for_origin: bool | Seconds | None
     timeout: float | None
 
@@ -70,12 +72,16 @@ class Terms:
     upload: Upload | None = None
     hold: Seconds | None = None
     content_type: str | None = None
+    metadata: Mapping[str, str] | None = None
     wait_for_origin: bool | Seconds | None = None
     timeout: float | None = None
     cluster_only: bool = False
     include_origin_only: bool = False
 
     def __post_init__(self) -> None:
+        self.metadata = dict(self.metadata or {})
+        if not all(isinstance(text, str) for pair in self.metadata.items() for text in pair):
+            raise TypeError("the names and values of metadata must be strings")
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
         self.hold, self.wait_for_origin = seconds(self.hold), seconds(self.wait_for_origin)

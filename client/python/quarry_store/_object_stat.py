@@ -1,6 +1,7 @@
 """The metadata of an object."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Literal
 
 
@@ -26,3 +27,7 @@ class ObjectStat:
     uploaded_bytes: int
     detail: str
     """The last error of the upload, or empty."""
+    metadata: dict[str, str] = field(default_factory=dict, hash=False)
+    """The user's pairs, with names in lower case. A listing of the origin has none."""
+    modified: datetime | None = None
+    """When its put began, or the origin's time of its last change if only the origin knows the object."""

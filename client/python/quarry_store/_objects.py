@@ -96,6 +96,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         upload: "auto", "manual" (after `persist`) or "never".
         hold: frees the object's pages after this many seconds, even if it is not uploaded by then.
         content_type: its media type in the origin.
+        metadata: names and values in ASCII, which are also stored in the origin.
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
         timeout: seconds for each step of the transfer.
     """

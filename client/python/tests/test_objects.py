@@ -13,7 +13,7 @@ import signal
 import threading
 import uuid
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import numpy as np
@@ -54,7 +54,8 @@ def test_a_folder_is_listed_and_deleted_and_foreign_objects_need_the_option(obje
 
 
 def test_an_object_is_uploaded_created_once_and_deleted_in_the_origin(objects: Objects, origin: Path) -> None:
-    stat = objects.put("größe/1", DATA, content_type="text/csv", hold=timedelta(days=1), wait_for_origin=True)
+    stat = objects.put("größe/1", DATA, content_type="text/csv", metadata={"Run": "7"}, hold=timedelta(days=1), wait_for_origin=True)
+    assert stat.metadata == {"run": "7"} and abs(stat.modified - datetime.now(UTC)) < timedelta(hours=1)
     assert (stat.key, stat.size, stat.state, stat.content_type) == ("größe/1", len(DATA), "uploaded", "text/csv")
     assert 80_000 < stat.hold <= 86_400
     assert pickle.loads(pickle.dumps(stat)) == stat
@@ -283,6 +284,7 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
         (lambda: objects.put("key", b"", upload="soon"), "auto, manual or never"),
         (lambda: objects.put("key", b"", copies=4), "copies"),
         (lambda: objects.create("key", content_type="a\r\nb"), "content type"),
+        (lambda: objects.create("key", metadata={"a b": ""}), "metadata name"),
         (lambda: objects.get("key", timeout=0), "timeout"),
     ]:
         with pytest.raises(qs.InvalidArgumentError, match=cause):

@@ -5,10 +5,10 @@ use crate::error::{CallError, untrusted};
 use quarry_proto::{convert, objects, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
-    object::{ObjectKey, UploadState},
+    object::{Metadata, ObjectKey, UploadState},
     version::Version,
 };
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The metadata of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,6 +26,11 @@ pub struct ObjectStat {
     pub state: Option<UploadState>,
     /// The content type, if it has one.
     pub content_type: Option<String>,
+    /// The user's pairs. A listing of the origin has none.
+    pub metadata: Metadata,
+    /// When its put began, by the writer's clock. If only the origin knows the object, this is the origin's time of its
+    /// last change, which data nodes of earlier releases omit.
+    pub modified: Option<SystemTime>,
     /// The origin's ETag, if the origin has the object.
     pub etag: Option<String>,
     /// The number of copies that repair maintains while `cached` is true; 0 if only the origin knows the object.
@@ -146,7 +151,7 @@ impl Record {
 
     fn validate(info: v1::ObjectInfo) -> Result<Self, Refusal> {
         let key = objects::key(&info.key)?;
-        let version = convert::required("version", info.version)?.try_into()?;
+        let version: Version = convert::required("version", info.version)?.try_into()?;
         if info.deleted {
             let since = Duration::from_millis(info.deleted_for_ms);
             return Ok(Self::Tombstone { key, version, since, detail: info.detail });
@@ -158,6 +163,8 @@ impl Record {
             checksum: Some(info.checksum),
             state: Some(objects::upload_state(info.state)?),
             content_type: non_empty(info.content_type),
+            metadata: objects::metadata(&info.metadata)?,
+            modified: wall_time(version.clock.wall_ms()),
             etag: non_empty(info.etag),
             copies: u8::try_from(info.copies).unwrap_or(u8::MAX),
             cached: info.has_pages,
@@ -191,6 +198,8 @@ impl ObjectStat {
             checksum: version.map(|_| object.checksum),
             state: None,
             content_type: non_empty(object.content_type),
+            metadata: Metadata::of_foreign(object.metadata),
+            modified: wall_time(object.modified_ms),
             etag: Some(object.etag),
             copies: 0,
             cached: false,
@@ -200,6 +209,12 @@ impl ObjectStat {
             detail: String::new(),
         }
     }
+}
+
+/// `None` for 0, and after the year 9999, which date formats cannot show.
+fn wall_time(since_1970_ms: u64) -> Option<SystemTime> {
+    let is_valid = (1..253_402_300_800_000).contains(&since_1970_ms);
+    is_valid.then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_1970_ms))
 }
 
 fn non_empty(text: String) -> Option<String> {

@@ -27,6 +27,7 @@ pub(crate) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceI
         layout: objects::layout(target.length)?,
         checksum: Checksum(target.checksum),
         content_type: target.content_type,
+        metadata: objects::metadata(&target.metadata)?,
         id: target.upload_id,
     };
     Ok((NamespaceId(target.namespace), upload))
@@ -61,9 +62,10 @@ pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
 
 pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
     let mut reply = v1::LookReply { origin_ms: head.at.0, ..Default::default() };
-    if let Some(Stored { etag, version_id, length, content_type, uploaded_as }) = head.object {
+    if let Some(Stored { etag, version_id, length, content_type, uploaded_as, metadata, modified }) = head.object {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
-        reply.object = Some(v1::OriginObject { etag, length, content_type, version, checksum });
+        let (metadata, modified_ms) = (metadata.into(), modified.map_or(0, |time| time.0));
+        reply.object = Some(v1::OriginObject { etag, length, content_type, version, checksum, metadata, modified_ms });
         reply.version_id = version_id.unwrap_or_default();
     }
     reply
@@ -71,9 +73,15 @@ pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
 
 pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
     let mut reply = v1::ListOriginReply { resume: listing.resume.unwrap_or_default().into(), ..Default::default() };
-    for Entry { key, etag, length } in listing.entries {
+    for Entry { key, etag, length, modified } in listing.entries {
         let list = if key.is_writable() { &mut reply.entries } else { &mut reply.read_only };
-        list.push(v1::list_origin_reply::Entry { key: Bytes::copy_from_slice(key.as_ref()), etag, length });
+        let modified_ms = modified.map_or(0, |time| time.0);
+        list.push(v1::list_origin_reply::Entry {
+            key: Bytes::copy_from_slice(key.as_ref()),
+            etag,
+            length,
+            modified_ms,
+        });
     }
     let left_out = |LeftOut { name, why }| v1::list_origin_reply::LeftOut { name, why };
     reply.left_out = listing.left_out.into_iter().map(left_out).collect();

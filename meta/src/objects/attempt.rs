@@ -262,6 +262,7 @@ fn target(record: &ObjectRecord) -> v1::UploadTarget {
         length: manifest.map_or(0, |it| it.length),
         checksum: manifest.map_or(0, |it| it.checksum),
         content_type: manifest.map(|it| it.content_type.clone()).unwrap_or_default(),
+        metadata: record.extras.metadata.clone().into(),
         upload_id: record.upload_id.clone(),
     }
 }

@@ -44,7 +44,8 @@ impl Store {
     pub(crate) fn commit(&mut self, request: v1::CommitUploadRequest) {
         let v1::UploadTarget { key, version, length, checksum, content_type, .. } = request.target.unwrap();
         assert!(self.now_ms < request.not_after_ms && !self.objects.contains_key(&key[..]));
-        let object = v1::OriginObject { etag: "tag".to_owned(), length, content_type, version, checksum };
+        let object =
+            v1::OriginObject { etag: "tag".to_owned(), length, content_type, version, checksum, ..Default::default() };
         self.objects.insert(key.to_vec(), object);
     }
 }

@@ -2,8 +2,9 @@
 
 use super::Azure;
 use crate::{
-    Reply,
+    OriginTime, Reply,
     cloud::{Element, Page, PageRequest, Pager, Request, unquoted},
+    names::Properties,
 };
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -34,11 +35,12 @@ fn decoded(name: &Element) -> String {
     if name.is_encoded { percent_decode_str(&name.text).decode_utf8_lossy().into_owned() } else { name.text.clone() }
 }
 
-/// The ETag and length; `None` for a directory of a hierarchical namespace, and for a blob that stands for one.
-fn object(blob: &Element) -> Option<(String, u64)> {
+/// `None` for a directory of a hierarchical namespace, and for a blob that stands for one.
+fn object(blob: &Element) -> Option<Properties> {
     let properties = blob.child("Properties").filter(|it| it.get("ResourceType") != "directory")?;
     let length = properties.get("Content-Length").parse().ok()?;
     let flag = |metadata: &Element| ["hdi_isfolder", "Hdi_isfolder"].map(|it| metadata.get(it)).contains(&"true");
     let is_stub = length == 0 && blob.child("Metadata").is_some_and(flag);
-    (!is_stub).then(|| (unquoted(properties.get("Etag")).to_owned(), length))
+    let modified = OriginTime::of_http_date(properties.get("Last-Modified"));
+    (!is_stub).then(|| Properties { etag: unquoted(properties.get("Etag")).to_owned(), length, modified })
 }

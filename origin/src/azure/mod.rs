@@ -191,6 +191,7 @@ impl Origin for Azure {
             }
             let key = upload.key.as_str();
             let request = self.request(Method::PUT, key).content_type("x-ms-blob-content-type", &upload.content_type);
+            let request = request.headers(cloud::metadata::azure_headers(&upload.metadata));
             let request = request.header(VERSION, version_text(upload.version));
             let request = request.header(CHECKSUM, crc_text(upload.checksum.0));
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };

@@ -10,7 +10,7 @@
 
 use crate::{
     ListRequest, Listing, OriginError, Reply,
-    names::{Listed, classify, listing, name_of},
+    names::{Listed, Properties, classify, listing, name_of},
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::{
@@ -46,8 +46,8 @@ pub(crate) struct PageRequest<'a> {
 }
 
 pub(crate) struct Page {
-    /// In any order, each with its ETag and length if it is an object.
-    pub(crate) names: Vec<(String, Option<(String, u64)>)>,
+    /// In any order, each with its properties if it is an object.
+    pub(crate) names: Vec<(String, Option<Properties>)>,
     /// `None` on the last page.
     pub(crate) next: Option<String>,
     /// Whether the store is known to list in byte order, which saves requests.
@@ -133,8 +133,8 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
     Ok(listing(entries, resume))
 }
 
-fn entry(root: &str, name: String, (etag, length): (String, u64)) -> Option<(String, Listed)> {
-    let listed = classify(name.strip_prefix(root)?, etag, length)?;
+fn entry(root: &str, name: String, properties: Properties) -> Option<(String, Listed)> {
+    let listed = classify(name.strip_prefix(root)?, properties)?;
     Some((name, listed))
 }
 

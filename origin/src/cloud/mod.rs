@@ -3,6 +3,7 @@
 mod chain;
 mod context;
 mod listing;
+pub(crate) mod metadata;
 mod reply;
 mod request;
 mod skew;

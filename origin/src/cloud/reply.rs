@@ -75,6 +75,8 @@ impl Response {
             length: self.object_length()?,
             content_type: self.content_type(),
             uploaded_as: uploaded_as(self.header(version), self.header(checksum)),
+            metadata: super::metadata::of_headers(&self.head.headers),
+            modified: OriginTime::of_http_date(self.header("last-modified")),
         })
     }
 
@@ -90,7 +92,7 @@ impl Response {
     }
 
     pub(crate) fn date(&self) -> Option<OriginTime> {
-        httpdate::parse_http_date(self.header("date")).ok().map(OriginTime::of)
+        OriginTime::of_http_date(self.header("date"))
     }
 
     /// A time before the origin handled the request. The date of a reply may be later, but not by more than the round

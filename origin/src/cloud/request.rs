@@ -15,7 +15,7 @@ pub(crate) struct Request {
     /// Escaped, and relative to the container.
     path: String,
     query: Vec<String>,
-    headers: Vec<(&'static str, String)>,
+    headers: Vec<(String, String)>,
 }
 
 impl Request {
@@ -34,13 +34,19 @@ impl Request {
     }
 
     /// Adds a header unless its value is empty.
-    pub(crate) fn header(mut self, name: &'static str, value: impl Display) -> Self {
-        self.headers.extend(Some((name, value.to_string())).filter(|(_, value)| !value.is_empty()));
+    pub(crate) fn header(mut self, name: &str, value: impl Display) -> Self {
+        self.headers.extend(Some((name.to_owned(), value.to_string())).filter(|(_, value)| !value.is_empty()));
+        self
+    }
+
+    /// Adds headers, including those with an empty value.
+    pub(crate) fn headers(mut self, headers: impl Iterator<Item = (String, String)>) -> Self {
+        self.headers.extend(headers);
         self
     }
 
     /// Sets the content type in the header `name`. Signatures collapse runs of spaces, so the value has none.
-    pub(crate) fn content_type(self, name: &'static str, value: &str) -> Self {
+    pub(crate) fn content_type(self, name: &str, value: &str) -> Self {
         self.header(name, value.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
     }
 
@@ -53,7 +59,7 @@ impl Request {
         let separator = if self.query.is_empty() { "" } else { "?" };
         let uri = format!("{base}{}{separator}{}", self.path, self.query.join("&"));
         let builder = http::Request::builder().method(&self.method).uri(uri);
-        let request = self.headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value)).body(());
+        let request = self.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value)).body(());
         let invalid = |error| FailureKind::Refused.because(format!("cannot form a request to the origin: {error}"));
         Ok(request.map_err(invalid)?.into_parts().0)
     }

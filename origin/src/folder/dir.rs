@@ -1,7 +1,7 @@
 //! An open directory. Every step below it is relative to its descriptor and follows no symbolic link, so no name can
 //! lead out of the origin. Every function blocks on the disk.
 
-use crate::{FailureKind, OriginError};
+use crate::{FailureKind, OriginError, OriginTime};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags, Stat},
     io::Errno,
@@ -176,4 +176,10 @@ pub(super) fn failure(operation: &str, path: &Path, error: impl Into<io::Error>)
 /// Leaves out the change time, which a link alters, and the device, which differs between hosts.
 pub(super) fn etag(stat: &Stat) -> String {
     format!("{:x}-{:x}.{:x}-{:x}", stat.st_ino, stat.st_mtime, stat.st_mtime_nsec, stat.st_size)
+}
+
+/// The time of a file's last change, unless that is before 1970.
+pub(super) fn modified(stat: &Stat) -> Option<OriginTime> {
+    let millis = i128::from(stat.st_mtime) * 1000 + i128::from(stat.st_mtime_nsec) / 1_000_000;
+    u64::try_from(millis).ok().map(OriginTime)
 }

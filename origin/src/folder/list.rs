@@ -1,9 +1,9 @@
 //! Lists a tree in the byte order of its keys. A page reads only the directories that can hold its keys.
 
-use super::dir::{Dir, Result, etag};
+use super::dir::{Dir, Result, etag, modified};
 use crate::{
     LeftOut, Listing,
-    names::{Listed, classify, invalid, is_own, listing, name_of},
+    names::{Listed, Properties, classify, invalid, is_own, listing, name_of},
 };
 use quarry_wire::object::ObjectKey;
 use rustix::fs::FileType;
@@ -64,7 +64,9 @@ impl Walk<'_> {
                     self.visit(&child, &found)?;
                 }
             } else if let Some(stat) = dir.stat(name)? {
-                self.entries.extend(classify(&found, etag(&stat), stat.st_size.cast_unsigned()));
+                let properties =
+                    Properties { etag: etag(&stat), length: stat.st_size.cast_unsigned(), modified: modified(&stat) };
+                self.entries.extend(classify(&found, properties));
             }
         }
         Ok(())

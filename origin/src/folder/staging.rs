@@ -136,6 +136,7 @@ impl Staging {
         let version = version_text(upload.version);
         let checksum = crc_text(upload.checksum.0);
         let text = format!("{}\n{version}\n{checksum}\n{}\n", etag(&stat), upload.content_type);
+        let text = upload.metadata.iter().fold(text, |text, (name, value)| text + name + "=" + value + "\n");
         let name = format!("metadata-{}", hex::encode(random::<8>()));
         let file = self.dir.open(&name, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;
         file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data()).map_err(failed)?;

@@ -4,12 +4,13 @@
 //! ROOT/NAME/PREFIX/KEY              an object: a plain file
 //! ROOT/NAME/.quarry/identity        one line, which every request checks
 //! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
-//! ROOT/NAME/.quarry/metadata/XX/ID  four lines: ETag, version, checksum, content type; ID is a hash of PREFIX/KEY
+//! ROOT/NAME/.quarry/metadata/XX/ID  lines: ETag, version, checksum, content type, and each NAME=VALUE of the user
+//!                                   (ID is a hash of PREFIX/KEY)
 //! ```
 //! Metadata counts only while its ETag is that of the file, so it never describes another program's file.
 
 use super::{
-    dir::{Dir, Result, etag},
+    dir::{Dir, Result, etag, modified},
     identity::Expectations,
     list::list,
     staging::{Staging, gone},
@@ -19,7 +20,10 @@ use crate::{
     common::{too_late, uploaded_as, version_text},
 };
 use bytes::Bytes;
-use quarry_wire::{object::ObjectKey, version::Version};
+use quarry_wire::{
+    object::{Metadata, ObjectKey},
+    version::Version,
+};
 use ring::digest::{SHA256, digest};
 use rustix::fs::{self, Access, AtFlags, OFlags};
 use std::{fs::File, ops::Range, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc};
@@ -89,14 +93,23 @@ impl Tree {
         let Some(stat) = parent.regular(file_name(key))? else { return Ok(None) };
         let etag = etag(&stat);
         let length = stat.st_size.cast_unsigned();
-        let mut stored = Stored { etag, version_id: None, length, content_type: String::new(), uploaded_as: None };
+        let mut stored = Stored {
+            etag,
+            version_id: None,
+            length,
+            content_type: String::new(),
+            uploaded_as: None,
+            metadata: Metadata::default(),
+            modified: modified(&stat),
+        };
         let (path, name) = self.metadata_place(key);
         let text = container.find(&path)?.map(|dir| dir.read(&name)).transpose()?.unwrap_or_default();
-        if let [etag, version, checksum, content_type] = text.lines().collect::<Vec<_>>()[..]
+        if let [etag, version, checksum, content_type, ref pairs @ ..] = text.lines().collect::<Vec<_>>()[..]
             && etag == stored.etag
         {
             stored.uploaded_as = uploaded_as(version, checksum);
             content_type.clone_into(&mut stored.content_type);
+            stored.metadata = Metadata::of_foreign(pairs.iter().filter_map(|pair| pair.split_once('=')));
         }
         // A killed commit may not have synced its link, and this reply lets the cluster drop the pages.
         if let Some((version, _)) = stored.uploaded_as

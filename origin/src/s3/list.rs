@@ -5,8 +5,9 @@
 
 use super::{FOLDER_SUFFIX, S3};
 use crate::{
-    ListRequest, Listing, OriginError, Reply,
+    ListRequest, Listing, OriginError, OriginTime, Reply,
     cloud::{self, Element, Page, PageRequest, Pager, Request, malformed, unquoted},
+    names::Properties,
 };
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -81,7 +82,9 @@ impl Pager for S3 {
             let object = |object: &Element| {
                 let name = name(object.get("Key"))?;
                 let length = object.get("Size").parse().ok().filter(|&it| it > 0 || !name.ends_with(FOLDER_SUFFIX));
-                Some((name, length.map(|length| (unquoted(object.get("ETag")).to_owned(), length))))
+                let etag = unquoted(object.get("ETag")).to_owned();
+                let modified = OriginTime::of_rfc_3339(object.get("LastModified"));
+                Some((name, length.map(|length| Properties { etag, length, modified })))
             };
             let directories = document.all("CommonPrefixes").filter_map(|it| Some((name(it.get("Prefix"))?, None)));
             let names: Vec<_> = document.all("Contents").filter_map(object).chain(directories).collect();

@@ -60,6 +60,7 @@ impl S3 {
     /// A request that sets the metadata of a new object.
     fn object_request(&self, method: Method, upload: &Upload) -> Request {
         let request = self.request(method, upload.key.as_str()).content_type("content-type", &upload.content_type);
+        let request = request.headers(cloud::metadata::s3_headers(&upload.metadata));
         request.header(VERSION, version_text(upload.version)).header(CHECKSUM, crc_text(upload.checksum.0))
     }
 

@@ -101,6 +101,12 @@ async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
         let stored = object.put(origin).await;
         assert_eq!((stored.length, stored.uploaded_as), (bytes.len() as u64, object.identity()));
         assert_eq!(stored.content_type, object.upload.content_type);
+        assert_eq!(stored.metadata, object.upload.metadata);
+        let listed =
+            origin.list(ListRequest { prefix: name, after: "", resume: None, limit: 1 }).await.expect("a listing");
+        // Headers have whole seconds.
+        let times = listed.entries[0].modified.zip(stored.modified).expect("both have a time");
+        assert!(times.0.0.abs_diff(times.1.0) <= 1000, "{times:?}");
         assert_eq!(origin.read(&key(name), &stored.etag, 0..stored.length).await, Ok(object.bytes));
         assert_eq!(store.get(&format!("small/{name}")), Some(bytes.into()));
     }

@@ -6,7 +6,7 @@ use quarry_origin::{Change, ListRequest, Origin, OriginTime, Part, Revision, Set
 use quarry_origin_emulators::{Emulator, Kind};
 use quarry_wire::{
     ids::WriterId,
-    object::{Checksum, Layout, ObjectKey},
+    object::{Checksum, Layout, Metadata, ObjectKey},
     version::{HybridClock, Version},
 };
 use std::{
@@ -104,6 +104,8 @@ impl Object {
             layout: Layout::new(bytes.len() as u64).expect("a small object"),
             checksum: Checksum(crc_fast::crc32_iscsi(&bytes)),
             content_type: "text/csv; name=\"a b\"".to_owned(),
+            metadata: Metadata::new([("run", "a=b c"), ("7-of.them", "x"), ("empty", ""), ("hdi_isfolder", "true")])
+                .expect("valid pairs"),
             id: "unset".to_owned(),
         };
         Self { upload, bytes }

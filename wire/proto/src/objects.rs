@@ -3,10 +3,13 @@
 use crate::{refusal::Refusal, v1};
 use quarry_wire::{
     limits::HOLD_MAX,
-    object::{Layout, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode, UploadState},
+    object::{
+        Layout, Metadata, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode,
+        UploadState,
+    },
     units::millis,
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// A lower upload rate would let the origin's timeouts end a part.
 const UPLOAD_RATE_MIN: u64 = 64 << 10;
@@ -34,6 +37,14 @@ pub fn readable_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
 pub fn layout(length: u64) -> Result<Layout, Refusal> {
     let too_large = || v1::TooLarge { what: "object".to_owned(), limit: OBJECT_BYTES_MAX, found: length };
     Layout::new(length).ok_or_else(|| Refusal::TooLarge(too_large()))
+}
+
+/// Validates the user's metadata.
+///
+/// # Errors
+/// Malformed, with the rule that a pair breaks.
+pub fn metadata(pairs: &BTreeMap<String, String>) -> Result<Metadata, Refusal> {
+    Metadata::new(pairs).map_err(|error| Refusal::malformed("metadata", "valid pairs", error))
 }
 
 /// Validates an origin URL.

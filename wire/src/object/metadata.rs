@@ -28,7 +28,9 @@ pub enum MetadataError {
     #[error("the metadata name {0:?} is given twice; names ignore case")]
     Twice(String),
     /// The value of this name would not survive as a header.
-    #[error("the metadata value of {0:?} must be printable ASCII without outer spaces: encode it, as in a URL")]
+    #[error(
+        "the metadata value of {0:?} must be printable ASCII without outer or double spaces: encode it, as in a URL"
+    )]
     Value(String),
     /// The pairs exceed a limit.
     #[error("metadata are limited to {METADATA_NAMES_MAX} names, and {METADATA_BYTES_MAX} bytes in names and values")]
@@ -68,7 +70,8 @@ impl Metadata {
         if name.starts_with(RESERVED) {
             return Err(MetadataError::Reserved(name));
         }
-        if !super::is_header_value(value) {
+        // Signatures of requests collapse runs of spaces.
+        if !super::is_header_value(value) || value.contains("  ") {
             return Err(MetadataError::Value(name));
         }
         if self.0.contains_key(&name) {
@@ -125,7 +128,7 @@ mod tests {
         for name in ["", "a b", "a:b", "größe"] {
             assert_eq!(Metadata::new([(name, "")]), Err(MetadataError::Name(name.to_owned())));
         }
-        for value in [" a", "a\r\nb: c", "ü"] {
+        for value in [" a", "a  b", "a\r\nb: c", "ü"] {
             assert_eq!(Metadata::new([("a", value)]), Err(MetadataError::Value("a".to_owned())));
         }
         assert!(matches!(Metadata::new([("Quarry-Version", "1")]), Err(MetadataError::Reserved(_))));

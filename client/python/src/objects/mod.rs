@@ -24,8 +24,10 @@ use futures::FutureExt as _;
 use pyo3::prelude::*;
 use quarry_client::{Deletion, ObjectKey, ObjectStat, UploadState};
 use std::{
+    collections::BTreeMap,
     fs::File,
     os::fd::{BorrowedFd, RawFd},
+    time::SystemTime,
 };
 use terms::Terms;
 
@@ -178,6 +180,8 @@ struct Stat {
     hold: Option<f64>,
     uploaded_bytes: u64,
     detail: String,
+    metadata: BTreeMap<String, String>,
+    modified: Option<SystemTime>,
 }
 
 impl From<ObjectStat> for Stat {
@@ -195,6 +199,8 @@ impl From<ObjectStat> for Stat {
             hold: stat.hold_left.map(|left| left.as_secs_f64()),
             uploaded_bytes: stat.uploaded_bytes,
             detail: stat.detail,
+            metadata: stat.metadata.into(),
+            modified: stat.modified,
         }
     }
 }

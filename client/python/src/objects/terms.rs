@@ -5,7 +5,8 @@ use crate::{
     failure::Exception,
 };
 use pyo3::prelude::*;
-use quarry_client::{ObjectOptions, ObjectsSpec, UploadMode};
+use quarry_client::{Metadata, ObjectOptions, ObjectsSpec, UploadMode};
+use std::collections::BTreeMap;
 
 /// The attributes of `quarry_store._object_options.Spec`.
 #[derive(FromPyObject)]
@@ -63,6 +64,7 @@ pub(super) struct Terms {
     upload: Option<String>,
     hold: Option<f64>,
     content_type: Option<String>,
+    metadata: Option<BTreeMap<String, String>>,
     wait_for_origin: Option<f64>,
     timeout: Option<f64>,
     cluster_only: bool,
@@ -75,6 +77,7 @@ impl TryFrom<Terms> for ObjectOptions {
     fn try_from(terms: Terms) -> Result<Self, Exception> {
         let mut options = Self::new()
             .content_type(terms.content_type.unwrap_or_default())
+            .metadata(Metadata::new(terms.metadata.unwrap_or_default()).map_err(Exception::invalid)?)
             .cluster_only(terms.cluster_only)
             .include_origin_only(terms.include_origin_only);
         if let Some(copies) = terms.copies {

@@ -118,10 +118,10 @@ impl Origin<'_> {
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);
         let reply = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
-        let decode = |v1::list_origin_reply::Entry { key, etag, length }| {
+        let decode = |v1::list_origin_reply::Entry { key, etag, length, modified_ms }| {
             let key =
                 ObjectKey::for_reading(key).map_err(|error| untrusted(&format!("invalid list entry: {error}")))?;
-            Ok(ObjectStat::of_origin(key, v1::OriginObject { etag, length, ..Default::default() }))
+            Ok(ObjectStat::of_origin(key, v1::OriginObject { etag, length, modified_ms, ..Default::default() }))
         };
         let entries = reply.entries.into_iter().chain(reply.read_only).map(decode);
         let mut entries = entries.collect::<Result<Vec<_>, ObjectError>>()?;

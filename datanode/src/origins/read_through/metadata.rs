@@ -56,8 +56,10 @@ impl<K: Ord> MetadataCache<K> {
         }
         self.0.remove(&key);
         if let Some(object) = object {
-            let texts =
-                object.etag.len() + object.content_type.len() + object.version_id.as_deref().map_or(0, str::len);
+            let texts = object.etag.len()
+                + object.content_type.len()
+                + object.version_id.as_deref().map_or(0, str::len)
+                + object.metadata.bytes();
             self.0.insert(key, (requested, object.clone(), origin_ms), ENTRY_BYTES + texts as u64);
             self.0.shrink_to(BYTES_MAX);
         }
@@ -78,7 +80,15 @@ mod tests {
     const AGE_MAX: Duration = Duration::from_secs(5);
 
     fn object(etag: &str) -> Stored {
-        Stored { etag: etag.to_owned(), version_id: None, length: 1, content_type: String::new(), uploaded_as: None }
+        Stored {
+            etag: etag.to_owned(),
+            version_id: None,
+            length: 1,
+            content_type: String::new(),
+            uploaded_as: None,
+            metadata: quarry_wire::object::Metadata::default(),
+            modified: None,
+        }
     }
 
     fn requested(at: Instant, shard: u32, number: u64) -> Requested {

@@ -33,6 +33,8 @@ use tokio::time::Instant;
 const LIST_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 /// Maximum bytes of an entry besides its texts.
 const LISTED_OVERHEAD: usize = 128;
+/// The encoding of one pair of metadata takes at most this much beyond its text.
+const PAIR_OVERHEAD: usize = 10;
 
 /// The validated keys of a call.
 struct Keys<'a> {
@@ -151,7 +153,7 @@ impl ObjectsService {
             {
                 let entry = info(shard, record, now);
                 bytes += LISTED_OVERHEAD + entry.key.len() + entry.content_type.len() + entry.detail.len();
-                bytes += entry.etag.len();
+                bytes += entry.etag.len() + record.extras.metadata.bytes() + PAIR_OVERHEAD * entry.metadata.len();
                 entries.push(entry);
             }
             v1::ListObjectsReply { entries, more: found.next().is_some(), applied_ms: state.log_time().0 }
@@ -222,6 +224,7 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
         length: manifest.length,
         checksum: manifest.checksum,
         content_type: manifest.content_type.clone(),
+        metadata: record.extras.metadata.clone().into(),
         state: v1::UploadState::from(manifest.state).into(),
         copies: manifest.copies.into(),
         has_pages: manifest.has_pages,

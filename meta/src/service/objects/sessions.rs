@@ -28,7 +28,7 @@ use quarry_proto::{
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
-    object::{CONTENT_TYPE_BYTES_MAX, Metadata, ObjectPolicy, SESSION_TTL, UploadMode, is_content_type},
+    object::{CONTENT_TYPE_BYTES_MAX, ObjectPolicy, SESSION_TTL, UploadMode, is_content_type},
     units::millis,
     version::Version,
 };
@@ -262,7 +262,6 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
 
 /// Validates the options of a put that need state version 9.
 fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
-    let metadata =
-        Metadata::new(&request.metadata).map_err(|error| Refusal::malformed("metadata", "valid pairs", error))?;
+    let metadata = objects::metadata(&request.metadata)?;
     Ok(ExtraTerms { metadata })
 }

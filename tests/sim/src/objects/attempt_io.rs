@@ -134,9 +134,9 @@ impl AttemptIo for SimIo {
         let object = blob.map(|blob| v1::OriginObject {
             etag: blob.etag,
             length: LENGTH,
-            content_type: String::new(),
             version: blob.uploaded_as.map(|(version, _)| version.into()),
             checksum: blob.uploaded_as.map_or(0, |(_, checksum)| checksum),
+            ..Default::default()
         });
         Ok((NODE, v1::LookReply { failure: None, object, origin_ms, version_id }))
     }

@@ -5,7 +5,7 @@ use crate::size;
 use clap::{Args, Subcommand, ValueEnum};
 use quarry::span::deadline;
 use quarry_client::UploadMode;
-use quarry_wire::object::{UPLOAD_PARTS_MAX, is_content_type};
+use quarry_wire::object::{Metadata, UPLOAD_PARTS_MAX, is_content_type};
 use std::{ffi::OsString, ops::Range, time::Duration};
 
 const CP_HELP: &str = "\
@@ -76,6 +76,9 @@ pub(crate) struct UploadArgs {
     /// Content type of the objects, such as application/json.
     #[arg(long, value_name = "TYPE", value_parser = content_type)]
     pub(crate) content_type: Option<String>,
+    /// Metadata of the objects, instead of those of a source object. A comma in a value is written twice.
+    #[arg(long, value_name = "NAME=VALUE,...", value_parser = metadata)]
+    pub(crate) metadata: Option<Metadata>,
     /// Succeed only once the origin has the objects.
     #[arg(long)]
     pub(crate) wait_origin: bool,
@@ -244,9 +247,28 @@ fn content_type(text: &str) -> Result<String, String> {
     is_content_type(text).then(|| text.to_owned()).ok_or_else(expected)
 }
 
+fn metadata(text: &str) -> Result<Metadata, String> {
+    // No argument holds a zero byte.
+    let text = text.replace(",,", "\0");
+    let pair = |text: &str| {
+        let (name, value) = text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, found {text:?}"))?;
+        Ok((name.trim().to_owned(), value.trim().replace('\0', ",")))
+    };
+    let pairs: Result<Vec<_>, String> = text.split(',').filter(|text| !text.trim().is_empty()).map(pair).collect();
+    Metadata::new(pairs?).map_err(|error| error.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn metadata_are_pairs_between_commas() {
+        let parsed = metadata("Run=a=b, list=1,,2,").unwrap();
+        assert_eq!(parsed.iter().collect::<Vec<_>>(), [("list", "1,2"), ("run", "a=b")]);
+        assert!(metadata("").unwrap().is_empty());
+        assert!(metadata("a=1,b").unwrap_err().contains("NAME=VALUE"));
+    }
 
     #[test]
     fn a_range_includes_its_last_byte_and_ends_with_the_source() {

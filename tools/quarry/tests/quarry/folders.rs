@@ -6,11 +6,17 @@ use crate::{
 };
 use std::{fs, os::unix::fs::symlink};
 
-/// The lines of a command's output, with single spaces.
+/// The lines of a command's output, with single spaces and `TIME` for a time.
 #[track_caller]
 fn lines(saved: &Saved, line: &str, expected: i32) -> Vec<String> {
     let output = text(&saved.run(&format!("{line} --timeout 100s"), expected).stdout);
-    output.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    let is_time = |word: &str| humantime::parse_rfc3339(word).is_ok();
+    output
+        .lines()
+        .map(|line| {
+            line.split_whitespace().map(|word| if is_time(word) { "TIME" } else { word }).collect::<Vec<_>>().join(" ")
+        })
+        .collect()
 }
 
 #[tokio::test]
@@ -24,7 +30,7 @@ async fn sync_completes_a_folder_and_deletes_only_after_everything_else_has_succ
     let planned = ["a", "old", "sub/b"].map(|name| format!("quarry://saved/r/{name}: would be copied"));
     assert_eq!(run(&format!("{up} --dry-run"), 0), planned);
     assert_eq!(run(up, 0).len(), 3);
-    let listed = ["5 r/a", "5 r/old", "folder r/sub/", "5 r/twin", "15 bytes in 3 keys, and 1 folder"];
+    let listed = ["5 TIME r/a", "5 TIME r/old", "folder r/sub/", "5 TIME r/twin", "15 bytes in 3 keys, and 1 folder"];
     assert_eq!(run("ls quarry://saved/r/", 0), listed);
 
     fs::remove_file(saved.path("run/old")).unwrap();
@@ -56,7 +62,7 @@ async fn sync_completes_a_folder_and_deletes_only_after_everything_else_has_succ
     fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();
     saved.refuses(down, 6, "nothing is deleted");
     saved.refuses("rm -r quarry://saved/r", 6, "nothing is deleted");
-    assert_eq!(run("ls -r --cluster-only quarry://saved", 0), ["5 r/a", "5 r/sub/b", "10 bytes in 2 keys"]);
+    assert_eq!(run("ls -r --cluster-only quarry://saved", 0), ["5 TIME r/a", "5 TIME r/sub/b", "10 bytes in 2 keys"]);
     assert!(saved.path("out/r/a").exists());
 }
 
@@ -91,7 +97,7 @@ async fn mv_and_rm_delete_only_what_is_copied_or_named() {
     run("rm -r quarry://saved/run", 3);
 
     run("put --files quarry://kv/a/1=kept quarry://kv/a/2=kept quarry://kv/a1=kept", 0);
-    assert_eq!(run("ls quarry://kv", 0), ["folder a/", "8 a1", "8 bytes in 1 key, and 1 folder"]);
+    assert_eq!(run("ls quarry://kv", 0), ["folder a/", "8 TIME a1", "8 bytes in 1 key, and 1 folder"]);
     assert_eq!(run("rm -r quarry://kv/a", 0).len(), 2);
     assert_eq!(run("cat quarry://kv/a1", 0), ["run/10/a"]);
     run("get -n kv quarry://kv/a1", 3);

@@ -65,7 +65,15 @@ impl<'a> PlainClient<'a> {
     async fn upload(&self, key: ObjectKey) -> Result<(), BenchError> {
         let Self { origin, layout, checksum, .. } = *self;
         let (version, content_type) = (Version::default(), String::new());
-        let mut upload = Upload { key, version, layout, checksum, content_type, id: String::new() };
+        let mut upload = Upload {
+            key,
+            version,
+            layout,
+            checksum,
+            content_type,
+            metadata: quarry_client::Metadata::default(),
+            id: String::new(),
+        };
         upload.id = origin.begin(&upload).await?;
         let stages = (0..).zip(self.parts.clone()).map(|(number, (bytes, crc))| {
             origin.stage(&upload, Part { number, crc, body: stream::iter([Ok(bytes)]).boxed() })

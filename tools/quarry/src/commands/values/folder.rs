@@ -1,4 +1,4 @@
-//! The rows of `ls quarry://NAMESPACE/PREFIX`: keys with their sizes, subfolders, and a total.
+//! The rows of `ls quarry://NAMESPACE/PREFIX`: keys with their sizes and times, subfolders, and a total.
 
 use crate::{
     cli::ListArgs,
@@ -7,6 +7,7 @@ use crate::{
 use quarry::{output::plural, stdout};
 use quarry_client::Key;
 use serde_json::json;
+use std::time::SystemTime;
 
 pub(super) enum Row {
     Folder(Key),
@@ -14,6 +15,7 @@ pub(super) enum Row {
     Key {
         key: Key,
         bytes: u64,
+        modified: Option<SystemTime>,
         row: String,
     },
 }
@@ -61,13 +63,18 @@ impl<'a> Printer<'a> {
                 self.folders += 1;
                 match self.format {
                     Format::Json => form.json(&key, json!({ "folder": true })).to_string(),
-                    Format::Text => format!("{:>13}  {}", "folder", form.text(&key)),
+                    Format::Text => format!("{:>13}  {:20}  {}", "folder", "", form.text(&key)),
                 }
             }
-            Row::Key { bytes, row, .. } => {
+            Row::Key { bytes, modified, row, .. } => {
                 self.keys += 1;
                 self.bytes += bytes;
-                if *is_url && !long && self.format == Format::Text { format!("{bytes:>13}  {row}") } else { row }
+                if !is_url || *long || self.format != Format::Text {
+                    return row;
+                }
+                let time =
+                    modified.map_or_else(|| "-".to_owned(), |it| humantime::format_rfc3339_seconds(it).to_string());
+                format!("{bytes:>13}  {time:20}  {row}")
             }
         }
     }

@@ -32,7 +32,9 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
                 Some(folder) => rows.push(Row::Folder(folder)),
                 None => {
                     let (key, bytes) = (entry.key.clone(), entry.payload_bytes);
-                    rows.push(Row::Key { key, bytes, row: row(&args, entry, format) });
+                    let modified = std::time::UNIX_EPOCH
+                        .checked_add(std::time::Duration::from_millis(entry.version.clock.wall_ms()));
+                    rows.push(Row::Key { key, bytes, modified, row: row(&args, entry, format) });
                 }
             }
         }

@@ -8,7 +8,7 @@ use super::{
     },
     list_all,
     listing::{Listing, left_out_failure},
-    parse_readable_key, printable, stat_json, state_name,
+    modified_text, parse_readable_key, printable, stat_json, state_name,
 };
 use crate::{
     cli::{KeyForm, ListArgs, PersistArgs},
@@ -56,8 +56,13 @@ fn stat_text(name: &str, stat: &ObjectStat) -> String {
         ("etag", stat.etag.clone()),
         ("hold", stat.hold_left.map(|left| format!("{} left", humantime::format_duration(left)))),
         ("copies", Some(if stat.cached { format!("{} wanted", stat.copies) } else { "none in journals".to_owned() })),
+        ("modified", modified_text(stat)),
     ];
-    let lines = fields.into_iter().filter_map(|(field, text)| Some(format!("\n  {field:<8} {}", printable(&text?))));
+    let pairs = stat.metadata.iter().map(|(name, value)| ("metadata", Some(format!("{name}={value}"))));
+    let lines = fields
+        .into_iter()
+        .chain(pairs)
+        .filter_map(|(field, text)| Some(format!("\n  {field:<8} {}", printable(&text?))));
     lines.fold(name.to_owned(), |text, line| text + &line)
 }
 
@@ -154,6 +159,7 @@ pub(in crate::commands::values) async fn ls(
         let row = |stat: &ObjectStat| folder::Row::Key {
             key: stat.key.clone().into(),
             bytes: stat.length,
+            modified: stat.modified,
             row: list_row(args, stat, format),
         };
         let folders = page.folders.iter().filter_map(|name| Key::new(name).ok()).map(folder::Row::Folder);

@@ -29,6 +29,7 @@ use crate::exit::Failure;
 use quarry_client::{ObjectKey, ObjectStat, Objects, OriginUrl, UploadState};
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// Objects per call of a listing.
 const LIST_PAGE: usize = 1000;
@@ -65,6 +66,11 @@ fn state_name(stat: &ObjectStat) -> &'static str {
     stat.state.map_or("origin", UploadState::name)
 }
 
+/// The time of an object in RFC 3339.
+fn modified_text(stat: &ObjectStat) -> Option<String> {
+    stat.modified.map(|time| humantime::format_rfc3339_seconds(time).to_string())
+}
+
 /// The fields that every JSON row about an object has.
 fn stat_json(stat: &ObjectStat) -> Value {
     json!({
@@ -73,6 +79,8 @@ fn stat_json(stat: &ObjectStat) -> Value {
         "bytes": stat.length,
         "crc32c": stat.checksum.map(|checksum| format!("{checksum:08x}")),
         "content_type": stat.content_type,
+        "metadata": BTreeMap::from(stat.metadata.clone()),
+        "modified": modified_text(stat),
         "etag": stat.etag,
         "copies_wanted": stat.copies,
         "cached": stat.cached,

@@ -1,6 +1,6 @@
 //! Decides whether an existing object has the options that a repeated put asks for.
 
-use quarry_client::{ObjectStat, Objects, UploadMode, UploadState};
+use quarry_client::{Metadata, ObjectStat, Objects, UploadMode, UploadState};
 use std::time::Duration;
 
 /// The options on the command line. The namespace supplies the others.
@@ -10,6 +10,7 @@ pub(super) struct Requested {
     pub(super) hold: Option<Duration>,
     pub(super) upload: Option<UploadMode>,
     pub(super) content_type: Option<String>,
+    pub(super) metadata: Option<Metadata>,
 }
 
 impl Requested {
@@ -21,6 +22,9 @@ impl Requested {
         let holds = self.hold.or(policy.hold).is_some();
         if self.content_type.is_some() && self.content_type != found.content_type {
             return Some("with another content type");
+        }
+        if self.metadata.as_ref().is_some_and(|metadata| *metadata != found.metadata) {
+            return Some("with other metadata");
         }
         match found.state {
             // Holds and copies do not decide whether an object survives once the origin has it.

@@ -90,7 +90,9 @@ impl Transfers {
         let options = upload.into_iter().fold(options, ObjectOptions::upload);
         let options = args.content_type.iter().fold(options, ObjectOptions::content_type);
         let options = wait_origin.into_iter().fold(options, ObjectOptions::wait_for_origin);
-        let requested = Requested { copies, hold, upload, content_type: args.content_type.clone() };
+        let options = args.metadata.iter().cloned().fold(options, ObjectOptions::metadata);
+        let (content_type, metadata) = (args.content_type.clone(), args.metadata.clone());
+        let requested = Requested { copies, hold, upload, content_type, metadata };
         Self { options, requested, wait_origin, ..Self::default() }
     }
 
@@ -196,6 +198,8 @@ impl Transfers {
         let inherits = self.requested.content_type.is_none();
         let inherited = inherited.filter(|text| inherits && quarry_wire::object::is_content_type(text));
         let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
+        let inherited = input.stat.as_ref().filter(|_| self.requested.metadata.is_none());
+        let options = inherited.into_iter().map(|stat| stat.metadata.clone()).fold(options, ObjectOptions::metadata);
         let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
         let objects = objects.with_options(options.progress(self.stored.clone()));
         let source = input.stat.clone();
