@@ -46,6 +46,7 @@ class PutOptions(TypedDict, total=False):
     content_type: str | None
     metadata: Mapping[str, str] | None
     wait_for_origin: bool | Seconds | None
+    expected_length: int | None
     timeout: float | None
 
 
@@ -74,6 +75,8 @@ class Terms:
     content_type: str | None = None
     metadata: Mapping[str, str] | None = None
     wait_for_origin: bool | Seconds | None = None
+    expected_length: int | None = None
+    read_once: bool = False
     timeout: float | None = None
     cluster_only: bool = False
     include_origin_only: bool = False

@@ -68,9 +68,9 @@ class _Base(Handle[_native.Objects]):
         with about(key):
             return Put((yield from step(self._with(**options).create(key))), key)
 
-    def _find(self, key: Key, timeout: float | None) -> Steps[Opened | None]:
+    def _find(self, key: Key, timeout: float | None, read_once: bool = False) -> Steps[Opened | None]:
         with about(key):
-            native = yield from step(self._with(timeout=timeout).open(key))
+            native = yield from step(self._native.with_options(Terms(timeout=timeout, read_once=read_once)).open(key))
         return Opened(native, key) if native else None
 
     def _read(self, key: Key, timeout: float | None, read: Callable[[Opened], Steps[T]]) -> Steps[T | None]:
@@ -81,8 +81,8 @@ class _Base(Handle[_native.Objects]):
         opened = yield from self._find(key, timeout)
         return (yield from read(opened)) if opened else None
 
-    def _open(self, key: Key, timeout: float | None) -> Steps[Opened]:
-        if opened := (yield from self._find(key, timeout)):
+    def _open(self, key: Key, timeout: float | None, read_once: bool = False) -> Steps[Opened]:
+        if opened := (yield from self._find(key, timeout, read_once)):
             return opened
         with about(key):
             raise ObjectNotFoundError("there is no such object")
@@ -98,6 +98,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         content_type: its media type in the origin.
         metadata: names and values in ASCII, which are also stored in the origin.
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
+        expected_length: roughly the bytes of a file or of `create`, so that the put reserves room and waits for it.
         timeout: seconds for each step of the transfer.
     """
     if not hasattr(data, "read") or isinstance(data, mmap.mmap):

@@ -112,6 +112,7 @@ pub struct ObjectOptions {
     pub(crate) metadata: Metadata,
     pub(crate) expected_length: Option<u64>,
     pub(crate) progress: Option<Progress>,
+    pub(crate) read_once: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) cluster_only: bool,
     pub(crate) include_origin_only: bool,
@@ -175,6 +176,13 @@ impl ObjectOptions {
     /// Adds the bytes of each stored page to `progress`.
     pub fn progress(mut self, progress: Progress) -> Self {
         self.progress = Some(progress);
+        self
+    }
+
+    /// Treats every read like a long one: it loads no page into the cluster's memory, and so evicts nothing. This suits
+    /// a reader that covers an object once, in many ranges.
+    pub const fn read_once(mut self, read_once: bool) -> Self {
+        self.read_once = read_once;
         self
     }
 

@@ -66,6 +66,8 @@ pub(super) struct Terms {
     content_type: Option<String>,
     metadata: Option<BTreeMap<String, String>>,
     wait_for_origin: Option<f64>,
+    expected_length: Option<i128>,
+    read_once: bool,
     timeout: Option<f64>,
     cluster_only: bool,
     include_origin_only: bool,
@@ -78,6 +80,7 @@ impl TryFrom<Terms> for ObjectOptions {
         let mut options = Self::new()
             .content_type(terms.content_type.unwrap_or_default())
             .metadata(Metadata::new(terms.metadata.unwrap_or_default()).map_err(Exception::invalid)?)
+            .read_once(terms.read_once)
             .cluster_only(terms.cluster_only)
             .include_origin_only(terms.include_origin_only);
         if let Some(copies) = terms.copies {
@@ -88,6 +91,9 @@ impl TryFrom<Terms> for ObjectOptions {
         }
         if let Some(hold) = terms.hold {
             options = options.hold(seconds("hold", hold)?);
+        }
+        if let Some(bytes) = terms.expected_length {
+            options = options.expected_length(number("expected_length", bytes)?);
         }
         if let Some(wait) = terms.wait_for_origin {
             options = options.wait_for_origin(seconds("wait_for_origin", wait)?);

@@ -14,7 +14,7 @@ use crate::{
         shards::Lookup,
         types::{ObjectStat, Record},
     },
-    read::{Located, PageBytes, PageGet},
+    read::{Access, Located, PageBytes, PageGet},
 };
 use parking_lot::Mutex;
 use quarry_proto::v1;
@@ -118,7 +118,7 @@ impl PageReader {
         let get = PageGet {
             namespace: self.objects.info().id,
             key: self.page_key(number),
-            access: page.access,
+            access: if self.objects.options.read_once { Access::Scan } else { page.access },
             range: page.is_ranged.then(|| page.wanted.clone()),
             located: if is_patient { None } else { Box::pin(self.located(page, deadline)).await },
             is_patient,
