@@ -1,7 +1,7 @@
 """The Python client of Quarry, a value store that is written and read by RDMA.
 
 `connect` reaches a cluster, and `up` starts one on this machine. The modules `lmcache`, `sglang` and `vllm` hold the
-adapters for inference engines.
+adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 """
 
 from ._client import AsyncClient, Client, connect, connect_async

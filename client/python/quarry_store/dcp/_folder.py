@@ -1,0 +1,153 @@
+"""The folder of one checkpoint, and the rules that make a save appear whole or not at all.
+
+A save puts its parts under names that no other save uses, and then creates `.metadata` as their marker.
+"""
+
+import os
+import re
+import secrets
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Self
+
+from .._object_options import PutOptions, Seconds
+from .._object_stat import ObjectStat
+from .._objects import Objects
+from .._run import Checkpoint, Run
+from ..errors import AlreadyExistsError, BatchError, InvalidArgumentError, QuarryError
+
+METADATA = ".metadata"
+TIMEOUT = 60.0
+"""The default limit of each step of a transfer, in seconds. A failed save costs more than a long wait."""
+
+_PART = re.compile(r"__\d+_0\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
+_HOLD_MARGIN = 5.0
+"""The seconds by which `.metadata` ends before its parts, at most a tenth of their hold."""
+_SWEEP_TIMEOUT = 2.0
+
+
+def unique_name() -> str:
+    """Returns the piece of a name that tells saves apart. It cannot come from `random`, which trainers seed."""
+    return f"save-{secrets.token_hex(8)}"
+
+
+@dataclass(frozen=True)
+class Folder:
+    """The keys that start with `path` and a slash."""
+
+    objects: Objects
+    path: str
+    timeout: float
+
+    @classmethod
+    def of(cls, store: Run | Objects, name: int | str | Checkpoint, timeout: float) -> Self:
+        objects = store.objects if isinstance(store, Run) else store
+        if isinstance(objects, Objects):
+            if isinstance(name, Checkpoint):
+                return cls(objects, name.key, timeout)
+            if isinstance(store, Run) and not isinstance(name, str):
+                return cls(objects, store.key(name), timeout)
+            if store is objects and isinstance(name, str):
+                return cls(objects, "", timeout).moved(name)
+        found = f"{type(store).__name__} and {type(name).__name__}"
+        raise TypeError(f"expected a Run and a step, or Objects and a folder, not {found}")
+
+    @property
+    def url(self) -> str:
+        return f"quarry://{self.objects.name}/{self.path}"
+
+    def moved(self, name: str | os.PathLike[str]) -> Self:
+        """Returns another folder of the namespace, which `name` gives as a key or a URL."""
+        path = os.fspath(name).removeprefix(f"quarry://{self.objects.name}/").rstrip("/")
+        if not path or "://" in path:
+            raise InvalidArgumentError(f"expected a folder of the namespace {self.objects.name}, found {name!r}")
+        return replace(self, path=path)
+
+    def key(self, name: str) -> str:
+        return f"{self.path}/{name}"
+
+    def check_free(self) -> None:
+        """Raises the error that `commit` would raise for an existing checkpoint. Removes the marker of a broken one."""
+        if self._is_taken() and not (self._remove_broken() and not self._is_taken()):
+            raise AlreadyExistsError(f"{self.url} already has a checkpoint: save another step, or delete this one")
+
+    def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
+        """Completes the checkpoint. `elapsed` is the number of seconds since before the first part was put."""
+        options = self._create_once(options)
+        holds = [part.hold for part in parts if part.hold is not None and part.state == "never"]
+        if holds:
+            # Otherwise the checkpoint would look complete while its parts vanish.
+            options["hold"] = hold = min(holds) - elapsed - min(_HOLD_MARGIN, min(holds) / 10)
+            if hold < 0.001:
+                raise InvalidArgumentError(f"the hold is too short for a save that takes {elapsed:.1f} s")
+        options["after"] = parts
+        self.objects.put(self.key(METADATA), metadata, **options)
+        self._sweep({part.key for part in parts})
+
+    def wait_for_origin(self, timeout: float) -> None:
+        try:
+            self.objects.persist(self.key(METADATA), timeout)
+        except BatchError as error:
+            raise error.errors[0] from None
+
+    def _create_once(self, options: PutOptions) -> PutOptions:
+        options = options.copy()
+        if self.objects.overwrite:
+            options["if_absent"] = True
+        return options
+
+    def _is_taken(self) -> bool:
+        # Unlike a stat, a put goes on while the origin is down. With upload "never" it would not ask the origin at all.
+        options = PutOptions(upload="manual" if self.objects.origin else "never", timeout=self.timeout)
+        try:
+            self.objects.create(self.key(METADATA), **self._create_once(options)).abort()
+        except AlreadyExistsError:
+            return True
+        return False
+
+    def _remove_broken(self) -> bool:
+        """Deletes a marker that has expired or lost a part for good. A resumed run reaches its step again."""
+        key = self.key(METADATA)
+        marker = self.objects.stat(key, timeout=self.timeout)
+        if marker is None:
+            return True
+        if marker.state in (None, "uploaded"):
+            return False
+        if marker.state != "expired":
+            names = [name for name, _ in self.objects.named_by(key, timeout=self.timeout) or ()]
+            if all(part and part.state != "expired" for part in self.objects.stat_many(names, timeout=self.timeout)):
+                return False
+        self.objects.delete(key, timeout=self.timeout)
+        return True
+
+    def _sweep(self, kept: set[str]) -> None:
+        """Deletes the parts of failed saves. Before the commit, they could belong to a save that still wins."""
+        prefix = self.key("")
+        try:
+            keys = self.objects.list(prefix, cluster_only=True, timeout=self.timeout)
+            if leftovers := [key for key in keys if key not in kept and _PART.fullmatch(key.removeprefix(prefix))]:
+                self.objects.delete_many(leftovers, timeout=_SWEEP_TIMEOUT)
+        except QuarryError as error:
+            message = f"{self.url} is complete, but parts of a failed save may remain until it is deleted: {error}"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+
+def put_options(
+    folder: Folder, step: int | str, persist_every: int | None, hold: Seconds | None, copies: int | None
+) -> PutOptions:
+    """Returns the options of all puts of one save."""
+    options = PutOptions(copies=copies, timeout=folder.timeout)
+    if persist_every is None:
+        if hold is not None:
+            raise InvalidArgumentError("hold applies to the steps that persist_every skips, so it needs that option")
+        return options
+    if isinstance(step, str):
+        raise InvalidArgumentError("persist_every needs a Run and a step")
+    if not isinstance(persist_every, int) or persist_every < 1:
+        raise InvalidArgumentError(f"persist_every must be a positive integer, found {persist_every!r}")
+    if folder.objects.origin is None:
+        raise InvalidArgumentError(f"persist_every needs an origin, and the namespace {folder.objects.name} has none")
+    # A hold frees the pages even before their upload, so the persisted steps get none.
+    options.update({"upload": "never", "hold": hold} if step % persist_every else {"upload": "auto"})
+    return options

@@ -1,0 +1,160 @@
+"""Turns the items of one rank's load into ranges, and reads them in batches of bounded memory."""
+
+import io
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint.planner import LoadItemType, LoadPlanner, ReadItem
+
+from .._buffers import shared
+from .._native import PAGE_BYTES
+from ..errors import IntegrityError, InvalidArgumentError
+from . import _format
+from ._format import EDGE_BYTES, PIECE_BYTES, Elements
+from ._scatter import Range, Scatter
+
+_BUFFERED_BYTES_MAX = 48 << 20
+_BATCH_BYTES_MAX = 256 << 20
+"""Also bounds the tensors that a planner has allocated and not yet got back."""
+
+
+class Load:
+    """Reads items whose `_StorageInfo` is in `infos`. The planner is called only on the caller's thread."""
+
+    def __init__(self, scatter: Scatter, infos: Mapping[Any, Any], planner: LoadPlanner) -> None:
+        self._scatter = scatter
+        self._infos = infos
+        self._planner = planner
+        self._found: dict[Any, Elements | None] = {}
+        self._ranges: list[Range] = []
+        self._afterwards: list[Callable[[], object]] = []
+        self._archives: list[tuple[ReadItem, Any, memoryview]] = []
+        self._addresses: set[int] = set()
+        self._bytes = self._buffered_bytes = 0
+
+    def run(self, items: list[ReadItem]) -> None:
+        # Ranks that need the same pages ask for them in the same order, and so share the reads of the disk.
+        located = [(item, self._infos[item.storage_index]) for item in items]
+        located.sort(key=lambda pair: (pair[1].relative_path, pair[1].offset))
+        for item, info in located:
+            self._look_for_elements(item, info)
+        self._flush()
+        for item, info in located:
+            if elements := self._found.get(item.storage_index):
+                self._add_elements(item, info, elements)
+            else:
+                data = self._buffer(info.relative_path, info.offset, info.length)
+                self._archives.append((item, info, data))
+        self._flush()
+
+    def _look_for_elements(self, item: ReadItem, info: Any) -> None:
+        if item.type == LoadItemType.BYTE_IO or getattr(info, "transform_descriptors", None):
+            return
+        if known := getattr(info, _format.ELEMENTS_ATTRIBUTE, None):
+            self._found[item.storage_index] = Elements(*known)
+        elif info.length > PAGE_BYTES and item.storage_index not in self._found:
+            # Another writer saved it. A shorter archive costs no more to read whole.
+            self._found[item.storage_index] = None
+            head = self._buffer(info.relative_path, info.offset, EDGE_BYTES)
+            tail = self._buffer(info.relative_path, info.offset + info.length - EDGE_BYTES, EDGE_BYTES)
+            self._afterwards.append(
+                lambda: self._found.update({item.storage_index: _format.find_elements(head, tail, info.length)})
+            )
+
+    def _add_elements(self, item: ReadItem, info: Any, elements: Elements) -> None:
+        target = self._planner.resolve_tensor(item).detach()
+        # A tensor without memory does the arithmetic of strides.
+        stored = torch.empty(elements.shape, dtype=elements.dtype, device="meta")
+        if elements.offset + stored.nbytes > info.length:
+            raise IntegrityError(f"the archive of {item.storage_index.fqn} is shorter than its tensor")
+        wanted = _narrow(stored, item, target)
+        if _format.is_dense(target):
+            # Tied weights share their memory, and a read verifies its bytes where they land.
+            if target.data_ptr() in self._addresses:
+                self._flush()
+            self._add_tensor(info.relative_path, info.offset + elements.offset, wanted, target)
+            self._addresses.add(target.data_ptr())
+        else:
+            # A subclass may support no views, so it gets one copy.
+            whole = torch.empty(wanted.shape, dtype=wanted.dtype, device="cpu")
+            self._add_tensor(info.relative_path, info.offset + elements.offset, wanted, whole)
+            self._afterwards.append(partial(target.copy_, whole))
+            self._buffered_bytes += whole.nbytes
+        self._afterwards.append(partial(self._planner.commit_tensor, item, target))
+        if self._bytes >= _BATCH_BYTES_MAX or self._buffered_bytes >= _BUFFERED_BYTES_MAX:
+            self._flush()
+
+    def _add_tensor(self, name: str, base: int, wanted: Any, target: Any) -> None:
+        if not wanted.numel():
+            return
+        if wanted.is_contiguous() and wanted.dtype == target.dtype and _format.is_plain(target):
+            self._add(Range(name, base + wanted.storage_offset() * wanted.itemsize, shared(target)))
+            return
+        for source, piece in _split(wanted, target):
+            data = self._buffer(name, base + source.storage_offset() * source.itemsize, _span_bytes(source))
+            view = torch.frombuffer(data, dtype=source.dtype).as_strided(source.shape, source.stride())
+            self._afterwards.append(partial(piece.copy_, view))
+
+    def _decode(self, item: ReadItem, info: Any, data: memoryview) -> None:
+        archive = data.tobytes()
+        if descriptors := getattr(info, "transform_descriptors", None):
+            from torch.distributed.checkpoint.filesystem import _StorageReaderTransforms
+
+            archive = _StorageReaderTransforms().transform_load_stream(item, descriptors, io.BytesIO(archive)).read(-1)
+        if item.type == LoadItemType.BYTE_IO:
+            self._planner.load_bytes(item, io.BytesIO(archive))
+        else:
+            target = self._planner.resolve_tensor(item).detach()
+            target.copy_(_narrow(_format.load(archive), item, target))
+            self._planner.commit_tensor(item, target)
+
+    def _buffer(self, name: str, start: int, length: int) -> memoryview:
+        """Returns memory that has the range after the next flush."""
+        if self._buffered_bytes + length > _BUFFERED_BYTES_MAX:
+            self._flush()
+        self._buffered_bytes += length
+        view = shared(torch.empty(length, dtype=torch.uint8, device="cpu"))
+        self._add(Range(name, start, view))
+        return view
+
+    def _add(self, wanted: Range) -> None:
+        self._ranges.append(wanted)
+        self._bytes += len(wanted.view)
+
+    def _flush(self) -> None:
+        self._scatter.read(self._ranges)
+        for action in self._afterwards:
+            action()
+        for archive in self._archives:
+            self._decode(*archive)
+        self._ranges, self._afterwards, self._archives, self._addresses = [], [], [], set()
+        self._bytes = self._buffered_bytes = 0
+
+
+def _narrow(stored: Any, item: ReadItem, target: Any) -> Any:
+    for dimension, (start, length) in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
+        if length != stored.size(dimension):
+            stored = stored.narrow(dimension, start, length)
+    if stored.shape != target.shape:
+        found = f"{tuple(stored.shape)} in the checkpoint and {tuple(target.shape)} here"
+        raise InvalidArgumentError(f"a part of {item.storage_index.fqn} has the shape {found}")
+    return stored
+
+
+def _span_bytes(view: Any) -> int:
+    """The bytes from the first element of `view` to its last."""
+    last = sum((size - 1) * stride for size, stride in zip(view.shape, view.stride(), strict=True))
+    return int((last + 1) * view.itemsize)
+
+
+def _split(source: Any, target: Any) -> Iterator[tuple[Any, Any]]:
+    """Cuts both alike, until each piece of `source` spans at most `PIECE_BYTES`."""
+    if _span_bytes(source) <= PIECE_BYTES:
+        yield source, target
+    elif rows := PIECE_BYTES // (source.stride(0) * source.itemsize):
+        yield from zip(source.split(rows), target.split(rows), strict=True)
+    else:
+        for row in range(len(source)):
+            yield from _split(source[row], target[row])

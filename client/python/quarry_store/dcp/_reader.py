@@ -1,0 +1,96 @@
+"""Loads of checkpoints in torch's format, whichever writer saved them."""
+
+import os
+import pickle
+import uuid
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
+from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
+from torch.distributed.checkpoint.storage import StorageReader
+
+from .._objects import Objects
+from .._run import Checkpoint, Run
+from ..errors import ConflictError, ObjectNotFoundError
+from ._folder import METADATA, TIMEOUT, Folder
+from ._load import Load
+from ._ranks import Ranks
+from ._scatter import Scatter
+
+
+class QuarryReader(StorageReader):
+    """Loads a step or a `Checkpoint` of a `Run`, or a folder of `Objects`, from the cluster or else from the origin.
+
+    `timeout` bounds each step of a transfer, in seconds. As with torch's own reader, a checkpoint can run any code.
+    """
+
+    def __init__(self, store: Run | Objects, name: int | str | Checkpoint, /, *, timeout: float = TIMEOUT) -> None:
+        self._folder = Folder.of(store, name, timeout)
+        self._infos: dict[Any, Any] = {}
+        self._save_id: str | None = None
+
+    @property
+    def checkpoint_id(self) -> str:
+        return self._folder.url
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
+        return os.fspath(checkpoint_id).startswith("quarry://")
+
+    def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
+        if checkpoint_id:
+            self._folder = self._folder.moved(checkpoint_id)
+
+    def read_metadata(self) -> Metadata:
+        data = self._folder.objects.get(self._folder.key(METADATA), timeout=self._folder.timeout)
+        if data is None:
+            raise ObjectNotFoundError(f"{self.checkpoint_id} has no complete checkpoint: {METADATA} is missing")
+        metadata = pickle.loads(data)
+        metadata.storage_meta = getattr(metadata, "storage_meta", None) or StorageMeta()
+        metadata.storage_meta.load_id = str(uuid.uuid4())
+        return metadata
+
+    def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool) -> None:
+        self._infos, self._save_id = metadata.storage_data, metadata.storage_meta.save_id
+
+    def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
+        return replace(plan, storage_data=(self.checkpoint_id, self._save_id))
+
+    def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
+        # Ranks that each ask for the latest step can get different ones, and would then mix two models.
+        if len(saves := {plan.storage_data for plan in plans}) > 1:
+            found = ", ".join(sorted(url for url, _ in saves))
+            raise ConflictError(f"the ranks load different checkpoints ({found}): let one choose, as load_latest does")
+        return plans
+
+    def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Any:
+        with Scatter(self._folder) as scatter:
+            Load(scatter, self._infos, planner).run(plan.items)
+        future = torch.futures.Future()
+        future.set_result(None)
+        return future
+
+
+def load_latest(
+    state_dict: dict[str, Any],
+    run: Run,
+    *,
+    planner: LoadPlanner | None = None,
+    process_group: Any = None,
+    timeout: float = TIMEOUT,
+) -> int | None:
+    """Loads the newest checkpoint of `run` in place and returns its step, or `None` if there is none.
+
+    All ranks must call it. The first one chooses the step.
+    """
+    ranks = Ranks(process_group)
+    latest = ranks.on_first(lambda: run.latest(timeout=timeout))
+    if latest is None:
+        return None
+    reader = QuarryReader(run, latest, timeout=timeout)
+    no_dist = not ranks.is_distributed
+    dcp.load(state_dict, storage_reader=reader, planner=planner, process_group=process_group, no_dist=no_dist)
+    return latest.step

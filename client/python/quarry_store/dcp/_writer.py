@@ -1,0 +1,144 @@
+"""Saves: each rank streams its items into one object, and the coordinator then puts `.metadata`."""
+
+import io
+import os
+import pickle
+import time
+import uuid
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint.filesystem import _StorageInfo
+from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
+from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
+from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
+
+from .._object_options import UPLOAD_TIMEOUT, Seconds
+from .._objects import Objects
+from .._run import Run
+from .._writer import ObjectWriter
+from ..errors import InvalidArgumentError
+from . import _format
+from ._folder import TIMEOUT, Folder, put_options, unique_name
+
+_FORMAT_VERSION = "1.0.0"
+_ARCHIVE_BYTES = 2 << 10
+"""Roughly what an archive adds to a tensor's elements."""
+
+
+class QuarryWriter(StorageWriter):
+    """Saves a step of a `Run`, or a folder of `Objects`. A folder that has a checkpoint is refused.
+
+    The save returns when the cluster has fsynced it. The upload follows, with `.metadata` last.
+
+    Options:
+        persist_every: uploads only the steps that are multiples of it.
+        hold: removes each of the other steps after this many seconds; by default the namespace's hold.
+        copies: 1 to 3; by default the namespace's.
+        timeout: seconds for each step of a transfer.
+    """
+
+    def __init__(
+        self,
+        store: Run | Objects,
+        name: int | str,
+        /,
+        *,
+        persist_every: int | None = None,
+        hold: Seconds | None = None,
+        copies: int | None = None,
+        timeout: float = TIMEOUT,
+    ) -> None:
+        self._folder = Folder.of(store, name, timeout)
+        self._options = put_options(self._folder, name, persist_every, hold, copies)
+        self._save_id = str(uuid.uuid4())
+        self._rank = 0
+        self._began = 0.0
+
+    def wait_for_origin(self, timeout: float = UPLOAD_TIMEOUT) -> None:
+        """Waits until the origin has the whole checkpoint. Any rank may call it once the save has returned.
+
+        Raises `UploadTimeoutError` while the upload continues, and `UploadError` if it failed or is ruled out.
+        """
+        self._folder.wait_for_origin(timeout)
+
+    @property
+    def checkpoint_id(self) -> str:
+        return self._folder.url
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
+        return os.fspath(checkpoint_id).startswith("quarry://")
+
+    def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
+        folder = self._folder.moved(checkpoint_id) if checkpoint_id else self._folder
+        if folder != self._folder and "upload" in self._options:
+            raise InvalidArgumentError("with persist_every, each step needs its own writer: leave checkpoint_id out")
+        self._folder, self._save_id = folder, str(uuid.uuid4())
+
+    def storage_meta(self) -> StorageMeta:
+        return StorageMeta(checkpoint_id=self.checkpoint_id, save_id=self._save_id)
+
+    # Torch passes the rank only to a parameter that is named `kwargs`.
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        if not kwargs.get("use_collectives", True):
+            raise InvalidArgumentError(
+                "use_collectives=False is not supported: no rank would know that a save is whole"
+            )
+        self._rank = kwargs.get("rank", 0)
+
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        return plan
+
+    def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
+        self._folder.check_free()
+        self._began = time.monotonic()
+        return plans
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> Any:
+        future = torch.futures.Future()
+        future.set_result(self._write_shard(plan.items, planner) if plan.items else [])
+        return future
+
+    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        metadata.version = _FORMAT_VERSION
+        metadata.storage_meta = self.storage_meta()
+        metadata.storage_data = {result.index: result.storage_data[0] for shard in results for result in shard}
+        shards = [shard[0].storage_data[1] for shard in results if shard]
+        self._folder.commit(pickle.dumps(metadata), shards, self._options, time.monotonic() - self._began)
+
+    def _write_shard(self, items: list[Any], planner: SavePlanner) -> list[WriteResult]:
+        # The name does not come from the plan, which a planner may cache from an earlier save.
+        name = f"__{self._rank}_0.{unique_name()}.distcp"
+        options = self._options.copy()
+        options["expected_length"] = sum(_element_bytes(item) + _ARCHIVE_BYTES for item in items)
+        with self._folder.objects.create(self._folder.key(name), **options) as file:
+            infos = [_write_item(file, name, planner.resolve_data(item)) for item in items]
+        pairs = zip(items, infos, strict=True)
+        return [WriteResult(item.index, info.length, (info, file.stat)) for item, info in pairs]
+
+
+def _element_bytes(item: Any) -> int:
+    data = item.tensor_data
+    return int(data.chunk.sizes.numel() * data.properties.dtype.itemsize) if data else 0
+
+
+def _write_item(file: ObjectWriter, name: str, data: Any) -> Any:
+    info = _StorageInfo(name, file.tell(), 0)
+    if isinstance(data, io.BytesIO):
+        file.write(data.getvalue())
+    elif _format.is_dense(tensor := data.detach()) and tensor.numel():
+        head, tail = _format.edges(tensor.dtype, tuple(tensor.shape))
+        file.write(head)
+        for piece in _format.pieces(tensor):
+            file.write(piece)
+        file.write(tail)
+        # A plain tuple, so that the metadata loads without this package.
+        setattr(info, _format.ELEMENTS_ATTRIBUTE, (len(head), tensor.dtype, tuple(tensor.shape)))
+    else:
+        # Torch would replace the error of a write by its own, so it does not get the file.
+        archive = io.BytesIO()
+        torch.save(tensor.to("cpu", copy=True), archive)
+        file.write(archive.getbuffer())
+    info.length = file.tell() - info.offset
+    return info
