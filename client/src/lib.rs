@@ -61,6 +61,7 @@ pub use objects::{
     ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,
     Progress,
 };
+pub use objects::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
 pub use options::{Options, with_deadline};
 pub use quarry_fabric::FabricError;
 pub use quarry_proto::refusal::Refusal;

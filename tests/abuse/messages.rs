@@ -456,6 +456,28 @@ async fn assert_object_is_unchanged(
     assert_eq!(std::fs::read(fixture.cluster.origin_folder().join("o/k")).unwrap(), b"object");
 }
 
+/// The upload has no parts, so only a completion that names none could publish it.
+async fn send_multipart_calls(shard: &str, open: v1::OpenObjectRequest, list: v1::ListRequest, seed: &mut Seed) {
+    let session = open.session.clone().unwrap();
+    let open = v1::OpenObjectRequest { multipart: true, ..open };
+    let () = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
+    let begin = v1::BeginPartRequest { session: Some(session.clone()), pages: 2 };
+    send_with_mutants(shard, "/quarry.v1.Objects/BeginPart", &begin, seed).await;
+    let part = Some(v1::PartInfo { number: 1, length: 7, checksum: 7, recorded_ms: 7 });
+    let end = v1::EndPartRequest { session: Some(session.clone()), first_page: 1 << 20, part };
+    send_with_mutants(shard, "/quarry.v1.Objects/EndPart", &end, seed).await;
+    let complete =
+        v1::CompleteMultipartRequest { session: Some(session.clone()), numbers: vec![1], checksums: vec![7] };
+    let has_parts =
+        |bytes: &Bytes| v1::CompleteMultipartRequest::decode(bytes.clone()).map_or(true, |it| !it.numbers.is_empty());
+    send_mutants_matching(shard, "/quarry.v1.Objects/CompleteMultipart", &complete, seed, has_parts).await;
+    let list = v1::ListMultipartsRequest { list: Some(list), after_version: session.version.clone() };
+    send_with_mutants(shard, "/quarry.v1.Objects/ListMultiparts", &list, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/ListParts", &session, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/ReadPartTable", &session, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/AbortMultipart", &session, seed).await;
+}
+
 #[tokio::test]
 async fn mutated_object_requests_publish_and_remove_nothing() {
     let fixture = Fixture::start().await;
@@ -496,6 +518,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         copies: 1,
         content_type: "a/b".to_owned(),
         seen,
+        multipart: false,
         needs_check: true,
         metadata: [("a".to_owned(), "b".to_owned())].into(),
     };
@@ -511,6 +534,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);
     send_mutants_matching(shard, "/quarry.v1.Objects/PublishObject", &publish, seed, has_length).await;
     send_with_mutants(shard, "/quarry.v1.Objects/AbortObject", &session, seed).await;
+    send_multipart_calls(shard, v1::OpenObjectRequest { request: request(SHARD), ..open }, list, seed).await;
     let grant = v1::GrantRequest {
         shard: SHARD,
         request: request(SHARD),
@@ -580,7 +604,8 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let grant = Some(fixture.granted().await.grant.id.into());
     let name = Some(v1::PageName { namespace, key: page, version, number: 0, grant, slot: 0 });
     let page = Some(v1::Page { name, payload_bytes: 7, ..Default::default() });
-    let pages = vec![v1::stage_part_request::Source { holders: vec![v1::HeldPage { node: NODE.0, page }] }];
+    let pages =
+        vec![v1::stage_part_request::Source { holders: vec![v1::HeldPage { node: NODE.0, page }], slice: None }];
     let (target, not_after_ms) = (Some(target), u64::MAX / 2);
     let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages, urgent: true };
     send_with_mutants(node, "/quarry.v1.Origins/StagePart", &stage, seed).await;

@@ -7,6 +7,7 @@ mod deletes;
 mod life;
 mod listings;
 mod marks;
+mod multipart;
 mod namespaces;
 mod origins;
 mod outages;

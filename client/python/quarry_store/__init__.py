@@ -6,6 +6,7 @@ adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 
 from ._client import AsyncClient, Client, connect, connect_async
 from ._local import LocalCluster, up
+from ._multipart import AsyncMultipart, Multipart, MultipartStat, Part
 from ._namespace import AsyncNamespace, Namespace, Stat
 from ._native import Value
 from ._object_stat import ObjectStat
@@ -40,6 +41,7 @@ from .errors import (
 __all__ = [
     "AlreadyExistsError",
     "AsyncClient",
+    "AsyncMultipart",
     "AsyncNamespace",
     "AsyncObjectReader",
     "AsyncObjectWriter",
@@ -57,6 +59,8 @@ __all__ = [
     "InvalidArgumentError",
     "LocalCluster",
     "LostError",
+    "Multipart",
+    "MultipartStat",
     "Namespace",
     "NamespaceNotFoundError",
     "NoSpaceError",
@@ -66,6 +70,7 @@ __all__ = [
     "ObjectWriter",
     "Objects",
     "OriginError",
+    "Part",
     "Pin",
     "PinExpiredError",
     "QuarryError",

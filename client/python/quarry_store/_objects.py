@@ -16,6 +16,7 @@ from ._batches import Key, about, checked, key_list
 from ._buffers import Data, source
 from ._calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
 from ._link import Handle, Link
+from ._multipart import AsyncMultipart, Multipart, begin, list_multiparts
 from ._native import PAGE_BYTES
 from ._object_options import UPLOAD_TIMEOUT, ObjectsOptions, PutOptions, Spec, Terms
 from ._object_stat import ObjectStat
@@ -262,6 +263,16 @@ class Objects(_Base):
         """Starts a put with the options of `put`, and returns a binary file for its bytes."""
         return ObjectWriter(complete(self._create(key, options)))
 
+    list_multiparts = blocking(list_multiparts)
+
+    def begin_multipart(self, key: Key, **options: Unpack[PutOptions]) -> Multipart:
+        """Starts a put with the options of `put`, whose parts any process can add in any order for days."""
+        return Multipart(self, *complete(begin(self, key, options)))
+
+    def multipart(self, key: Key, version: str) -> Multipart:
+        """Returns the multipart upload with this key and version, without a request."""
+        return Multipart(self, key, version)
+
     def open(self, key: Key, *, timeout: float | None = None) -> ObjectReader:
         """Returns the object as a seekable binary file, or raises `ObjectNotFoundError`."""
         return ObjectReader(complete(self._open(key, timeout)))
@@ -311,6 +322,16 @@ class AsyncObjects(_Base):
     async def create(self, key: Key, **options: Unpack[PutOptions]) -> AsyncObjectWriter:
         """See `Objects.create`."""
         return AsyncObjectWriter(await complete_async(self._create(key, options)))
+
+    list_multiparts = awaitable(list_multiparts)
+
+    async def begin_multipart(self, key: Key, **options: Unpack[PutOptions]) -> AsyncMultipart:
+        """See `Objects.begin_multipart`."""
+        return AsyncMultipart(self, *await complete_async(begin(self, key, options)))
+
+    def multipart(self, key: Key, version: str) -> AsyncMultipart:
+        """See `Objects.multipart`."""
+        return AsyncMultipart(self, key, version)
 
     async def open(self, key: Key, *, timeout: float | None = None) -> AsyncObjectReader:
         """See `Objects.open`."""

@@ -219,6 +219,7 @@ impl From<ObjectError> for Exception {
             ObjectError::Namespace(namespace) => return namespace.into(),
             ObjectError::InvalidKey(_)
             | ObjectError::InvalidOption { .. }
+            | ObjectError::InvalidPart { .. }
             | ObjectError::TooLarge { .. }
             | ObjectError::NotObjects { .. }
             | ObjectError::Source(_) => Kind::InvalidArgument,
@@ -227,7 +228,7 @@ impl From<ObjectError> for Exception {
                 Kind::Conflict
             }
             ObjectError::Indeterminate { .. } => Kind::Indeterminate,
-            ObjectError::NotFound { .. } => Kind::ObjectNotFound,
+            ObjectError::NotFound { .. } | ObjectError::NoSuchUpload { .. } => Kind::ObjectNotFound,
             ObjectError::UploadTimeout { .. } => Kind::UploadTimeout,
             ObjectError::Stored { ref cause, .. } if cause.is_retryable() => Kind::UploadTimeout,
             ObjectError::Stored { .. } | ObjectError::NotUploaded { .. } => Kind::Upload,

@@ -40,6 +40,20 @@ pub enum ObjectError {
         /// The rule that it breaks.
         why: String,
     },
+    /// A part of a [`Multipart`](crate::Multipart) cannot be stored, or cannot be used in its completion.
+    #[error("part {number} {why}")]
+    InvalidPart {
+        /// The part's number.
+        number: u32,
+        /// The rule that it breaks.
+        why: String,
+    },
+    /// The multipart upload is not open.
+    #[error("{key} has no such multipart upload: it was completed or aborted, or has expired")]
+    NoSuchUpload {
+        /// The key.
+        key: ObjectKey,
+    },
     /// The object is larger than any object may be.
     #[error("an object has at most {limit} bytes, this one has at least {found}: split it")]
     TooLarge {

@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `put` | dividing an object into pages, storing them and publishing them |
+//! | `multipart` | puts whose parts arrive in any order, from any process |
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
 //! | `shards` | requests to the shards, which hold the manifests |
@@ -13,6 +14,7 @@ mod error;
 mod get;
 pub(crate) mod limit;
 mod list;
+mod multipart;
 mod namespaces;
 mod options;
 mod origin;
@@ -25,6 +27,7 @@ mod types;
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
 pub use get::object::Object;
 pub use get::stream::ObjectStream;
+pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
 pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};

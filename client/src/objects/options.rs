@@ -104,6 +104,8 @@ impl ObjectsSpec {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct ObjectOptions {
+    /// Set only by `begin_multipart`.
+    pub(crate) multipart: bool,
     pub(crate) copies: Option<u8>,
     pub(crate) wait_for_origin: Option<Duration>,
     pub(crate) upload: Option<UploadMode>,
@@ -163,7 +165,7 @@ impl ObjectOptions {
 
     /// Whether an option is set that meta nodes ignore before state version 9.
     pub(crate) fn needs_version_9(&self) -> bool {
-        !self.metadata.is_empty()
+        self.multipart || !self.metadata.is_empty()
     }
 
     /// Announces the length of a put by [`create`](crate::Objects::create) or

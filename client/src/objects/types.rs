@@ -37,6 +37,8 @@ pub struct ObjectStat {
     pub copies: u8,
     /// Whether the journals hold its pages. Otherwise reads go to the origin.
     pub cached: bool,
+    /// Whether the pages in the journals are those of a multipart upload.
+    pub(crate) has_part_table: bool,
     /// The first page that no journal holds any more, although `cached` is true. A listing omits this.
     pub lost_page: Option<u32>,
     /// The time until its hold ends, if it has one.
@@ -168,6 +170,7 @@ impl Record {
             etag: non_empty(info.etag),
             copies: u8::try_from(info.copies).unwrap_or(u8::MAX),
             cached: info.has_pages,
+            has_part_table: info.has_part_table,
             lost_page: info.lost_page,
             hold_left: info.hold_left_ms.map(Duration::from_millis),
             uploaded_bytes: info.uploaded_bytes,
@@ -203,6 +206,7 @@ impl ObjectStat {
             etag: Some(object.etag),
             copies: 0,
             cached: false,
+            has_part_table: false,
             lost_page: None,
             hold_left: None,
             uploaded_bytes: object.length,

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// The position that a page had when it was looked up.
+#[derive(Clone)]
 pub(crate) struct Located {
     pub(crate) contents: Arc<Contents>,
     pub(crate) entry: Entry,

@@ -99,7 +99,7 @@ impl Object {
     pub(crate) fn part(&self, number: u32, holders: &[u64]) -> v1::StagePartRequest {
         let source = |page: u32| {
             let held = |node: &u64| v1::HeldPage { node: *node, page: Some((&self.pages[page as usize]).into()) };
-            v1::stage_part_request::Source { holders: holders.iter().map(held).collect() }
+            v1::stage_part_request::Source { holders: holders.iter().map(held).collect(), slice: None }
         };
         let pages = Layout::new(self.target.length).unwrap().part(number).map(source).collect();
         v1::StagePartRequest { target: Some(self.target.clone()), number, pages, urgent: false }

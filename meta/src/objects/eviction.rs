@@ -141,7 +141,7 @@ fn oldest_first<'a>(
 }
 
 fn bytes_by_node(state: &Shard, record: &ObjectRecord) -> BTreeMap<NodeId, u64> {
-    let pages = record.manifest.as_ref().map_or(0, |manifest| manifest.layout().pages());
+    let pages = record.page_map().map_or(0, |map| map.pages());
     let mut bytes = BTreeMap::new();
     for page in state.locate_pages(&record.id, 0..pages, &BTreeSet::new()).flatten() {
         for copy in &page.journaled {

@@ -20,11 +20,16 @@ use quarry_meta_state::{
 };
 use quarry_proto::{
     refusal::Refusal,
-    v1::{self, origin_failure::Kind, stage_part_reply::Outcome, stage_part_request::Source},
+    v1::{
+        self,
+        origin_failure::Kind,
+        stage_part_reply::Outcome,
+        stage_part_request::{Slice, Source},
+    },
 };
 use quarry_wire::{
     ids::NodeId,
-    object::{Layout, UploadState},
+    object::{Layout, PageMap, UploadState},
     page::Page,
 };
 use std::{
@@ -47,6 +52,8 @@ const RETRY_AFTER_MIN: Duration = Duration::from_millis(5);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// A commit with the most parts and the longest receipts must fit in a message.
 const RECEIPT_BYTES_MAX: usize = 200;
+/// A part of a multipart object can span 10,000 small pages. Above this many, a message has room for two holders each.
+const MANY_PAGES: usize = 5000;
 
 /// The receipts of the staged parts, by number.
 pub(super) type Receipts = BTreeMap<u32, String>;
@@ -174,6 +181,9 @@ impl Staging<'_> {
                 Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY.first,
                 Ok(Some(Outcome::Unavailable(_))) => return Err(waiting("no holder supplied one of its pages")),
                 Ok(None) => return Err(waiting("the reply has no outcome")),
+                Err(CallError::Refused(Refusal::Malformed(_))) if message.pages.iter().any(|it| it.slice.is_some()) => {
+                    return Err(waiting("upgrade this node, which does not know multipart objects"));
+                }
                 Err(error) => return Err(waiting(&error.summary())),
             };
             sleep(retry_after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX)).await;
@@ -191,10 +201,22 @@ impl Staging<'_> {
 
     /// The available copies of each page of a part.
     fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, OriginError> {
-        let pages = self.layout.part(part);
-        let located: Vec<_> =
-            self.shard.hosted.read(|state| state.locate_pages(self.id, pages.clone(), silent).collect());
-        pages.zip(located).map(|(number, page)| source(number, page)).collect()
+        let bytes = self.layout.bytes_of(self.layout.part(part));
+        let (map, located): (PageMap, Vec<_>) = self.shard.hosted.read(|state| {
+            let map = state.multipart_pages(self.id).unwrap_or_else(|| self.layout.into());
+            let located = state.locate_pages(self.id, map.pages_of(bytes.clone()), silent).collect();
+            (map, located)
+        });
+        let holders_max = if located.len() > MANY_PAGES { 2 } else { usize::MAX };
+        let sliced = |(index, page)| {
+            let mut source = source(index, page)?;
+            let held = map.page(index);
+            let (start, end) = (bytes.start.max(held.start) - held.start, bytes.end.min(held.end) - held.start);
+            source.slice = map.table().map(|_| Slice { page: map.number(index), start, end });
+            source.holders.truncate(holders_max);
+            Ok(source)
+        };
+        map.pages_of(bytes.clone()).zip(located).map(sliced).collect()
     }
 }
 
@@ -221,7 +243,7 @@ fn source(number: u32, page: Option<Located>) -> Result<Source, OriginError> {
             format!("the holders of page {number} are down or recovering"),
         ));
     }
-    Ok(Source { holders })
+    Ok(Source { holders, slice: None })
 }
 
 fn pages_by_node(pages: &[Source]) -> BTreeMap<NodeId, usize> {
@@ -245,7 +267,10 @@ mod tests {
 
     #[test]
     fn a_part_goes_to_the_nodes_with_most_of_its_pages_and_then_to_the_others() {
-        let page = |nodes: [u64; 2]| Source { holders: nodes.map(|node| v1::HeldPage { node, page: None }).into() };
+        let page = |nodes: [u64; 2]| Source {
+            holders: nodes.map(|node| v1::HeldPage { node, page: None }).into(),
+            slice: None,
+        };
         let held = pages_by_node(&[[1, 2], [1, 2], [1, 3], [2, 4]].map(page));
         let best = |tried: &[u64]| -> Vec<u64> {
             best_holders(&held, &tried.iter().copied().map(NodeId).collect()).map(|node| node.0).collect()

@@ -126,6 +126,16 @@ pub(crate) fn check_readable(directory: &Directory, namespace: NamespaceId, keys
     check_values(directory, namespace).or_else(|refusal| if are_pages() { Ok(()) } else { Err(refusal) })
 }
 
+/// Tells a client to upgrade if it has missed the pages of a multipart object. It would report them as lost.
+pub(crate) fn check_part_tables(shard: &HostedShard, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
+    let object =
+        shard.hosted.read(|state| keys.iter().find_map(|key| state.read_without_table(namespace, key)).cloned());
+    object.map_or(Ok(()), |object| {
+        let expected = format_args!("a release that reads the multipart object {} (upgrade it)", object.key);
+        Err(Refusal::malformed("client", expected, "an older one"))
+    })
+}
+
 pub(crate) fn holds_objects(namespace: &Namespace) -> Refusal {
     Refusal::malformed("namespace", "a namespace of values", format_args!("{:?}, which holds objects", namespace.name))
 }

@@ -382,7 +382,9 @@ impl From<ObjectError> for Failure {
             ObjectError::InvalidKey(_) | ObjectError::InvalidOption { .. } | ObjectError::NotObjects { .. } => {
                 (Code::Usage, None)
             }
-            ObjectError::NotFound { .. } | ObjectError::Deleted { .. } => (Code::NotFound, None),
+            ObjectError::NotFound { .. } | ObjectError::Deleted { .. } | ObjectError::NoSuchUpload { .. } => {
+                (Code::NotFound, None)
+            }
             ObjectError::Exists { version: Some(_), .. } => (Code::Conflict, Some(EXISTS_HINT)),
             ObjectError::Exists { .. } | ObjectError::Changed { .. } => (Code::Conflict, None),
             ObjectError::NotUploaded { stat } => match stat.state {

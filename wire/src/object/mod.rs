@@ -8,12 +8,14 @@ mod key;
 mod layout;
 mod metadata;
 mod origin;
+mod page_map;
 
 pub use checksum::Checksum;
 pub use key::{Anchor, ObjectKey, ObjectKeyError, PageKey};
 pub use layout::{Layout, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX};
 pub use metadata::{METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError};
 pub use origin::{OriginKind, OriginUrl, OriginUrlError};
+pub use page_map::{InvalidPartTable, PART_PAGES_START, PageMap, PartPages, PartTable};
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
@@ -28,6 +30,8 @@ pub const OBJECTS_PER_CALL_MAX: usize = 48;
 pub const UPLOAD_PARTS_MAX: u32 = 1024;
 /// A session that is not renewed for this long ends, and its pages are freed.
 pub const SESSION_TTL: Duration = Duration::from_secs(60);
+/// A multipart upload ends this long after its last part began or ended.
+pub const MULTIPART_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// When an object is uploaded to its namespace's origin.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

@@ -3,10 +3,12 @@
 //! No call has a deadline of its own, because a transfer may take hours. The handle's timeout bounds each step.
 //! Futures are boxed, so that `Call` is compiled once per type of result.
 
+mod multipart;
 mod reader;
 mod terms;
 mod writer;
 
+pub(crate) use multipart::Multipart;
 pub(crate) use reader::Reader;
 pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;

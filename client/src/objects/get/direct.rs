@@ -24,7 +24,7 @@ pub(crate) async fn read(
     buffer: &mut Option<Buffer>,
 ) -> Result<usize, ObjectError> {
     let limit = reader.objects.limit()?;
-    let mut plan = ReadPlan::new(reader.layout, range.clone(), Access::Fresh, false);
+    let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), Access::Fresh, false);
     let mut tally = (plan.pages == (0..reader.layout.pages())).then(Tally::default);
     let mut unread = buffer.take();
     let mut reads = FuturesOrdered::new();

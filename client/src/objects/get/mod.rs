@@ -1,11 +1,12 @@
 //! Reads an object from the cluster or its origin.
 //!
 //! `object`, `stream` and `direct` request the pages that `plan` names. `page_reader` chooses the source of each, and
-//! `tally` sums their CRCs.
+//! `tally` sums their CRCs. `table` has what multipart objects need besides.
 
 pub(crate) mod direct;
 pub(crate) mod object;
 pub(crate) mod page_reader;
 pub(crate) mod plan;
 pub(crate) mod stream;
+mod table;
 pub(crate) mod tally;

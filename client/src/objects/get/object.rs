@@ -81,13 +81,13 @@ impl Object {
     pub fn stream(&self, range: Range<u64>) -> ObjectStream {
         ObjectStream::new(
             Arc::clone(&self.reader),
-            ReadPlan::new(self.reader.layout, self.clamp(range), Access::Fresh, false),
+            ReadPlan::new(self.reader.layout.clone(), self.clamp(range), Access::Fresh, false),
         )
     }
 
     pub(crate) async fn collect(&self, range: Range<u64>, access: Access) -> Result<Bytes, ObjectError> {
         let range = self.clamp(range);
-        let layout = self.reader.layout;
+        let layout = &self.reader.layout;
         if layout.page(layout.pages_of(range.clone()).start) == range {
             let mut page = Bytes::new();
             self.for_each_chunk(range, access, |chunk| page = chunk).await?;
@@ -116,7 +116,7 @@ impl Object {
             return Ok(());
         }
         let is_sequential = range.start > 0 && range.start == self.rest.lock().0;
-        let plan = ReadPlan::new(self.reader.layout, range.clone(), access, is_sequential);
+        let plan = ReadPlan::new(self.reader.layout.clone(), range.clone(), access, is_sequential);
         let mut stream = ObjectStream::new(Arc::clone(&self.reader), plan);
         while let Some(chunk) = stream.try_next().await? {
             take(chunk);

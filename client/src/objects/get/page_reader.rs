@@ -2,7 +2,7 @@
 //!
 //! A page key names the version, and an origin read names one ETag, so a read never mixes two objects.
 
-use super::{plan::PageRequest, tally::Tally};
+use super::{plan::PageRequest, table, tally::Tally};
 use crate::{
     error::GetError,
     metrics,
@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::{
     key::Key,
-    object::{Checksum, Layout, OBJECT_BYTES_MAX, UploadState},
+    object::{Checksum, Layout, OBJECT_BYTES_MAX, PageMap, UploadState},
 };
 use std::sync::OnceLock;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ pub(crate) struct PageReader {
     pub(crate) objects: Objects,
     /// The object when it was opened.
     pub(crate) stat: ObjectStat,
-    pub(crate) layout: Layout,
+    pub(crate) layout: PageMap,
     /// The pages that ranged reads have returned.
     pub(crate) tally: Mutex<Tally>,
     /// The shard's count of deletes at the open. Data nodes use no origin metadata that they cached under a lower one.
@@ -48,6 +48,7 @@ impl PageReader {
     ) -> Result<Self, ObjectError> {
         let layout = Layout::new(stat.length);
         let layout = layout.ok_or(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found: stat.length })?;
+        let layout = Box::pin(table::page_map(objects, &stat, layout, limit.step())).await?;
         let origin_etag =
             if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
         Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), mark, origin_etag })
@@ -95,8 +96,8 @@ impl PageReader {
     pub(crate) fn verify(&self, tally: Option<&mut Tally>, number: u32, crc: u32) -> Result<(), ObjectError> {
         let Some(expected) = self.stat.checksum else { return Ok(()) };
         let found = match tally {
-            Some(tally) => tally.add(self.layout, number, crc),
-            None => self.tally.lock().add(self.layout, number, crc),
+            Some(tally) => tally.add(&self.layout, number, crc),
+            None => self.tally.lock().add(&self.layout, number, crc),
         };
         match found {
             Some(Checksum(found)) if found != expected => {
@@ -141,14 +142,20 @@ impl PageReader {
         group.located.get_or_init(locate).await[(page.number - group.pages.start) as usize].clone()
     }
 
-    fn page_key(&self, number: u32) -> Key {
+    fn page_key(&self, index: u32) -> Key {
+        let number = self.layout.number(index);
         self.stat.key.page(self.stat.version.expect("an object with pages has a version"), number).to_key()
     }
 
     async fn read_origin(&self, etag: &str, page: &PageRequest, limit: Limit) -> Result<PageBytes, ObjectError> {
         let range = page.is_ranged.then_some(&page.wanted);
-        let result =
-            self.objects.origin().read(&self.stat.key, etag, self.layout, page.number, range, limit.step()).await;
+        let layout = self.layout.layout();
+        let result = if self.layout.table().is_some() {
+            let bytes = self.layout.page(page.number);
+            Box::pin(table::read_from_origin(&self.objects, (&self.stat, etag), layout, bytes, limit.step())).await
+        } else {
+            self.objects.origin().read(&self.stat.key, etag, layout, page.number, range, limit.step()).await
+        };
         match &result {
             Ok(found) => metrics::record_page_read("origin", found.bytes.len() as u64),
             Err(ObjectError::Changed { .. }) => {

@@ -1,7 +1,7 @@
 //! Cuts a read of an object into requests for pages, and lets the pages of a scan share their `Locate` calls.
 
 use crate::read::{Access, Located};
-use quarry_wire::{limits::STREAMED_BYTES_MAX, object::Layout};
+use quarry_wire::{limits::STREAMED_BYTES_MAX, object::PageMap};
 use std::{ops::Range, sync::Arc};
 use tokio::sync::OnceCell;
 
@@ -13,7 +13,7 @@ const LOCATED_PAGES: u32 = 32;
 /// The requests of one read, in order.
 #[derive(Debug)]
 pub(crate) struct ReadPlan {
-    layout: Layout,
+    layout: PageMap,
     range: Range<u64>,
     access: Access,
     is_sequential: bool,
@@ -25,6 +25,7 @@ pub(crate) struct ReadPlan {
 /// The read of one page.
 #[derive(Debug)]
 pub(crate) struct PageRequest {
+    /// Its index in the [`PageMap`].
     pub(crate) number: u32,
     pub(crate) access: Access,
     /// The bytes that the read needs, as offsets in the page.
@@ -45,7 +46,7 @@ impl ReadPlan {
     /// Plans a read of `range`, which lies within the object. `access` applies unless the read is a scan.
     ///
     /// A read that `is_sequential` takes whole pages, because the next one will need the rest.
-    pub(crate) fn new(layout: Layout, range: Range<u64>, access: Access, is_sequential: bool) -> Self {
+    pub(crate) fn new(layout: PageMap, range: Range<u64>, access: Access, is_sequential: bool) -> Self {
         let pages = layout.pages_of(range.clone());
         let access = if pages.len() > SCAN_PAGES { Access::Scan } else { access };
         Self { layout, range, access, is_sequential, pages, group: None }
@@ -73,10 +74,10 @@ impl Iterator for ReadPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_wire::object::PAGE_PAYLOAD_BYTES as PAGE;
+    use quarry_wire::object::{Layout, PAGE_PAYLOAD_BYTES as PAGE};
 
     fn plan(range: Range<u64>, is_sequential: bool) -> ReadPlan {
-        ReadPlan::new(Layout::new(40 * PAGE + 100).unwrap(), range, Access::Fresh, is_sequential)
+        ReadPlan::new(Layout::new(40 * PAGE + 100).unwrap().into(), range, Access::Fresh, is_sequential)
     }
 
     #[test]

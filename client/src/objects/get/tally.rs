@@ -1,6 +1,6 @@
 //! Adds up the checksum of an object from pages that are read in any order.
 
-use quarry_wire::object::{Checksum, Layout};
+use quarry_wire::object::{Checksum, PageMap};
 use std::collections::BTreeMap;
 
 /// The CRCs of the pages read so far. Only the first read of a page counts.
@@ -14,7 +14,7 @@ pub(crate) struct Tally {
 
 impl Tally {
     /// Adds a page. Returns the object's checksum once all pages are known.
-    pub(crate) fn add(&mut self, layout: Layout, number: u32, crc: u32) -> Option<Checksum> {
+    pub(crate) fn add(&mut self, layout: &PageMap, number: u32, crc: u32) -> Option<Checksum> {
         if number >= self.next {
             self.later.entry(number).or_insert(crc);
         }
@@ -30,7 +30,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_wire::object::PAGE_PAYLOAD_BYTES;
+    use quarry_wire::object::{Layout, PAGE_PAYLOAD_BYTES};
 
     #[test]
     fn the_checksum_is_known_from_the_last_missing_page_on() {
@@ -38,7 +38,8 @@ mod tests {
         let bytes: Vec<u8> = (0..=250).cycle().take(usize::try_from(layout.length()).unwrap()).collect();
         let pages: Vec<&[u8]> = bytes.chunks(usize::try_from(PAGE_PAYLOAD_BYTES).unwrap()).collect();
         let (mut tally, whole) = (Tally::default(), Some(Checksum(crc32c::crc32c(&bytes))));
-        let found = [2, 0, 2, 0, 1, 0].map(|number| tally.add(layout, number, crc32c::crc32c(pages[number as usize])));
+        let found =
+            [2, 0, 2, 0, 1, 0].map(|number| tally.add(&layout.into(), number, crc32c::crc32c(pages[number as usize])));
         assert_eq!(found, [None, None, None, None, whole, whole]);
     }
 }

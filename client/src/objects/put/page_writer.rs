@@ -33,6 +33,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) struct PageWriter {
     shared: Arc<Shared>,
     pub(crate) session: PutSession,
+    /// The number in the key of page 0.
+    first_page: u32,
     copies: u8,
     progress: Option<Progress>,
     ledger: Mutex<Ledger>,
@@ -73,6 +75,7 @@ impl PageWriter {
         Self {
             shared,
             session,
+            first_page: 0,
             copies: options.copies.unwrap_or(0),
             progress: options.progress.clone(),
             ledger: Mutex::default(),
@@ -81,6 +84,11 @@ impl PageWriter {
             tasks: TaskTracker::new(),
             halt: Arc::default(),
         }
+    }
+
+    /// Writes the pages of a part, whose keys have the numbers from `first_page` on.
+    pub(crate) fn starting_at(self, first_page: u32) -> Self {
+        Self { first_page, ..self }
     }
 
     /// Waits for the client's budget, then starts to store a page. If this is cancelled, the page is not accepted.
@@ -182,7 +190,8 @@ impl PageWriter {
         if self.shared.session.is_closing() {
             return Err(CallError::Closed.into());
         }
-        let frame = writer.reserve_page(key.page(*version, number).to_key(), source.len(), deadline).await?;
+        let frame =
+            writer.reserve_page(key.page(*version, self.first_page + number).to_key(), source.len(), deadline).await?;
         let (frame, crc) = source.fill(frame, deadline).await?;
         if *first_crc.get_or_insert(crc) != crc {
             return Err(source::changed().into());

@@ -114,6 +114,7 @@ impl PutSession {
                 copies: options.copies.map_or(0, Into::into),
                 content_type: options.content_type.clone(),
                 seen: self.shards.seen(),
+                multipart: options.multipart,
                 needs_check,
                 metadata: options.metadata.clone().into(),
             };
@@ -180,11 +181,21 @@ impl PutSession {
         checksum: Checksum,
         deadline: Instant,
     ) -> Result<ObjectStat, ObjectError> {
+        self.await_publish(checksum, deadline, || self.send_publish(length, checksum, deadline)).await
+    }
+
+    /// Like [`Self::publish`], by the request that `send` makes.
+    pub(crate) async fn await_publish<F: Future<Output = Result<publish_object_reply::Outcome, CallError>>>(
+        &self,
+        checksum: Checksum,
+        deadline: Instant,
+        send: impl Fn() -> F,
+    ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;
         let began = Instant::now();
         let key = self.key.clone();
         loop {
-            let outcome = match self.send_publish(length, checksum, deadline).await {
+            let outcome = match send().await {
                 Ok(outcome) => outcome,
                 Err(error) if is_transient(&error) => {
                     return Err(ObjectError::Indeterminate { key, why: error.to_string() });
@@ -199,6 +210,10 @@ impl PutSession {
                 },
                 Outcome::Ended(_) => Err(self.ended()),
                 Outcome::WrongPage(page) => Err(ObjectError::Lost { key, page }),
+                Outcome::WrongPart(number) => {
+                    let why = "is missing or lost, or has another checksum: put it again".to_owned();
+                    Err(ObjectError::InvalidPart { number, why })
+                }
                 Outcome::WrongChecksum(it) => {
                     let what = format!("its pages have the checksum {:08x}, not {:08x}", it.found, checksum.0);
                     Err(ObjectError::Corrupt { key, what })
@@ -251,7 +266,7 @@ impl PutSession {
         }
     }
 
-    pub(super) fn message(&self, shard: ShardId) -> v1::ObjectSession {
+    pub(crate) fn message(&self, shard: ShardId) -> v1::ObjectSession {
         let namespace = self.shards.namespace.0;
         let version = Some(self.version.into());
         v1::ObjectSession { shard: shard.0, namespace, key: key_bytes(&self.key), version }

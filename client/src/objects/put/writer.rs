@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::{BufMut as _, Bytes};
 use quarry_wire::{
-    object::{ObjectKey, PAGE_PAYLOAD_BYTES},
+    object::{Checksum, ObjectKey, PAGE_PAYLOAD_BYTES},
     version::Version,
 };
 use std::{
@@ -40,8 +40,8 @@ pub struct ObjectWriter {
     pages: Arc<PageWriter>,
     /// `None` once the session needs no abort.
     keeper: Option<Keeper>,
-    /// Runs [`room::report`] until all pages are stored.
-    reporter: AbortOnDropHandle<()>,
+    /// Runs [`room::report`] until all pages are stored. A part has none.
+    reporter: Option<AbortOnDropHandle<()>>,
     /// The start of page `next`; shorter than a page between calls.
     buffer: Vec<u8>,
     next: u32,
@@ -71,13 +71,27 @@ impl ObjectWriter {
         Ok(Self {
             objects: objects.clone(),
             keeper: Some(keeper),
-            reporter: AbortOnDropHandle::new(shared.runtime.spawn(report)),
+            reporter: Some(AbortOnDropHandle::new(shared.runtime.spawn(report))),
             pages,
             buffer: Vec::new(),
             next: 0,
             is_interrupted: false,
             has_numbered_pages: AtomicBool::new(false),
         })
+    }
+
+    /// Writes the pages of one part. Its session is open already, and outlives this writer.
+    pub(crate) fn of_part(objects: &Objects, pages: PageWriter) -> Self {
+        Self {
+            objects: objects.clone(),
+            pages: Arc::new(pages),
+            keeper: None,
+            reporter: None,
+            buffer: Vec::new(),
+            next: 0,
+            is_interrupted: false,
+            has_numbered_pages: AtomicBool::new(false),
+        }
     }
 
     /// The object's key.
@@ -187,13 +201,19 @@ impl ObjectWriter {
         Ok(window.check_unchanged(limit.step()).await?)
     }
 
-    pub(crate) async fn publish(mut self) -> Result<ObjectStat, ObjectError> {
+    /// Stores the rest, waits for all pages, and returns their length and checksum.
+    pub(crate) async fn drain(&mut self) -> Result<(u64, Checksum), ObjectError> {
         let limit = self.usable()?;
         if !self.buffer.is_empty() {
             self.flush(limit).await?;
         }
-        let (length, checksum) = self.pages.drain().await?;
-        self.reporter.abort();
+        self.pages.drain().await
+    }
+
+    pub(crate) async fn publish(mut self) -> Result<ObjectStat, ObjectError> {
+        let limit = self.usable()?;
+        let (length, checksum) = self.drain().await?;
+        drop(self.reporter.take());
         let result = self.pages.session.publish(length, checksum, limit.step()).await;
         // A publish that is still on its way may succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {

@@ -21,11 +21,12 @@ use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_trust::Trust;
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
-    object::Checksum,
+    object::{Checksum, PAGE_PAYLOAD_BYTES, PART_PAGES_START},
     page::Page,
 };
 use std::{
     io,
+    ops::Range,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -52,7 +53,10 @@ pub(crate) enum PartError {
 }
 
 /// The copies of one page of a part.
+#[derive(Clone)]
 pub(crate) struct Copies {
+    /// The bytes of the page that belong to the part, unless all do.
+    slice: Option<Range<usize>>,
     /// This node comes first.
     holders: Vec<(NodeId, Page)>,
     /// Where this node's journal has its copy, if it has one.
@@ -63,7 +67,6 @@ pub(crate) struct Copies {
 pub(crate) struct PartPlan {
     pub(crate) upload: Upload,
     pub(crate) number: u32,
-    crc: Checksum,
     pages: Vec<Copies>,
 }
 
@@ -131,32 +134,38 @@ impl PageSources {
         if number >= layout.parts() {
             return Err(Refusal::malformed("number", format_args!("below {}", layout.parts()), number));
         }
-        if sources.len() != numbers.len() {
+        let is_sliced = sources.iter().any(|source| source.slice.is_some());
+        if is_sliced {
+            check_slices(&sources, layout.bytes_of(numbers.clone()))?;
+        } else if sources.len() != numbers.len() {
             return Err(Refusal::malformed("pages", numbers.len(), sources.len()));
         }
-        let mut crc = Checksum::default();
         let mut pages = Vec::new();
-        for (page_number, source) in numbers.clone().zip(sources) {
+        for (index, source) in (0..).zip(sources) {
+            let page_number = source.slice.map_or(numbers.start + index, |slice| slice.page);
             let parse = |held: v1::HeldPage| Ok((NodeId(held.node), required("page", held.page)?.try_into()?));
             let mut holders = source.holders.into_iter().map(parse).collect::<Result<Vec<(_, Page)>, Refusal>>()?;
             holders.sort_by_key(|(node, _)| *node != self.node);
             let Some((node, first)) = holders.first() else {
-                return Ok(Err(PartError::PageUnavailable(page_number - numbers.start)));
+                return Ok(Err(PartError::PageUnavailable(index)));
             };
             let key = upload.key.page(upload.version, page_number).to_key();
             let range = layout.page(page_number);
+            let wanted = source.slice.map_or(0..range.end - range.start, |slice| slice.start..slice.end);
+            let lengths = wanted.end..=if is_sliced { PAGE_PAYLOAD_BYTES } else { wanted.end };
             let fits = |page: &Page| {
                 (page.name.namespace, &page.name.key, page.content) == (namespace, &key, first.content)
-                    && page.content.payload_bytes == range.end - range.start
+                    && lengths.contains(&page.content.payload_bytes)
             };
             if let Some((_, other)) = holders.iter().find(|(_, page)| !fits(page)) {
                 return Err(Refusal::malformed("pages", format_args!("page {page_number} of the object"), &other.name));
             }
-            crc = crc.append(first.content.payload_crc, first.content.payload_bytes);
+            let offset = |at: u64| usize::try_from(at).expect("a page fits in memory");
+            let slice = (wanted != (0..first.content.payload_bytes)).then(|| offset(wanted.start)..offset(wanted.end));
             let located = if *node == self.node { self.journal.locate(first) } else { None };
-            pages.push(Copies { holders, located });
+            pages.push(Copies { slice, holders, located });
         }
-        Ok(Ok(PartPlan { upload, number, crc, pages }))
+        Ok(Ok(PartPlan { upload, number, pages }))
     }
 
     /// Stages a part and returns its receipt.
@@ -167,18 +176,41 @@ impl PageSources {
         pace: Pace,
         progress: Arc<Progress>,
     ) -> Result<String, PartError> {
+        let crc = self.checksum(&plan.pages).await?;
         let pages = (0..).zip(plan.pages).collect::<Vec<_>>().into_iter();
         let body = Body { sources: self, pages, page: Bytes::new(), pace, progress: Arc::clone(&progress) };
         let body = stream::try_unfold(body, |mut body| async { Ok(body.next().await?.map(|chunk| (chunk, body))) });
-        let part = Part { number: plan.number, crc: plan.crc.0, body: body.fuse().boxed() };
+        let part = Part { number: plan.number, crc: crc.0, body: body.fuse().boxed() };
         origin.stage(&plan.upload, part).await.map_err(|error| match progress.unavailable.get() {
             Some(index) => PartError::PageUnavailable(*index),
             None => PartError::Origin(error),
         })
     }
 
+    /// The checksum of a part, which the origin needs first. The pages that it shares with other parts are read for it.
+    async fn checksum(&self, pages: &[Copies]) -> Result<Checksum, PartError> {
+        let mut sum = Checksum::default();
+        for (index, copies) in (0..).zip(pages) {
+            let content = copies.holders[0].1.content;
+            sum = if copies.slice.is_some() {
+                let bytes = self.load(copies.clone()).await.ok_or(PartError::PageUnavailable(index))?;
+                sum.append(journal::checksum(&bytes), bytes.len() as u64)
+            } else {
+                sum.append(content.payload_crc, content.payload_bytes)
+            };
+        }
+        Ok(sum)
+    }
+
+    /// Returns the bytes of a page that belong to the part.
+    async fn load(&self, mut copies: Copies) -> Option<Bytes> {
+        let slice = copies.slice.take();
+        let page = self.load_page(copies).await?;
+        Some(slice.map_or_else(|| page.clone(), |slice| page.slice(slice)))
+    }
+
     /// Returns the page from the first holder that has it intact.
-    async fn load(&self, copies: Copies) -> Option<Bytes> {
+    async fn load_page(&self, copies: Copies) -> Option<Bytes> {
         if let Some(located) = copies.located
             && let Some(bytes) = located.read().await
         {
@@ -239,6 +271,19 @@ impl PageSources {
             Err(FetchError::OtherPage)
         }
     }
+}
+
+/// Checks that every source names bytes of a multipart object's page, and that together they have the length of `part`.
+fn check_slices(sources: &[v1::stage_part_request::Source], part: Range<u64>) -> Result<(), Refusal> {
+    let length = |source: &v1::stage_part_request::Source| {
+        let slice = source.slice.filter(|it| it.page >= PART_PAGES_START && it.end <= PAGE_PAYLOAD_BYTES)?;
+        slice.end.checked_sub(slice.start).filter(|length| *length > 0)
+    };
+    let expected = part.end - part.start;
+    if sources.iter().map(length).sum::<Option<u64>>() == Some(expected) {
+        return Ok(());
+    }
+    Err(Refusal::malformed("pages", format_args!("slices of {expected} bytes together"), "others"))
 }
 
 /// The state of a part's stream.

@@ -14,7 +14,7 @@ use crate::{
     service::{
         control::tree::{Tree, TreeCache},
         messages::{self, millis_u32},
-        validate::{check_readable, keys_of_shard},
+        validate::{check_part_tables, check_readable, keys_of_shard},
     },
     shard::{
         HostedShard,
@@ -70,6 +70,7 @@ pub(crate) async fn resolve(
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
+        check_part_tables(shard, namespace, &keys)?;
     }
     add_directory_changes(groups, &mut reply, request.seen);
     Ok(reply)

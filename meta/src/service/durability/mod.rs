@@ -10,7 +10,7 @@ use super::{
         probe::at_one_index,
     },
     gate::Gate,
-    validate::{check_readable, keys_of_shard, terms},
+    validate::{check_part_tables, check_readable, keys_of_shard, terms},
 };
 use crate::{
     config::RepairConfig, copies::repair, datanodes::liveness::NodeLiveness, groups::Groups,
@@ -74,6 +74,7 @@ impl DurabilityService {
         if found.iter().all(Option::is_none) {
             // Any hit proves that the namespace exists, so only a complete miss needs this check.
             groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
+            check_part_tables(shard, namespace, &keys)?;
         }
         let now = shard.hosted.log_now()?;
         let item = |(key, found): (&Key, Option<Located>)| match found {

@@ -1,7 +1,9 @@
 //! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
 //! Both use `vanished` for uploaded objects that the origin may have lost. `room` shares the journals among puts.
+//! `multipart` continues the sessions of multipart uploads.
 
 mod mark;
+mod multipart;
 mod records;
 mod room;
 mod sessions;
@@ -29,7 +31,7 @@ use crate::{
     },
 };
 use parking_lot::Mutex;
-use quarry_meta_state::shard::objects::ObjectRefusal;
+use quarry_meta_state::shard::objects::{MULTIPARTS_MAX, ObjectRefusal};
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
@@ -169,6 +171,12 @@ fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
         }
         ObjectRefusal::Closing => rpc::not_ready(refusal.to_string(), rpc::RETRY),
         ObjectRefusal::VersionTaken => Refusal::malformed("version", "a new one for each put", "that of another key"),
+        ObjectRefusal::NoPageNumbers => Refusal::malformed("upload", "one with fewer attempts at parts", "too many"),
+        ObjectRefusal::TooManyMultiparts => rpc::too_large(
+            "open multipart uploads of a shard (quarry multipart abort)",
+            MULTIPARTS_MAX,
+            MULTIPARTS_MAX + 1,
+        ),
         other => unexpected_outcome(&other),
     }
 }
@@ -240,6 +248,50 @@ impl Objects for ObjectsService {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
         self.gate.call(self.publish(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn begin_part(&self, request: Request<v1::BeginPartRequest>) -> Result<Response<v1::BeginPartReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.open_attempt(request.into_inner(), deadline)).await
+    }
+
+    async fn end_part(&self, request: Request<v1::EndPartRequest>) -> Result<Response<v1::EndPartReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.end_attempt(request.into_inner(), deadline)).await
+    }
+
+    async fn complete_multipart(
+        &self,
+        request: Request<v1::CompleteMultipartRequest>,
+    ) -> Result<Response<v1::PublishObjectReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.complete(request.into_inner(), deadline)).await
+    }
+
+    async fn abort_multipart(
+        &self,
+        request: Request<v1::ObjectSession>,
+    ) -> Result<Response<v1::AbortMultipartReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.abort_upload(request.into_inner(), deadline)).await
+    }
+
+    async fn list_parts(&self, request: Request<v1::ObjectSession>) -> Result<Response<v1::ListPartsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.parts(request.into_inner(), deadline)).await
+    }
+
+    async fn list_multiparts(
+        &self,
+        request: Request<v1::ListMultipartsRequest>,
+    ) -> Result<Response<v1::ListMultipartsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.uploads(request.into_inner(), deadline)).await
+    }
+
+    async fn read_part_table(&self, request: Request<v1::ObjectSession>) -> Result<Response<v1::PartTable>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.part_table(request.into_inner(), deadline)).await
     }
 
     async fn stat_objects(&self, request: Request<v1::ObjectKeys>) -> Result<Response<v1::StatObjectsReply>, Status> {

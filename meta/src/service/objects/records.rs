@@ -228,6 +228,7 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
         state: v1::UploadState::from(manifest.state).into(),
         copies: manifest.copies.into(),
         has_pages: manifest.has_pages,
+        has_part_table: record.extras.parts.is_some(),
         etag: manifest.etag.clone(),
         hold_left_ms: manifest.hold_end.map(|end| millis(end.since(now))),
         uploaded_bytes: match manifest.state {

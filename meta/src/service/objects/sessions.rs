@@ -168,26 +168,12 @@ impl ObjectsService {
         caller: Caller,
         deadline: Instant,
     ) -> Result<v1::PublishObjectReply, Refusal> {
-        use published::Outcome;
         let (shard, object) = self.session(required("session", session)?, &caller, "PublishObject")?;
         objects::layout(length)?;
         let namespace = object.namespace;
         let command = ObjectCommand::Publish { object, length, checksum };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
-        let outcome = match done.outcome {
-            Ok(ObjectOutcome::Published(record)) => {
-                shard.objects.request(record.due_at.map(|_| record.id.clone()));
-                Outcome::Published(info(shard, &record, done.at))
-            }
-            Ok(other) => return Err(unexpected_outcome(&other)),
-            Err(ObjectRefusal::Exists(record)) => Outcome::Exists(info(shard, &record, done.at)),
-            Err(ObjectRefusal::Ended) => Outcome::Ended(published::Ended {}),
-            Err(ObjectRefusal::WrongPage(number)) => Outcome::WrongPage(number),
-            Err(ObjectRefusal::UnconfirmedPage(number)) => Outcome::UnconfirmedPage(number),
-            Err(ObjectRefusal::WrongChecksum { found }) => Outcome::WrongChecksum(published::WrongChecksum { found }),
-            Err(refusal) => return Err(refused(refusal, done.at)),
-        };
-        Ok(v1::PublishObjectReply { outcome: Some(outcome), applied_ms: done.at.0 })
+        publish_reply(shard, done)
     }
 
     /// Parses a session of the caller, in a shard that this node leads.
@@ -218,6 +204,28 @@ impl ObjectsService {
         let key = self.key(shard, namespace, &session.key)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
+}
+
+/// Converts the result of a publish or a completion.
+pub(super) fn publish_reply(
+    shard: &HostedShard,
+    done: AppliedCommand<ObjectResult>,
+) -> Result<v1::PublishObjectReply, Refusal> {
+    use published::Outcome;
+    let outcome = match done.outcome {
+        Ok(ObjectOutcome::Published(record)) => {
+            shard.objects.request(record.due_at.map(|_| record.id.clone()));
+            Outcome::Published(info(shard, &record, done.at))
+        }
+        Ok(other) => return Err(unexpected_outcome(&other)),
+        Err(ObjectRefusal::Exists(record)) => Outcome::Exists(info(shard, &record, done.at)),
+        Err(ObjectRefusal::Ended) => Outcome::Ended(published::Ended {}),
+        Err(ObjectRefusal::WrongPage(number)) => Outcome::WrongPage(number),
+        Err(ObjectRefusal::UnconfirmedPage(number)) => Outcome::UnconfirmedPage(number),
+        Err(ObjectRefusal::WrongChecksum { found }) => Outcome::WrongChecksum(published::WrongChecksum { found }),
+        Err(refusal) => return Err(refused(refusal, done.at)),
+    };
+    Ok(v1::PublishObjectReply { outcome: Some(outcome), applied_ms: done.at.0 })
 }
 
 /// Ends an open whose HEAD has failed.
@@ -263,5 +271,5 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
 /// Validates the options of a put that need state version 9.
 fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
     let metadata = objects::metadata(&request.metadata)?;
-    Ok(ExtraTerms { metadata })
+    Ok(ExtraTerms { multipart: request.multipart, metadata })
 }

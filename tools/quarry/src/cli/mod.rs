@@ -1,9 +1,11 @@
 //! Subcommands, flags and their defaults.
 
+mod multipart;
 mod namespaces;
 mod objects;
 mod urls;
 
+pub(crate) use multipart::MultipartCommand;
 pub(crate) use namespaces::{PurgeArgs, SetArgs};
 pub(crate) use objects::{
     ByteRange, CopyArgs, MoveArgs, OriginCommand, PersistArgs, PolicyArgs, SyncArgs, TransferArgs, UploadArgs,
@@ -95,6 +97,9 @@ pub(crate) enum Command {
     Sync(SyncArgs),
     /// Start the upload of objects and wait until their origin has them.
     Persist(PersistArgs),
+    /// List and abort open multipart uploads.
+    #[command(subcommand)]
+    Multipart(MultipartCommand),
     /// Check the object store behind a namespace.
     #[command(subcommand)]
     Origin(OriginCommand),

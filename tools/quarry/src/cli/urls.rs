@@ -34,6 +34,12 @@ impl Command {
             Self::Exists(args) => resolve(&mut args.namespace, args.keys.iter_mut().collect()),
             Self::Rm(args) => resolve(&mut args.namespace, args.keys.iter_mut().collect()),
             Self::Persist(args) => resolve(&mut args.namespace, args.keys.iter_mut().chain(&mut args.prefix).collect()),
+            Self::Multipart(command) => {
+                let inner = matches.subcommand().and_then(|(_, matches)| matches.subcommand());
+                let source = inner.and_then(|(_, matches)| matches.value_source("namespace"));
+                let (namespace, keys) = command.keys();
+                self::resolve(&mut namespace.namespace, source == Some(ValueSource::CommandLine), keys)
+            }
             Self::Ls(args) => {
                 let after = args.after.iter_mut().filter(|after| split(after).is_some());
                 let has_url = args.prefix.as_deref().and_then(split).is_some();

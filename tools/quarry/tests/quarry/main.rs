@@ -13,6 +13,7 @@ mod files;
 mod folders;
 mod library;
 mod local;
+mod multipart;
 mod objects;
 mod page;
 mod service;

@@ -148,6 +148,16 @@ impl Catalog {
         self.values.range(page_keys(put))
     }
 
+    /// Like [`Self::pages_of`], for the pages with these numbers.
+    pub(in crate::shard) fn pages_in(
+        &self,
+        (namespace, anchor, version): PutId,
+        numbers: std::ops::Range<u32>,
+    ) -> impl Iterator<Item = (&ValueKey, &Value)> {
+        let key = |number| (namespace, PageKey { anchor, version, number }.to_key());
+        self.values.range(key(numbers.start)..key(numbers.end))
+    }
+
     /// The first key of `namespace` above `after` whose value has no copy.
     pub(in crate::shard) fn next_lost(&self, namespace: NamespaceId, after: Key) -> Option<&Key> {
         let (of, key) = self.lost.range((Bound::Excluded((namespace, after)), Bound::Unbounded)).next()?;

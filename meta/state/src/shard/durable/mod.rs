@@ -39,6 +39,7 @@ mod unuploaded;
 mod writes;
 
 pub use balance::{BalanceLimits, JournalUse, MovedPages};
+pub(super) use catalog::{Value, ValueKey};
 pub use command::{
     DurableCommand, DurableOutcome, InventoryStep, OrphanDecision, OrphanRefusal, Report, StaleReport, Terms, Verdict,
     VersionId,
@@ -54,7 +55,7 @@ pub(super) use unuploaded::PutId;
 
 use super::{Shard, ShardOutcome};
 use crate::{cow_arc::CowArc, ordered::Map};
-use catalog::{Catalog, Value, ValueKey};
+use catalog::Catalog;
 use holders::Holder;
 use orphans::OrphanPage;
 use quarry_wire::{

@@ -1,6 +1,6 @@
 //! Invariant checks for objects.
 
-use super::{ObjectRecord, Objects, StoredExtras, sessions::Sessions, table::Table};
+use super::{Manifest, ObjectRecord, Objects, StoredExtras, sessions::Sessions, table::Table};
 use crate::{Invariant, Violation, shard::Shard};
 use quarry_wire::object::{Layout, UploadState};
 
@@ -21,6 +21,7 @@ impl Shard {
                 && !self.is_deleted(put.0)
                 && objects.table.owner_of(put).is_none();
             Violation::unless(is_valid, Invariant::NothingLeaks, || format!("invalid {session:?}"))?;
+            self.check_attempts(session)?;
         }
         objects.table.records().values().try_for_each(|record| self.check_record(record))?;
         Violation::unless(self.are_released_valid(), Invariant::NothingLeaks, || "released objects".to_owned())?;
@@ -41,11 +42,20 @@ impl Shard {
         let are_pages_right = if manifest.has_pages {
             manifest.state != UploadState::Expired
                 && manifest.hold_end.is_none_or(|end| end > self.now || manifest.state == UploadState::Uploading)
-                && self.verify_pages(&record.id, manifest.length, manifest.checksum) == Ok(manifest.quota_bytes)
+                && self.has_only_its_pages(record, manifest)
         } else {
-            !is_pinned && manifest.hold_end.is_none() && Layout::new(manifest.length).is_some()
+            !is_pinned
+                && record.extras.parts.is_none()
+                && manifest.hold_end.is_none()
+                && Layout::new(manifest.length).is_some()
         };
         Violation::unless(are_pages_right, Invariant::DurableMeansDurable, invalid)
+    }
+
+    fn has_only_its_pages(&self, record: &ObjectRecord, manifest: &Manifest) -> bool {
+        let (id, table) = (&record.id, record.extras.parts.as_ref());
+        self.verify_pages(id, manifest.length, manifest.checksum, table) == Ok(manifest.quota_bytes)
+            && self.chosen_pages(id, table).count() == self.durable.catalog.pages_of(id.put()).count()
     }
 
     /// *Nothing leaks*: every value in a namespace of objects is a page of a session or a manifest.

@@ -1,6 +1,6 @@
 //! The commands about objects and their outcomes.
 
-use super::{ExtraTerms, LeaseId, ObjectRecord, OriginRequest};
+use super::{ExtraTerms, LeaseId, MultipartStep, ObjectRecord, OriginRequest, RecordedPart};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::{
@@ -155,6 +155,14 @@ pub enum ObjectCommand {
         /// The further options.
         extra: ExtraTerms,
     },
+    /// Continues a session that was opened as a multipart upload. This is a command of state version 9, and raises the
+    /// shard to it.
+    Multipart {
+        /// The session.
+        object: ObjectId,
+        /// The step.
+        step: MultipartStep,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {
@@ -238,6 +246,10 @@ pub enum ObjectOutcome {
     Deleted(Vec<Option<Version>>),
     /// Result of `TakeLease`.
     Leased(LeaseId),
+    /// Result of `BeginPart`: the attempt's first page number.
+    PartBegun(u32),
+    /// Result of `RecordPart`.
+    PartRecorded(RecordedPart),
 }
 
 impl ShardOutcome {
@@ -302,4 +314,16 @@ pub enum ObjectRefusal {
     /// The publish must wait until a delete of the namespace is final or called off.
     #[error("the namespace is about to be deleted")]
     Closing,
+    /// This part is not recorded, or its pages are not what it states.
+    #[error("part {0} is missing or lost")]
+    WrongPart(u32),
+    /// A completion names other checksums than those of the recorded parts.
+    #[error("a part has another checksum")]
+    OtherParts,
+    /// The attempts of a multipart upload have taken all page numbers.
+    #[error("the upload has had too many attempts at parts")]
+    NoPageNumbers,
+    /// The shard has [`super::MULTIPARTS_MAX`] open multipart uploads.
+    #[error("too many multipart uploads are open")]
+    TooManyMultiparts,
 }

@@ -5,6 +5,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `sessions` | opening and publishing, and which pages may be committed |
+//! | `multipart` | sessions whose pages arrive in parts |
 //! | `record`, `table` | manifests and tombstones, with their indexes |
 //! | `extras` | the fields that state version 9 adds to sessions and records |
 //! | `uploads` | the states of an upload, holds and eviction |
@@ -23,6 +24,7 @@ mod command;
 mod extras;
 mod judge;
 mod leases;
+mod multipart;
 mod purge;
 mod read;
 mod record;
@@ -40,6 +42,7 @@ pub(super) use extras::StoredExtras;
 pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
+pub use multipart::{Completion, MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
 pub use read::{ObjectCount, ObjectTotals};
 pub use record::{Manifest, ObjectRecord};
 pub use tombstones::TOMBSTONE_QUOTA_BYTES;
@@ -95,6 +98,10 @@ impl Shard {
             ObjectCommand::Enable { namespace } => self.enable_objects(namespace).map(done),
             ObjectCommand::Open { request, object, terms } => {
                 self.open_session(request, object, terms, ExtraTerms::default())
+            }
+            ObjectCommand::Multipart { object, step } => {
+                self.cold.since.get_or_insert(self.now);
+                self.apply_multipart(&object, step)
             }
             ObjectCommand::Renew(object) => self.renew_session(&object).map(done),
             ObjectCommand::Abort(object) => {
@@ -191,6 +198,9 @@ impl Shard {
     /// Inserts or replaces a record, and frees its pages if it no longer has them.
     fn store(&mut self, mut record: ObjectRecord) -> Arc<ObjectRecord> {
         record.revision += 1;
+        if !record.has_pages() {
+            record.extras.parts = None;
+        }
         let record = Arc::new(record);
         let old = self.objects.table.insert(Arc::clone(&record));
         if old.is_none() {

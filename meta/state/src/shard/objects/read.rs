@@ -5,7 +5,7 @@ use crate::shard::{Shard, durable::Located};
 use quarry_wire::{
     ids::{NamespaceId, NodeId, Ordinal},
     key::Key,
-    object::{ObjectKey, PageKey, UploadState},
+    object::{ObjectKey, PageKey, PageMap, UploadState},
     units::LogTime,
 };
 use std::{
@@ -141,7 +141,7 @@ impl Shard {
         pages.filter_map(move |page| self.objects.table.owner_of(&(namespace, page.anchor, page.version)))
     }
 
-    /// The first page of an object that has no copy.
+    /// The index of a page of an object that has no copy: the one with the lowest number.
     #[must_use]
     pub fn lost_page(&self, id: &ObjectId) -> Option<u32> {
         let first = id.key.page(id.version, 0);
@@ -149,10 +149,11 @@ impl Shard {
         // A proper prefix of the first page's key precedes all pages of the object, and follows those of earlier ones.
         let before = Key::new(key.as_bytes().split_last()?.1).ok()?;
         let lost = PageKey::parse(self.durable.catalog.next_lost(id.namespace, before)?)?;
-        ((lost.anchor, lost.version) == (first.anchor, first.version)).then_some(lost.number)
+        let number = ((lost.anchor, lost.version) == (first.anchor, first.version)).then_some(lost.number)?;
+        self.multipart_pages(id).map_or(Some(number), |map| map.index(number))
     }
 
-    /// Locates a run of an object's pages, such as one part. `None` for a page that the catalog does not list.
+    /// Locates a run of an object's pages by their indexes. `None` for a page that the catalog does not list.
     pub fn locate_pages(
         &self,
         id: &ObjectId,
@@ -160,7 +161,15 @@ impl Shard {
         silent: &BTreeSet<NodeId>,
     ) -> impl Iterator<Item = Option<Located>> {
         let first = id.key.page(id.version, 0);
-        pages.map(move |number| self.locate(id.namespace, &PageKey { number, ..first }.to_key(), silent))
+        let map = self.multipart_pages(id);
+        let numbers = pages.map(move |index| map.as_ref().map_or(index, |map| map.number(index)));
+        numbers.map(move |number| self.locate(id.namespace, &PageKey { number, ..first }.to_key(), silent))
+    }
+
+    /// The pages of a multipart object; `None` for any other object, and once the pages are gone.
+    #[must_use]
+    pub fn multipart_pages(&self, id: &ObjectId) -> Option<PageMap> {
+        self.object_version(id)?.extras.parts.clone().map(Into::into)
     }
 
     /// The journal bytes on `node` of sessions and objects that are still to be uploaded.

@@ -2,7 +2,7 @@
 
 use super::{Detail, Extras, Leases, ObjectId};
 use quarry_wire::{
-    object::{Layout, UploadState},
+    object::{Layout, PageMap, UploadState},
     units::LogTime,
 };
 use serde::{Deserialize, Serialize};
@@ -96,6 +96,13 @@ impl ObjectRecord {
     #[must_use]
     pub fn has_pages(&self) -> bool {
         self.manifest.as_ref().is_some_and(|manifest| manifest.has_pages)
+    }
+
+    /// Its pages in the cluster; `None` for a tombstone.
+    #[must_use]
+    pub fn page_map(&self) -> Option<PageMap> {
+        let layout = self.manifest.as_ref()?.layout();
+        Some(self.extras.parts.clone().map_or_else(|| layout.into(), Into::into))
     }
 
     /// Whether its pages count against the journals' share for unuploaded pages.

@@ -5,22 +5,29 @@
 use super::{
     Detail, ExtraTerms, Extras, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
     ObjectTerms,
+    multipart::{Attempts, MULTIPARTS_MAX},
 };
 use crate::{
     ordered::{Map, Set},
     requests::{RequestId, RequestRefusal},
     shard::{
         CommitEntry, CommitRefusal, Shard,
-        durable::{PutId, Terms},
+        durable::{PutId, Terms, Value, ValueKey},
     },
 };
 use quarry_wire::{
     grant::Grant,
-    object::{Checksum, Layout, OBJECT_BYTES_MAX, PageKey, SESSION_TTL, UploadMode, UploadState},
+    ids::NamespaceId,
+    key::Key,
+    object::{
+        Checksum, Layout, MULTIPART_TTL, OBJECT_BYTES_MAX, PART_PAGES_START, PageKey, PageMap, PartPages, PartTable,
+        SESSION_TTL, UploadMode, UploadState,
+    },
     units::LogTime,
+    version::Version,
 };
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 const LARGEST: Layout = Layout::new(OBJECT_BYTES_MAX).expect("the limit is a valid length");
 
@@ -32,6 +39,12 @@ pub(super) struct Session {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     pub(super) extra: ExtraTerms,
+    /// Stored like `extra`. Only a multipart upload has any.
+    #[serde(skip)]
+    pub(super) attempts: Attempts,
+    /// The table and digest of a completion. Set only while that command is applied.
+    #[serde(skip)]
+    pub(super) chosen: Option<(Arc<PartTable>, [u8; 32])>,
 }
 
 impl Session {
@@ -40,12 +53,21 @@ impl Session {
     }
 }
 
-/// The open sessions. Snapshots omit the index of their ends.
+const fn ttl(extra: &ExtraTerms) -> Duration {
+    if extra.multipart { MULTIPART_TTL } else { SESSION_TTL }
+}
+
+fn listed(id: &ObjectId) -> (NamespaceId, Key, Version) {
+    (id.namespace, id.key.clone().into(), id.version)
+}
+
+/// The open sessions. Snapshots omit the indexes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Vec<Session>", into = "Vec<Session>")]
 pub(super) struct Sessions {
     by_put: Map<PutId, Session>,
     ends: Set<(LogTime, PutId)>,
+    pub(super) multiparts: Map<(NamespaceId, Key, Version), PutId>,
 }
 
 impl Sessions {
@@ -64,6 +86,9 @@ impl Sessions {
     pub(super) fn insert(&mut self, session: Session) {
         let put = session.id.put();
         let end = session.end;
+        if session.extra.multipart {
+            self.multiparts.insert(listed(&session.id), put);
+        }
         if let Some(old) = self.by_put.insert(put, session) {
             self.ends.remove(&(old.end, put));
         }
@@ -74,6 +99,7 @@ impl Sessions {
         let put = id.put();
         let end = self.get(id)?.end;
         self.ends.remove(&(end, put));
+        self.multiparts.remove(&listed(id));
         self.by_put.remove(&put)
     }
 }
@@ -117,7 +143,17 @@ impl Shard {
         if is_taken || self.objects.table.owner_of(&put).is_some() {
             return Err(ObjectRefusal::VersionTaken);
         }
-        let session = Session { id, terms, end: self.now.after(SESSION_TTL), extra };
+        match self.objects.sessions.get(&id) {
+            Some(open) if open.extra.multipart != extra.multipart => return Err(ObjectRefusal::VersionTaken),
+            // A late duplicate must not hand out the upload's page numbers again.
+            Some(_) if extra.multipart => return Ok(ObjectOutcome::Done),
+            None if extra.multipart && self.objects.sessions.multiparts.len() >= MULTIPARTS_MAX => {
+                return Err(ObjectRefusal::TooManyMultiparts);
+            }
+            Some(_) | None => {}
+        }
+        let end = self.now.after(ttl(&extra));
+        let session = Session { id, terms, end, extra, attempts: Attempts::default(), chosen: None };
         self.durable.catalog.set_unuploaded(put, session.awaits_upload());
         self.objects.sessions.insert(session);
         self.objects.requests.record(request, ObjectOutcome::Done);
@@ -126,7 +162,7 @@ impl Shard {
 
     pub(super) fn renew_session(&mut self, id: &ObjectId) -> Result<(), ObjectRefusal> {
         let session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?.clone();
-        self.objects.sessions.insert(Session { end: self.now.after(SESSION_TTL), ..session });
+        self.objects.sessions.insert(Session { end: self.now.after(ttl(&session.extra)), ..session });
         Ok(())
     }
 
@@ -149,12 +185,17 @@ impl Shard {
             return Ok(());
         }
         let page = PageKey::parse(&entry.key).ok_or(CommitRefusal::Purpose)?;
-        let room = LARGEST.page(page.number);
+        let is_of_part = page.number >= PART_PAGES_START && self.is_cold_enabled();
+        let room = LARGEST.page(if is_of_part { 0 } else { page.number });
         let is_unheld = self.write_terms(grant.id.sequence).is_some_and(|terms| terms.hold.is_none());
         if !is_unheld || !(1..=room.end - room.start).contains(&entry.payload_bytes) {
             return Err(CommitRefusal::Purpose);
         }
-        let is_open = self.objects.sessions.by_put.contains_key(&(grant.namespace, page.anchor, page.version));
+        let session = self.objects.sessions.by_put.get(&(grant.namespace, page.anchor, page.version));
+        if session.is_some_and(|it| it.extra.multipart != is_of_part) {
+            return Err(CommitRefusal::Purpose);
+        }
+        let is_open = session.is_some_and(|it| !is_of_part || it.attempts.accepts(page.number));
         if is_open { Ok(()) } else { Err(CommitRefusal::CompareFailed { current: None }) }
     }
 
@@ -185,7 +226,8 @@ impl Shard {
             return Err(ObjectRefusal::Closing);
         }
         let manifest = self.manifest_of(session, length, checksum)?;
-        let extras = Extras { metadata: session.extra.metadata.clone() };
+        let (parts, completion) = session.chosen.clone().unzip();
+        let extras = Extras { parts, completion, metadata: session.extra.metadata.clone() };
         self.objects.sessions.remove(id);
         Ok(self.store(ObjectRecord {
             id: id.clone(),
@@ -205,10 +247,14 @@ impl Shard {
     /// Verifies a session's pages and returns its manifest.
     fn manifest_of(&self, session: &Session, length: u64, checksum: u32) -> Result<Manifest, ObjectRefusal> {
         let Session { id, terms, .. } = session;
-        let quota_bytes = self.verify_pages(id, length, checksum)?;
+        let table = session.chosen.as_ref().map(|(table, _)| table);
+        if session.extra.multipart && table.is_none() {
+            return Err(ObjectRefusal::Ended);
+        }
+        let quota_bytes = self.verify_pages(id, length, checksum, table)?;
         let policy = Terms { copies: terms.copies, ..Terms::default() };
         let policy = policy.applied_to(self.namespaces[&id.namespace].policy);
-        let pages = || (0..).zip(self.durable.catalog.pages_of(id.put()).map(|(_, page)| page));
+        let pages = || (0..).zip(self.chosen_pages(id, table).map(|(_, page)| page));
         if let Some((number, _)) = pages().find(|(_, page)| page.is_lost() || page.wanted < policy.least) {
             return Err(ObjectRefusal::WrongPage(number));
         }
@@ -234,24 +280,46 @@ impl Shard {
     }
 
     /// Checks that the catalog has exactly the pages of this length and checksum. Returns their quota bytes.
-    pub(super) fn verify_pages(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<u64, ObjectRefusal> {
-        let layout = Layout::new(length).ok_or(ObjectRefusal::TooLarge(length))?;
+    pub(super) fn verify_pages(
+        &self,
+        id: &ObjectId,
+        length: u64,
+        checksum: u32,
+        table: Option<&Arc<PartTable>>,
+    ) -> Result<u64, ObjectRefusal> {
+        let whole = Layout::new(length).ok_or(ObjectRefusal::TooLarge(length))?;
+        let layout = table.cloned().map_or_else(|| PageMap::from(whole), PageMap::from);
         let mut next = 0;
         let mut sum = Checksum::default();
         let mut quota_bytes = 0;
-        for ((_, key), page) in self.durable.catalog.pages_of(id.put()) {
+        for ((_, key), page) in self.chosen_pages(id, table) {
             let number = PageKey::parse(key).map_or(next, |page| page.number);
             let bytes = layout.page(next);
-            if number != next || bytes.is_empty() || page.content.payload_bytes != bytes.end - bytes.start {
+            if number != layout.number(next)
+                || bytes.is_empty()
+                || page.content.payload_bytes != bytes.end - bytes.start
+            {
                 return Err(ObjectRefusal::WrongPage(if bytes.is_empty() { number } else { next }));
             }
             sum = sum.append(page.content.payload_crc, page.content.payload_bytes);
             quota_bytes += page.quota_bytes(key);
             next += 1;
         }
-        if next < layout.pages() {
+        if next < layout.pages() || layout.layout() != whole {
             return Err(ObjectRefusal::WrongPage(next));
         }
         if sum.0 == checksum { Ok(quota_bytes) } else { Err(ObjectRefusal::WrongChecksum { found: sum.0 }) }
+    }
+
+    /// The pages of the parts in `table` in the object's order, or all pages without a table.
+    pub(super) fn chosen_pages(
+        &self,
+        id: &ObjectId,
+        table: Option<&Arc<PartTable>>,
+    ) -> impl Iterator<Item = (&ValueKey, &Value)> {
+        let (catalog, put) = (&self.durable.catalog, id.put());
+        let all = table.is_none().then(|| catalog.pages_of(put)).into_iter().flatten();
+        let parts = table.into_iter().flat_map(|table| table.parts()).filter_map(PartPages::numbers);
+        all.chain(parts.flat_map(move |numbers| catalog.pages_in(put, numbers)))
     }
 }

@@ -2,6 +2,7 @@
 
 mod encoding;
 mod fixture;
+mod multipart;
 mod purges;
 mod random;
 mod restores;

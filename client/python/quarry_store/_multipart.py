@@ -1,0 +1,114 @@
+"""Multipart uploads: puts whose parts arrive in any order, from any process."""
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import NamedTuple, Unpack
+
+from . import _native
+from ._batches import Key, about
+from ._buffers import Data, source
+from ._calls import Steps, awaitable, blocking, step
+from ._link import Handle
+from ._object_options import PutOptions, Seconds, Terms
+from ._object_stat import ObjectStat
+
+
+class Part(NamedTuple):
+    """A recorded part of a multipart upload."""
+
+    number: int
+    size: int
+    crc32c: int
+
+
+class MultipartStat(NamedTuple):
+    """An open multipart upload. `Objects.multipart(key, version)` continues it."""
+
+    key: str
+    version: str
+    began: datetime
+    parts: int
+    size: int
+    expires_in: float
+
+
+def begin(objects: Handle[_native.Objects], key: Key, options: PutOptions) -> Steps[tuple[str, str]]:
+    with about(key):
+        return (yield from step(_native.Multipart.begin(objects._native.with_options(Terms(**options)), key)))
+
+
+def list_multiparts(
+    self: Handle[_native.Objects], prefix: Key = "", *, timeout: float | None = None
+) -> Steps[list[MultipartStat]]:
+    """Returns the open multipart uploads whose keys start with `prefix`, by key and version."""
+    native = self._native.with_options(Terms(timeout=timeout))
+    uploads: list[MultipartStat] = []
+    while True:
+        after = (uploads[-1].key, uploads[-1].version) if uploads else None
+        entries, more = yield from step(_native.Multipart.list(native, prefix, after))
+        for key, version, began, parts, size, expires_in in entries:
+            uploads.append(MultipartStat(key, version, datetime.fromtimestamp(began, UTC), parts, size, expires_in))
+        if not more:
+            return uploads
+
+
+class _Base:
+    def __init__(self, objects: Handle[_native.Objects], key: Key, version: str) -> None:
+        self._objects = objects
+        self.key = key
+        self.version = version
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.key!r}, version={self.version!r}>"
+
+    def _with(self, **options: Unpack[PutOptions]) -> _native.Multipart:
+        return _native.Multipart(self._objects._native.with_options(Terms(**options)), self.key, self.version)
+
+
+def put_part(self: _Base, number: int, data: Data, *, timeout: float | None = None) -> Steps[Part]:
+    """Stores bytes, an array or a tensor of any size as part `number`, 1 to 10,000. It replaces an earlier one."""
+    with about(self.key):
+        return Part(*(yield from step(self._with(timeout=timeout).put_part(number, source(data)))))
+
+
+def parts(self: _Base, *, timeout: float | None = None) -> Steps[list[Part]]:
+    """Returns the recorded parts, by number."""
+    with about(self.key):
+        return [Part(*fields) for fields in (yield from step(self._with(timeout=timeout).parts()))]
+
+
+def complete(
+    self: _Base, parts: Iterable[Part], *, wait_for_origin: bool | Seconds | None = None, timeout: float | None = None
+) -> Steps[ObjectStat]:
+    """Publishes these parts in the order of their numbers, and frees all others. It can be repeated.
+
+    A part that is missing or was replaced by other bytes raises `InvalidArgumentError`, and the upload stays open.
+    """
+    chosen = sorted((part.number, part.crc32c) for part in parts)
+    with about(self.key):
+        native = self._with(wait_for_origin=wait_for_origin, timeout=timeout)
+        return ObjectStat(**(yield from step(native.complete(chosen))))
+
+
+def abort(self: _Base, *, timeout: float | None = None) -> Steps[bool]:
+    """Ends the upload and frees its parts. Returns whether it was open."""
+    with about(self.key):
+        return (yield from step(self._with(timeout=timeout).abort()))
+
+
+class Multipart(_Base):
+    """A multipart upload. It can be pickled. Once it has ended, its calls raise `ObjectNotFoundError`."""
+
+    put_part = blocking(put_part)
+    parts = blocking(parts)
+    complete = blocking(complete)
+    abort = blocking(abort)
+
+
+class AsyncMultipart(_Base):
+    """`Multipart` for asyncio."""
+
+    put_part = awaitable(put_part)
+    parts = awaitable(parts)
+    complete = awaitable(complete)
+    abort = awaitable(abort)

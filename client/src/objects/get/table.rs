@@ -1,0 +1,58 @@
+//! What reads of a multipart object need: its part table, and its pages from an origin, which divides it otherwise.
+
+use crate::{
+    checksum,
+    error::untrusted,
+    objects::{Objects, error::ObjectError, put::session::PutSession, types::ObjectStat},
+    read::PageBytes,
+    session::control,
+};
+use quarry_wire::{
+    ids::ShardId,
+    object::{Layout, PageMap, PartPages, PartTable},
+};
+use std::{ops::Range, sync::Arc};
+use tokio::time::Instant;
+
+/// The pages of the object in the cluster. If they are gone by now, the result is that of the origin.
+pub(super) async fn page_map(
+    objects: &Objects,
+    stat: &ObjectStat,
+    layout: Layout,
+    deadline: Instant,
+) -> Result<PageMap, ObjectError> {
+    let Some(version) = stat.version.filter(|_| stat.has_part_table) else { return Ok(layout.into()) };
+    let session = &PutSession { shards: objects.shards(), key: stat.key.clone(), version };
+    let call = |shard: ShardId| async move {
+        let send = |link, request| async move { control::objects(link).read_part_table(request).await };
+        let request = session.message(shard);
+        session.shards.control().call_leader_over(shard.0, "ReadPartTable", &request, deadline, send).await
+    };
+    let reply = session.shards.routed(&session.key, call).await?;
+    if reply.lengths.is_empty() {
+        return Ok(layout.into());
+    }
+    let parts = reply.first_pages.into_iter().zip(reply.lengths);
+    let parts: Vec<_> = parts.map(|(first_page, length)| PartPages { first_page, length }).collect();
+    let map = PartTable::try_from(parts).ok().map(|table| PageMap::from(Arc::new(table)));
+    Ok(map.filter(|map| map.layout() == layout).ok_or_else(|| untrusted("the part table does not fit the object"))?)
+}
+
+/// Reads `bytes`, which are one page in the cluster, from the one or two pages of the origin that hold them.
+pub(super) async fn read_from_origin(
+    objects: &Objects,
+    (stat, etag): (&ObjectStat, &str),
+    layout: Layout,
+    bytes: Range<u64>,
+    deadline: Instant,
+) -> Result<PageBytes, ObjectError> {
+    let page_bytes = bytes.end - bytes.start;
+    let mut all = Vec::with_capacity(usize::try_from(page_bytes).expect("a page fits in memory"));
+    for number in layout.pages_of(bytes.clone()) {
+        let page = layout.page(number);
+        let wanted = bytes.start.max(page.start) - page.start..bytes.end.min(page.end) - page.start;
+        let found = objects.origin().read(&stat.key, etag, layout, number, Some(&wanted), deadline).await?;
+        all.extend_from_slice(&found.bytes[found.indices(&wanted)]);
+    }
+    Ok(PageBytes { page_crc: checksum::of(&all), bytes: all.into(), offset: 0, page_bytes })
+}

@@ -1,0 +1,299 @@
+//! Multipart uploads: puts whose parts arrive in any order, from any process.
+//!
+//! The shard keeps all state of an upload, so a handle is only its key and version. `part_writer` stores one attempt
+//! at a part, and `list` finds the open uploads.
+
+mod list;
+mod part_writer;
+
+pub use list::{MultipartPage, MultipartStat};
+pub use part_writer::PartWriter;
+
+use super::{Objects, error::ObjectError, persist, put::session::PutSession, types::ObjectStat};
+use crate::{
+    error::{CallError, untrusted},
+    session::control,
+};
+use bytes::Bytes;
+use quarry_proto::v1::{self, publish_object_reply::Outcome};
+use quarry_wire::{
+    ids::ShardId,
+    object::{Checksum, ObjectKey, PARTS_MAX},
+    version::Version,
+};
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
+use tokio::time::Instant;
+
+/// A multipart upload; see [`Objects::begin_multipart`]. Cloning is cheap, and dropping it leaves the upload open.
+///
+/// ```no_run
+/// # async fn example(objects: quarry_client::Objects) -> Result<(), quarry_client::ObjectError> {
+/// let upload = objects.begin_multipart("model").await?;
+/// let second = upload.put_part(2, "world").await?;
+/// // Any process can continue it.
+/// let first = objects.multipart("model", upload.version())?.put_part(1, "hello ").await?;
+/// upload.complete(&[first.id(), second.id()]).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Every call fails with [`ObjectError::NoSuchUpload`] once the upload is completed, aborted or expired.
+#[derive(Clone)]
+pub struct Multipart {
+    objects: Objects,
+    session: PutSession,
+}
+
+/// A recorded part of a [`Multipart`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Part {
+    /// Its number, from 1 to 10,000.
+    pub number: u32,
+    /// Its size in bytes.
+    pub length: u64,
+    /// The CRC-32C of its bytes.
+    pub checksum: u32,
+    /// When it was recorded, by the shard leader's clock.
+    pub modified: SystemTime,
+}
+
+/// Names a part and its contents in [`Multipart::complete`]. Attempts with the same bytes have the same ID.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PartId {
+    /// The part's number.
+    pub number: u32,
+    /// The CRC-32C of its bytes.
+    pub checksum: u32,
+}
+
+impl Part {
+    /// The ID for [`Multipart::complete`].
+    #[must_use]
+    pub const fn id(&self) -> PartId {
+        PartId { number: self.number, checksum: self.checksum }
+    }
+
+    fn decode(v1::PartInfo { number, length, checksum, recorded_ms }: v1::PartInfo) -> Self {
+        Self { number, length, checksum, modified: wall_time(recorded_ms) }
+    }
+}
+
+impl Objects {
+    /// Begins a multipart upload with this handle's options. It ends seven days after its last part began or ended,
+    /// unless it is completed or aborted first. Its parts count against the quota until then.
+    ///
+    /// # Errors
+    /// As for [`create`](Self::create).
+    pub async fn begin_multipart(&self, key: impl AsRef<[u8]>) -> Result<Multipart, ObjectError> {
+        let upload = self.multipart(key, self.shared.writer.next_version());
+        self.call("begin_multipart", async {
+            let upload = upload?;
+            let mut options = (*self.options).clone();
+            options.multipart = true;
+            options.check(self.policy())?;
+            upload.session.open(&options, &self.namespace.outage, self.limit()?.step()).await?;
+            Ok(upload)
+        })
+        .await
+    }
+
+    /// Returns a handle to the upload of `key` with this [`version`](Multipart::version), without a request. Any
+    /// writer may continue, complete or abort any upload.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidKey`].
+    pub fn multipart(&self, key: impl AsRef<[u8]>, version: Version) -> Result<Multipart, ObjectError> {
+        let session = PutSession { shards: self.shards(), key: ObjectKey::new(key)?, version };
+        Ok(Multipart { objects: self.clone(), session })
+    }
+
+    /// Lists the open uploads whose keys start with `prefix`, ordered by key and version. `after` skips those up to
+    /// that version of the key, or all of the key without a version. `limit` is clamped to the range 1 to 1,000.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if a shard does not answer.
+    pub async fn list_multiparts(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        after: Option<(&ObjectKey, Option<Version>)>,
+        limit: usize,
+    ) -> Result<MultipartPage, ObjectError> {
+        self.call("list_multiparts", list::list(self, Bytes::copy_from_slice(prefix.as_ref()), after, limit)).await
+    }
+}
+
+impl Multipart {
+    /// The object's key.
+    #[must_use]
+    pub const fn key(&self) -> &ObjectKey {
+        &self.session.key
+    }
+
+    /// The version that the object will have. With the key, it identifies the upload.
+    #[must_use]
+    pub const fn version(&self) -> Version {
+        self.session.version
+    }
+
+    /// Begins an attempt at part `number`, from 1 to 10,000. Of several attempts, the last to finish counts.
+    ///
+    /// A part above 15 GiB needs [`ObjectOptions::expected_length`](crate::ObjectOptions::expected_length).
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidPart`] for another number.
+    pub async fn create_part(&self, number: u32) -> Result<PartWriter, ObjectError> {
+        self.objects.call("create_part", PartWriter::open(self, number, self.objects.options.expected_length)).await
+    }
+
+    /// Stores `bytes` as part `number`. Returns once the part is durable and recorded.
+    ///
+    /// # Errors
+    /// As for [`create_part`](Self::create_part) and [`PartWriter::finish`].
+    pub async fn put_part(&self, number: u32, bytes: impl Into<Bytes>) -> Result<Part, ObjectError> {
+        let bytes = bytes.into();
+        let put = async { PartWriter::open(self, number, Some(bytes.len() as u64)).await?.put(bytes).await };
+        self.objects.call("put_part", put).await
+    }
+
+    /// The recorded parts, by number.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if the shard does not answer.
+    pub async fn parts(&self) -> Result<Vec<Part>, ObjectError> {
+        let list = async {
+            let deadline = self.objects.limit()?.step();
+            let PutSession { shards, key, .. } = &self.session;
+            let call = |shard: ShardId| async move {
+                let send = |link, request| async move { control::objects(link).list_parts(request).await };
+                let request = self.session.message(shard);
+                shards.control().call_leader_over(shard.0, "ListParts", &request, deadline, send).await
+            };
+            let reply = shards.routed(key, call).await?;
+            if reply.open { Ok(reply.parts.into_iter().map(Part::decode).collect()) } else { Err(self.ended()) }
+        };
+        self.objects.call("list_parts", list).await
+    }
+
+    /// Publishes the object that consists of `parts`, in ascending order, and frees all other parts. Repeating the
+    /// call with the same parts returns the object again.
+    ///
+    /// Of this handle's options, the conditions and `wait_for_origin` apply. The others were fixed at the beginning.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidPart`] if a part is out of order, missing or lost, or has another checksum: the upload then
+    /// stays open. Otherwise as for [`ObjectWriter::finish`](crate::ObjectWriter::finish).
+    pub async fn complete(&self, parts: &[PartId]) -> Result<ObjectStat, ObjectError> {
+        let complete = async {
+            check_order(parts)?;
+            let limit = self.objects.limit()?;
+            let deadline = limit.step();
+            let send = || self.send_complete(parts, deadline);
+            let published = self.session.await_publish(Checksum::default(), deadline, send).await;
+            let stat = published.map_err(|error| self.rename(error))?;
+            match self.objects.options.wait_for_origin {
+                Some(timeout) => persist::await_upload(&self.objects, stat, timeout, limit).await,
+                None => Ok(stat),
+            }
+        };
+        self.objects.call("complete_multipart", complete).await
+    }
+
+    /// Ends the upload and frees its parts. Returns false if it was not open, which a lost reply can also cause.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if the shard does not answer.
+    pub async fn abort(&self) -> Result<bool, ObjectError> {
+        let abort = async {
+            let deadline = self.objects.limit()?.step();
+            let PutSession { shards, key, .. } = &self.session;
+            let call = |shard: ShardId| async move {
+                let send = |link, request| async move { control::objects(link).abort_multipart(request).await };
+                let request = self.session.message(shard);
+                shards.control().call_leader_over(shard.0, "AbortMultipart", &request, deadline, send).await
+            };
+            Ok(shards.routed(key, call).await?.was_open)
+        };
+        self.objects.call("abort_multipart", abort).await
+    }
+
+    async fn send_complete(&self, parts: &[PartId], deadline: Instant) -> Result<Outcome, CallError> {
+        let PutSession { shards, key, .. } = &self.session;
+        let call = |shard: ShardId| async move {
+            let request = v1::CompleteMultipartRequest {
+                session: Some(self.session.message(shard)),
+                numbers: parts.iter().map(|part| part.number).collect(),
+                checksums: parts.iter().map(|part| part.checksum).collect(),
+            };
+            let send = |link, request| async move { control::objects(link).complete_multipart(request).await };
+            let control = shards.control();
+            let reply = control.call_leader_over(shard.0, "CompleteMultipart", &request, deadline, send).await?;
+            control.record_reply(shard.0, reply.applied_ms, None);
+            reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
+        };
+        shards.routed(key, call).await
+    }
+
+    fn ended(&self) -> ObjectError {
+        ObjectError::NoSuchUpload { key: self.key().clone() }
+    }
+
+    /// Replaces the error of a put whose session has ended, which advises a retry.
+    fn rename(&self, error: ObjectError) -> ObjectError {
+        if matches!(error, ObjectError::SessionEnded { .. }) { self.ended() } else { error }
+    }
+}
+
+impl fmt::Debug for Multipart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Multipart").field("key", self.key()).field("version", &self.version()).finish_non_exhaustive()
+    }
+}
+
+fn check_number(number: u32) -> Result<(), ObjectError> {
+    let invalid = || ObjectError::InvalidPart { number, why: format!("must have a number from 1 to {PARTS_MAX}") };
+    (1..=PARTS_MAX).contains(&number).then_some(()).ok_or_else(invalid)
+}
+
+fn check_order(parts: &[PartId]) -> Result<(), ObjectError> {
+    parts.iter().try_for_each(|part| check_number(part.number))?;
+    parts.windows(2).find(|pair| pair[0].number >= pair[1].number).map_or(Ok(()), |pair| {
+        let why = format!("follows part {}: list the parts in ascending order", pair[0].number);
+        Err(ObjectError::InvalidPart { number: pair[1].number, why })
+    })
+}
+
+fn wall_time(ms: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn send<T: Send>(_: T) {}
+
+    /// Compiles only if every future can move between threads.
+    fn calls(objects: &Objects, upload: &Multipart, mut writer: PartWriter) {
+        send((objects.begin_multipart("a"), objects.list_multiparts("a", None, 1)));
+        send((upload.create_part(1), upload.put_part(1, "a"), upload.parts(), upload.complete(&[]), upload.abort()));
+        send(writer.write(b"a"));
+        send(writer.finish());
+    }
+
+    const _: fn(&Objects, &Multipart, PartWriter) = calls;
+
+    #[test]
+    fn a_completion_names_its_first_part_out_of_order_or_range() {
+        let blamed = |numbers: &[u32]| {
+            let parts: Vec<_> = numbers.iter().map(|&number| PartId { number, checksum: 0 }).collect();
+            check_order(&parts).err().map(|error| error.to_string().split(' ').nth(1).unwrap().to_owned())
+        };
+        assert_eq!([blamed(&[]), blamed(&[1, 7, 10_000])], [None, None]);
+        let refused = [blamed(&[0]), blamed(&[10_001]), blamed(&[3, 3]), blamed(&[1, 5, 4])];
+        assert_eq!(refused.map(Option::unwrap), ["0", "10001", "3", "4"]);
+    }
+}
