@@ -40,8 +40,8 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// Stages one part and returns its receipt. Staging a part again is harmless.
     fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String>;
 
-    /// Creates the object from its parts unless one exists. Sends the request once, and the origin refuses it from
-    /// `not_after` on.
+    /// Creates the object from its parts, on the condition of [`Upload::replaces`]. Sends the request once, and the
+    /// origin refuses it from `not_after` on.
     fn commit<'a>(&'a self, upload: &'a Upload, receipts: &'a [String], not_after: OriginTime)
     -> BoxFuture<'a, Change>;
 
@@ -157,6 +157,8 @@ pub struct Upload {
     pub metadata: Metadata,
     /// The result of [`Origin::begin`].
     pub id: String,
+    /// The ETag of the object that the commit replaces. With `None`, the key must have no object.
+    pub replaces: Option<String>,
 }
 
 /// One part of an upload. It is streamed, because it has up to 108 MiB.
@@ -174,7 +176,7 @@ pub struct Part {
 pub enum Change {
     /// It took effect.
     Done,
-    /// A commit found an object, or a delete did not find its object. [`Origin::head`] shows which one exists.
+    /// The key has an object, or not the one to replace or delete. [`Origin::head`] shows which one exists.
     ConditionFailed,
     /// It was not sent, or the origin refused it. It cannot take effect later.
     Failed(OriginError),

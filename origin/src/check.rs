@@ -120,6 +120,7 @@ fn probe(key: &ObjectKey, bytes: &[u8]) -> Upload {
         content_type: "text/plain".to_owned(),
         metadata: quarry_wire::object::Metadata::default(),
         id: String::new(),
+        replaces: None,
     }
 }
 

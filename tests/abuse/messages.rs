@@ -520,6 +520,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         seen,
         multipart: false,
         needs_check: true,
+        condition: Some(v1::open_object_request::Condition::IfAbsent(false)),
         metadata: [("a".to_owned(), "b".to_owned())].into(),
     };
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
@@ -558,7 +559,11 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         least: 1,
         quota_bytes: 1 << 30,
     };
-    let create = v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy: Some(objects.policy().into()) };
+    let create = v1::CreateObjectNamespaceRequest {
+        namespace: Some(namespace),
+        policy: Some(objects.policy().into()),
+        overwrite: true,
+    };
     send_mutants(directory, "/quarry.v1.Objects/CreateObjectNamespace", &create, seed).await;
     assert_object_is_unchanged(&fixture, &objects, stat).await;
     fixture.check().await;

@@ -11,6 +11,7 @@ mod multipart;
 mod namespaces;
 mod origins;
 mod outages;
+mod overwrites;
 mod proxy;
 mod reads;
 mod rig;

@@ -113,7 +113,7 @@ async fn create_without_check(rig: &Rig, name: &str, origin: OriginUrl) {
     };
     let policy = Some((&ObjectPolicy::new(Some(origin))).into());
     let mut objects = v1::objects_client::ObjectsClient::new(calls::connect(&meta).await.unwrap());
-    let request = v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy };
+    let request = v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy, overwrite: false };
     objects.create_object_namespace(request).await.unwrap();
 }
 

@@ -70,6 +70,7 @@ class Client(_Base):
             upload, hold: the defaults of `Objects.put`; "auto" with an origin, and no hold.
             upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
             revalidate_after: the seconds for which a node relies on the origin's metadata; 5.
+            overwrite: lets a put replace an existing object; by default an object is created once.
         """
         return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)), self._link)
 

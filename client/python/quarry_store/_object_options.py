@@ -24,6 +24,7 @@ class ObjectsOptions(TypedDict, total=False):
     upload_rate: int | None
     upload_parts: int | None
     revalidate_after: Seconds | None
+    overwrite: bool
 
 
 class NamespaceChange(TypedDict, total=False):
@@ -35,6 +36,7 @@ class NamespaceChange(TypedDict, total=False):
     upload_rate: int | None
     upload_parts: int
     revalidate_after: Seconds
+    overwrite: bool
 
 
 class PutOptions(TypedDict, total=False):
@@ -48,6 +50,8 @@ class PutOptions(TypedDict, total=False):
     wait_for_origin: bool | Seconds | None
     expected_length: int | None
     timeout: float | None
+    if_absent: bool
+    if_version: str | None
 
 
 @dataclass
@@ -62,6 +66,7 @@ class Spec:
     upload_rate: int | None = None
     upload_parts: int | None = None
     revalidate_after: Seconds | None = None
+    overwrite: bool = False
 
     def __post_init__(self) -> None:
         self.hold, self.revalidate_after = seconds(self.hold), seconds(self.revalidate_after)
@@ -80,6 +85,8 @@ class Terms:
     timeout: float | None = None
     cluster_only: bool = False
     include_origin_only: bool = False
+    if_absent: bool = False
+    if_version: str | None = None
 
     def __post_init__(self) -> None:
         self.metadata = dict(self.metadata or {})

@@ -27,6 +27,8 @@ from .errors import AlreadyExistsError, ConflictError, InvalidArgumentError, Obj
 
 T = TypeVar("T")
 
+_OVERWRITES_PER_READ = 32
+
 
 class _Readable(Protocol):
     def read(self, size: int, /) -> bytes | None: ...
@@ -55,6 +57,7 @@ class _Base(Handle[_native.Objects]):
         self.name = native.name
         self.origin = native.origin
         self.copies = native.copies
+        self.overwrite = native.overwrite
 
     def _reopen(self, client: _native.Client) -> _native.Objects:
         return client.objects(self.name, None).wait()
@@ -75,10 +78,11 @@ class _Base(Handle[_native.Objects]):
         return Opened(native, key) if native else None
 
     def _read(self, key: Key, timeout: float | None, read: Callable[[Opened], Steps[T]]) -> Steps[T | None]:
-        """Opens and reads an object. Starts over once if it changes meanwhile."""
-        with suppress(ConflictError):
-            opened = yield from self._find(key, timeout)
-            return (yield from read(opened)) if opened else None
+        """Opens and reads an object. Starts over if it changes meanwhile."""
+        for _ in range(_OVERWRITES_PER_READ if self.overwrite else 1):
+            with suppress(ConflictError):
+                opened = yield from self._find(key, timeout)
+                return (yield from read(opened)) if opened else None
         opened = yield from self._find(key, timeout)
         return (yield from read(opened)) if opened else None
 
@@ -90,7 +94,9 @@ class _Base(Handle[_native.Objects]):
 
 
 def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOptions]) -> Steps[ObjectStat]:
-    """Stores bytes, an array, a tensor or the rest of a binary file. An existing key raises `AlreadyExistsError`.
+    """Stores bytes, an array, a tensor or the rest of a binary file.
+
+    An existing key raises `AlreadyExistsError`, unless the namespace has the option `overwrite`.
 
     Options, whose defaults are the namespace's:
         copies: 1 to 3.
@@ -101,6 +107,8 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
         expected_length: roughly the bytes of a file or of `create`, so that the put reserves room and waits for it.
         timeout: seconds for each step of the transfer.
+        if_absent: refuses an existing key, even with `overwrite`.
+        if_version: replaces only this version, and otherwise raises `ConflictError`.
     """
     if not hasattr(data, "read") or isinstance(data, mmap.mmap):
         with about(key):

@@ -224,9 +224,10 @@ impl From<ObjectError> for Exception {
             | ObjectError::NotObjects { .. }
             | ObjectError::Source(_) => Kind::InvalidArgument,
             ObjectError::Exists { .. } => Kind::AlreadyExists,
-            ObjectError::DeletePending { .. } | ObjectError::Deleted { .. } | ObjectError::Changed { .. } => {
-                Kind::Conflict
-            }
+            ObjectError::VersionMismatch { .. }
+            | ObjectError::DeletePending { .. }
+            | ObjectError::Deleted { .. }
+            | ObjectError::Changed { .. } => Kind::Conflict,
             ObjectError::Indeterminate { .. } => Kind::Indeterminate,
             ObjectError::NotFound { .. } | ObjectError::NoSuchUpload { .. } => Kind::ObjectNotFound,
             ObjectError::UploadTimeout { .. } => Kind::UploadTimeout,

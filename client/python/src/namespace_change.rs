@@ -23,6 +23,7 @@ pub(crate) fn parse(settings: &Bound<'_, PyDict>) -> PyResult<NamespaceChange> {
             "upload" => change.upload(upload_mode(&value.extract::<String>()?)?),
             "hold" => change.hold(value.extract::<Option<f64>>()?.map(span).transpose()?),
             "upload_rate" => change.upload_rate(limit()?),
+            "overwrite" => change.overwrite(value.extract()?),
             "upload_parts" => change.upload_parts(number(&name, value.extract()?)?),
             "revalidate_after" => change.revalidate_after(match value.extract::<f64>()? {
                 0.0 => Duration::ZERO,

@@ -399,3 +399,20 @@ def test_a_file_that_is_read_in_pieces_reports_damage_in_the_origin(objects: Obj
     os.utime(origin / key, ns=(before.st_atime_ns, before.st_mtime_ns))
     with pytest.raises(qs.IntegrityError, match="checksum"), objects.open(key) as file:
         shutil.copyfileobj(file, io.BytesIO())
+
+
+def test_a_namespace_with_overwrite_replaces_objects_on_their_conditions(client: Client, objects: Objects) -> None:
+    first = objects.put("latest", b"1")
+    with pytest.raises(qs.AlreadyExistsError, match="overwrite"):
+        objects.put("latest", b"2")
+    client.set_namespace(objects.name, overwrite=True)
+    again = client.objects(objects.name)
+    assert (again.overwrite, objects.overwrite) == (True, False)
+    assert client.create_objects(uuid.uuid4().hex, overwrite=True).overwrite
+    again.put("latest", b"2", if_version=first.version)
+    with pytest.raises(qs.ConflictError, match="expected version"):
+        again.put("latest", b"3", if_version=first.version)
+    with pytest.raises(qs.AlreadyExistsError):
+        again.put("latest", b"3", if_absent=True)
+    assert again.get("latest") == b"2"
+    assert again.put("latest", b"4", wait_for_origin=True).state == "uploaded"

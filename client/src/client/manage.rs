@@ -28,6 +28,7 @@ pub struct NamespaceChange {
     upload_rate: Option<Option<u64>>,
     upload_parts: Option<u32>,
     revalidate_after: Option<Duration>,
+    overwrite: Option<bool>,
 }
 
 impl NamespaceChange {
@@ -72,6 +73,12 @@ impl NamespaceChange {
         self
     }
 
+    /// Sets whether later puts may replace objects; see [`ObjectsSpec::overwrite`](crate::ObjectsSpec::overwrite).
+    pub const fn overwrite(mut self, overwrite: bool) -> Self {
+        self.overwrite = Some(overwrite);
+        self
+    }
+
     /// The request, without its IDs. On the wire a zero removes a limit, so a limit of zero is refused here.
     fn request(&self) -> Result<v1::SetNamespaceRequest, NamespaceError> {
         let limit = |field: &str, limit: Option<Option<u64>>| match limit {
@@ -89,6 +96,7 @@ impl NamespaceChange {
             upload_bytes_per_second: limit("the upload rate", self.upload_rate)?,
             upload_parts: self.upload_parts,
             revalidate_after_ms: self.revalidate_after.map(millis),
+            overwrite: self.overwrite,
             ..Default::default()
         })
     }

@@ -11,6 +11,8 @@ use quarry_wire::{
 use std::{fmt, io, sync::Arc, time::Duration};
 use tonic::{Code, Status};
 
+const OVERWRITE_RULE: &str =
+    "a put replaces only Quarry's objects, with the namespace option overwrite and no condition";
 const UNKNOWN_METHOD: &str = "the method";
 
 /// Why a call on objects failed.
@@ -84,7 +86,7 @@ pub enum ObjectError {
     #[error("the cluster is too old for objects, or for this use of them: upgrade all its nodes")]
     ClusterTooOld,
     /// The key is taken, in the cluster or in the origin.
-    #[error("the object {key} exists already{}", if version.is_some() { "" } else { " in the origin" })]
+    #[error("the object {key} exists already{}; {OVERWRITE_RULE}", if version.is_some() { "" } else { " in the origin" })]
     Exists {
         /// The key.
         key: ObjectKey,
@@ -156,8 +158,8 @@ pub enum ObjectError {
         /// The key.
         key: ObjectKey,
     },
-    /// The object was deleted after it was opened.
-    #[error("{key} was deleted after it was opened")]
+    /// The object was deleted or overwritten after it was opened.
+    #[error("{key} was deleted or overwritten after it was opened")]
     Deleted {
         /// The key.
         key: ObjectKey,
@@ -214,6 +216,14 @@ pub enum ObjectError {
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(CallError),
+    /// The key does not have the version that a put expects, or that a persist has waited for.
+    #[error("{key} does not have the expected version, but {}", found.map_or_else(|| "no object".to_owned(), |it| it.to_string()))]
+    VersionMismatch {
+        /// The key.
+        key: ObjectKey,
+        /// Its version; `None` if it has no object.
+        found: Option<Version>,
+    },
 }
 
 /// A failed request to an origin.

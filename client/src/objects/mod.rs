@@ -1,4 +1,4 @@
-//! Objects: create-once byte strings of up to 1 TiB, with an optional origin.
+//! Objects: byte strings of up to 1 TiB, with an optional origin.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -6,6 +6,7 @@
 //! | `multipart` | puts whose parts arrive in any order, from any process |
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
+//! | `overwrite` | the conditions of a put |
 //! | `shards` | requests to the shards, which hold the manifests |
 //! | `origin` | requests to the origin, through the data nodes |
 
@@ -18,6 +19,7 @@ mod multipart;
 mod namespaces;
 mod options;
 mod origin;
+mod overwrite;
 mod persist;
 mod put;
 pub(crate) mod resources;
@@ -89,14 +91,20 @@ pub struct Objects {
 struct ObjectNamespace {
     info: NamespaceInfo,
     policy: ObjectPolicy,
+    overwrites: bool,
     bookmarks: Bookmarks,
     outage: Outage,
 }
 
 impl Objects {
-    fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy) -> Self {
-        let namespace =
-            Arc::new(ObjectNamespace { info, policy, bookmarks: Bookmarks::default(), outage: Outage::default() });
+    fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy, overwrites: bool) -> Self {
+        let namespace = Arc::new(ObjectNamespace {
+            info,
+            policy,
+            overwrites,
+            bookmarks: Bookmarks::default(),
+            outage: Outage::default(),
+        });
         Self { shared, namespace, options: Arc::default() }
     }
 
@@ -118,7 +126,8 @@ impl Objects {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Stores `bytes` under a new key. Returns once the object is durable in the cluster.
+    /// Stores `bytes` under a new key, or any key if the namespace [`overwrites`](Self::overwrites). Returns once
+    /// the object is durable in the cluster.
     ///
     /// # Errors
     /// As for [`create`](Self::create) and [`ObjectWriter::finish`].
@@ -173,7 +182,8 @@ impl Objects {
         .await
     }
 
-    /// Begins a put. Several puts of one key may be open, and the first to finish wins.
+    /// Begins a put. Several puts of one key may be open, and the first to finish wins. If the namespace
+    /// [`overwrites`](Self::overwrites), the last one does, and only another program's object takes a key.
     ///
     /// If the origin stays unavailable for some seconds, the put goes on unchecked. Its object then gets no hold, and
     /// comes into conflict if the origin turns out to have the key.
@@ -195,20 +205,13 @@ impl Objects {
         self.call("open_object", async { self.open_key(&key?).await }).await
     }
 
-    /// Reads a whole object; `None` if it does not exist. Starts over once if the object changes meanwhile.
+    /// Reads a whole object; `None` if it does not exist. Starts over if the object is replaced meanwhile.
     ///
     /// # Errors
     /// As for [`open`](Self::open) and [`Object::read`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ObjectError> {
         let key = ObjectKey::for_reading(key);
-        self.call("get_object", async {
-            let key = key?;
-            match self.get_once(&key).await {
-                Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => self.get_once(&key).await,
-                result => result,
-            }
-        })
-        .await
+        self.call("get_object", async { self.get_latest(&key?).await }).await
     }
 
     /// Returns an object's metadata; `None` if neither the cluster nor the origin has it.

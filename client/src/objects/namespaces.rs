@@ -51,6 +51,9 @@ impl Client {
                 return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
             }
         }
+        if spec.overwrite && !fetch_policies(shared, session.deadline()?).await? {
+            return Err(ObjectError::ClusterTooOld);
+        }
         if let Some(origin) = &policy.origin {
             let deadline = session.deadline()?;
             let attempt = |node| async move {
@@ -64,6 +67,7 @@ impl Client {
         let make = |request| v1::CreateObjectNamespaceRequest {
             namespace: Some(spec.namespace.request(request)),
             policy: Some((&policy).into()),
+            overwrite: spec.overwrite,
         };
         let send = |link, request| async move {
             control::objects(link).create_object_namespace(request).await.map_err(refuse_unimplemented)
@@ -73,7 +77,7 @@ impl Client {
         if matches!(result.clone().map_err(ObjectError::from), Err(ObjectError::ClusterTooOld)) {
             return Err(ObjectError::ClusterTooOld);
         }
-        Ok(Objects::new(Arc::clone(shared), self.adopt_namespace(result, deadline).await?, policy))
+        Ok(Objects::new(Arc::clone(shared), self.adopt_namespace(result, deadline).await?, policy, spec.overwrite))
     }
 
     /// Opens a namespace of objects by name.
@@ -84,7 +88,8 @@ impl Client {
     pub async fn objects(&self, name: &str) -> Result<Objects, ObjectError> {
         let info = self.namespace(name).await?.info().clone();
         let policy = self.policy_of(&info).await?.ok_or_else(|| ObjectError::NotObjects { name: name.to_owned() })?;
-        Ok(Objects::new(Arc::clone(self.shared()), info, policy))
+        let overwrites = self.shared().objects.overwriting.lock().contains(&info.id);
+        Ok(Objects::new(Arc::clone(self.shared()), info, policy, overwrites))
     }
 
     /// The policy of a namespace of objects; `None` if the namespace holds values, as all do in an older cluster.
@@ -146,8 +151,8 @@ impl Client {
     }
 }
 
-/// Caches the policies of all namespaces in the view.
-async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallError> {
+/// Caches the policies of all namespaces in the view. Returns whether the leader knows the option overwrite.
+async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, CallError> {
     let control = &shared.session.control;
     let (seen, known) = {
         let view = control.view().read();
@@ -167,9 +172,15 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallEr
     for (id, revision) in known {
         let policy = reply.policies.remove(&id.0).map(ObjectPolicy::try_from).transpose();
         let policy = policy.map_err(|error| untrusted(&error.to_string()))?;
-        shared.objects.policies.lock().insert(id, (revision, policy));
+        let mut policies = shared.objects.policies.lock();
+        if reply.overwriting.contains(&id.0) {
+            shared.objects.overwriting.lock().insert(id);
+        } else {
+            shared.objects.overwriting.lock().remove(&id);
+        }
+        policies.insert(id, (revision, policy));
     }
-    Ok(())
+    Ok(reply.knows_overwrite)
 }
 
 async fn check(

@@ -7,6 +7,7 @@ use quarry_wire::{
     limits::{COPIES_MAX, HOLD_MAX},
     object::{Metadata, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
     units::millis,
+    version::Version,
 };
 use std::{
     sync::{
@@ -23,12 +24,18 @@ pub struct ObjectsSpec {
     pub(crate) namespace: NamespaceSpec,
     policy: ObjectPolicy,
     upload: Option<UploadMode>,
+    pub(crate) overwrite: bool,
 }
 
 impl ObjectsSpec {
     /// A namespace with two copies of each page and no origin.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { namespace: NamespaceSpec::durable(name), policy: ObjectPolicy::new(None), upload: None }
+        Self {
+            namespace: NamespaceSpec::durable(name),
+            policy: ObjectPolicy::new(None),
+            upload: None,
+            overwrite: false,
+        }
     }
 
     /// Uploads objects to `origin`, and reads unknown keys from there.
@@ -85,6 +92,12 @@ impl ObjectsSpec {
         self
     }
 
+    /// Lets a put replace an existing object, unless another program wrote it. By default an object is created once.
+    pub const fn overwrite(mut self, overwrite: bool) -> Self {
+        self.overwrite = overwrite;
+        self
+    }
+
     /// Validates the policy by the cluster's rules.
     pub(crate) fn check(&self) -> Result<ObjectPolicy, ObjectError> {
         check_hold(self.policy.hold)?;
@@ -106,6 +119,8 @@ impl ObjectsSpec {
 pub struct ObjectOptions {
     /// Set only by `begin_multipart`.
     pub(crate) multipart: bool,
+    pub(crate) if_absent: bool,
+    pub(crate) if_version: Option<Version>,
     pub(crate) copies: Option<u8>,
     pub(crate) wait_for_origin: Option<Duration>,
     pub(crate) upload: Option<UploadMode>,
@@ -165,7 +180,7 @@ impl ObjectOptions {
 
     /// Whether an option is set that meta nodes ignore before state version 9.
     pub(crate) fn needs_version_9(&self) -> bool {
-        self.multipart || !self.metadata.is_empty()
+        self.multipart || !self.metadata.is_empty() || self.if_version.is_some()
     }
 
     /// Announces the length of a put by [`create`](crate::Objects::create) or

@@ -116,6 +116,12 @@ async fn poll(objects: &Objects, shard: ShardId, query: Query, batch: &mut [&mut
             Some(Record::Object(stat)) if wait.seen.is_none() && stat.state == Some(UploadState::Uploaded) => {
                 Some(stat)
             }
+            Some(Record::Object(ObjectStat { key, version, .. }))
+                if objects.overwrites() && wait.seen.as_ref().is_some_and(|seen| seen.version != version) =>
+            {
+                wait.result = Some(Err(ObjectError::VersionMismatch { key, found: version }));
+                continue;
+            }
             record => {
                 wait.observe(record);
                 continue;

@@ -8,7 +8,7 @@ use quarry_wire::{
     object::ObjectPolicy,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::{
         Arc,
@@ -34,6 +34,8 @@ pub(crate) struct Resources {
     read_ahead: Arc<Semaphore>,
     /// The policy of each durable namespace, with its revision in the view. `None` for a namespace of values.
     pub(crate) policies: Mutex<BTreeMap<NamespaceId, (u64, Option<ObjectPolicy>)>>,
+    /// Those of them with the option overwrite.
+    pub(crate) overwriting: Mutex<BTreeSet<NamespaceId>>,
     /// When each data node last failed to answer a call about an origin.
     pub(crate) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -45,6 +47,7 @@ impl Resources {
             stored_pages: AtomicU64::new(0),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_PAGES)),
             policies: Mutex::default(),
+            overwriting: Mutex::default(),
             silent_nodes: Mutex::default(),
         }
     }

@@ -21,6 +21,8 @@ pub(crate) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceI
     if !is_content_type(&target.content_type) {
         return Err(Refusal::malformed("content_type", "at most 256 printable ASCII characters", "another text"));
     }
+    let replaces = Some(target.replaces).filter(|etag| !etag.is_empty());
+    replaces.iter().try_for_each(|etag| check_token("replaces", etag))?;
     let upload = Upload {
         key: objects::key(&target.key)?,
         version: required("version", target.version)?.try_into()?,
@@ -29,6 +31,7 @@ pub(crate) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceI
         content_type: target.content_type,
         metadata: objects::metadata(&target.metadata)?,
         id: target.upload_id,
+        replaces,
     };
     Ok((NamespaceId(target.namespace), upload))
 }

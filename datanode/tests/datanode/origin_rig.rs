@@ -90,7 +90,7 @@ impl Object {
             checksum: crc32c::crc32c(&bytes),
             content_type: "text/plain".to_owned(),
             metadata: [("run".to_owned(), "7".to_owned())].into(),
-            upload_id: String::new(),
+            ..Default::default()
         };
         Self { pages: (0..).zip(bytes.chunks(PAGE)).map(page).collect(), bytes, target }
     }

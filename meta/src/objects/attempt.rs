@@ -66,6 +66,13 @@ struct Head {
     seen: Seen,
 }
 
+impl Head {
+    /// The condition of the commit after [`NextStep::Upload`]: the ETag of an earlier version, or empty.
+    fn replaces(&self) -> String {
+        self.seen.object.as_ref().map(|found| found.etag.clone()).unwrap_or_default()
+    }
+}
+
 impl<I: AttemptIo> Attempt<'_, I> {
     pub(super) async fn run(&self, start: &Start) -> Outcome {
         let result = self.reconcile().await;
@@ -101,6 +108,10 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let record = self.record()?;
         if record.needs_abort() {
             self.io.abort(target(&record)).await?;
+        }
+        for (version, upload_id) in record.inherited_uploads() {
+            let (version, upload_id) = (Some(version.into()), upload_id.to_owned());
+            self.io.abort(v1::UploadTarget { version, upload_id, ..target(&record) }).await?;
         }
         let sent_at = self.io.log_now().ok_or(Stop::Outdated)?;
         let (node, reply) = self.io.head().await?;
@@ -159,6 +170,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
     async fn commit(&self, head: &Head, target: v1::UploadTarget, receipts: Vec<String>) -> Result<Phase, Stop> {
         let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
+        let target = v1::UploadTarget { replaces: head.replaces(), ..target };
         let message = v1::CommitUploadRequest { target: Some(target), receipts, not_after_ms };
         let failure = self.under_lease(request, not_after_ms, || self.io.commit(head.node, message)).await?;
         Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
@@ -264,5 +276,6 @@ fn target(record: &ObjectRecord) -> v1::UploadTarget {
         content_type: manifest.map(|it| it.content_type.clone()).unwrap_or_default(),
         metadata: record.extras.metadata.clone().into(),
         upload_id: record.upload_id.clone(),
+        replaces: String::new(),
     }
 }

@@ -175,6 +175,7 @@ fn settings_change(request: &v1::SetNamespaceRequest) -> Result<SettingsChange, 
         upload_bytes_per_second: request.upload_bytes_per_second.map(limit),
         upload_parts: request.upload_parts,
         revalidate_after: request.revalidate_after_ms.map(Duration::from_millis),
+        overwrite: request.overwrite,
     })
 }
 

@@ -37,7 +37,7 @@ async fn create_request(cluster: &Cluster, name: &str, quota_bytes: u64) -> v1::
     let (request, class) = (Some(cluster.request(0).await), v1::Class::Durable.into());
     let namespace = v1::CreateNamespaceRequest { request, name: name.into(), class, copies: 1, least: 0, quota_bytes };
     let policy = v1::ObjectPolicy { origin: "az://account/saved".into(), upload_parts: 4, ..Default::default() };
-    v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy: Some(policy) }
+    v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy: Some(policy), overwrite: false }
 }
 
 async fn create(cluster: &Cluster, name: &str, quota_bytes: u64) -> Result<v1::CreateNamespaceReply, Refusal> {

@@ -1,4 +1,5 @@
-//! The Azure Blob origin. An upload stages blocks and commits their list under `If-None-Match`.
+//! The Azure Blob origin. An upload stages blocks and commits their list under `If-None-Match`, or under `If-Match`
+//! to replace an earlier version.
 //!
 //! A block's ID is the version and the part's number, so every uploader stages the same bytes under the same ID. The ID
 //! is also the receipt. Azure refuses an empty block, so an empty object is an empty list.
@@ -71,7 +72,7 @@ impl Azure {
     ) -> Result<Response, NoReply> {
         let blocks: String = ids.map(|id| format!("<Latest>{id}</Latest>")).collect();
         let body = format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>");
-        let request = request.query("comp", "blocklist").header("if-none-match", "*");
+        let request = request.query("comp", "blocklist");
         let head = self.client.sign_until(request, (&format!("{}{key}", self.prefix), "w"), not_after).await?;
         self.client.transport.send(head, body.into(), delivery).await
     }
@@ -140,7 +141,7 @@ impl Origin for Azure {
     fn check_writable(&self) -> Reply<'_, ()> {
         Box::pin(async move {
             // Azure looks for a block only after it has authorised the commit.
-            let request = self.request(Method::PUT, PROBE_NAME);
+            let request = self.request(Method::PUT, PROBE_NAME).replacing(None);
             let unknown = base64_encode(&random::<54>());
             let end = OriginTime(self.client.transport.skew().origin_time().0 + PROBE_TTL_MS);
             let reply =
@@ -193,11 +194,14 @@ impl Origin for Azure {
             let request = self.request(Method::PUT, key).content_type("x-ms-blob-content-type", &upload.content_type);
             let request = request.headers(cloud::metadata::azure_headers(&upload.metadata));
             let request = request.header(VERSION, version_text(upload.version));
-            let request = request.header(CHECKSUM, crc_text(upload.checksum.0));
+            let request = request.header(CHECKSUM, crc_text(upload.checksum.0)).replacing(upload.replaces.as_deref());
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
             let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
-            match reply.map_or_else(Change::from, |reply| reply.change(&self.name, not_after)) {
+            let change = |reply: Response| {
+                if reply.is_missing_object() { Change::ConditionFailed } else { reply.change(&self.name, not_after) }
+            };
+            match reply.map_or_else(Change::from, change) {
                 Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
                 change => change,
             }

@@ -55,6 +55,14 @@ impl Request {
         self.header("if-match", quoted(etag)).header("range", format!("bytes={}-{}", bytes.start, bytes.end - 1))
     }
 
+    /// Makes this a write that replaces only the object with this ETag, or that needs a free name.
+    pub(crate) fn replacing(self, etag: Option<&str>) -> Self {
+        match etag {
+            Some(etag) => self.header("if-match", quoted(etag)),
+            None => self.header("if-none-match", "*"),
+        }
+    }
+
     pub(crate) fn head(&self, base: &str) -> Result<Parts, OriginError> {
         let separator = if self.query.is_empty() { "" } else { "?" };
         let uri = format!("{base}{}{separator}{}", self.path, self.query.join("&"));

@@ -157,7 +157,7 @@ impl Folder {
         let sealed = upload.clone();
         let receipts = receipts.to_vec();
         let seal = move |tree: &Tree| {
-            if tree.head(&sealed.key)?.is_some() {
+            if tree.head(&sealed.key)?.map(|found| found.etag) != sealed.replaces {
                 return Ok(None);
             }
             let staging = tree.staging(&id)?;
@@ -166,7 +166,12 @@ impl Folder {
         let key = upload.key.clone();
         let change = match self.run(seal).await? {
             Some((metadata, staging)) => {
-                self.locked(Sharing::Alone, move |tree| tree.commit(&key, &staging, &metadata, not_after)).await?
+                let replaces = upload.replaces.clone();
+                let commit = move |tree: &Tree| match replaces {
+                    None => tree.commit(&key, &staging, &metadata, not_after),
+                    Some(etag) => tree.replace(&key, &etag, &staging, &metadata, not_after),
+                };
+                self.locked(Sharing::Alone, commit).await?
             }
             // The commit that made the object may still have to sync it, and `head` waits for that.
             None => self.head(&key).await.map(|_| Change::ConditionFailed)?,

@@ -161,6 +161,17 @@ impl Staging {
             Err(error) => Err(dir.failure("create the hard link", name, error)),
         }
     }
+
+    /// Puts the data in the place of the file `name`, in one step.
+    pub(super) fn swap(&self, dir: &Dir, name: &str) -> Result<()> {
+        let link = format!("link-{}", hex::encode(random::<8>()));
+        self.link(&self.dir, &link)?;
+        match fs::renameat(&self.dir.file, &link, &dir.file, name) {
+            Ok(()) => Ok(()),
+            Err(Errno::NOENT) => Err(gone()),
+            Err(error) => Err(dir.failure("replace", name, error)),
+        }
+    }
 }
 
 pub(super) fn gone() -> OriginError {

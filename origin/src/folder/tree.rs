@@ -7,7 +7,8 @@
 //! ROOT/NAME/.quarry/metadata/XX/ID  lines: ETag, version, checksum, content type, and each NAME=VALUE of the user
 //!                                   (ID is a hash of PREFIX/KEY)
 //! ```
-//! Metadata counts only while its ETag is that of the file, so it never describes another program's file.
+//! Metadata counts only while its ETag is that of the file, so it never describes another program's file. While a
+//! commit replaces an object, the new metadata is in `ID.next`, so either file has its metadata after a crash.
 
 use super::{
     dir::{Dir, Result, etag, modified},
@@ -103,7 +104,8 @@ impl Tree {
             modified: modified(&stat),
         };
         let (path, name) = self.metadata_place(key);
-        let text = container.find(&path)?.map(|dir| dir.read(&name)).transpose()?.unwrap_or_default();
+        let text =
+            container.find(&path)?.map(|dir| metadata_of(&dir, &name, &stored.etag)).transpose()?.unwrap_or_default();
         if let [etag, version, checksum, content_type, ref pairs @ ..] = text.lines().collect::<Vec<_>>()[..]
             && etag == stored.etag
         {
@@ -188,6 +190,43 @@ impl Tree {
         })
     }
 
+    /// Like [`Tree::commit`], in the place of the object with the ETag `expected`.
+    pub(super) fn replace(
+        &self,
+        key: &ObjectKey,
+        expected: &str,
+        staging: &Staging,
+        metadata: &str,
+        end: OriginTime,
+    ) -> Result<Change> {
+        if OriginTime::local() >= end {
+            return Err(too_late());
+        }
+        let Some((container, parent)) = self.parent(key)? else { return Ok(Change::ConditionFailed) };
+        if parent.regular(file_name(key))?.is_none_or(|stat| etag(&stat) != expected) {
+            return Ok(Change::ConditionFailed);
+        }
+        let (path, name) = self.metadata_place(key);
+        let (dir, next) = (container.ensure(&path)?, next_name(&name));
+        let promote = || fs::renameat(&dir.file, &next, &dir.file, &name).map_err(|it| dir.failure("write", &name, it));
+        if describes(&dir.read(&next)?, expected) {
+            // The commit of the present object has not finished.
+            parent.sync()?;
+            promote()?;
+            dir.sync()?;
+        }
+        staging.move_metadata(metadata, &dir, &next)?;
+        Ok(match staging.swap(&parent, file_name(key)).and_then(|()| parent.sync()) {
+            Ok(()) => {
+                // The metadata counts under either name.
+                let _ = promote();
+                Change::Done
+            }
+            Err(error) if error.kind == FailureKind::Unavailable => Change::Unanswered(error),
+            Err(error) => Change::Failed(error),
+        })
+    }
+
     /// The caller holds the exclusive lock.
     pub(super) fn delete(&self, key: &ObjectKey, expected: &str, end: OriginTime) -> Result<Change> {
         if OriginTime::local() >= end {
@@ -209,7 +248,7 @@ impl Tree {
     /// Removes the metadata of a deleted object and its empty directories, whose names can then be keys.
     fn tidy(&self, container: &Dir, key: &ObjectKey) -> Result<()> {
         let (path, name) = self.metadata_place(key);
-        container.find(&path)?.map(|dir| dir.unlink(&name)).transpose()?;
+        container.find(&path)?.map(|dir| dir.unlink(&name).and_then(|()| dir.unlink(&next_name(&name)))).transpose()?;
         let mut path = key.as_str();
         while let Some((dir, _)) = path.rsplit_once('/') {
             let (above, name) = dir.rsplit_once('/').unwrap_or(("", dir));
@@ -239,6 +278,20 @@ impl Tree {
     fn hash(&self, key: &ObjectKey) -> String {
         hex::encode(digest(&SHA256, format!("{}{key}", self.prefix).as_bytes()))
     }
+}
+
+fn next_name(metadata: &str) -> String {
+    format!("{metadata}.next")
+}
+
+fn describes(metadata: &str, etag: &str) -> bool {
+    metadata.lines().next() == Some(etag)
+}
+
+/// The metadata under `name`, or else that of an unfinished replacement.
+fn metadata_of(dir: &Dir, name: &str, etag: &str) -> Result<String> {
+    let text = dir.read(name)?;
+    if describes(&text, etag) { Ok(text) } else { dir.read(&next_name(name)) }
 }
 
 fn file_name(key: &ObjectKey) -> &str {

@@ -1,4 +1,5 @@
-//! The S3 origin. An upload is a multipart upload with a CRC-32C for each part, completed under `If-None-Match`.
+//! The S3 origin. An upload is a multipart upload with a CRC-32C for each part, completed under `If-None-Match`, or
+//! under `If-Match` to replace an earlier version.
 //!
 //! A receipt is the part's CRC in Base64, a space and its ETag.
 //!
@@ -123,12 +124,17 @@ impl S3 {
     async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, NoReply> {
         upload.check_receipts(receipts)?;
         if is_empty(upload)? {
-            let request = self.object_request(Method::PUT, upload).header("if-none-match", "*");
+            let request = self.object_request(Method::PUT, upload).replacing(upload.replaces.as_deref());
             let request = self.encryption.apply(request).header("content-md5", EMPTY_MD5);
-            return Ok(self.client.send_until(&request, Bytes::new(), not_after).await?.change(&self.name, not_after));
+            let reply = self.client.send_until(&request, Bytes::new(), not_after).await?;
+            return Ok(if reply.is_missing_object() {
+                Change::ConditionFailed
+            } else {
+                reply.change(&self.name, not_after)
+            });
         }
         let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;
-        let request = request.header("if-none-match", "*").header("content-type", "application/xml");
+        let request = request.replacing(upload.replaces.as_deref()).header("content-type", "application/xml");
         let mut reply = self.client.send_until(&request, part_list(receipts).into(), not_after).await?;
         // S3 sends the status 200 before it knows the outcome.
         if reply.status().is_success() {

@@ -79,6 +79,7 @@ async fn conforms(store: &Store) {
         two_uploaders_share_the_parts_of_one_object(store).boxed_local(),
         the_first_commit_wins(store).boxed_local(),
         a_foreign_object_is_neither_replaced_nor_taken_for_ours(store).boxed_local(),
+        a_commit_replaces_only_the_object_that_was_seen(store).boxed_local(),
         late_requests_are_refused(store).boxed_local(),
         a_delete_removes_only_the_object_that_was_seen(store).boxed_local(),
         a_part_with_wrong_bytes_is_not_staged(store).boxed_local(),
@@ -174,6 +175,25 @@ async fn the_first_commit_wins(store: &Store) {
     let repeated = if store.is(Kind::Moto) { Change::Done } else { Change::ConditionFailed };
     assert_eq!(winner.commit(one, &receipts).await, repeated);
     assert_eq!(head(one, "key").await, Some(stored));
+}
+
+async fn a_commit_replaces_only_the_object_that_was_seen(store: &Store) {
+    let origin = &*store.open("replace");
+    let first = Object::new("key", "first").put(origin).await;
+    let mut stored = first.clone();
+    for bytes in ["", "second"] {
+        let mut object = Object::new("key", bytes);
+        object.upload.replaces = Some(stored.etag);
+        stored = object.put(origin).await;
+        assert_eq!((stored.uploaded_as, store.get("replace/key")), (object.identity(), Some(bytes.into())));
+    }
+    for bytes in ["", "late"] {
+        let mut late = Object::new("key", bytes);
+        late.upload.replaces = Some(first.etag.clone());
+        let receipts = late.stage(origin).await;
+        assert_eq!(late.commit(origin, &receipts).await, Change::ConditionFailed, "{bytes:?}");
+        assert_eq!(head(origin, "key").await.as_ref(), Some(&stored));
+    }
 }
 
 async fn a_foreign_object_is_neither_replaced_nor_taken_for_ours(store: &Store) {

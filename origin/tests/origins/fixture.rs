@@ -107,6 +107,7 @@ impl Object {
             metadata: Metadata::new([("run", "a=b c"), ("7-of.them", "x"), ("empty", ""), ("hdi_isfolder", "true")])
                 .expect("valid pairs"),
             id: "unset".to_owned(),
+            replaces: None,
         };
         Self { upload, bytes }
     }

@@ -213,3 +213,20 @@ async fn a_folder_gets_an_identity_unasked_only_where_it_has_uploads() {
     assert!(report.has_uploads && report.identity.is_some());
     assert_eq!(settings.inspect_folder("saved", true), Ok(report));
 }
+
+#[tokio::test]
+async fn a_replacement_that_crashed_before_its_last_rename_is_ours_and_can_be_replaced() {
+    let (store, container) = store();
+    let origin = &*store.open("");
+    let stored = Object::new("key", "first").put(origin).await;
+    let [metadata] = files(&container.join(".quarry/metadata")).try_into().expect("one file");
+    fs::rename(&metadata, metadata.with_extension("next"))
+        .and_then(|()| fs::write(&metadata, "older\n"))
+        .expect("files");
+    assert_eq!(head(origin, "key").await.as_ref(), Some(&stored));
+
+    let mut next = Object::new("key", "second");
+    next.upload.replaces = Some(stored.etag);
+    assert_eq!(next.put(origin).await.uploaded_as, next.identity());
+    assert_eq!(files(&container.join(".quarry/metadata")), [metadata]);
+}

@@ -88,6 +88,8 @@ pub enum Mutant {
     NoTombstone,
     /// A data node serves a cached reply of the origin that is older than a delete.
     StaleFill,
+    /// An overwrite is uploaded although a request of an earlier version may still arrive.
+    NoOutwait,
     /// Leaders give leases that eviction does not know of.
     UnrecordedLeases,
     /// Data nodes do not name their position in a shard's history.
@@ -108,6 +110,7 @@ impl Mutant {
             | Self::UnverifiedFolder
             | Self::NoTombstone
             | Self::StaleFill => Scenario::Objects,
+            Self::NoOutwait => Scenario::Overwrites,
             Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
             _ => Scenario::Journals,
@@ -126,7 +129,9 @@ pub enum Scenario {
     Journals,
     /// Objects, with faults of the origin and the uploaders. The shards run without Raft.
     Objects,
-    /// Like `objects`, with Raft and faults of the meta nodes.
+    /// Like `objects`, in a namespace with the option overwrite.
+    Overwrites,
+    /// Like `objects` or `overwrites`, with Raft and faults of the meta nodes.
     Uploads,
     /// Like `cache`, while slabs are evicted with a quarantine that counts from their own leases.
     Eviction,
@@ -257,11 +262,12 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
         cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
     } else {
         let phases = async {
-            if matches!(scenario, Scenario::Journals | Scenario::Objects | Scenario::Rollback) {
+            if matches!(scenario, Scenario::Journals | Scenario::Objects | Scenario::Overwrites | Scenario::Rollback) {
                 world.start_unreplicated();
             }
-            if matches!(scenario, Scenario::Objects | Scenario::Uploads) {
-                objects::scenario(&world, profile, &log).await;
+            if matches!(scenario, Scenario::Objects | Scenario::Overwrites | Scenario::Uploads) {
+                let overwrites = scenario == Scenario::Overwrites || scenario == Scenario::Uploads && sim::chance(500);
+                objects::scenario(&world, profile, &log, overwrites).await;
             } else {
                 durable::scenario(&world, profile, &log, scenario != Scenario::Journals).await;
             }

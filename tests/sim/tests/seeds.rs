@@ -123,6 +123,22 @@ fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin
 }
 
 #[test]
+fn objects_stay_overwritten_through_every_fault_of_every_origin() {
+    let mut missing =
+        vec!["overwritten", "tombstone taken over", "waited for an earlier version", "replaced in the origin"];
+    for seed in 0..12 {
+        let report = run_without_violations(Scenario::Overwrites, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+    }
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+}
+
+#[test]
+fn an_overwrite_that_ignores_earlier_requests_is_found() {
+    assert_detected(Mutant::NoOutwait, MUTANT_SEEDS, "");
+}
+
+#[test]
 fn uploads_and_deletes_survive_faults_of_the_meta_nodes() {
     let report = run_without_violations(Scenario::Uploads, 1);
     assert!(report.coverage.contains_key("tombstone ended"), "hardly anything happened: {report:?}");

@@ -216,8 +216,7 @@ const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm de
 /// Hints for objects.
 const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data node";
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
-const EXISTS_HINT: &str =
-    "an object is created once: choose another key; quarry rm frees this one, but also deletes it from the origin";
+const EXISTS_HINT: &str = "an object is created once, unless Quarry wrote it and the namespace has the option overwrite (quarry namespace set)";
 const ORIGIN_ONLY_HINT: &str = "--include-origin-only also deletes objects that this cluster has no record of";
 const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
 const DELETE_REFUSED_HINT: &str =
@@ -385,8 +384,11 @@ impl From<ObjectError> for Failure {
             ObjectError::NotFound { .. } | ObjectError::Deleted { .. } | ObjectError::NoSuchUpload { .. } => {
                 (Code::NotFound, None)
             }
-            ObjectError::Exists { version: Some(_), .. } => (Code::Conflict, Some(EXISTS_HINT)),
-            ObjectError::Exists { .. } | ObjectError::Changed { .. } => (Code::Conflict, None),
+            ObjectError::Exists { key, version } => {
+                let place = if version.is_some() { "" } else { " in the origin" };
+                return Self::new(Code::Conflict, format!("the object {key} exists already{place}")).hint(EXISTS_HINT);
+            }
+            ObjectError::VersionMismatch { .. } | ObjectError::Changed { .. } => (Code::Conflict, None),
             ObjectError::NotUploaded { stat } => match stat.state {
                 Some(UploadState::Conflict) => (Code::Conflict, None),
                 Some(UploadState::Failed) => (Code::Error, Some(ORIGIN_HINT)),

@@ -66,6 +66,11 @@ impl Objects {
         self.0.inherited().policy().origin.as_ref().map(ToString::to_string)
     }
 
+    #[getter]
+    fn overwrite(&self) -> bool {
+        self.0.inherited().overwrites()
+    }
+
     fn with_options(&self, terms: Terms) -> PyResult<Self> {
         Ok(Self::new(self.0.get()?.with_options(terms.try_into()?), self.1.get()?.clone()))
     }

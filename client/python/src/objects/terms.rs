@@ -1,7 +1,7 @@
 //! The settings of a namespace of objects, and the options of its calls.
 
 use crate::{
-    arguments::{number, seconds},
+    arguments::{number, seconds, version},
     failure::Exception,
 };
 use pyo3::prelude::*;
@@ -21,13 +21,14 @@ pub(crate) struct Spec {
     upload_rate: Option<i128>,
     upload_parts: Option<i128>,
     revalidate_after: Option<f64>,
+    overwrite: bool,
 }
 
 impl TryFrom<Spec> for ObjectsSpec {
     type Error = Exception;
 
     fn try_from(from: Spec) -> Result<Self, Exception> {
-        let mut spec = Self::new(from.name).copies(number("copies", from.copies)?);
+        let mut spec = Self::new(from.name).copies(number("copies", from.copies)?).overwrite(from.overwrite);
         if let Some(origin) = from.origin {
             spec = spec.origin(origin.parse().map_err(Exception::invalid)?);
         }
@@ -65,6 +66,8 @@ pub(super) struct Terms {
     hold: Option<f64>,
     content_type: Option<String>,
     metadata: Option<BTreeMap<String, String>>,
+    if_absent: bool,
+    if_version: Option<String>,
     wait_for_origin: Option<f64>,
     expected_length: Option<i128>,
     read_once: bool,
@@ -101,7 +104,12 @@ impl TryFrom<Terms> for ObjectOptions {
         if let Some(timeout) = terms.timeout {
             options = options.timeout(seconds("timeout", timeout)?);
         }
-        Ok(options)
+        match (terms.if_absent, terms.if_version) {
+            (true, Some(_)) => Err(Exception::invalid("if_absent and if_version exclude each other")),
+            (true, None) => Ok(options.if_absent()),
+            (false, Some(text)) => Ok(options.if_version(version(&text)?)),
+            (false, None) => Ok(options),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use crate::{
         error::{ObjectError, OriginFailure, is_transient},
         limit::poll_pause,
         options::ObjectOptions,
+        overwrite::mismatch,
         shards::{Shards, key_bytes},
         types::{ObjectStat, Record},
     },
@@ -77,6 +78,7 @@ impl PutSession {
                 open_object_reply::Outcome::InOrigin(_) => {
                     Ok(Err(ObjectError::Exists { key: self.key.clone(), version: None }))
                 }
+                open_object_reply::Outcome::Mismatch(it) => Ok(Err(mismatch(&self.key, it)?)),
                 open_object_reply::Outcome::OriginFailure(it) => Ok(Err(OriginFailure::from_message(it).into())),
             }
         };
@@ -116,6 +118,7 @@ impl PutSession {
                 seen: self.shards.seen(),
                 multipart: options.multipart,
                 needs_check,
+                condition: Some(options.condition()),
                 metadata: options.metadata.clone().into(),
             };
             let send = |link, request| async move { control::objects(link).open_object(request).await };
@@ -208,6 +211,7 @@ impl PutSession {
                     Record::Tombstone { version, .. } if version == self.version => Err(self.ended()),
                     other => Err(self.taken(other)),
                 },
+                Outcome::Mismatch(it) => Err(mismatch(&key, it)?),
                 Outcome::Ended(_) => Err(self.ended()),
                 Outcome::WrongPage(page) => Err(ObjectError::Lost { key, page }),
                 Outcome::WrongPart(number) => {

@@ -215,6 +215,7 @@ impl ObjectWriter {
         let (length, checksum) = self.drain().await?;
         drop(self.reporter.take());
         let result = self.pages.session.publish(length, checksum, limit.step()).await;
+        let result = result.map_err(|error| self.objects.after_publish(error));
         // A publish that is still on its way may succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {
             self.release();

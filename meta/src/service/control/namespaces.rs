@@ -13,7 +13,7 @@ use crate::{
 };
 use quarry_meta_state::{
     Directory, RequestRefusal,
-    directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
+    directory::{DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, namespaces::NamespaceRefusal},
 };
 use quarry_proto::{
     convert::{self, required},
@@ -48,6 +48,7 @@ pub(crate) async fn create_objects(
     request: v1::CreateObjectNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
+    let overwrite = request.overwrite;
     let objects = required("policy", request.policy)?.try_into()?;
     let request = required("namespace", request.namespace)?;
     let request_id = request_id(request.request, 0)?;
@@ -57,7 +58,15 @@ pub(crate) async fn create_objects(
         return Err(Refusal::malformed("class", "durable, in a namespace of objects", "cache"));
     }
     groups.directory.leads()?;
-    let command = DirectoryCommand::CreateObjectNamespace { request: request_id, name: name.clone(), policy, objects };
+    let command = if overwrite {
+        if !groups.directory.read_linearized(deadline, |directory, _| directory.is_cold_enabled()).await? {
+            return Err(Refusal::upgrade_unfinished());
+        }
+        let create = NamespaceCommand::CreateOverwriting { request: request_id, name: name.clone(), policy, objects };
+        DirectoryCommand::Namespace(create)
+    } else {
+        DirectoryCommand::CreateObjectNamespace { request: request_id, name: name.clone(), policy, objects }
+    };
     if !groups.directory.read(Directory::is_objects_enabled) {
         // Even a refused command would end the rollback to an older build, so a copy of the state tries it first.
         let at = groups.directory.propose(DirectoryCommand::Tick, deadline).await.map_err(rpc::not_proposed)?.at;

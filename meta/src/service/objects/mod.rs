@@ -1,9 +1,10 @@
 //! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
 //! Both use `vanished` for uploaded objects that the origin may have lost. `room` shares the journals among puts.
-//! `multipart` continues the sessions of multipart uploads.
+//! `multipart` continues the sessions of multipart uploads, and `overwrite` checks the conditions of a put.
 
 mod mark;
 mod multipart;
+mod overwrite;
 mod records;
 mod room;
 mod sessions;
@@ -110,15 +111,17 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::DescribeObjectsReply, Refusal> {
         self.catch_up(seen, deadline).await?;
-        let (policies, deleted) = self.groups.directory.read(|directory| {
+        let (policies, overwriting, deleted) = self.groups.directory.read(|directory| {
             let policies = directory.object_policies().map(|(namespace, policy)| (namespace.0, policy.into()));
             (
                 policies.collect(),
+                directory.object_policies().filter(|(id, _)| directory.overwrites(*id)).map(|(id, _)| id.0).collect(),
                 directory.changes_since(seen.map(FeedNumber::from).unwrap_or_default()).deleted_namespaces,
             )
         });
         let deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
-        Ok(v1::DescribeObjectsReply { policies, deleted_namespaces, folders: self.origins.expected_folders() })
+        let folders = self.origins.expected_folders();
+        Ok(v1::DescribeObjectsReply { policies, folders, deleted_namespaces, overwriting, knows_overwrite: true })
     }
 
     /// Creates a namespace. The checks of its origin get half of the time, and its first upload finishes them.

@@ -1,7 +1,7 @@
 //! `OpenObject`, `RenewObject`, `AbortObject` and `PublishObject`: the session of one put.
 
 use super::{
-    ObjectsService,
+    ObjectsService, overwrite,
     records::{check_version_9, info},
     refused,
 };
@@ -17,7 +17,10 @@ use crate::{
 };
 use quarry_meta_state::{
     Shard,
-    shard::objects::{ExtraTerms, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms},
+    shard::objects::{
+        Condition, ExtraTerms, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
+        Overwrite,
+    },
 };
 use quarry_proto::{
     convert::required,
@@ -35,7 +38,7 @@ use quarry_wire::{
 use tokio::time::Instant;
 
 /// The result of checking a put's key.
-enum KeyCheck {
+pub(super) enum KeyCheck {
     Passed,
     /// The shard does not know the key, and the origin is unavailable. The upload will find any clash.
     Unanswered,
@@ -61,27 +64,31 @@ impl ObjectsService {
         check_version(object.version.clock, self.config.wall.now_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
         let needs_check = request.needs_check;
-        let extra = extra_terms(&request)?;
+        let mut extra = extra_terms(&request)?;
+        let overwrites = self.groups.directory.read(|directory| directory.overwrites(object.namespace));
+        extra.overwrite = overwrite::requested(&request, overwrites)?;
         let is_plain = extra == ExtraTerms::default();
         if !is_plain {
             check_version_9(shard, "put an object with these options")?;
         }
         let mut terms = object_terms(request, &policy)?;
-        let unchecked = match self.check_key(shard, &object, terms.upload, needs_check, deadline).await? {
-            KeyCheck::Passed => false,
-            KeyCheck::Unanswered => true,
-            KeyCheck::Reply(outcome) => {
-                let applied_ms = shard.hosted.read(Shard::log_time).0;
-                return Ok(v1::OpenObjectReply {
-                    outcome: Some(*outcome),
-                    applied_ms,
-                    unchecked: false,
-                    knows_options: true,
-                });
-            }
-        };
+        let unchecked =
+            match self.check_key(shard, &object, terms.upload, &mut extra.overwrite, needs_check, deadline).await? {
+                KeyCheck::Passed => false,
+                KeyCheck::Unanswered => true,
+                KeyCheck::Reply(outcome) => {
+                    let applied_ms = shard.hosted.read(Shard::log_time).0;
+                    return Ok(v1::OpenObjectReply {
+                        outcome: Some(*outcome),
+                        applied_ms,
+                        unchecked: false,
+                        knows_options: true,
+                    });
+                }
+            };
         // The outage or a conflict may outlast any hold, and the journals have the only copy until the upload.
         terms.hold = terms.hold.filter(|_| !unchecked);
+        let opened = object.clone();
         let command = if is_plain {
             ObjectCommand::Open { request: request_id, object, terms }
         } else {
@@ -89,24 +96,30 @@ impl ObjectsService {
         };
         let done = shard.propose_object(command, deadline).await?;
         let (outcome, unchecked) = match done.outcome {
-            Ok(_) => (Opened::TtlMs(millis(SESSION_TTL)), unchecked),
+            Ok(_) => match Box::pin(self.confirm_found(shard, &opened, deadline)).await? {
+                None => (Opened::TtlMs(millis(SESSION_TTL)), unchecked),
+                Some(refusal) => (refusal, false),
+            },
+            Err(ObjectRefusal::VersionMismatch(found)) => (Opened::Mismatch(overwrite::mismatch(found)), false),
             Err(ObjectRefusal::Exists(record)) => (Opened::Exists(info(shard, &record, done.at)), false),
             Err(refusal) => return Err(refused(refusal, done.at)),
         };
         Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0, unchecked, knows_options: true })
     }
 
-    /// Checks the key in the shard and then in the origin.
+    /// Checks the key in the shard and then in the origin, and adds what it finds there to `replace`.
     async fn check_key(
         &self,
         shard: &HostedShard,
         object: &ObjectId,
         upload: UploadMode,
+        replace: &mut Option<Overwrite>,
         needs_check: bool,
         deadline: Instant,
     ) -> Result<KeyCheck, Refusal> {
         let known = shard.hosted.read(|state| state.object(object.namespace, &object.key).cloned());
-        if let Some(record) = known.filter(|record| !record.has_pages())
+        let needs_free_key = replace.is_none_or(|it| it.condition == Condition::Absent);
+        if let Some(record) = known.filter(|record| needs_free_key && !record.has_pages())
             && let Some(failure) = Box::pin(self.recheck(shard, &record, deadline)).await?
             && needs_check
             && matches!(failure.cause, Cause::Origin(Kind::Unavailable) | Cause::Unreachable)
@@ -116,18 +129,35 @@ impl ObjectsService {
         if upload == UploadMode::Never {
             return Ok(KeyCheck::Passed);
         }
-        let read = |state: &Shard, now| match state.object(object.namespace, &object.key) {
-            Some(record) => Some(Opened::Exists(info(shard, record, now))),
-            // An earlier attempt of this call has opened the session, perhaps unchecked. Its terms must stay.
-            None => state.session_end(object).map(|end| Opened::TtlMs(millis(end.since(now)))),
+        let asked = *replace;
+        let read = |state: &Shard, now| {
+            let record = state.object(object.namespace, &object.key).cloned();
+            let terms = if record.is_none() { asked.map(overwrite::expecting_origin) } else { asked };
+            let outcome = match state.admit_put(object, upload, terms) {
+                Err(ObjectRefusal::Exists(record)) => Some(Opened::Exists(info(shard, &record, now))),
+                Err(ObjectRefusal::VersionMismatch(found)) => Some(Opened::Mismatch(overwrite::mismatch(found))),
+                // An earlier attempt of this call has opened the session, perhaps unchecked. Its terms must stay.
+                _ => state.session_end(object).map(|end| Opened::TtlMs(millis(end.since(now)))),
+            };
+            (record, terms, outcome)
         };
-        if let Some(outcome) = shard.hosted.read_linearized(deadline, read).await? {
-            return Ok(KeyCheck::reply(outcome));
+        let (record, terms, outcome) = shard.hosted.read_linearized(deadline, read).await?;
+        if let Some(outcome) = outcome {
+            let is_open = matches!(outcome, Opened::TtlMs(_));
+            let refusal = if is_open { Box::pin(self.confirm_found(shard, object, deadline)).await? } else { None };
+            return Ok(KeyCheck::reply(refusal.unwrap_or(outcome)));
         }
         match self.origins.head(object, true, reply_deadline(deadline)).await {
-            Ok((_, reply)) => Ok(reply.object.map_or(KeyCheck::Passed, |it| KeyCheck::reply(Opened::InOrigin(it)))),
+            Ok((_, reply)) => Ok(match overwrite::after_head(terms, record.as_deref(), reply.object) {
+                Ok(checked) => {
+                    *replace = checked;
+                    KeyCheck::Passed
+                }
+                Err(outcome) => KeyCheck::Reply(outcome),
+            }),
             Err(failure) if failure.cause == Cause::Origin(Kind::Unavailable) && !needs_check => {
-                Ok(KeyCheck::Unanswered)
+                *replace = terms.and_then(|it| overwrite::unchecked(it, object.version));
+                if replace.is_some() == terms.is_some() { Ok(KeyCheck::Unanswered) } else { not_checked(failure) }
             }
             Err(failure) => not_checked(failure),
         }
@@ -219,6 +249,7 @@ pub(super) fn publish_reply(
         }
         Ok(other) => return Err(unexpected_outcome(&other)),
         Err(ObjectRefusal::Exists(record)) => Outcome::Exists(info(shard, &record, done.at)),
+        Err(ObjectRefusal::VersionMismatch(found)) => Outcome::Mismatch(overwrite::mismatch(found)),
         Err(ObjectRefusal::Ended) => Outcome::Ended(published::Ended {}),
         Err(ObjectRefusal::WrongPage(number)) => Outcome::WrongPage(number),
         Err(ObjectRefusal::UnconfirmedPage(number)) => Outcome::UnconfirmedPage(number),
@@ -229,7 +260,7 @@ pub(super) fn publish_reply(
 }
 
 /// Ends an open whose HEAD has failed.
-fn not_checked(OriginError { cause, why }: OriginError) -> Result<KeyCheck, Refusal> {
+pub(super) fn not_checked(OriginError { cause, why }: OriginError) -> Result<KeyCheck, Refusal> {
     match cause {
         Cause::Origin(kind) => Ok(KeyCheck::reply(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why }))),
         _ => Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY)),
@@ -271,5 +302,5 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
 /// Validates the options of a put that need state version 9.
 fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
     let metadata = objects::metadata(&request.metadata)?;
-    Ok(ExtraTerms { multipart: request.multipart, metadata })
+    Ok(ExtraTerms { multipart: request.multipart, metadata, overwrite: None })
 }

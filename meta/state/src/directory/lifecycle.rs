@@ -13,7 +13,7 @@
 //! A deleted namespace keeps its entry: a shard from a backup may still have its data, and learns from that entry to
 //! drop it. Only the name becomes free.
 
-use super::{Directory, Namespace, feed::Topic, namespaces::NamespaceRefusal};
+use super::{Directory, Namespace, Policy, feed::Topic, namespaces::NamespaceRefusal};
 use crate::requests::RequestId;
 use quarry_wire::{
     ids::{FeedNumber, NamespaceId},
@@ -57,6 +57,17 @@ pub enum NamespaceCommand {
         /// The next phase; `None` calls the delete off.
         to: Option<Removal>,
     },
+    /// Like [`super::DirectoryCommand::CreateObjectNamespace`], with the option overwrite.
+    CreateOverwriting {
+        /// Request ID, for deduplication.
+        request: RequestId,
+        /// Name of the namespace.
+        name: String,
+        /// Its settings as a durable namespace.
+        policy: Policy,
+        /// Its settings for objects.
+        objects: ObjectPolicy,
+    },
 }
 
 /// The settings to change. `None` keeps a setting, and `Some(None)` removes a limit.
@@ -74,6 +85,8 @@ pub struct SettingsChange {
     pub upload_parts: Option<u32>,
     /// See [`ObjectPolicy::revalidate_after`].
     pub revalidate_after: Option<Duration>,
+    /// See [`Directory::overwrites`].
+    pub overwrite: Option<bool>,
 }
 
 impl SettingsChange {
@@ -155,6 +168,15 @@ impl Directory {
                 }
                 Ok(namespace)
             }
+            NamespaceCommand::CreateOverwriting { request, name, policy, objects } => {
+                let last = self.namespace_last;
+                let id = self.create_object_namespace(request, &name, policy, objects)?;
+                // A repeated request must not undo a later change.
+                if id > last {
+                    self.set_overwrite(id, true);
+                }
+                Ok(id)
+            }
         }
     }
 
@@ -162,6 +184,9 @@ impl Directory {
         self.namespace(id).ok_or(NamespaceRefusal::Unknown)?;
         if let Some(policy) = self.object_policies.as_mut().and_then(|policies| policies.get_mut(&id)) {
             *policy = change.applied_to(policy);
+        }
+        if let Some(overwrite) = change.overwrite {
+            self.set_overwrite(id, overwrite);
         }
         let policy = &mut self.namespaces.get_mut(&id).expect("it was looked up above").namespace.policy;
         policy.quota_bytes = change.quota_bytes.unwrap_or(policy.quota_bytes);
@@ -196,6 +221,7 @@ impl Directory {
             }
             Some(Removal::Gone) => {
                 self.removals.gone.insert(id);
+                self.set_overwrite(id, false);
                 self.names.remove(&self.namespaces[&id].namespace.name);
                 if let Some(policies) = &mut self.object_policies {
                     policies.remove(&id);

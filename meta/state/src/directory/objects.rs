@@ -7,7 +7,7 @@ use super::{Directory, Policy, namespaces::NamespaceRefusal};
 use crate::requests::RequestId;
 use quarry_wire::{grant::Class, ids::NamespaceId, object::ObjectPolicy};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What state version 9 records about origins.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -16,6 +16,8 @@ pub(crate) struct OriginRecords {
     pub(super) exempt_up_to: Option<NamespaceId>,
     /// The identities of folder origins, by name. They never change.
     folders: BTreeMap<String, String>,
+    /// The namespaces with the option overwrite.
+    overwriting: BTreeSet<NamespaceId>,
 }
 
 impl Directory {
@@ -37,6 +39,20 @@ impl Directory {
     #[must_use]
     pub fn requires_create_once(&self, namespace: NamespaceId) -> bool {
         self.origins.exempt_up_to.is_some_and(|last| namespace > last)
+    }
+
+    /// Whether a put in this namespace may replace an object.
+    #[must_use]
+    pub fn overwrites(&self, namespace: NamespaceId) -> bool {
+        self.origins.overwriting.contains(&namespace)
+    }
+
+    pub(super) fn set_overwrite(&mut self, namespace: NamespaceId, overwrite: bool) {
+        if overwrite && self.object_policy(namespace).is_some() {
+            self.origins.overwriting.insert(namespace);
+        } else {
+            self.origins.overwriting.remove(&namespace);
+        }
     }
 
     pub(super) fn create_object_namespace(

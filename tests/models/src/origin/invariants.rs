@@ -10,6 +10,7 @@ use super::{
 
 pub(super) const MIXED: &str = "the origin holds the bytes of another life under this version";
 pub(super) const RESURRECTED: &str = "a deleted object is in the origin although its tombstone is gone";
+pub(super) const OVERTAKEN: &str = "an earlier version is in the origin after the upload of a later one";
 pub(super) const FOREIGN_DELETED: &str = "a stranger's blob was deleted";
 pub(super) const NOT_UPLOADED: &str = "an object is uploaded, but the origin lacks it and no stranger took it";
 pub(super) const UNPINNED: &str = "an object lost its pages before its upload or its hold ended";
@@ -27,7 +28,8 @@ pub(super) fn violation(rules: &Scenario, state: &State) -> Option<&'static str>
         |blob: Blob| matches!(blob, Blob::Ours { .. }) && !(shard.is_live() && blob.has_version(shard.life));
     let checks = [
         (stored.is_some_and(|(version, bytes)| version != bytes), MIXED),
-        (stored.is_some() && (!is_stored || shard.record == Record::Absent), RESURRECTED),
+        (stored.is_some() && (!is_stored && !rules.has_overwrites || shard.record == Record::Absent), RESURRECTED),
+        (stored.is_some() && !is_stored && shard.record == Record::Uploaded, OVERTAKEN),
         (store.has_deleted_foreign, FOREIGN_DELETED),
         (shard.record == Record::Uploaded && !is_stored && !state.is_robbed, NOT_UPLOADED),
         (needs_pages && !shard.has_pages, UNPINNED),
@@ -48,7 +50,10 @@ fn read_through(rules: &Scenario, state: &State) -> impl Iterator<Item = Blob> {
         usable(state.fetched, Mutant::SharedRequestIgnoresRemovals),
         usable(state.cached, Mutant::CacheIgnoresRemovals),
     ];
-    fills.into_iter().flatten().map(|fill| fill.blob).chain(state.store.blob).filter(move |_| asks_origin)
+    // The client compares the origin's version with that of the manifest.
+    let compares = rules.has_overwrites && shard.is_live() && !rules.has(Mutant::ReadAcceptsEarlierVersion);
+    let is_accepted = move |blob: &Blob| asks_origin && (!compares || blob.has_version(shard.life));
+    fills.into_iter().flatten().map(|fill| fill.blob).chain(state.store.blob).filter(is_accepted)
 }
 
 /// Ends all faults, lets one leader work, and tells whether the record is final then.
@@ -60,7 +65,9 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
             &[HeadUploaded, ReportVanished, Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report]
         }
         Record::Absent | Record::Manual | Record::Uploaded => return true,
-        Record::Pending | Record::Uploading => &[Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report],
+        Record::Pending | Record::Uploading => {
+            &[Outwait, Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report]
+        }
         Record::Expired | Record::Conflict => &[Recheck, Head, Report],
         Record::Tombstone => &[Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone],
     };
@@ -73,6 +80,7 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
     }
     match state.shard.record {
         Record::Absent => true,
+        Record::Conflict if rules.strangers.is_empty() => false,
         Record::Uploaded => !has_vanished(&state),
         Record::Expired | Record::Conflict => !state.store.blob.is_some_and(|blob| blob.has_version(state.shard.life)),
         Record::Manual | Record::Pending | Record::Uploading | Record::Tombstone => false,

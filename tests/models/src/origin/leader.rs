@@ -43,6 +43,8 @@ pub(super) enum Task {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Step {
+    /// States that the requests of earlier lives have ended.
+    Outwait,
     /// Resumes the recorded upload, or begins one.
     Begin,
     /// Replaces the recorded upload, as after a reply that parts are missing.
@@ -76,6 +78,7 @@ impl Leader<'_> {
     pub(super) fn step(&mut self, task: Task, step: Step) -> Option<Task> {
         let (rules, record) = (self.rules, self.shard.record);
         match (step, task) {
+            (Step::Outwait, Task::Idle) => self.shard.outwait(rules).map(|()| Task::Idle),
             (Step::Begin | Step::BeginAgain, Task::Idle) => self.begin(step == Step::BeginAgain),
             (Step::Start, Task::Begun { life, upload, replaces }) => {
                 self.shard.start_upload(life, upload, replaces).map(|()| Task::Started { life, upload })
@@ -137,13 +140,25 @@ impl Leader<'_> {
         if !rules.has(Mutant::HeadIgnoresFolderLock) {
             self.store.lock()?;
         }
+        let earlier = |life, mutant| self.shard.earlier(life, self.store.blob?).filter(|_| !rules.has(mutant));
         match (task, self.store.blob) {
-            (Task::Staged { life, upload }, None) => Some(Task::NeedsLease(Request::Commit { life, upload })),
+            (Task::Staged { life, upload }, None) => {
+                Some(Task::NeedsLease(Request::Commit { life, upload, replaces: 0 }))
+            }
+            (Task::Staged { life, upload }, _)
+                if let Some(replaces) = earlier(life, Mutant::EarlierVersionIsConflict) =>
+            {
+                Some(Task::NeedsLease(Request::Commit { life, upload, replaces }))
+            }
+            (Task::Verifying(life), _) if earlier(life, Mutant::EarlierVersionIsConflict).is_some() => None,
+            (Task::Aborted(life), _) if let Some(found) = earlier(life, Mutant::TombstoneSparesEarlierVersions) => {
+                Some(Task::NeedsLease(Request::Delete { life, found }))
+            }
             (Task::Staged { life, .. } | Task::Verifying(life), Some(blob)) => {
                 Some(Task::Found { life, is_ours: blob.has_version(life) })
             }
             (Task::Aborted(life), Some(blob)) if blob.is_to_delete(rules, life) => {
-                Some(Task::NeedsLease(Request::Delete { life }))
+                Some(Task::NeedsLease(Request::Delete { life, found: life }))
             }
             // The leader reads the leases before the HEAD. A commit may land, and give its lease back, just after it.
             (Task::Aborted(life), _) => {

@@ -5,6 +5,9 @@
 //! leader, one that is elected again, and two tasks of one leader. A leader may stop between any two steps. A commit or
 //! delete that it leaves unanswered may arrive at any time until the origin's clock passes the end of its lease.
 //!
+//! With overwrites, a life may begin before the last one has ended (*Overwritten stays overwritten*). The model keeps the
+//! inherited leases with the record's own, and omits the aborts of inherited uploads, which fence nothing.
+//!
 //! An object has one part. That is the worst case, because one late part then suffices for a late commit. The model
 //! omits the states `never` and `failed`, and a restore to a backup from before the current life.
 
@@ -28,6 +31,8 @@ type UploadId = u8;
 /// A request that changes what the origin stores under the name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Request {
-    Commit { life: Life, upload: UploadId },
-    Delete { life: Life },
+    /// `replaces` is the life whose ETag is the condition, or 0 for a free name.
+    Commit { life: Life, upload: UploadId, replaces: Life },
+    /// `found` is the life whose ETag is the condition.
+    Delete { life: Life, found: Life },
 }

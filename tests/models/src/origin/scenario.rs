@@ -20,6 +20,8 @@ pub(super) struct Scenario {
     pub(super) has_rechecks: bool,
     /// The first life may be an object that only the origin has, which a client deletes.
     pub(super) has_found: bool,
+    /// A put may replace a manifest or a tombstone.
+    pub(super) has_overwrites: bool,
     pub(super) mutant: Option<Mutant>,
 }
 
@@ -74,4 +76,12 @@ pub(super) enum Mutant {
     VanishedIgnoresLeases,
     VanishedIgnoresRevision,
     FoundDeleteLeavesNoTombstone,
+    OverwriteForgetsLeases,
+    OverwriteForgetsInheritance,
+    UploadIgnoresEarlierRequests,
+    EarlierVersionIsConflict,
+    ReplaceIsUnconditional,
+    UnsentSuccessorLeavesNoTombstone,
+    TombstoneSparesEarlierVersions,
+    ReadAcceptsEarlierVersion,
 }

@@ -3,6 +3,7 @@
 use super::{
     LEADERS, Life, Request, UploadId,
     scenario::{Backend, Mutant, Scenario},
+    store::Blob,
 };
 use crate::require;
 
@@ -42,6 +43,10 @@ pub(super) struct Shard {
     unanswered: Leases,
     /// Rises when a record is removed.
     pub(super) removals: u8,
+    /// The origin may hold an earlier life up to this one; 0 if it holds none.
+    inherited: Life,
+    /// The leases are those of earlier lives, so no upload may begin.
+    is_unsettled: bool,
 }
 
 impl Shard {
@@ -56,6 +61,33 @@ impl Shard {
     pub(super) fn publish(&mut self, record: Record) -> Option<()> {
         require(self.record == Record::Absent)?;
         *self = Self { life: self.life + 1, record, has_pages: true, is_held: true, ..*self };
+        Some(())
+    }
+
+    /// Publishes the next life in the place of a manifest or a tombstone.
+    pub(super) fn overwrite(&mut self, rules: &Scenario, record: Record) -> Option<()> {
+        require(self.is_live() || self.record == Record::Tombstone && record == Record::Pending)?;
+        if rules.has(Mutant::OverwriteForgetsLeases) {
+            self.forget_leases();
+        }
+        let earlier = if rules.has(Mutant::OverwriteForgetsInheritance) { 0 } else { self.inherited };
+        self.inherited = if self.has_begun { self.life } else { earlier };
+        self.is_unsettled = self.must_wait(rules) && !rules.has(Mutant::UploadIgnoresEarlierRequests);
+        (self.record, self.has_begun, self.upload) = (Record::Absent, false, None);
+        self.removals += 1;
+        self.publish(record)
+    }
+
+    /// The earlier life that `blob` is, if `life` is the current one and has inherited it.
+    pub(super) fn earlier(&self, life: Life, blob: Blob) -> Option<Life> {
+        let Blob::Ours { version, .. } = blob else { return None };
+        (life == self.life && version <= self.inherited).then_some(version)
+    }
+
+    /// Records that no request of an earlier life can take effect any more.
+    pub(super) fn outwait(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.is_unsettled && self.is_due() && !self.must_wait(rules))?;
+        self.is_unsettled = false;
         Some(())
     }
 
@@ -78,7 +110,7 @@ impl Shard {
     /// Records the upload ID, if the leader knew the one that it replaces.
     pub(super) fn start_upload(&mut self, life: Life, upload: UploadId, replaces: Option<UploadId>) -> Option<()> {
         require(life == self.life && self.is_due())?;
-        require(self.upload == replaces)?;
+        require(self.upload == replaces && !self.is_unsettled)?;
         *self = Self { record: Record::Uploading, has_begun: true, upload: Some(upload), ..*self };
         Some(())
     }
@@ -99,6 +131,9 @@ impl Shard {
             && !rules.has(Mutant::ExpiredAndConflictAreFinal);
         require(life == self.life && (self.is_due() || is_revisable))?;
         self.record = if is_ours { Record::Uploaded } else { Record::Conflict };
+        if is_ours {
+            self.inherited = 0;
+        }
         if is_ours && rules.has(Mutant::UploadedForgetsLeases) {
             self.forget_leases();
         }
@@ -119,11 +154,11 @@ impl Shard {
 
     pub(super) fn take_lease(&mut self, rules: &Scenario, leader: usize, request: Request) -> Option<()> {
         match request {
-            Request::Commit { life, upload } => {
+            Request::Commit { life, upload, .. } => {
                 require(life == self.life && self.record == Record::Uploading && self.upload == Some(upload))?;
                 self.leased[leader].commit = !rules.has(Mutant::CommitsWithoutLease);
             }
-            Request::Delete { life } => {
+            Request::Delete { life, .. } => {
                 require(life == self.life && self.record == Record::Tombstone)?;
                 self.leased[leader].delete = true;
             }
@@ -159,9 +194,10 @@ impl Shard {
         leases.any(|lease| lease.commit && for_commits || lease.delete && for_deletes || lease.unknown)
     }
 
-    pub(super) fn delete(&mut self) -> Option<()> {
+    pub(super) fn delete(&mut self, rules: &Scenario) -> Option<()> {
         require(self.is_live())?;
         *self = Self { record: Record::Tombstone, has_pages: false, is_held: false, ..*self };
+        self.has_begun |= self.inherited > 0 && !rules.has(Mutant::UnsentSuccessorLeavesNoTombstone);
         if !self.has_begun {
             self.remove();
         }

@@ -41,9 +41,12 @@ pub(super) struct Store {
     pub(super) late_parts: Set,
     /// By upload ID, the life of an unanswered commit. A late request stays here, because there may be several.
     pub(super) late_commits: [Option<Life>; UPLOADS],
+    /// By upload ID, the conditions of those commits.
+    pub(super) late_conditions: [Set; UPLOADS],
+    /// The lives whose ETags they name.
     pub(super) late_deletes: Set,
     /// Folder: a commit that has checked its deadline and holds the lock.
-    pub(super) linking: Option<Life>,
+    pub(super) linking: Option<Request>,
     pub(super) has_deleted_foreign: bool,
 }
 
@@ -91,23 +94,28 @@ impl Store {
     /// Carries out a request. Returns whether it found an object under the name.
     pub(super) fn apply(&mut self, rules: &Scenario, request: Request) -> bool {
         let found = self.blob;
+        let has_etag = |blob: Blob, life| blob.has_version(life) || rules.is_s3() && blob != Blob::Foreign;
+        let may_commit = |replaces: Life| {
+            let is_expected = |blob| has_etag(blob, replaces) || rules.has(Mutant::ReplaceIsUnconditional);
+            if replaces == 0 { found.is_none() } else { found.is_some_and(is_expected) }
+        };
         match (request, found) {
-            (Request::Commit { life, upload }, None) => {
-                let Some(bytes) = self.staged[area(rules, upload)] else { return false };
+            (Request::Commit { life, upload, replaces }, _) if may_commit(replaces) => {
+                let Some(bytes) = self.staged[area(rules, upload)] else { return found.is_some() };
+                self.has_deleted_foreign |= matches!(found, Some(Blob::Foreign | Blob::Twin));
                 self.blob = Some(Blob::Ours { version: life, bytes });
                 if rules.backend == Backend::Azure {
                     self.staged = [None; UPLOADS];
                 }
                 self.abort(rules, upload);
             }
-            (Request::Delete { life }, Some(blob)) => {
-                let has_same_etag = rules.backend == Backend::S3 && blob != Blob::Foreign;
-                if blob.is_to_delete(rules, life) || has_same_etag || rules.has(Mutant::DeleteIsUnconditional) {
+            (Request::Delete { found: life, .. }, Some(blob)) => {
+                if blob.is_to_delete(rules, life) || has_etag(blob, life) || rules.has(Mutant::DeleteIsUnconditional) {
                     self.has_deleted_foreign |= matches!(blob, Blob::Foreign | Blob::Twin);
                     self.blob = None;
                 }
             }
-            (Request::Commit { .. }, Some(_)) | (Request::Delete { .. }, None) => {}
+            (Request::Commit { .. }, _) | (Request::Delete { .. }, None) => {}
         }
         found.is_some()
     }
@@ -115,13 +123,17 @@ impl Store {
     /// Records a request whose sender has stopped waiting for it.
     pub(super) fn delay(&mut self, request: Request) {
         match request {
-            Request::Commit { life, upload } => self.late_commits[usize::from(upload)] = Some(life),
-            Request::Delete { life } => self.late_deletes |= Set::of(life.into()),
+            Request::Commit { life, upload, replaces } => {
+                self.late_commits[usize::from(upload)] = Some(life);
+                self.late_conditions[usize::from(upload)] |= Set::of(replaces.into());
+            }
+            Request::Delete { found, .. } => self.late_deletes |= Set::of(found.into()),
         }
     }
 
     pub(super) fn refuse_late_requests(&mut self) {
         self.late_commits = [None; UPLOADS];
+        self.late_conditions = [Set::EMPTY; UPLOADS];
         self.late_deletes = Set::EMPTY;
     }
 }

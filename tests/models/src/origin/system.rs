@@ -34,6 +34,8 @@ pub(super) struct State {
 pub(super) enum Action {
     Put,
     PutManual,
+    Overwrite,
+    OverwriteManual,
     Persist,
     Delete,
     /// The origin has an object that the shard does not know, and a client deletes it.
@@ -44,7 +46,8 @@ pub(super) enum Action {
     Restore,
     Leader(usize, Step),
     LatePart(Life),
-    LateCommit(UploadId),
+    /// With the life that it replaces, or 0.
+    LateCommit(UploadId, Life),
     LateDelete(Life),
     /// A commit that holds the folder's lock completes.
     Link,
@@ -65,8 +68,15 @@ impl State {
         match action {
             Action::Put => shard.publish(Record::Pending)?,
             Action::PutManual => shard.publish(Record::Manual)?,
+            Action::Overwrite | Action::OverwriteManual => {
+                shard.overwrite(
+                    rules,
+                    if matches!(action, Action::Overwrite) { Record::Pending } else { Record::Manual },
+                )?;
+                self.is_robbed = false;
+            }
             Action::Persist => shard.record = (shard.record == Record::Manual).then_some(Record::Pending)?,
-            Action::Delete => shard.delete()?,
+            Action::Delete => shard.delete(rules)?,
             Action::DeleteFound => {
                 require(store.blob.is_none())?;
                 shard.delete_found(rules)?;
@@ -74,7 +84,7 @@ impl State {
                     store.blob = Some(Blob::Ours { version: shard.life, bytes: shard.life });
                 } else {
                     // The first request has removed it, and an unanswered second one is still on its way.
-                    store.delay(Request::Delete { life: shard.life });
+                    store.delay(Request::Delete { life: shard.life, found: shard.life });
                 }
             }
             Action::EndHold => shard.end_hold(rules)?,
@@ -91,23 +101,24 @@ impl State {
                 require(store.late_parts.contains(life.into()))?;
                 store.stage(rules, life, life)?;
             }
-            Action::LateCommit(upload) => {
-                let life = store.late_commits[usize::from(upload)]?;
+            Action::LateCommit(upload, replaces) => {
+                require(store.late_conditions[usize::from(upload)].contains(replaces.into()))?;
+                let request = Request::Commit { life: store.late_commits[usize::from(upload)]?, upload, replaces };
                 store.lock()?;
                 if rules.backend == Backend::Folder {
-                    store.linking = Some(life);
+                    store.linking = Some(request);
                 } else {
-                    store.apply(rules, Request::Commit { life, upload });
+                    store.apply(rules, request);
                 }
             }
             Action::LateDelete(life) => {
                 require(store.late_deletes.contains(life.into()))?;
                 store.lock()?;
-                store.apply(rules, Request::Delete { life });
+                store.apply(rules, Request::Delete { life, found: life });
             }
             Action::Link => {
-                let life = store.linking.take()?;
-                store.apply(rules, Request::Commit { life, upload: life });
+                let request = store.linking.take()?;
+                store.apply(rules, request);
             }
             Action::LeasesEnd => {
                 shard.forget_leases();
@@ -156,17 +167,21 @@ impl Model for Scenario {
             actions.extend((0..LEADERS).map(|index| Action::Leader(index, step)));
         }
         actions.extend((1..=self.lives).flat_map(|life| [Action::LatePart(life), Action::LateDelete(life)]));
-        actions.extend((0..=self.uploads.max(self.lives)).map(Action::LateCommit));
+        for replaces in 0..if self.has_overwrites { self.lives } else { 1 } {
+            actions.extend((0..=self.uploads.max(self.lives)).map(|upload| Action::LateCommit(upload, replaces)));
+        }
         actions.extend(self.strangers.iter().copied().map(Action::StrangerPuts));
         let rechecks =
             (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
         let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();
-        let optional: [(bool, &[Action]); 6] = [
+        let optional: [(bool, &[Action]); 8] = [
             (!self.strangers.is_empty(), &[Action::StrangerDeletes]),
             (self.has_holds, &[Action::PutManual, Action::Persist, Action::EndHold]),
             (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
             (self.has_restores, &[Action::Restore]),
             (self.has_rechecks, &rechecks),
+            (self.has_overwrites, &[Action::Overwrite, Action::Leader(0, Outwait)]),
+            (self.has_overwrites && self.has_holds, &[Action::OverwriteManual]),
             (self.has_found, &[Action::DeleteFound]),
         ];
         actions.extend(optional.into_iter().filter(|(is_on, _)| *is_on).flat_map(|(_, more)| more));

@@ -1,7 +1,9 @@
 //! Each test checks the protocol in one scenario, and then the mutants that the scenario must expose.
 
 use super::{
-    invariants::{FALSE_MISS, FOREIGN_DELETED, MIXED, NOT_UPLOADED, RESURRECTED, STALE_READ, STUCK, UNPINNED},
+    invariants::{
+        FALSE_MISS, FOREIGN_DELETED, MIXED, NOT_UPLOADED, OVERTAKEN, RESURRECTED, STALE_READ, STUCK, UNPINNED,
+    },
     leader::Step::*,
     scenario::{Backend, Mutant, Mutant::*, Scenario},
     store::Blob,
@@ -19,6 +21,7 @@ const AZURE: Scenario = Scenario {
     has_restores: false,
     has_rechecks: false,
     has_found: false,
+    has_overwrites: false,
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
@@ -30,6 +33,12 @@ fn verify(scenario: Scenario, mutants: &[(Mutant, &str)]) {
     let states = check(&scenario).unwrap();
     eprintln!("{states} states");
     assert!(states > 500, "only {states} states were reached");
+    expose(scenario, mutants);
+}
+
+/// Checks only the mutants. The long form verifies the protocol in such a scenario.
+#[track_caller]
+fn expose(scenario: Scenario, mutants: &[(Mutant, &str)]) {
     for &(mutant, expected) in mutants {
         let found = check(&Scenario { mutant: Some(mutant), ..scenario });
         assert!(found.as_ref().is_err_and(|it| it.violation == expected), "{mutant:?}: {found:?}");
@@ -122,6 +131,31 @@ fn a_late_delete_of_an_object_that_only_the_origin_had_spares_the_next_life() {
 }
 
 #[test]
+fn an_overwrite_replaces_or_deletes_the_earlier_version_whenever_its_leader_stops() {
+    let mutants = [
+        (OverwriteForgetsLeases, RESURRECTED),
+        (UnsentSuccessorLeavesNoTombstone, RESURRECTED),
+        (TombstoneSparesEarlierVersions, RESURRECTED),
+        (EarlierVersionIsConflict, STUCK),
+    ];
+    verify(Scenario { has_overwrites: true, ..AZURE }, &mutants);
+    expose(Scenario { has_overwrites: true, lives: 3, ..AZURE }, &[(OverwriteForgetsInheritance, STUCK)]);
+}
+
+#[test]
+fn an_overwrite_waits_for_the_late_requests_of_earlier_versions_and_spares_a_stranger() {
+    verify(Scenario { has_overwrites: true, ..S3 }, &[(UploadIgnoresEarlierRequests, NOT_UPLOADED)]);
+    let mutants = [(ReplaceIsUnconditional, FOREIGN_DELETED), (UploadIgnoresEarlierRequests, OVERTAKEN)];
+    expose(Scenario { has_overwrites: true, strangers: &[Blob::Foreign], ..AZURE }, &mutants);
+}
+
+#[test]
+fn a_read_never_returns_an_overwritten_version() {
+    let scenario = Scenario { has_overwrites: true, has_holds: true, ..AZURE };
+    expose(scenario, &[(ReadAcceptsEarlierVersion, STALE_READ)]);
+}
+
+#[test]
 fn a_delete_does_not_wait_for_the_clock_if_every_request_was_answered() {
     let upload = [Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report];
     let removal = [Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone];
@@ -142,6 +176,8 @@ fn the_protocol_holds_within_wider_bounds() {
     for scenario in [AZURE, S3, FOLDER] {
         let strangers = if scenario.backend == Backend::S3 { &[Blob::Foreign] } else { STRANGERS };
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
+        verify(Scenario { has_overwrites: true, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
     }
+    verify(Scenario { lives: 3, uploads: 3, has_overwrites: true, ..S3 }, &[]);
     verify(Scenario { has_reads: true, has_holds: true, ..AZURE }, &[]);
 }

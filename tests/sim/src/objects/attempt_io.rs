@@ -71,7 +71,9 @@ impl SimIo {
     }
 
     fn upload(&self, target: &v1::UploadTarget) -> Upload {
-        Upload { object: self.id.clone(), checksum: target.checksum, id: target.upload_id.clone() }
+        let version = target.version.clone().and_then(|it| it.try_into().ok()).expect("an upload names its version");
+        let (id, replaces) = (target.upload_id.clone(), Some(target.replaces.clone()).filter(|it| !it.is_empty()));
+        Upload { object: ObjectId { version, ..self.id.clone() }, checksum: target.checksum, id, replaces }
     }
 
     /// States an upload that no HEAD has confirmed. Only mutants do this.
@@ -110,6 +112,10 @@ impl AttemptIo for SimIo {
         match &mut command {
             ObjectCommand::Defer { revision: Some(revision), .. } if is_tombstone && self.is(Mutant::NoTombstone) => {
                 command = ObjectCommand::Settle { object: self.id.clone(), revision: *revision };
+            }
+            ObjectCommand::Outwait { after, .. } if self.is(Mutant::NoOutwait) => *after = Duration::ZERO,
+            ObjectCommand::Outwait { after, .. } if !after.is_zero() => {
+                self.world.checks.count("waited for an earlier version")
             }
             ObjectCommand::Defer { revision: Some(_), .. } => self.world.checks.count("waited for a lease"),
             ObjectCommand::Defer { after, .. }

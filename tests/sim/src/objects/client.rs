@@ -18,7 +18,7 @@ use quarry_meta_state::{
     shard::{
         CommitEntry, Mode, Publish,
         durable::Terms,
-        objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectTerms},
+        objects::{Condition, ExtraTerms, ObjectCommand, ObjectId, ObjectRecord, ObjectTerms, Overwrite},
     },
 };
 use quarry_proto::confirmation::Confirmation;
@@ -65,12 +65,27 @@ pub(super) struct ObjectClient {
     link: Link,
     cache: Cache,
     client: Client,
+    overwrites: bool,
 }
 
 impl ObjectClient {
-    pub(super) fn new(number: u8, world: &Rc<World>, log: &Rc<ClientLog>, link: &Link, cache: &Cache) -> Self {
+    pub(super) fn new(
+        number: u8,
+        world: &Rc<World>,
+        log: &Rc<ClientLog>,
+        link: &Link,
+        cache: &Cache,
+        overwrites: bool,
+    ) -> Self {
         let client = Client::new(number, world, log).in_namespace(OBJECTS);
-        Self { world: Rc::clone(world), log: Rc::clone(log), link: link.clone(), cache: Rc::clone(cache), client }
+        Self {
+            world: Rc::clone(world),
+            log: Rc::clone(log),
+            link: link.clone(),
+            cache: Rc::clone(cache),
+            client,
+            overwrites,
+        }
     }
 
     /// Issues operations until the stop flag is set.
@@ -98,7 +113,12 @@ impl ObjectClient {
         };
         let hold = sim::chance(300).then(|| Duration::from_millis(50 + sim::roll(1_500)));
         let terms = ObjectTerms { upload, hold, copies: None, content_type: String::new() };
-        let open = ObjectCommand::Open { request: self.client.request(shard), object: object.clone(), terms };
+        let open = if self.overwrites {
+            let extra = ExtraTerms { overwrite: Some(self.draw_overwrite(&object).await?), ..ExtraTerms::default() };
+            ObjectCommand::OpenWith { request: self.client.request(shard), object: object.clone(), terms, extra }
+        } else {
+            ObjectCommand::Open { request: self.client.request(shard), object: object.clone(), terms }
+        };
         propose(&mut self.client, shard, open).await?.ok()?;
         if self.write_and_publish(&object).await.is_some() {
             self.world.checks.count("acknowledged put");
@@ -107,6 +127,16 @@ impl ObjectClient {
             propose(&mut self.client, shard, ObjectCommand::Abort(object)).await;
         }
         Some(())
+    }
+
+    async fn draw_overwrite(&mut self, object: &ObjectId) -> Option<Overwrite> {
+        let condition = match sim::roll(5) {
+            0 => self.stat(&object.key).await?.0.map_or(Condition::Absent, |it| Condition::Version(it.id.version)),
+            1 => Condition::Absent,
+            _ => Condition::Any,
+        };
+        let is_unchecked = condition == Condition::Any && sim::chance(200);
+        Some(Overwrite { condition, in_origin: is_unchecked.then_some(object.version.clock) })
     }
 
     async fn write_and_publish(&mut self, object: &ObjectId) -> Option<()> {
@@ -189,13 +219,16 @@ impl ObjectClient {
                 self.world.checks.expect(verdict);
                 self.world.checks.count("read of pages");
             }
-            (_, removals) => {
+            (record, removals) => {
+                // The client takes no other version from the origin than that of the manifest.
+                let expected = record.filter(|_| self.overwrites).map(|record| record.id.version);
                 let world = Rc::clone(&self.world);
                 let link = self.link.clone();
                 let cache = Rc::clone(&self.cache);
                 spawn_local(async move {
                     let blob = read_through(&world, &link, &cache, key, removals).await?;
-                    let verdict = world.checks.objects().read(blob.uploaded_as?.0, began);
+                    let (version, _) = blob.uploaded_as.filter(|found| expected.is_none_or(|it| it == found.0))?;
+                    let verdict = world.checks.objects().read(version, began);
                     world.checks.expect(verdict);
                     world.checks.count("read of the origin");
                     Some(())

@@ -74,7 +74,7 @@ async fn propose(client: &mut Client, shard: ShardId, command: ObjectCommand) ->
 }
 
 /// Runs the scenario. Requires a `LocalSet`.
-pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, overwrites: bool) {
     if let Err(why) = bootstrap(world).await {
         return world.checks.violation(format!("bootstrap failed: {why}"));
     }
@@ -84,7 +84,7 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
         spawn_local(uploader::lead(Rc::clone(world), link.clone(), shard));
     }
     let cache = Rc::default();
-    let client = |number| ObjectClient::new(number, world, log, &link, &cache);
+    let client = |number| ObjectClient::new(number, world, log, &link, &cache, overwrites);
     let mut workers: Vec<_> = (1..=CLIENTS).map(|number| spawn_local(client(number).work())).collect();
     workers.push(spawn_local(stranger(link.clone(), Rc::clone(log))));
     workers.push(spawn_local(lifecycle_rule(link.clone(), Rc::clone(log))));

@@ -2,8 +2,9 @@
 //!
 //! | invariant | meaning |
 //! | --- | --- |
-//! | *Create once* | a life ends only if it is deleted or vanishes; the origin stores a version only with its bytes |
+//! | *Create once* | a life ends only if it is deleted, overwritten or vanishes; the origin stores a version only with its bytes |
 //! | *Deleted stays deleted* | once its record is gone, the origin never holds a version; no later read returns it |
+//! | *Overwritten stays overwritten* | the origin never gets a version after a later one; no later read returns it |
 //! | *Only deleted objects are removed* | Quarry removes neither a stranger's object nor a live one |
 //! | *States are true* | `uploaded` and `conflict` follow what the origin held |
 //! | *Pages are pinned* | an object keeps its pages until the origin has it, its hold ends, or it is deleted |
@@ -38,13 +39,16 @@ fn require(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
 /// One published version.
 struct Life {
     key: ObjectKey,
+    /// Its place in the order of the publishes.
+    number: usize,
     hold_end: Option<LogTime>,
     /// Whether the origin has ever held it.
     landed: bool,
-    /// Whether the origin has held another object under its key since its publish.
+    /// Whether the origin has held the stranger's object under its key since its publish.
     contested: bool,
+    /// When it was deleted or overwritten.
     deleted_at: Option<Duration>,
-    /// Whether its record is gone.
+    /// Whether its record is gone, and those that inherited from it.
     ended: bool,
 }
 
@@ -61,11 +65,15 @@ impl Oracle {
         self.stored.insert(key.clone(), version);
         for (own, life) in self.lives.iter_mut().filter(|(_, life)| life.key == *key) {
             life.landed |= version == Some(*own);
-            life.contested |= version != Some(*own);
+            life.contested |= version.is_none();
         }
         let Some((version, checksum)) = blob.uploaded_as else { return Ok(()) };
         require(blob.bytes == checksum, || format!("Create once: {key} has the bytes of another life: {blob:?}"))?;
-        require(!self.lives[&version].ended, || format!("Deleted stays deleted: {key} is back as {version}"))
+        require(!self.lives[&version].ended, || format!("Deleted stays deleted: {key} is back as {version}"))?;
+        let is_later = |life: &Life| life.key == *key && life.landed && life.number > self.lives[&version].number;
+        require(!self.lives.values().any(is_later), || {
+            format!("Overwritten stays overwritten: {key} is {version} again")
+        })
     }
 
     pub(super) fn removed(&mut self, key: &ObjectKey, blob: &Blob, by_quarry: bool) -> Verdict {
@@ -94,6 +102,14 @@ impl Oracle {
         let vanished: BTreeSet<&ObjectId> = commands.iter().filter_map(vanished_object).collect();
         for old in before.list_objects(OBJECTS, b"", None) {
             let new = after.object_version(&old.id);
+            let is_published = |command| published_key(command) == Some(&old.id.key);
+            if new.is_none() && after.object(OBJECTS, &old.id.key).is_some() && commands.iter().any(is_published) {
+                if let Some(life) = self.lives.get_mut(&old.id.version) {
+                    life.deleted_at.get_or_insert_with(sim::now);
+                }
+                findings.push(Ok(if old.manifest.is_some() { "overwritten" } else { "tombstone taken over" }));
+                continue;
+            }
             let has_vanished = vanished.contains(&old.id) && old.state() == Some(UploadState::Uploaded);
             if has_vanished && new.is_some_and(|new| new.wants_upload()) {
                 findings.push(Ok("vanished with pages"));
@@ -116,11 +132,13 @@ impl Oracle {
         for new in after.list_objects(OBJECTS, b"", None) {
             let Some(manifest) = &new.manifest else { continue };
             let old = before.object_version(&new.id).and_then(|old| old.manifest.as_ref());
+            let number = self.lives.len();
             let life = self.lives.entry(new.id.version).or_insert_with(|| Life {
                 key: new.id.key.clone(),
+                number,
                 hold_end: manifest.hold_end,
                 landed: false,
-                contested: self.stored.contains_key(&new.id.key),
+                contested: self.stored.get(&new.id.key) == Some(&None),
                 deleted_at: None,
                 ended: false,
             });
@@ -146,9 +164,11 @@ impl Oracle {
     }
 
     fn end(&mut self, id: &ObjectId) -> Verdict {
-        self.life(id).ended = true;
-        require(self.stored.get(&id.key) != Some(&Some(id.version)), || {
-            format!("Deleted stays deleted: the record of {id:?} is gone, but the origin holds it")
+        for life in self.lives.values_mut().filter(|life| life.key == id.key) {
+            life.ended = true;
+        }
+        require(self.stored.get(&id.key).is_none_or(Option::is_none), || {
+            format!("Deleted stays deleted: the record of {id:?} is gone, but the origin holds it or an earlier one")
         })
     }
 
@@ -160,6 +180,11 @@ impl Oracle {
 fn vanished_object(command: &ShardCommand) -> Option<&ObjectId> {
     let ShardCommand::Durable(DurableCommand::Object(command)) = command else { return None };
     if let ObjectCommand::Vanished { object, .. } = &**command { Some(object) } else { None }
+}
+
+fn published_key(command: &ShardCommand) -> Option<&ObjectKey> {
+    let ShardCommand::Durable(DurableCommand::Object(command)) = command else { return None };
+    if let ObjectCommand::Publish { object, .. } = &**command { Some(&object.key) } else { None }
 }
 
 fn deleted_keys(command: &ShardCommand) -> &[ObjectKey] {

@@ -38,6 +38,8 @@ pub(super) struct Upload {
     pub(super) object: ObjectId,
     pub(super) checksum: u32,
     pub(super) id: String,
+    /// The ETag that its commit expects.
+    pub(super) replaces: Option<String>,
 }
 
 /// The reply to a commit.
@@ -152,11 +154,15 @@ impl Origin {
             self.checks.count("request refused as late");
             return Commit::TooLate;
         }
-        if self.blobs.contains_key(key) {
+        if self.blobs.get(key).map(|blob| &blob.etag) != upload.replaces.as_ref() {
             return Commit::Exists;
         }
         let Some(bytes) = self.staged.remove(&self.block(upload)) else { return Commit::PartsMissing };
         self.open.remove(&upload.id);
+        if upload.replaces.is_some() && !self.holds(&upload.object) {
+            self.checks.count("replaced in the origin");
+            self.remove(key, true);
+        }
         self.create(key, bytes, Some((upload.object.version, upload.checksum)));
         Commit::Created
     }

@@ -37,6 +37,9 @@ pub(crate) struct SetArgs {
     /// Objects: how long data nodes rely on what they have read from the origin.
     #[arg(long, group = "settings", value_name = "SPAN", value_parser = humantime::parse_duration)]
     pub(crate) revalidate: Option<Duration>,
+    /// Objects: whether later puts replace an existing object.
+    #[arg(long, group = "settings", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) overwrite: Option<bool>,
     #[command(flatten)]
     pub(crate) connect: Connect,
 }

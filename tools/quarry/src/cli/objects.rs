@@ -4,7 +4,7 @@ use super::{Connect, InNamespace, ProgressArgs, hold};
 use crate::size;
 use clap::{Args, Subcommand, ValueEnum};
 use quarry::span::deadline;
-use quarry_client::UploadMode;
+use quarry_client::{HybridClock, UploadMode, Version, WriterId};
 use quarry_wire::object::{Metadata, UPLOAD_PARTS_MAX, is_content_type};
 use std::{ffi::OsString, ops::Range, time::Duration};
 
@@ -12,14 +12,15 @@ const CP_HELP: &str = "\
 A destination is a folder if it ends with a slash, is a whole namespace or an existing local folder, or follows several
 sources. A source that ends with /. stands for the contents of its folder.
 
-An existing object with the same length and checksum counts as copied, and any other is a conflict.";
+An existing object with the same length and checksum counts as copied. Any other is replaced if the namespace has the
+option overwrite, and is otherwise a conflict.";
 
 const MV_HELP: &str = "\
 Sources and destination are as in cp. If an origin has the source, it is deleted only once an origin has the copy.";
 
 const SYNC_HELP: &str = "\
-Files and objects are compared by length and checksum. A file that differs is replaced, and an object that differs is a
-conflict.
+Files and objects are compared by length and checksum. A file that differs is replaced. An object that differs is a
+conflict, unless the namespace has the option overwrite.
 
 In a pattern, * and ? match within a name, and ** matches any folders. It matches at any depth unless it starts with /.";
 
@@ -65,6 +66,9 @@ pub(crate) struct PolicyArgs {
     /// Objects: how long data nodes rely on what they have read from the origin [default: 5s]
     #[arg(long, value_name = "SPAN", value_parser = humantime::parse_duration)]
     pub(crate) revalidate: Option<Duration>,
+    /// Objects: let a put replace an existing object, instead of creating each one once.
+    #[arg(long)]
+    pub(crate) overwrite: bool,
 }
 
 /// The options of a put that only objects have.
@@ -85,6 +89,12 @@ pub(crate) struct UploadArgs {
     /// The longest wait for the upload of one object [default: 1h]
     #[arg(long, value_name = "SPAN", requires = "wait_origin", value_parser = deadline)]
     pub(crate) origin_timeout: Option<Duration>,
+    /// Replace no object, even if the namespace has the option overwrite.
+    #[arg(long)]
+    pub(crate) if_absent: bool,
+    /// Replace the object only if it has this version, as stat prints it.
+    #[arg(long, value_name = "VERSION", conflicts_with = "if_absent", value_parser = version)]
+    pub(crate) if_version: Option<Version>,
 }
 
 #[derive(Args, Debug)]
@@ -239,6 +249,14 @@ fn range(text: &str) -> Result<ByteRange, String> {
 
 pub(super) fn rate(text: &str) -> Result<u64, String> {
     size::parse(text.strip_suffix("/s").unwrap_or(text))
+}
+
+fn version(text: &str) -> Result<Version, String> {
+    let parse = |(clock, writer): (&str, &str)| {
+        let (clock, id) = (u64::from_str_radix(clock, 16).ok()?, u128::from_str_radix(writer, 16).ok()?);
+        (writer.len() == 32).then(|| Version { clock: HybridClock(clock), writer: WriterId(id.to_be_bytes()) })
+    };
+    text.split_once('@').and_then(parse).ok_or_else(|| "expected a version as put and stat print it".to_owned())
 }
 
 fn content_type(text: &str) -> Result<String, String> {

@@ -15,6 +15,7 @@ mod library;
 mod local;
 mod multipart;
 mod objects;
+mod overwrites;
 mod page;
 mod service;
 mod values;

@@ -34,6 +34,7 @@ impl Shard {
         let is_scheduled = if needs_leader { record.due_at.is_some() } else { record.due_at.is_none() };
         // A persist can ask for one more HEAD.
         let is_valid = (is_scheduled || record.is_abandoned() && !record.exposed)
+            && record.is_inheritance_valid()
             && self.admit_object(record.id.namespace, &record.id.key).is_ok()
             && (record.exposed || record.manifest.is_some() && record.leases.is_empty() && record.upload_id.is_empty());
         Violation::unless(is_valid, Invariant::NothingLeaks, invalid)?;

@@ -163,6 +163,18 @@ pub enum ObjectCommand {
         /// The step.
         step: MultipartStep,
     },
+    /// States that the uploads of the earlier versions are aborted, and how long their requests may still take effect.
+    /// Only a record of state version 9 has earlier versions.
+    Outwait {
+        /// An object that wants an upload.
+        object: ObjectId,
+        /// The revision that the record had before the HEAD.
+        revision: u64,
+        /// The delay until the next HEAD. Zero states that no request is left, so that the upload can begin.
+        after: Duration,
+        /// The reason for the delay.
+        detail: Detail,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {
@@ -260,7 +272,8 @@ impl ShardOutcome {
     }
 }
 
-/// Why an [`ObjectCommand`] was refused. Only `Exists` from a `Publish` changes the state: it ends the session.
+/// Why an [`ObjectCommand`] was refused. Only `Exists` and `VersionMismatch` from a `Publish` change the state: they
+/// end the session.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ObjectRefusal {
@@ -326,4 +339,7 @@ pub enum ObjectRefusal {
     /// The shard has [`super::MULTIPARTS_MAX`] open multipart uploads.
     #[error("too many multipart uploads are open")]
     TooManyMultiparts,
+    /// The key does not have the version that the put expects, but this one or none.
+    #[error("the key does not have the expected version")]
+    VersionMismatch(Option<Version>),
 }

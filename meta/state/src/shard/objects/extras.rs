@@ -1,6 +1,6 @@
 //! What state version 9 adds to sessions and records. Their own layouts are frozen, so snapshots store these apart.
 
-use super::{ObjectId, ObjectRecord, Objects, multipart::Attempts, sessions::Session};
+use super::{ObjectId, ObjectRecord, Objects, Overwrite, multipart::Attempts, overwrite::Inherited, sessions::Session};
 use quarry_wire::object::{Metadata, PartTable};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -12,6 +12,8 @@ pub struct ExtraTerms {
     pub multipart: bool,
     /// The user's pairs.
     pub metadata: Metadata,
+    /// `None` creates the object once.
+    pub overwrite: Option<Overwrite>,
 }
 
 /// The further fields of an [`ObjectRecord`].
@@ -24,6 +26,7 @@ pub struct Extras {
     pub(super) completion: Option<[u8; 32]>,
     /// The user's pairs. A tombstone has none.
     pub metadata: Metadata,
+    pub(super) inherited: Option<Box<Inherited>>,
 }
 
 /// The extras that differ from their defaults.

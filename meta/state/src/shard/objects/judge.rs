@@ -1,8 +1,8 @@
 //! Decides the next step for an object from the origin's reply to a HEAD request.
 //!
-//! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`], sends a HEAD
-//! to the origin, and calls [`ObjectRecord::judge`], in this order. No reply to a commit or a delete decides anything:
-//! only a HEAD does.
+//! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`] and its
+//! [`ObjectRecord::inherited_uploads`], sends a HEAD to the origin, and calls [`ObjectRecord::judge`], in this order. No
+//! reply to a commit or a delete decides anything: only a HEAD does.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
 use quarry_wire::{
@@ -57,7 +57,7 @@ pub fn foreign_version(etag: &str) -> Version {
 /// The leader's next step after a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextStep {
-    /// The name is free: go on with the upload.
+    /// Go on with the upload. If the HEAD found an object, it is an earlier version, which the commit replaces.
     Upload,
     /// Delete the object that the HEAD found, under a lease for this request. Then start again.
     Delete(OriginRequest),
@@ -70,8 +70,9 @@ impl ObjectRecord {
     #[must_use]
     pub fn judge(&self, seen: &Seen, rules: &OriginRules) -> NextStep {
         let end = |end| NextStep::Propose(ObjectCommand::EndUpload { object: self.id.clone(), end });
+        let is_earlier = |found: &SeenObject| found.uploaded_as.is_some_and(|(version, _)| self.inherits(version));
         match (&self.manifest, &seen.object) {
-            (None, Some(found)) if found.version() == self.id.version => {
+            (None, Some(found)) if found.version() == self.id.version || is_earlier(found) => {
                 // A bucket with suspended versioning gives every new object the ID "null".
                 let has_version_id = !matches!(found.version_id.as_str(), "" | "null");
                 NextStep::Delete(if has_version_id { OriginRequest::DeleteVersion } else { OriginRequest::Delete })
@@ -82,8 +83,9 @@ impl ObjectRecord {
                 end(UploadEnd::Uploaded { etag: found.etag.clone() })
             }
             _ if self.is_abandoned() => NextStep::Propose(self.settle_or_defer(seen, rules)),
-            (_, Some(found)) => end(UploadEnd::Conflict(describe(found))),
-            (_, None) => NextStep::Upload,
+            (_, Some(found)) if !is_earlier(found) => end(UploadEnd::Conflict(describe(found))),
+            _ if self.has_unsettled() => NextStep::Propose(self.outwait(seen, rules)),
+            _ => NextStep::Upload,
         }
     }
 
@@ -103,14 +105,35 @@ impl ObjectRecord {
     fn settle_or_defer(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
         let object = self.id.clone();
         let revision = self.revision;
-        let wait = self.leases.wait(rules, seen.origin_ms, seen.sent_at);
+        let wait = self.leases.wait(rules, seen.origin_ms, seen.sent_at).max(self.inherited_wait(seen, rules));
         if wait.is_zero() {
             return ObjectCommand::Settle { object, revision };
         }
-        let seconds = wait.as_millis().div_ceil(1000);
-        let detail = Detail::new(format!("a request without a reply may still reach the origin for {seconds} s"));
-        ObjectCommand::Defer { object, revision: Some(revision), after: wait.min(HEAD_INTERVAL_MAX), detail }
+        ObjectCommand::Defer {
+            object,
+            revision: Some(revision),
+            after: wait.min(HEAD_INTERVAL_MAX),
+            detail: waiting(wait),
+        }
     }
+
+    /// The command that precedes an upload while a request of an earlier version may undo it. Its condition would not
+    /// stop that request, because S3 gives equal bytes the same ETag.
+    fn outwait(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
+        let wait = self.inherited_wait(seen, rules);
+        let detail = if wait.is_zero() { Detail::default() } else { waiting(wait) };
+        ObjectCommand::Outwait {
+            object: self.id.clone(),
+            revision: self.revision,
+            after: wait.min(HEAD_INTERVAL_MAX),
+            detail,
+        }
+    }
+}
+
+fn waiting(wait: Duration) -> Detail {
+    let seconds = wait.as_millis().div_ceil(1000);
+    Detail::new(format!("a request without a reply may still reach the origin for {seconds} s"))
 }
 
 fn describe(SeenObject { etag, length, uploaded_as, .. }: &SeenObject) -> Detail {

@@ -39,7 +39,7 @@ impl OriginRules {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum OriginRequest {
-    /// A create-once commit.
+    /// A commit: create-once, or on condition of the ETag of an earlier version.
     Commit {
         /// The upload, which must be the object's current one.
         upload_id: String,
@@ -115,6 +115,18 @@ impl Leases {
         let returned = self.unanswered.pop_if(|newest| newest.id == Some(id));
         self.unanswered.shrink_to_fit();
         returned.is_some()
+    }
+
+    /// Adds the leases of an earlier version, which can then no longer be returned.
+    pub(super) fn absorb(&mut self, earlier: Self) {
+        for lease in earlier.unanswered {
+            let is_alike = |kept: &&mut RequestLease| kept.id.is_none() && kept.precondition == lease.precondition;
+            match self.unanswered.iter_mut().find(is_alike) {
+                Some(kept) => kept.not_after_ms = kept.not_after_ms.max(lease.not_after_ms),
+                None => self.unanswered.insert(0, RequestLease { id: None, ..lease }),
+            }
+        }
+        self.restored_at = self.restored_at.max(earlier.restored_at);
     }
 
     /// Records that the upload of all commits so far has been replaced.

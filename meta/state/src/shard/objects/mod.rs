@@ -9,6 +9,7 @@
 //! | `record`, `table` | manifests and tombstones, with their indexes |
 //! | `extras` | the fields that state version 9 adds to sessions and records |
 //! | `uploads` | the states of an upload, holds and eviction |
+//! | `overwrite` | the conditions of a put, and what a version inherits from earlier ones |
 //! | `tombstones` | deletes |
 //! | `purge` | dropping objects without a delete in the origin |
 //! | `leases` | requests that may still reach the origin |
@@ -17,7 +18,7 @@
 //! | `read` | queries |
 //!
 //! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
-//! pages only after its upload, its hold, its delete or a purge.
+//! pages only after its upload, its hold, its delete, an overwrite or a purge.
 
 mod check;
 mod command;
@@ -25,6 +26,7 @@ mod extras;
 mod judge;
 mod leases;
 mod multipart;
+mod overwrite;
 mod purge;
 mod read;
 mod record;
@@ -43,6 +45,7 @@ pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
 pub use multipart::{Completion, MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
+pub use overwrite::{Condition, Overwrite};
 pub use read::{ObjectCount, ObjectTotals};
 pub use record::{Manifest, ObjectRecord};
 pub use tombstones::TOMBSTONE_QUOTA_BYTES;
@@ -146,6 +149,9 @@ impl Shard {
                 self.cold.since.get_or_insert(self.now);
                 self.open_session(request, object, terms, extra)
             }
+            ObjectCommand::Outwait { object, revision, after, detail } => {
+                self.outwait(&object, revision, after, detail).map(done)
+            }
         };
         // The command may have ended the upload that a hold was waiting for.
         self.end_object_holds();
@@ -225,6 +231,7 @@ impl Shard {
         }
         self.purges.released.remove(&(id.namespace, id.key.clone().into()));
         self.objects.counters.removals += 1;
+        self.void_found(id);
     }
 
     fn free_pages(&mut self, put: PutId) {

@@ -1,6 +1,6 @@
 //! Queries about objects. Each one reads an index, so its cost depends on its result and not on the shard's size.
 
-use super::{ObjectId, ObjectRecord, ObjectTerms, table::lowest_key};
+use super::{ObjectId, ObjectRecord, ObjectTerms, Overwrite, table::lowest_key};
 use crate::shard::{Shard, durable::Located};
 use quarry_wire::{
     ids::{NamespaceId, NodeId, Ordinal},
@@ -86,6 +86,12 @@ impl Shard {
     #[must_use]
     pub fn session_terms(&self, id: &ObjectId) -> Option<&ObjectTerms> {
         self.objects.sessions.get(id).map(|session| &session.terms)
+    }
+
+    /// What an open session may replace; `None` if it creates its object once.
+    #[must_use]
+    pub fn session_overwrite(&self, id: &ObjectId) -> Option<Overwrite> {
+        self.objects.sessions.get(id)?.extra.overwrite
     }
 
     /// Whether any open session has stored a page.

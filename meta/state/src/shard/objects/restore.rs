@@ -13,7 +13,7 @@ impl Shard {
             self.end_session(&session.id);
         }
         let records = self.objects.table.records().clone();
-        for record in records.values().filter(|record| record.state() != Some(UploadState::Never)) {
+        for record in records.values().filter(|it| it.state() != Some(UploadState::Never) || it.has_inheritance()) {
             let mut record = ObjectRecord::clone(record);
             (record.exposed, record.leases.restored_at) = (true, Some(self.now));
             if record.is_abandoned() || record.wants_upload() {

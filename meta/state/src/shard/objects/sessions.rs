@@ -1,6 +1,7 @@
 //! Sessions: a put owns its pages from its open until it publishes, aborts or expires.
 //!
-//! A key can have several sessions, so a dead writer never blocks its successor. The first to publish wins.
+//! A key can have several sessions, so a dead writer never blocks its successor. The first to publish wins, unless
+//! a later one may overwrite.
 
 use super::{
     Detail, ExtraTerms, Extras, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
@@ -135,9 +136,7 @@ impl Shard {
         }
         self.admit_object(id.namespace, &id.key)?;
         self.namespace(id.namespace).ok_or(ObjectRefusal::UnknownNamespace(id.namespace))?;
-        if let Some(record) = self.object(id.namespace, &id.key) {
-            return Err(ObjectRefusal::Exists(Arc::clone(record)));
-        }
+        self.admit_put(&id, terms.upload, extra.overwrite)?;
         let put = id.put();
         let is_taken = self.objects.sessions.by_put.get(&put).is_some_and(|other| other.id != id);
         if is_taken || self.objects.table.owner_of(&put).is_some() {
@@ -204,8 +203,14 @@ impl Shard {
     /// # Errors
     /// `TooLarge`, `WrongPage`, `WrongChecksum` or `UnconfirmedPage`. Only the publish itself finds other refusals.
     pub fn check_publish(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<(), ObjectRefusal> {
-        let session = self.objects.sessions.get(id).filter(|_| self.object(id.namespace, &id.key).is_none());
+        let session = self.objects.sessions.get(id).filter(|_| self.admit_publish(id).is_ok());
         session.map_or(Ok(()), |session| self.manifest_of(session, length, checksum).map(drop))
+    }
+
+    /// Checks the key for the session `id`. One that has ended replaces nothing.
+    fn admit_publish(&self, id: &ObjectId) -> Result<(), ObjectRefusal> {
+        let upload = self.session_terms(id).map_or(UploadMode::Never, |terms| terms.upload);
+        self.admit_put(id, upload, self.session_overwrite(id))
     }
 
     pub(super) fn publish_object(
@@ -217,9 +222,9 @@ impl Shard {
         if let Some(own) = self.object_version(id) {
             return own.manifest.as_ref().map(|_| Arc::clone(own)).ok_or(ObjectRefusal::Ended);
         }
-        if let Some(other) = self.object(id.namespace, &id.key).cloned() {
+        if let Err(refusal) = self.admit_publish(id) {
             self.end_session(id);
-            return Err(ObjectRefusal::Exists(other));
+            return Err(refusal);
         }
         let session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?;
         if self.removal(id.namespace).is_some() {
@@ -227,9 +232,10 @@ impl Shard {
         }
         let manifest = self.manifest_of(session, length, checksum)?;
         let (parts, completion) = session.chosen.clone().unzip();
-        let extras = Extras { parts, completion, metadata: session.extra.metadata.clone() };
+        let extras = Extras { parts, completion, metadata: session.extra.metadata.clone(), inherited: None };
+        let overwrite = session.extra.overwrite;
         self.objects.sessions.remove(id);
-        Ok(self.store(ObjectRecord {
+        let record = ObjectRecord {
             id: id.clone(),
             revision: 0,
             since: self.now,
@@ -241,7 +247,9 @@ impl Shard {
             exposed: false,
             leases: Leases::default(),
             extras,
-        }))
+        };
+        let record = self.succeed(record, overwrite);
+        Ok(self.store(record))
     }
 
     /// Verifies a session's pages and returns its manifest.

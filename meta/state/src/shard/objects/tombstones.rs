@@ -1,5 +1,6 @@
 //! Deletes. If the origin may hold the object, a tombstone keeps its key until the leader has shown that the origin
 //! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
+//! Only a put that may overwrite takes over a tombstone.
 
 use super::{Detail, Extras, Leases, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
 use crate::{
@@ -47,10 +48,11 @@ impl Shard {
     fn delete_object(&mut self, namespace: NamespaceId, key: &ObjectKey) -> Option<Version> {
         let mut record = (**self.object(namespace, key)?).clone();
         let version = record.id.version;
-        if !record.exposed {
+        if !record.exposed && !record.has_inheritance() {
             self.remove_record(&record.id);
             return Some(version);
         }
+        record.exposed = true;
         if record.manifest.take().is_some() {
             record.restart(self.now);
             record.extras.metadata = Metadata::default();
@@ -106,6 +108,7 @@ impl Shard {
         }
         (record.exposed, record.leases, record.upload_id) = (false, Leases::default(), String::new());
         (record.due_at, record.failures) = (None, 0);
+        record.forget_unsettled();
         self.store(record);
         Ok(())
     }

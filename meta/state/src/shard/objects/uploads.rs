@@ -9,7 +9,7 @@
 //! uploaded ───────────────────────────── it has vanished ─> pending, or removed if it has no pages
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
-//! uploaded. It waits while the object is uploading.
+//! uploaded. It waits while the object is uploading. An object that hides an earlier version in the origin expires.
 
 use super::{Detail, LeaseId, ObjectId, ObjectRecord, ObjectRefusal, OriginRequest, UploadEnd};
 use crate::shard::Shard;
@@ -33,7 +33,7 @@ impl Shard {
     }
 
     pub(super) fn begin_upload(&mut self, id: &ObjectId, upload_id: String) -> Result<(), ObjectRefusal> {
-        let mut record = self.edit(id, ObjectRecord::wants_upload)?;
+        let mut record = self.edit(id, |it| it.wants_upload() && !it.has_unsettled())?;
         admit_token(&upload_id)?;
         if record.upload_id != upload_id {
             record.leases.replace_upload();
@@ -61,6 +61,7 @@ impl Shard {
                 record.enter(UploadState::Uploaded, self.now);
                 record.manifest_mut().etag = etag;
                 record.exposed = true;
+                record.extras.inherited = None;
                 // While a commit is unanswered, a tombstone needs the ID for its abort.
                 if record.leases.is_empty() {
                     record.upload_id = String::new();
@@ -106,6 +107,9 @@ impl Shard {
     }
 
     pub(super) fn return_lease(&mut self, id: &ObjectId, lease: LeaseId) -> Result<(), ObjectRefusal> {
+        if self.object_version(id).is_none() && self.return_inherited_lease(id, lease) {
+            return Ok(());
+        }
         let mut record = self.edit(id, |_| true)?;
         // The record may be waiting for just this request.
         if record.leases.give_back(lease) {
@@ -125,11 +129,12 @@ impl Shard {
     pub(super) fn end_object_holds(&mut self) {
         while let Some((_, record)) = self.objects.table.next_hold_end().filter(|(end, _)| *end <= self.now) {
             let mut record = record.clone();
-            if record.state() == Some(UploadState::Never) {
+            let is_never = record.state() == Some(UploadState::Never);
+            if is_never && !record.has_inheritance() {
                 self.remove_record(&record.id);
                 continue;
             }
-            if record.awaits_upload() {
+            if is_never || record.awaits_upload() {
                 let cause = match record.detail.as_str() {
                     "" => "the hold ended before an upload".to_owned(),
                     last => format!("the hold ended before an upload; the last attempt failed: {last}"),

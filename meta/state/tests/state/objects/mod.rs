@@ -3,6 +3,7 @@
 mod encoding;
 mod fixture;
 mod multipart;
+mod overwrites;
 mod purges;
 mod random;
 mod restores;

@@ -216,6 +216,22 @@ fn the_name_is_free_once_every_shard_is_empty_and_the_number_never_is() {
 }
 
 #[test]
+fn the_option_overwrite_is_stored_and_a_late_create_does_not_set_it_again() {
+    let mut it = Namespaces::new();
+    let (policy, objects) = (Policy::new(Class::Durable, 2), ObjectPolicy::new(None));
+    let create = NamespaceCommand::CreateOverwriting { request: it.request(), name: "other".into(), policy, objects };
+    let namespace = it.run(create.clone()).unwrap();
+    let restored = Directory::decode(&it.bench.directory.encode()).unwrap();
+    assert!(restored.overwrites(namespace) && !restored.overwrites(SPACE));
+    let change = SettingsChange { overwrite: Some(false), ..SettingsChange::default() };
+    let set = NamespaceCommand::Set { request: it.request(), namespace, change };
+    for command in [set, create] {
+        it.run(command).unwrap();
+    }
+    assert!(!it.bench.directory.overwrites(namespace));
+}
+
+#[test]
 fn a_change_keeps_the_other_settings_and_a_late_duplicate_undoes_nothing() {
     let mut it = Namespaces::new();
     let mut set = |change| NamespaceCommand::Set { request: it.request(), namespace: SPACE, change };

@@ -12,7 +12,7 @@ use proptest::{
 use quarry_meta_state::{
     Shard,
     directory::Removal,
-    shard::objects::{Detail, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd},
+    shard::objects::{Condition, Detail, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd},
 };
 use quarry_wire::{
     ids::NodeId,
@@ -47,7 +47,12 @@ impl History {
         let id = id(self.pick(&KEYS), self.puts.len() as u64);
         let mode = self.pick(&[UploadMode::Auto, UploadMode::Auto, UploadMode::Manual, UploadMode::Never]);
         let hold_ms = self.pick(&[None, Some(2_000), Some(40_000)]);
-        let _ = self.store.open(&id, terms(mode, hold_ms));
+        let current = self.store.shard.object(SPACE, &id.key).map_or(id.version, |record| record.id.version);
+        let conditions = [Condition::Any, Condition::Absent, Condition::Version(current), Condition::Found(current)];
+        let _ = match conditions.get(self.roll(8) as usize) {
+            Some(condition) => self.store.open_over(&id, (mode, hold_ms), *condition),
+            None => self.store.open(&id, terms(mode, hold_ms)),
+        };
         self.write(&id);
         if self.roll(4) > 0 {
             let _ = self.store.publish(&id, LENGTH);

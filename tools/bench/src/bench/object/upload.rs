@@ -73,6 +73,7 @@ impl<'a> PlainClient<'a> {
             content_type,
             metadata: quarry_client::Metadata::default(),
             id: String::new(),
+            replaces: None,
         };
         upload.id = origin.begin(&upload).await?;
         let stages = (0..).zip(self.parts.clone()).map(|(number, (bytes, crc))| {

@@ -15,8 +15,8 @@ use quarry_wire::units::millis;
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal as _};
 
-/// A namespace, with its policy if it holds objects.
-struct Described(NamespaceInfo, Option<ObjectPolicy>);
+/// A namespace, with its policy if it holds objects, and its option overwrite.
+struct Described(NamespaceInfo, Option<ObjectPolicy>, bool);
 
 pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Result<(), Failure> {
     match command {
@@ -29,18 +29,18 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
             let objects = (class == ClassArg::Objects).then(|| objects_spec(&spec, &policy)).transpose()?;
             if objects.is_none() && *policy != PolicyArgs::default() {
-                let options = "--origin, --upload, --hold, --upload-rate, --upload-parts and --revalidate";
+                let options = "--origin, --upload, --hold, --upload-rate, --upload-parts, --overwrite and --revalidate";
                 return Err(Failure::usage(format!("{options} need --class objects")));
             }
             let client = connect(&to, DeadlineScope::One).await?;
             let created = match objects {
                 Some(spec) => {
                     let objects = client.create_objects(spec).await?;
-                    Described(objects.info().clone(), Some(objects.policy().clone()))
+                    Described(objects.info().clone(), Some(objects.policy().clone()), objects.overwrites())
                 }
-                None => Described(client.create_namespace(spec).await?.info().clone(), None),
+                None => Described(client.create_namespace(spec).await?.info().clone(), None, false),
             };
-            let Described(NamespaceInfo { id, name, .. }, policy) = &created;
+            let Described(NamespaceInfo { id, name, .. }, policy, _) = &created;
             match format {
                 Format::Json => line(created.json())?,
                 Format::Text if policy.is_none() => line(format_args!("made {id} {name:?}"))?,
@@ -61,7 +61,7 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let client = connect(&args.connect, DeadlineScope::One).await?;
             let info = client.set_namespace(&args.name, change(&args)).await?;
             match format {
-                Format::Json => line(Described(info, client.object_policy(&args.name).await?).json())?,
+                Format::Json => line(describe(&client, info).await?.json())?,
                 Format::Text => line(format_args!("changed {} {:?}", info.id, info.name))?,
             }
             close(client).await;
@@ -118,6 +118,7 @@ fn change(args: &SetArgs) -> NamespaceChange {
     let change = set(change, args.hold.map(|it| it.0), NamespaceChange::hold);
     let change = set(change, args.upload_rate.map(|it| it.0), NamespaceChange::upload_rate);
     let change = set(change, args.upload_parts, NamespaceChange::upload_parts);
+    let change = set(change, args.overwrite, NamespaceChange::overwrite);
     set(change, args.revalidate, NamespaceChange::revalidate_after)
 }
 
@@ -142,14 +143,20 @@ fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec
     let spec = set(spec, policy.hold, ObjectsSpec::hold);
     let spec = set(spec, policy.upload_rate, ObjectsSpec::upload_rate);
     let spec = set(spec, policy.upload_parts, ObjectsSpec::upload_parts);
-    Ok(set(spec, policy.revalidate, ObjectsSpec::revalidate_after))
+    Ok(set(spec, policy.revalidate, ObjectsSpec::revalidate_after).overwrite(policy.overwrite))
+}
+
+async fn describe(client: &Client, info: NamespaceInfo) -> Result<Described, ObjectError> {
+    let policy = client.object_policy(&info.name).await?;
+    let overwrites = policy.is_some() && client.objects(&info.name).await?.overwrites();
+    Ok(Described(info, policy, overwrites))
 }
 
 async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
     let mut all = Vec::new();
     for info in client.list_namespaces().await? {
-        match client.object_policy(&info.name).await {
-            Ok(policy) => all.push(Described(info, policy)),
+        match describe(client, info).await {
+            Ok(described) => all.push(described),
             // It was deleted since the listing.
             Err(ObjectError::Call(CallError::NamespaceDeleted { .. } | CallError::UnknownNamespace { .. })) => {}
             Err(error) => return Err(error.into()),
@@ -158,12 +165,14 @@ async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
     Ok(all)
 }
 
-/// The table has the column `origin` only if some namespace holds objects.
+/// The table has the column `origin` only if some namespace holds objects, and `overwrite` only if one has that
+/// option.
 fn text(all: &[Described]) -> String {
-    let header = ["id", "name", "class", "copies", "least", "quota", "origin"];
-    let columns = header.len() - usize::from(all.iter().all(|Described(_, policy)| policy.is_none()));
+    let header = ["id", "name", "class", "copies", "least", "quota", "origin", "overwrite"];
+    let unused = [all.iter().all(|it| it.1.is_none()), all.iter().all(|it| !it.2)];
+    let columns = header.len() - unused.into_iter().filter(|is_unused| *is_unused).count();
     let mut shown = table(&header[..columns]);
-    for described @ Described(it, _) in all {
+    for described @ Described(it, policy, overwrites) in all {
         let row = [
             it.id.to_string(),
             it.name.clone(),
@@ -172,6 +181,7 @@ fn text(all: &[Described]) -> String {
             it.least.to_string(),
             it.quota_bytes.map_or_else(|| "none".to_owned(), |bytes| format!("{bytes} B")),
             described.origin(),
+            policy.as_ref().map_or("", |_| if *overwrites { "yes" } else { "no" }).to_owned(),
         ];
         shown.add_row(row[..columns].to_vec());
     }
@@ -189,7 +199,7 @@ impl Described {
     }
 
     fn json(&self) -> Value {
-        let Self(it, policy) = self;
+        let Self(it, policy, overwrites) = self;
         let mut row = json!({ "id": it.id.0, "name": it.name, "class": self.class(), "copies": it.copies,
             "least": it.least, "quota_bytes": it.quota_bytes });
         if let Some(policy) = policy {
@@ -197,6 +207,7 @@ impl Described {
             row["upload"] = format!("{:?}", policy.upload).to_lowercase().into();
             row["hold_ms"] = policy.hold.map(millis).into();
             row["upload_bytes_per_second"] = policy.upload_bytes_per_second.into();
+            row["overwrite"] = (*overwrites).into();
             row["upload_parts"] = policy.upload_parts.into();
             row["revalidate_after_ms"] = millis(policy.revalidate_after).into();
         }

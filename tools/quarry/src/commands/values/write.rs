@@ -148,7 +148,9 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
 
 fn put_options(args: &PutArgs) -> Result<PutOptions, Failure> {
     if args.upload != UploadArgs::default() {
-        return Err(Failure::usage("--upload, --content-type and --wait-origin need a namespace of objects"));
+        return Err(Failure::usage(
+            "--upload, --content-type, --if-absent, --if-version and --wait-origin need a namespace of objects",
+        ));
     }
     let options = PutOptions::new().bulk(args.bulk);
     let options = args.copies.map_or(options, |copies| options.copies(copies));

@@ -140,7 +140,7 @@ pub(super) fn check(args: &TransferArgs, sources: &[Location], destination: &Loc
     } else if !is_remote(destination) && !sources.iter().all(is_remote) {
         "either all sources or the destination must be quarry://NAMESPACE/KEY"
     } else if has_put_options && !is_remote(destination) {
-        "--copies, --hold, --upload, --content-type and --wait-origin need a destination in a namespace"
+        "--copies, --hold, --upload, --content-type, --if-absent, --if-version and --wait-origin need a destination in a namespace"
     } else if let Location::Remote { namespace, path, .. } = destination
         && !path.is_empty()
     {

@@ -30,11 +30,12 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The same source for another read, if it is an object.
+    /// The same source for another read, unless that has begun. Only a source of known length yields its bytes again.
     pub(super) fn again(&self) -> Option<Self> {
         match self {
             Self::Object(objects, key) => Some(Self::Object(objects.clone(), key.clone())),
-            Self::File(_) | Self::Started(..) => None,
+            Self::File(path) => Some(Self::File(path.clone())),
+            Self::Started(..) => None,
         }
     }
 }

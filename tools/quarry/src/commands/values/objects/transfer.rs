@@ -33,6 +33,8 @@ use tokio::sync::Semaphore;
 
 /// The most transfers at once. Each takes a slot per MiB, and at most half of them, which bounds the memory.
 const SLOTS: u32 = 64;
+/// How often a download starts over because its object was overwritten.
+const RESTARTS_MAX: u32 = 32;
 pub(super) const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) enum Target {
@@ -72,6 +74,8 @@ pub(super) struct Transfers {
     pub(super) dry_run: bool,
     pub(super) range: Option<ByteRange>,
     options: ObjectOptions,
+    /// Whether `options` has a condition on the existing object.
+    is_conditional: bool,
     requested: Requested,
     wait_origin: Option<Duration>,
     stored: quarry_client::Progress,
@@ -93,7 +97,10 @@ impl Transfers {
         let options = args.metadata.iter().cloned().fold(options, ObjectOptions::metadata);
         let (content_type, metadata) = (args.content_type.clone(), args.metadata.clone());
         let requested = Requested { copies, hold, upload, content_type, metadata };
-        Self { options, requested, wait_origin, ..Self::default() }
+        let options = args.if_version.into_iter().fold(options, ObjectOptions::if_version);
+        let options = if args.if_absent { options.if_absent() } else { options };
+        let is_conditional = args.if_absent || args.if_version.is_some();
+        Self { options, is_conditional, requested, wait_origin, ..Self::default() }
     }
 
     /// Runs `jobs`, prints what `row` returns for each job's index and result, and closes the client.
@@ -172,11 +179,16 @@ impl Transfers {
     async fn copy(&self, plan: Result<(Source, Target), Failure>, slots: &Semaphore) -> Result<Copied, Failure> {
         let (source, target) = plan?;
         let object = source.again();
-        let input = Input::open(source, self.range).await?;
+        let mut input = Input::open(source, self.range).await?;
         let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
         let _slots = slots.acquire_many(mebibytes.clamp(1, SLOTS / 2)).await.map_err(Failure::error)?;
         let path = match target {
-            Target::Object(objects, key) => return self.upload(input, &objects, key).await,
+            Target::Object(objects, key) if objects.overwrites() && self.skip_same && !self.is_conditional => {
+                return self.replace(input, object, &objects, key).await;
+            }
+            Target::Object(objects, key) => {
+                return self.upload(input, &objects, key, self.options.clone(), &mut false).await;
+            }
             Target::File(path) => Some(path),
             Target::InFolder(root, relative) => Some(prepare(&root, &relative, self.dry_run)?),
             Target::Stdout => None,
@@ -184,20 +196,66 @@ impl Transfers {
         let mut is_visible = false;
         let Some(Source::Object(objects, key)) = object else { unreachable!("a local target has an object as source") };
         let open = async || Input::open(Source::Object(objects.clone(), key.clone()), self.range).await;
-        match self.download(input, &open, path.as_deref(), &mut is_visible).await {
-            // Another program has replaced the origin's object.
-            Err(failure) if failure.code == Code::Conflict && !is_visible => {
-                self.download(open().await?, &open, path.as_deref(), &mut is_visible).await
+        let mut restarts = 0;
+        loop {
+            let version = |input: &Input| input.stat.as_ref().and_then(|stat| stat.version);
+            let read = version(&input);
+            let failure = match self.download(input, &open, path.as_deref(), &mut is_visible).await {
+                Err(failure) if !is_visible && restarts < RESTARTS_MAX => failure,
+                result => return result,
+            };
+            // Another program may have replaced the origin's object, or a put the cluster's.
+            let has_changed = failure.code == Code::Conflict && restarts == 0;
+            let may_be_overwritten = objects.overwrites() && matches!(failure.code, Code::Conflict | Code::NotFound);
+            if !has_changed && !may_be_overwritten {
+                return Err(failure);
             }
-            result => result,
+            input = open().await?;
+            if !has_changed && version(&input) == read {
+                return Err(failure);
+            }
+            restarts += 1;
         }
     }
 
-    async fn upload(&self, mut input: Input, objects: &Objects, key: ObjectKey) -> Result<Copied, Failure> {
+    /// Stores `input` in a namespace with the option overwrite, unless the object is the same. Only a `source` that can
+    /// be read twice is compared first.
+    async fn replace(
+        &self,
+        mut input: Input,
+        source: Option<Source>,
+        objects: &Objects,
+        key: ObjectKey,
+    ) -> Result<Copied, Failure> {
+        if let Some(source) = source.filter(|_| input.length.is_some()) {
+            let mut exists = false;
+            let failure =
+                match self.upload(input, objects, key.clone(), self.options.clone().if_absent(), &mut exists).await {
+                    Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
+                    result => return result,
+                };
+            if self.dry_run {
+                let stat = objects.stat(&key).await?.filter(|stat| stat.version.is_some()).ok_or(failure)?;
+                return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
+            }
+            input = Input::open(source, self.range).await?;
+        }
+        self.upload(input, objects, key, self.options.clone(), &mut false).await
+    }
+
+    /// Stores `input`, or compares it with the existing object. Sets `is_taken` in that case.
+    async fn upload(
+        &self,
+        mut input: Input,
+        objects: &Objects,
+        key: ObjectKey,
+        options: ObjectOptions,
+        is_taken: &mut bool,
+    ) -> Result<Copied, Failure> {
         let inherited = input.stat.as_ref().and_then(|stat| stat.content_type.as_ref());
         let inherits = self.requested.content_type.is_none();
         let inherited = inherited.filter(|text| inherits && quarry_wire::object::is_content_type(text));
-        let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
+        let options = inherited.into_iter().fold(options, ObjectOptions::content_type);
         let inherited = input.stat.as_ref().filter(|_| self.requested.metadata.is_none());
         let options = inherited.into_iter().map(|stat| stat.metadata.clone()).fold(options, ObjectOptions::metadata);
         let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
@@ -212,6 +270,7 @@ impl Transfers {
             Err(error @ ObjectError::Exists { .. }) => Failure::from(error),
             Err(error) => return Err(error.into()),
         };
+        *is_taken = true;
         let Some(mut stat) = (if self.skip_same { objects.stat(&key).await? } else { None }) else {
             return Err(exists);
         };

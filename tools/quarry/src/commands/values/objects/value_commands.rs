@@ -30,9 +30,12 @@ pub(in crate::commands::values) async fn put(
     tally: Tally,
     format: Format,
 ) -> Result<(), Failure> {
-    if args.replace {
-        let hint = "choose another key; quarry rm frees this one, but also deletes the object from the origin";
-        return Err(Failure::usage("--replace does not apply to objects, which are never overwritten").hint(hint));
+    if args.replace && !objects.overwrites() {
+        let hint = "quarry namespace set NAME --overwrite lets puts replace them";
+        return Err(Failure::usage(
+            "--replace does not apply to this namespace's objects, which are never overwritten",
+        )
+        .hint(hint));
     }
     let single = args.key.is_some();
     let job = |source: &sources::Source| {

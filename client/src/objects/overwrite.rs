@@ -1,0 +1,67 @@
+//! The conditions of a put, and reads that meet an overwrite.
+
+use super::{Objects, error::ObjectError, options::ObjectOptions};
+use crate::error::{CallError, untrusted};
+use bytes::Bytes;
+use quarry_proto::v1::{self, open_object_request::Condition};
+use quarry_wire::{object::ObjectKey, version::Version};
+use tokio::time::Instant;
+
+impl ObjectOptions {
+    /// Makes a put fail with [`ObjectError::Exists`] if the key has an object, as it does without the namespace's
+    /// option overwrite. Replaces [`if_version`](Self::if_version).
+    pub const fn if_absent(mut self) -> Self {
+        (self.if_absent, self.if_version) = (true, None);
+        self
+    }
+
+    /// Makes a put fail with [`ObjectError::VersionMismatch`] unless it replaces this version. Needs a namespace with
+    /// the option overwrite. Replaces [`if_absent`](Self::if_absent).
+    pub const fn if_version(mut self, version: Version) -> Self {
+        (self.if_absent, self.if_version) = (false, Some(version));
+        self
+    }
+
+    pub(crate) fn condition(&self) -> Condition {
+        self.if_version.map_or(Condition::IfAbsent(self.if_absent), |version| Condition::IfVersion(version.into()))
+    }
+}
+
+impl Objects {
+    /// Whether a put replaces an existing object, as the namespace was set when the handle was opened.
+    #[must_use]
+    pub fn overwrites(&self) -> bool {
+        self.namespace.overwrites
+    }
+
+    /// Reads a whole object. Starts over once after a change in the origin, and until the timeout after overwrites.
+    pub(super) async fn get_latest(&self, key: &ObjectKey) -> Result<Option<Bytes>, ObjectError> {
+        let mut retry_until = None;
+        loop {
+            match (self.get_once(key).await, retry_until) {
+                (Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }), None) => {
+                    retry_until = Some(self.limit()?.step());
+                }
+                (Err(ObjectError::Deleted { .. }), Some(end)) if Instant::now() < end => {}
+                (result, _) => return result,
+            }
+        }
+    }
+
+    /// Corrects the error of a publish. A put that may replace an object finds its key taken only if its session is
+    /// gone: an earlier attempt may have published it, and another put replaced it since.
+    pub(super) fn after_publish(&self, error: ObjectError) -> ObjectError {
+        let may_replace = self.options.if_version.is_some() || self.overwrites() && !self.options.if_absent;
+        match error {
+            ObjectError::Exists { key, .. } if may_replace => {
+                ObjectError::Indeterminate { key, why: "its session has ended, and the key has another version".into() }
+            }
+            other => other,
+        }
+    }
+}
+
+pub(crate) fn mismatch(key: &ObjectKey, message: v1::VersionMismatch) -> Result<ObjectError, CallError> {
+    let found = message.found.map(Version::try_from).transpose().map_err(|error| untrusted(&error.to_string()))?;
+    Ok(ObjectError::VersionMismatch { key: key.clone(), found })
+}

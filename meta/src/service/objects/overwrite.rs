@@ -1,0 +1,144 @@
+//! The checks of a put in a namespace with the option overwrite.
+
+use super::{
+    ObjectsService,
+    sessions::{KeyCheck, not_checked},
+};
+use crate::{datanodes::holders::reply_deadline, shard::HostedShard};
+use quarry_meta_state::{
+    Shard,
+    shard::objects::{Condition, ObjectCommand, ObjectId, ObjectRecord, Overwrite},
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, open_object_reply::Outcome as Opened},
+};
+use quarry_wire::version::Version;
+use tokio::time::Instant;
+
+/// The terms that a put asks for, in a namespace that `overwrites` or not. `None` creates the object once.
+pub(super) fn requested(request: &v1::OpenObjectRequest, overwrites: bool) -> Result<Option<Overwrite>, Refusal> {
+    use v1::open_object_request::Condition as Asked;
+    let condition = match &request.condition {
+        Some(Asked::IfVersion(_)) if !overwrites => {
+            return Err(Refusal::malformed("the namespace", "one with the option overwrite for if_version", "another"));
+        }
+        Some(Asked::IfVersion(version)) => Condition::Version(version.clone().try_into()?),
+        Some(Asked::IfAbsent(true)) => Condition::Absent,
+        Some(Asked::IfAbsent(false)) => Condition::Any,
+        // An older client relies on the refusal of an existing key.
+        None => return Ok(None),
+    };
+    Ok(overwrites.then_some(Overwrite { condition, in_origin: None }))
+}
+
+/// The terms of a put whose key has no record, before the origin is asked for the version that it expects.
+pub(super) const fn expecting_origin(terms: Overwrite) -> Overwrite {
+    match terms.condition {
+        Condition::Version(version) => {
+            Overwrite { condition: Condition::Found(version), in_origin: Some(version.clock) }
+        }
+        Condition::Any | Condition::Absent | Condition::Found(_) => terms,
+    }
+}
+
+/// The terms after a HEAD has `found` this in the origin, or the reply that refuses the put. `record` is the shard's.
+pub(super) fn after_head(
+    terms: Option<Overwrite>,
+    record: Option<&ObjectRecord>,
+    found: Option<v1::OriginObject>,
+) -> Result<Option<Overwrite>, Box<Opened>> {
+    let condition = terms.map(|it| it.condition);
+    let Some(found) = found else {
+        let is_expected = matches!(condition, Some(Condition::Found(_)));
+        return if is_expected { Err(Box::new(Opened::Mismatch(mismatch(None)))) } else { Ok(terms) };
+    };
+    let version = found.version.clone().and_then(|version| Version::try_from(version).ok());
+    let is_known = |version| record.is_some_and(|it| it.id.version == version || it.inherits(version));
+    match condition.zip(version) {
+        Some((Condition::Any, version)) => Ok(terms.map(|it| Overwrite { in_origin: Some(version.clock), ..it })),
+        Some((Condition::Found(expected), version)) if version == expected => Ok(terms),
+        Some((Condition::Absent | Condition::Version(_), version)) if is_known(version) => Ok(terms),
+        Some((Condition::Version(_) | Condition::Found(_), version)) => {
+            Err(Box::new(Opened::Mismatch(mismatch(Some(version)))))
+        }
+        Some((Condition::Absent, _)) | None => Err(Box::new(Opened::InOrigin(found))),
+    }
+}
+
+/// The terms of a put that goes on while the origin is unavailable. Without a condition, it replaces whatever Quarry
+/// has written before it. `None` if the put cannot do without the origin.
+pub(super) const fn unchecked(terms: Overwrite, version: Version) -> Option<Overwrite> {
+    match terms.condition {
+        Condition::Any => Some(Overwrite { in_origin: Some(version.clock), ..terms }),
+        Condition::Absent | Condition::Version(_) => Some(terms),
+        Condition::Found(_) => None,
+    }
+}
+
+pub(super) fn mismatch(found: Option<Version>) -> v1::VersionMismatch {
+    v1::VersionMismatch { found: found.map(Into::into) }
+}
+
+impl ObjectsService {
+    /// Repeats the HEAD for an open session that expects a version which only the origin has. The shard notices a
+    /// delete only from the open on. Returns the reply if the put must not go on.
+    pub(super) async fn confirm_found(
+        &self,
+        shard: &HostedShard,
+        object: &ObjectId,
+        deadline: Instant,
+    ) -> Result<Option<Opened>, Refusal> {
+        let terms = shard.hosted.read(|state: &Shard| state.session_overwrite(object));
+        if !terms.is_some_and(|it| matches!(it.condition, Condition::Found(_))) {
+            return Ok(None);
+        }
+        let refusal = match self.origins.head(object, false, reply_deadline(deadline)).await {
+            Ok((_, reply)) => after_head(terms, None, reply.object).err(),
+            // The client repeats the call, which finds the session open and gets here again.
+            Err(failure) => {
+                return Ok(if let KeyCheck::Reply(reply) = not_checked(failure)? { Some(*reply) } else { None });
+            }
+        };
+        if refusal.is_some() {
+            drop(shard.propose_object(ObjectCommand::Abort(object.clone()), deadline).await?);
+        }
+        Ok(refusal.map(|reply| *reply))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_wire::version::HybridClock;
+
+    fn version(clock: u64) -> Version {
+        Version { clock: HybridClock(clock), ..Version::default() }
+    }
+
+    fn terms(condition: Condition) -> Overwrite {
+        expecting_origin(Overwrite { condition, in_origin: None })
+    }
+
+    #[test]
+    fn a_put_replaces_only_what_quarry_wrote_and_its_condition_allows() {
+        let of = |condition: Option<Condition>, clock: Option<u64>| {
+            let found = v1::OriginObject { version: clock.map(|it| version(it).into()), ..Default::default() };
+            match after_head(condition.map(terms), None, Some(found)).map_err(|reply| *reply) {
+                Ok(terms) => format!("up to {}", terms.unwrap().in_origin.unwrap().0),
+                Err(Opened::Mismatch(_)) => "mismatch".to_owned(),
+                Err(_) => "exists".to_owned(),
+            }
+        };
+        let (any, absent, seven) =
+            (Some(Condition::Any), Some(Condition::Absent), Some(Condition::Version(version(7))));
+        assert_eq!([of(any, Some(7)), of(seven, Some(7)), of(seven, Some(8))], ["up to 7", "up to 7", "mismatch"]);
+        assert_eq!([of(any, None), of(seven, None), of(absent, Some(7)), of(None, Some(7))], ["exists"; 4]);
+        assert!(after_head(seven.map(terms), None, None).is_err());
+    }
+
+    #[test]
+    fn an_older_client_creates_once_in_any_namespace() {
+        assert_eq!(requested(&v1::OpenObjectRequest::default(), true).unwrap(), None);
+    }
+}

@@ -1,0 +1,98 @@
+//! Namespaces with the option overwrite (*Overwritten stays overwritten*).
+
+use crate::{
+    proxy::Step,
+    rig::Rig,
+    site::{SMALL, Site, content},
+    store::Backend,
+};
+use futures::future::join_all;
+use quarry_client::{NamespaceChange, ObjectError, ObjectOptions, Objects, UploadState};
+
+async fn site(rig: &Rig, backend: Backend) -> Site {
+    rig.site_with(backend, |spec| spec.overwrite(true)).await
+}
+
+#[tokio::test]
+async fn a_put_replaces_its_own_objects_in_every_origin_and_no_other() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = site(&rig, backend).await;
+        for length in [SMALL, 0, SMALL + 1] {
+            site.put("key", length).await;
+            site.assert_reads("key", length).await;
+            site.assert_uploads("key", length).await;
+        }
+        site.put_manual("key", 7).await;
+        site.assert_reads("key", 7).await;
+        assert!(site.store.get("key").await == Some(content("key", SMALL + 1)));
+        site.delete("key").await;
+        site.assert_gone("key").await;
+
+        site.store.put("theirs", "theirs").await;
+        assert!(matches!(site.objects.put("theirs", "ours").await, Err(ObjectError::Exists { version: None, .. })));
+    };
+    join_all([Backend::Folder, Backend::Azure, Backend::S3].map(check)).await;
+}
+
+#[tokio::test]
+async fn an_overwrite_during_a_commit_is_uploaded_after_it() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = site(&rig, backend).await;
+        let trap = site.store.trap(Step::Commit, "key");
+        site.put("key", SMALL).await;
+        let commit = trap.sprung().await;
+        site.put("key", SMALL + 1).await;
+        commit.release().await;
+        site.assert_uploads("key", SMALL + 1).await;
+    };
+    join_all(Backend::CLOUDS.map(check)).await;
+}
+
+#[tokio::test]
+async fn conditions_hold_also_for_an_object_that_only_the_origin_has() {
+    let rig = Rig::shared().await;
+    let site = site(&rig, Backend::Folder).await;
+    let put = async |objects: &Objects, options| objects.with_options(options).put("key", "new").await;
+    let first = site.put("key", 1).await.version.unwrap();
+    let second = site.put_with("key", 2, ObjectOptions::new().if_version(first)).await.version.unwrap();
+    site.assert_uploads("key", 2).await;
+
+    let mirror = site.mirror().await;
+    assert!(!mirror.overwrites() && mirror.put("key", "new").await.unwrap_err().to_string().contains("overwrite"));
+    assert!(put(&mirror, ObjectOptions::new().if_version(second)).await.unwrap_err().to_string().contains("overwrite"));
+    site.client.set_namespace(&mirror.info().name, NamespaceChange::new().overwrite(true)).await.unwrap();
+    let mirror = site.client.objects(&mirror.info().name).await.unwrap();
+    for objects in [&site.objects, &mirror] {
+        assert!(objects.overwrites());
+        assert!(matches!(put(objects, ObjectOptions::new().if_absent()).await, Err(ObjectError::Exists { .. })));
+        let stale = put(objects, ObjectOptions::new().if_version(first)).await;
+        assert!(matches!(stale, Err(ObjectError::VersionMismatch { found, .. }) if found == Some(second)), "{stale:?}");
+    }
+    let options = ObjectOptions::new().if_version(second).wait_for_origin(crate::site::PATIENCE);
+    assert_eq!(put(&mirror, options).await.unwrap().state, Some(UploadState::Uploaded));
+    assert_eq!(site.store.get("key").await.unwrap(), "new");
+}
+
+#[tokio::test]
+async fn a_reader_gets_a_whole_version_that_is_never_older_than_the_last() {
+    let rig = Rig::shared().await;
+    let site = site(&rig, Backend::Folder).await;
+    site.put("key", 1).await;
+    let write = async {
+        for length in 2..=12 {
+            site.put("key", length).await;
+        }
+    };
+    let read = async {
+        let mut last = 1;
+        while last < 12 {
+            let bytes = site.objects.get("key").await.unwrap().expect("the key always has an object");
+            assert!(bytes.len() >= last && bytes == content("key", bytes.len()));
+            last = bytes.len();
+        }
+    };
+    tokio::join!(write, read);
+    site.assert_uploads("key", 12).await;
+}
