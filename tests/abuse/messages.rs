@@ -466,8 +466,12 @@ async fn send_multipart_calls(shard: &str, open: v1::OpenObjectRequest, list: v1
     let part = Some(v1::PartInfo { number: 1, length: 7, checksum: 7, recorded_ms: 7 });
     let end = v1::EndPartRequest { session: Some(session.clone()), first_page: 1 << 20, part };
     send_with_mutants(shard, "/quarry.v1.Objects/EndPart", &end, seed).await;
-    let complete =
-        v1::CompleteMultipartRequest { session: Some(session.clone()), numbers: vec![1], checksums: vec![7] };
+    let complete = v1::CompleteMultipartRequest {
+        session: Some(session.clone()),
+        numbers: vec![1],
+        checksums: vec![7],
+        ..Default::default()
+    };
     let has_parts =
         |bytes: &Bytes| v1::CompleteMultipartRequest::decode(bytes.clone()).map_or(true, |it| !it.numbers.is_empty());
     send_mutants_matching(shard, "/quarry.v1.Objects/CompleteMultipart", &complete, seed, has_parts).await;

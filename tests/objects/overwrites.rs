@@ -96,3 +96,20 @@ async fn a_reader_gets_a_whole_version_that_is_never_older_than_the_last() {
     tokio::join!(write, read);
     site.assert_uploads("key", 12).await;
 }
+
+#[tokio::test]
+async fn a_multipart_upload_overwrites_on_the_condition_of_its_completion() {
+    let rig = Rig::shared().await;
+    let site = site(&rig, Backend::Folder).await;
+    let first = site.put("key", 1).await.version.unwrap();
+    let upload = site.objects.begin_multipart("key").await.unwrap();
+    let parts = [upload.put_part(1, content("key", 3)).await.unwrap().id()];
+    let second = site.put("key", 2).await.version.unwrap();
+    let complete = async |options| {
+        site.objects.with_options(options).multipart("key", upload.version()).unwrap().complete(&parts).await
+    };
+    assert!(matches!(complete(ObjectOptions::new().if_absent()).await, Err(ObjectError::Exists { .. })));
+    assert!(matches!(complete(ObjectOptions::new().if_version(first)).await, Err(ObjectError::VersionMismatch { .. })));
+    complete(ObjectOptions::new().if_version(second)).await.unwrap();
+    site.assert_uploads("key", 3).await;
+}

@@ -48,6 +48,22 @@ impl Objects {
         }
     }
 
+    /// Checks the condition of the completion of `own`, if the shard cannot because it has no record of the key.
+    pub(super) async fn check_origin_only(&self, key: &ObjectKey, own: Version) -> Result<(), ObjectError> {
+        let ObjectOptions { if_absent, if_version, .. } = *self.options;
+        if if_version.is_none() && !(if_absent && self.overwrites()) {
+            return Ok(());
+        }
+        let stat = Box::pin(self.find(key, self.limit()?)).await?.0;
+        let found = stat.as_ref().and_then(|stat| stat.version);
+        match stat {
+            Some(stat) if stat.state.is_some() || found == Some(own) => Ok(()),
+            Some(_) if if_absent => Err(ObjectError::Exists { key: key.clone(), version: None }),
+            _ if found == if_version => Ok(()),
+            _ => Err(ObjectError::VersionMismatch { key: key.clone(), found }),
+        }
+    }
+
     /// Corrects the error of a publish. A put that may replace an object finds its key taken only if its session is
     /// gone: an earlier attempt may have published it, and another put replaced it since.
     pub(super) fn after_publish(&self, error: ObjectError) -> ObjectError {

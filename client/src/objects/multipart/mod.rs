@@ -189,6 +189,7 @@ impl Multipart {
     pub async fn complete(&self, parts: &[PartId]) -> Result<ObjectStat, ObjectError> {
         let complete = async {
             check_order(parts)?;
+            self.objects.check_origin_only(self.key(), self.version()).await?;
             let limit = self.objects.limit()?;
             let deadline = limit.step();
             let send = || self.send_complete(parts, deadline);
@@ -227,6 +228,8 @@ impl Multipart {
                 session: Some(self.session.message(shard)),
                 numbers: parts.iter().map(|part| part.number).collect(),
                 checksums: parts.iter().map(|part| part.checksum).collect(),
+                if_absent: self.objects.options.if_absent,
+                if_version: self.objects.options.if_version.map(Into::into),
             };
             let send = |link, request| async move { control::objects(link).complete_multipart(request).await };
             let control = shards.control();

@@ -12,8 +12,8 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     shard::objects::{
-        Completion, MultipartStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, OpenUpload,
-        RecordedPart,
+        Completion, Condition, MultipartStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult,
+        OpenUpload, RecordedPart,
     },
 };
 use quarry_proto::{
@@ -94,7 +94,12 @@ impl ObjectsService {
         }
         let parts: Vec<_> = request.numbers.into_iter().zip(request.checksums).collect();
         let unordered = || Refusal::malformed("numbers", format_args!("ascending, from 1 to {PARTS_MAX}"), "others");
-        let completion = Completion::new(&parts).ok_or_else(unordered)?;
+        let mut completion = Completion::new(&parts).ok_or_else(unordered)?;
+        completion.condition = match request.if_version {
+            Some(version) => Condition::Version(version.try_into()?),
+            None if request.if_absent => Condition::Absent,
+            None => Condition::Any,
+        };
         let (shard, id) = self.upload(required("session", request.session)?, deadline).await?;
         let done = propose(shard, &id, MultipartStep::Complete(completion), deadline).await?;
         let number = match done.outcome {

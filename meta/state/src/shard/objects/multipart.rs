@@ -5,7 +5,9 @@
 //!
 //! Keeps *Nothing leaks*: every page of an upload belongs to an open attempt or a recorded part.
 
-use super::{ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult, sessions::Session, table::lowest_key};
+use super::{
+    Condition, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult, sessions::Session, table::lowest_key,
+};
 use crate::{Invariant, Violation, ordered::Map, shard::Shard};
 use quarry_wire::{
     ids::NamespaceId,
@@ -59,6 +61,8 @@ pub struct Completion {
     /// One bit per part number.
     chosen: Vec<u8>,
     digest: [u8; 32],
+    /// What the key must have, beyond the session's own condition. A refusal leaves the upload open.
+    pub condition: Condition,
 }
 
 impl Completion {
@@ -75,7 +79,7 @@ impl Completion {
             chosen.resize(number as usize / 8 + 1, 0);
             chosen[number as usize / 8] |= 1 << (number % 8);
         }
-        Some(Self { chosen, digest: digest(parts.iter().copied()) })
+        Some(Self { chosen, digest: digest(parts.iter().copied()), condition: Condition::Any })
     }
 
     fn numbers(&self) -> impl Iterator<Item = u32> {
@@ -206,6 +210,7 @@ impl Shard {
 
     /// A refusal leaves the upload as it was, unless the publish ends it because another put has won.
     fn complete(&mut self, session: Session, completion: &Completion) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
+        self.admit_completion(&session, completion.condition)?;
         let mut unused = session.attempts.clone();
         let take = |number| Ok((number, unused.recorded.remove(&number).ok_or(ObjectRefusal::WrongPart(number))?));
         let parts = completion.numbers().map(take).collect::<Result<Vec<_>, ObjectRefusal>>()?;

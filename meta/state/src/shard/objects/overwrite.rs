@@ -105,6 +105,18 @@ impl Shard {
         if may_replace { Ok(()) } else { Err(ObjectRefusal::Exists(Arc::clone(record))) }
     }
 
+    /// Checks the condition with which a multipart upload is completed. Without a record, the key has the version that
+    /// the open found in the origin, and the client has asked the origin again.
+    pub(super) fn admit_completion(&self, session: &Session, condition: Condition) -> Result<(), ObjectRefusal> {
+        let in_origin = session.extra.overwrite.and_then(|it| it.in_origin);
+        let condition = match condition {
+            Condition::Any => return Ok(()),
+            Condition::Version(version) if in_origin == Some(version.clock) => Condition::Found(version),
+            Condition::Absent | Condition::Version(_) | Condition::Found(_) => condition,
+        };
+        self.admit_put(&session.id, session.terms.upload, Some(Overwrite { condition, in_origin }))
+    }
+
     /// Removes the record that `new` replaces, if any, and returns `new` with its inheritance.
     pub(super) fn succeed(&mut self, mut new: ObjectRecord, overwrite: Option<Overwrite>) -> ObjectRecord {
         let old = self.object(new.id.namespace, &new.id.key).cloned();
