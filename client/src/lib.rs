@@ -56,6 +56,7 @@ pub use namespace::buffers::{Buffer, Buffers};
 pub use namespace::pins::Pin;
 pub use namespace::put_options::PutOptions;
 pub use namespace::reserve::{Reserved, ReservedMany};
+pub use objects::{Checkpoint, CheckpointState, Pruned, Pruning, Retention, Run, Steps};
 pub use objects::{
     Deletion, FolderPage, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream,
     ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,
@@ -70,8 +71,9 @@ pub use quarry_wire::{
     ids::{ClusterUuid, Incarnation, NamespaceId, NodeId, WriterId},
     key::{Key, KeyLengthError},
     object::{
-        METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError,
-        ObjectPolicy, OriginKind, OriginUrl, OriginUrlError, PAGE_PAYLOAD_BYTES, UploadMode, UploadState,
+        METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, NAMED_MAX, OBJECT_BYTES_MAX, ObjectKey,
+        ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError, PAGE_PAYLOAD_BYTES, UploadMode,
+        UploadState,
     },
     signed::PublicKey,
     version::{HybridClock, Version},

@@ -525,12 +525,21 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         multipart: false,
         needs_check: true,
         condition: Some(v1::open_object_request::Condition::IfAbsent(false)),
+        named: 1,
         metadata: [("a".to_owned(), "b".to_owned())].into(),
     };
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");
     send_mutants(shard, "/quarry.v1.Objects/OpenObject", &open, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
+    let named = vec![v1::NamedObject { key: "k".into(), version }];
+    let name = v1::NameObjectsRequest { session: Some(session.clone()), offset: 0, objects: named.clone() };
+    send_with_mutants(shard, "/quarry.v1.Objects/NameObjects", &name, seed).await;
+    let list_named = v1::ListNamedRequest { marker: Some(keys("k")), offset: 1 };
+    send_with_mutants(shard, "/quarry.v1.Objects/ListNamed", &list_named, seed).await;
+    let persist = v1::PersistNamedRequest { shard: SHARD, namespace, objects: named, restart: true, awaited: true };
+    send_with_mutants(shard, "/quarry.v1.Objects/PersistNamed", &persist, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/CountPuts", &list, seed).await;
     let phase = v1::reserve_room_request::Phase::Waiting.into();
     let reserve = v1::ReserveRoomRequest { session: Some(session.clone()), length: 7, stored_bytes: 1, phase };
     send_with_mutants(directory, "/quarry.v1.Objects/ReserveRoom", &reserve, seed).await;

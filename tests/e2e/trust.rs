@@ -269,6 +269,8 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
         (&meta, "/quarry.v1.Objects/RenewObject", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/AbortObject", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/PublishObject", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/NameObjects", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/PersistNamed", &writer, "meta"),
         (&meta, "/quarry.v1.Objects/PersistObjects", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/DeleteObjects", &admin, "writer"),
         (&meta, "/quarry.v1.Objects/StatObjects", &admin, "reader"),

@@ -6,6 +6,7 @@ mod crashes;
 mod deletes;
 mod life;
 mod listings;
+mod markers;
 mod marks;
 mod multipart;
 mod namespaces;

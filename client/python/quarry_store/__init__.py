@@ -13,6 +13,7 @@ from ._object_stat import ObjectStat
 from ._objects import AsyncObjects, Objects
 from ._pin import AsyncPin, Pin
 from ._reader import AsyncObjectReader, ObjectReader
+from ._run import AsyncRun, Checkpoint, Run
 from ._writer import AsyncObjectWriter, ObjectWriter
 from .errors import (
     AlreadyExistsError,
@@ -47,8 +48,10 @@ __all__ = [
     "AsyncObjectWriter",
     "AsyncObjects",
     "AsyncPin",
+    "AsyncRun",
     "BatchError",
     "BatchUnavailableError",
+    "Checkpoint",
     "Client",
     "ClosedError",
     "ConfigurationError",
@@ -75,6 +78,7 @@ __all__ = [
     "PinExpiredError",
     "QuarryError",
     "RefusedError",
+    "Run",
     "Stat",
     "UnavailableError",
     "UploadError",

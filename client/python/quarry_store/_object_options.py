@@ -1,12 +1,16 @@
 """The settings of a namespace of objects, and the options of its calls."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypedDict
 
+from ._object_stat import ObjectStat
+from .errors import InvalidArgumentError
+
 Seconds: TypeAlias = float | timedelta
 Upload: TypeAlias = Literal["auto", "manual", "never"]
+Named: TypeAlias = ObjectStat | tuple[str | bytes, str | None]
 
 UPLOAD_TIMEOUT = 3600.0
 """The default wait for an upload, in seconds."""
@@ -47,6 +51,7 @@ class PutOptions(TypedDict, total=False):
     hold: Seconds | None
     content_type: str | None
     metadata: Mapping[str, str] | None
+    after: Iterable[Named] | None
     wait_for_origin: bool | Seconds | None
     expected_length: int | None
     timeout: float | None
@@ -79,6 +84,7 @@ class Terms:
     hold: Seconds | None = None
     content_type: str | None = None
     metadata: Mapping[str, str] | None = None
+    after: Iterable[Named] | None = None
     wait_for_origin: bool | Seconds | None = None
     expected_length: int | None = None
     read_once: bool = False
@@ -95,6 +101,16 @@ class Terms:
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
         self.hold, self.wait_for_origin = seconds(self.hold), seconds(self.wait_for_origin)
+        self.after = [_key_and_version(it) for it in self.after or ()]
+
+
+def _key_and_version(named: Named) -> tuple[str, str]:
+    if isinstance(named, str | bytes):
+        raise TypeError("after takes a list of ObjectStat or of pairs of key and version, not of keys")
+    key, version = (named.key, named.version) if isinstance(named, ObjectStat) else named
+    if version is None:
+        raise InvalidArgumentError(f"after needs objects that Quarry wrote, but {key!r} has no version")
+    return key.decode() if isinstance(key, bytes) else key, version
 
 
 def in_seconds(settings: NamespaceChange) -> dict[str, object]:

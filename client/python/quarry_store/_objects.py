@@ -104,6 +104,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         hold: frees the object's pages after this many seconds, even if it is not uploaded by then.
         content_type: its media type in the origin.
         metadata: names and values in ASCII, which are also stored in the origin.
+        after: makes it a marker, which is uploaded after these objects: each an `ObjectStat` or `(key, version)`.
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
         expected_length: roughly the bytes of a file or of `create`, so that the put reserves room and waits for it.
         timeout: seconds for each step of the transfer.
@@ -186,6 +187,13 @@ def stat(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Object
     return ObjectStat(**fields) if fields else None
 
 
+def named_by(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[list[tuple[str, str]] | None]:
+    """Returns the keys and versions that a marker names, or `None` if the cluster has no such object."""
+    with about(key):
+        named = yield from step(self._with(timeout=timeout).named_by(key))
+    return None if named is None else [*named]
+
+
 def persist(self: _Base, keys: Key | Iterable[Key], timeout: float = UPLOAD_TIMEOUT) -> Steps[list[ObjectStat]]:
     """Starts the uploads that wait or have failed, and waits up to `timeout` seconds until the origin has the objects.
 
@@ -262,6 +270,7 @@ class Objects(_Base):
     get = blocking(get)
     get_into = blocking(get_into)
     stat = blocking(stat)
+    named_by = blocking(named_by)
     persist = blocking(persist)
     delete = blocking(delete)
     delete_prefix = blocking(delete_prefix)
@@ -322,6 +331,7 @@ class AsyncObjects(_Base):
     get = awaitable(get)
     get_into = awaitable(get_into)
     stat = awaitable(stat)
+    named_by = awaitable(named_by)
     persist = awaitable(persist)
     delete = awaitable(delete)
     delete_prefix = awaitable(delete_prefix)

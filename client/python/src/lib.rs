@@ -35,7 +35,7 @@ mod _native {
         client::{Client, connect},
         memory::RawMemory,
         namespace::Namespace,
-        objects::{Multipart, Objects, Reader, Writer},
+        objects::{Multipart, Objects, Reader, Run, Writer},
         pin::Pin,
         queue::Queue,
         value::Value,

@@ -7,6 +7,7 @@
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
 //! | `overwrite` | the conditions of a put |
+//! | `markers`, `run` | objects that are uploaded after others; the checkpoints of a training run |
 //! | `shards` | requests to the shards, which hold the manifests |
 //! | `origin` | requests to the origin, through the data nodes |
 
@@ -15,6 +16,7 @@ mod error;
 mod get;
 pub(crate) mod limit;
 mod list;
+mod markers;
 mod multipart;
 mod namespaces;
 mod options;
@@ -23,6 +25,7 @@ mod overwrite;
 mod persist;
 mod put;
 pub(crate) mod resources;
+mod run;
 mod shards;
 mod types;
 
@@ -32,6 +35,7 @@ pub use get::stream::ObjectStream;
 pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
+pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Retention, Run, Steps};
 pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};
 
 use crate::{
@@ -389,6 +393,9 @@ mod tests {
         send((objects.list_folder("", None, 1), objects.delete_prefix("a")));
         send((object.read(0..1), object.read_into(0, &mut []), object.stream(0..1)));
         send(writer.write(b"b"));
+        let run = Run::new(objects.clone(), "a").unwrap();
+        send((objects.named_by("a"), run.latest(), run.steps(), run.wait_for(1, Duration::ZERO)));
+        send(run.prune(Retention::last(1)));
         send(writer.write_page(0, "b"));
         send(writer.finish());
     }

@@ -1,11 +1,11 @@
 //! The settings of a namespace of objects, and the options of its puts.
 
-use super::error::ObjectError;
+use super::{error::ObjectError, markers};
 use crate::client::NamespaceSpec;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     limits::{COPIES_MAX, HOLD_MAX},
-    object::{Metadata, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
+    object::{Metadata, Named, ObjectKey, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
     units::millis,
     version::Version,
 };
@@ -126,6 +126,7 @@ pub struct ObjectOptions {
     pub(crate) upload: Option<UploadMode>,
     pub(crate) hold: Option<Duration>,
     pub(crate) content_type: String,
+    pub(crate) after: Arc<[Named]>,
     pub(crate) metadata: Metadata,
     pub(crate) expected_length: Option<u64>,
     pub(crate) progress: Option<Progress>,
@@ -166,6 +167,14 @@ impl ObjectOptions {
         self
     }
 
+    /// Makes the object a marker, which is uploaded only after these objects of its namespace: at most
+    /// [`NAMED_MAX`](crate::NAMED_MAX). Once its own upload is due, the cluster persists them. If one is missing,
+    /// replaced or cannot be uploaded, the marker is `failed`, and its detail names that object.
+    pub fn after(mut self, objects: impl IntoIterator<Item = (ObjectKey, Version)>) -> Self {
+        self.after = objects.into_iter().collect();
+        self
+    }
+
     /// Sets the content type: up to 256 printable ASCII characters.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.content_type = content_type.into();
@@ -180,7 +189,7 @@ impl ObjectOptions {
 
     /// Whether an option is set that meta nodes ignore before state version 9.
     pub(crate) fn needs_version_9(&self) -> bool {
-        self.multipart || !self.metadata.is_empty() || self.if_version.is_some()
+        self.multipart || !self.after.is_empty() || !self.metadata.is_empty() || self.if_version.is_some()
     }
 
     /// Announces the length of a put by [`create`](crate::Objects::create) or
@@ -229,6 +238,10 @@ impl ObjectOptions {
             return Err(ObjectError::invalid("copies", "a number from 1 to 3", copies));
         }
         check_hold(self.hold)?;
+        markers::check(&self.after)?;
+        if self.multipart && !self.after.is_empty() {
+            return Err(ObjectError::invalid("after", "empty in a multipart upload", self.after.len()));
+        }
         if !is_content_type(&self.content_type) {
             let expected = "at most 256 printable ASCII characters without a leading or trailing space";
             return Err(ObjectError::invalid("content type", expected, format_args!("{:.300?}", self.content_type)));

@@ -165,7 +165,7 @@ impl Shards {
         version.map(Version::try_from).transpose().map_err(|error| untrusted(&error.to_string()))
     }
 
-    fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
+    pub(crate) fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
         let keys = keys.iter().copied().map(key_bytes).collect();
         v1::ObjectKeys {
             shard: shard.0,

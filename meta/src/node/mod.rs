@@ -33,7 +33,7 @@ use crate::{
         leadership::Leaderships,
         upgrade::{INITIAL_VERSIONS, Upgrader},
     },
-    objects::{Origins, Uploader, run_journal_evictor},
+    objects::{Markers, Origins, Uploader, run_journal_evictor},
     service::{
         AdminService, Allocator, ControlService, DurabilityService, Gate, NamespacesService, ObjectsService,
         RegistryService,
@@ -243,7 +243,7 @@ impl MetaNode {
         ));
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
         let origins = Arc::new(Origins::new(Arc::clone(&config), objects, Arc::clone(&groups), Arc::clone(&liveness)));
-        spawn_object_tasks(objects, &groups, &origins, &journals, &upgrader, &mut tasks);
+        spawn_object_tasks(&config, objects, &groups, &origins, &journals, &upgrader, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),
             Arc::clone(&groups),
@@ -466,6 +466,7 @@ fn spawn_copy_tasks(
 
 /// Starts the checks of origins, the eviction of uploaded objects, and an uploader for every shard.
 fn spawn_object_tasks(
+    meta: &Arc<MetaConfig>,
     config: ObjectsConfig,
     groups: &Arc<Groups>,
     origins: &Arc<Origins>,
@@ -475,11 +476,12 @@ fn spawn_object_tasks(
 ) {
     tasks.spawn(Arc::clone(origins).run());
     tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
+    let markers = Arc::new(Markers::new(Arc::clone(meta), Arc::clone(groups)));
     for index in 0..groups.shards.len() {
         let groups = Arc::clone(groups);
         let origins = Arc::clone(origins);
         let upgrader = Arc::clone(upgrader);
-        tasks.spawn(Uploader { config, groups, origins, upgrader, index }.run());
+        tasks.spawn(Uploader { config, groups, origins, markers: Arc::clone(&markers), upgrader, index }.run());
     }
 }
 

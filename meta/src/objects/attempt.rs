@@ -85,6 +85,14 @@ impl<I: AttemptIo> Attempt<'_, I> {
         outcome.unwrap_or_else(|_| Outcome::Dropped { hold: RETRY.delay(start.retries) })
     }
 
+    /// Records the upload if a HEAD finds the object, and changes nothing in the origin.
+    pub(super) async fn concludes_if_uploaded(&self) -> bool {
+        let Ok(head) = self.head().await else { return false };
+        let NextStep::Propose(command) = head.record.judge(&head.seen, &self.rules) else { return false };
+        matches!(command, ObjectCommand::EndUpload { end: UploadEnd::Uploaded { .. }, .. })
+            && self.conclude(command).await.is_ok()
+    }
+
     async fn reconcile(&self) -> Result<(), Stop> {
         let mut phase = Phase::Started;
         let mut may_restart = true;

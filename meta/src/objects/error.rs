@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub(super) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// The delay after a failure that needs an operator.
-const RETRY_SLOW: Duration = Duration::from_secs(60);
+pub(super) const RETRY_SLOW: Duration = Duration::from_secs(60);
 
 /// A failed step of an upload, a delete or a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `queue` | which due objects get an attempt |
 //! | `attempt` | the steps for one object |
+//! | `markers` | waiting for the objects that a marker names |
 //! | `io` | the effects of those steps |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
@@ -26,12 +27,14 @@ mod folders;
 mod identity;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod io;
+mod markers;
 mod origins;
 mod queue;
 mod staging;
 
 pub(crate) use error::{Cause, OriginError};
 pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
+pub(crate) use markers::{Markers, Urge, persist_named};
 pub(crate) use origins::Origins;
 
 use crate::{
@@ -76,14 +79,16 @@ pub(crate) struct Uploader {
     pub(crate) config: ObjectsConfig,
     pub(crate) groups: Arc<Groups>,
     pub(crate) origins: Arc<Origins>,
+    pub(crate) markers: Arc<Markers>,
     pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) index: usize,
 }
 
-/// Each namespace has a queue of either kind, so that long uploads delay no delete.
+/// Each namespace has a queue of each kind, so that long uploads delay no delete, and waiting markers no upload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Work {
     Uploads,
+    Markers,
     Checks,
 }
 
@@ -194,11 +199,17 @@ impl Uploader {
                 running.insert(start.id.clone());
                 let groups = Arc::clone(&self.groups);
                 let origins = Arc::clone(&self.origins);
+                let markers = Arc::clone(&self.markers);
                 let index = self.index;
                 tasks.spawn(async move {
                     let shard = &groups.shards[index];
                     let io = LeaderIo::new(shard, &origins, &start.id, upload_parts);
-                    let outcome = Attempt { io: &io, shard: shard.id, rules, id: &start.id }.run(&start).await;
+                    let attempt = Attempt { io: &io, shard: shard.id, rules, id: &start.id };
+                    let outcome = if work == Work::Markers {
+                        Box::pin(markers.run(&attempt, &start, shard.objects.is_awaited_by_caller())).await
+                    } else {
+                        attempt.run(&start).await
+                    };
                     drop(io);
                     (queue_id, start, outcome)
                 });
@@ -239,8 +250,9 @@ impl Attempts {
     fn update_queues(&mut self, state: &Shard) {
         let has_work = |&(namespace, work): &QueueId| work.listed(state, namespace).next().is_some();
         self.queues.retain(|id, queue| !queue.is_idle() || has_work(id));
-        let all =
-            state.object_namespaces().flat_map(|namespace| [(namespace, Work::Uploads), (namespace, Work::Checks)]);
+        let all = state
+            .object_namespaces()
+            .flat_map(|namespace| [Work::Uploads, Work::Markers, Work::Checks].map(|work| (namespace, work)));
         for id in all.filter(has_work) {
             self.queues.entry(id).or_default();
         }
@@ -268,12 +280,14 @@ impl Attempts {
 
 impl Work {
     fn of(record: &ObjectRecord) -> Option<Self> {
-        record.due_at.map(|_| if record.wants_upload() { Self::Uploads } else { Self::Checks })
+        let uploads = if record.is_marker() { Self::Markers } else { Self::Uploads };
+        record.due_at.map(|_| if record.wants_upload() { uploads } else { Self::Checks })
     }
 
     fn listed(self, state: &Shard, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
         let uploads = (self == Self::Uploads).then(|| state.due_uploads(namespace));
+        let markers = (self == Self::Markers).then(|| state.due_markers(namespace));
         let checks = (self == Self::Checks).then(|| state.due_checks(namespace));
-        uploads.into_iter().flatten().chain(checks.into_iter().flatten())
+        uploads.into_iter().flatten().chain(markers.into_iter().flatten()).chain(checks.into_iter().flatten())
     }
 }

@@ -36,6 +36,10 @@ pub(super) enum Outcome {
     Dropped {
         hold: Duration,
     },
+    /// A marker waits for other objects. This counts as one retry, however often it repeats.
+    Waiting {
+        hold: Duration,
+    },
     Failed {
         failure: OriginError,
         hold: Option<Duration>,
@@ -112,19 +116,20 @@ impl Queue {
     /// Records the end of an attempt. Returns its failure if that begins an outage.
     pub(super) fn finish(&mut self, now: Instant, start: Start, outcome: Outcome) -> Option<OriginError> {
         self.running -= 1;
+        let retries = if matches!(outcome, Outcome::Waiting { .. }) { start.retries.max(1) } else { start.retries + 1 };
         let (hold, failure) = match outcome {
             Outcome::Done => {
                 self.outage = None;
                 (None, None)
             }
-            Outcome::Dropped { hold } => (Some(hold), None),
+            Outcome::Dropped { hold } | Outcome::Waiting { hold } => (Some(hold), None),
             Outcome::Failed { failure, hold } => (hold, Some(failure)),
         };
         if self.held.len() >= HELD_MAX {
             self.held.retain(|_, held| now < held.until + HELD_KEPT);
         }
         match hold {
-            Some(hold) => self.held.insert(start.id, Held { until: now + hold, retries: start.retries + 1 }),
+            Some(hold) => self.held.insert(start.id, Held { until: now + hold, retries }),
             None => self.held.remove(&start.id),
         };
         let failure = failure.filter(|failure| failure.cause.is_outage() && self.outage.is_none())?;

@@ -26,6 +26,8 @@ pub(crate) struct ObjectWork {
     pub(crate) refused_deletes: RefusedDeletes,
     /// When a caller last polled for an upload that it waits for.
     awaited_at: Mutex<Option<Instant>>,
+    /// Likewise for a marker that names an object of this shard. It is not passed on, so it cannot sustain itself.
+    awaited_by_marker_at: Mutex<Option<Instant>>,
     /// Held while an eviction is proposed.
     pub(crate) evicting: tokio::sync::Mutex<()>,
     /// The namespaces whose folder origin is not verified. Their pages are not evicted.
@@ -58,6 +60,14 @@ impl ObjectWork {
 
     /// Whether a caller waits for an upload. All uploads are then urgent, because that one may queue behind them.
     pub(crate) fn is_awaited(&self) -> bool {
+        self.is_awaited_by_caller() || self.awaited_by_marker_at.lock().is_some_and(|at| at.elapsed() < AWAITED_TTL)
+    }
+
+    pub(crate) fn record_awaited_by_marker(&self) {
+        *self.awaited_by_marker_at.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn is_awaited_by_caller(&self) -> bool {
         self.awaited_at.lock().is_some_and(|at| at.elapsed() < AWAITED_TTL)
     }
 

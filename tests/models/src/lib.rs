@@ -17,6 +17,8 @@ pub mod history;
 #[cfg(test)]
 mod lease;
 #[cfg(test)]
+mod marker;
+#[cfg(test)]
 mod origin;
 #[cfg(test)]
 mod removal;

@@ -91,6 +91,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Sync(args) => commands::values::sync(args, format).await,
         Command::Persist(args) => commands::values::persist(args, format).await,
         Command::Multipart(command) => commands::values::multipart(command, format).await,
+        Command::Checkpoint(command) => commands::values::checkpoint(command, format).await,
         Command::Origin(command) => commands::values::origin(command, format).await,
         Command::Doctor(args) => commands::doctor::run(&args, format).await,
         Command::Inspect(command) => commands::inspect::run(command, format),

@@ -1,10 +1,10 @@
 //! Conversions between the messages about objects and validated types. Invalid input yields a [`Refusal`].
 
-use crate::{refusal::Refusal, v1};
+use crate::{convert::required, refusal::Refusal, v1};
 use quarry_wire::{
     limits::HOLD_MAX,
     object::{
-        Layout, Metadata, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode,
+        Layout, Metadata, Named, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode,
         UploadState,
     },
     units::millis,
@@ -28,6 +28,14 @@ pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
 /// [`Refusal::Malformed`].
 pub fn readable_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
     ObjectKey::for_reading(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+}
+
+/// Validates the names of a marker's list.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn named(objects: Vec<v1::NamedObject>) -> Result<Vec<Named>, Refusal> {
+    objects.into_iter().map(|it| Ok((key(&it.key)?, required("version", it.version)?.try_into()?))).collect()
 }
 
 /// Validates an object's length.
@@ -87,6 +95,12 @@ pub fn upload_mode(code: i32) -> Result<Option<UploadMode>, Refusal> {
 pub fn upload_state(code: i32) -> Result<UploadState, Refusal> {
     let found = UploadState::ALL.into_iter().find(|state| i32::from(v1::UploadState::from(*state)) == code);
     found.ok_or_else(|| Refusal::malformed("state", "an upload state", code))
+}
+
+impl From<&Named> for v1::NamedObject {
+    fn from((key, version): &Named) -> Self {
+        Self { key: key.to_string().into(), version: Some((*version).into()) }
+    }
 }
 
 impl From<UploadMode> for v1::UploadMode {

@@ -6,6 +6,7 @@
 mod checksum;
 mod key;
 mod layout;
+mod marker;
 mod metadata;
 mod origin;
 mod page_map;
@@ -13,6 +14,9 @@ mod page_map;
 pub use checksum::Checksum;
 pub use key::{Anchor, ObjectKey, ObjectKeyError, PageKey};
 pub use layout::{Layout, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX};
+pub use marker::{
+    NAMED_BYTES_PER_CALL_MAX, NAMED_BYTES_PER_SHARD_MAX, NAMED_MAX, NAMED_PER_CALL_MAX, Named, named_bytes,
+};
 pub use metadata::{METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError};
 pub use origin::{OriginKind, OriginUrl, OriginUrlError};
 pub use page_map::{InvalidPartTable, PART_PAGES_START, PageMap, PartPages, PartTable};

@@ -5,11 +5,13 @@
 
 mod multipart;
 mod reader;
+mod run;
 mod terms;
 mod writer;
 
 pub(crate) use multipart::Multipart;
 pub(crate) use reader::Reader;
+pub(crate) use run::Run;
 pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;
 
@@ -102,6 +104,13 @@ impl Objects {
     fn stat(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
         let (objects, key) = self.with_key(key)?;
         Call::new(None, async move { Ok(objects.stat(key).await?.map(Stat::from)) }.boxed())
+    }
+
+    fn named_by(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        let text = |(key, version): (ObjectKey, quarry_client::Version)| (key.to_string(), version.to_string());
+        let named = async move { Ok(objects.named_by(key).await?.map(|it| Vec::from_iter(it.into_iter().map(text)))) };
+        Call::new(None, named.boxed())
     }
 
     /// One page of objects, the names and reasons of those left out, and the `after` of the next page.

@@ -5,7 +5,7 @@ use crate::{
     failure::Exception,
 };
 use pyo3::prelude::*;
-use quarry_client::{Metadata, ObjectOptions, ObjectsSpec, UploadMode};
+use quarry_client::{Metadata, ObjectKey, ObjectOptions, ObjectsSpec, UploadMode, Version};
 use std::collections::BTreeMap;
 
 /// The attributes of `quarry_store._object_options.Spec`.
@@ -68,6 +68,7 @@ pub(super) struct Terms {
     metadata: Option<BTreeMap<String, String>>,
     if_absent: bool,
     if_version: Option<String>,
+    after: Vec<(String, String)>,
     wait_for_origin: Option<f64>,
     expected_length: Option<i128>,
     read_once: bool,
@@ -98,6 +99,7 @@ impl TryFrom<Terms> for ObjectOptions {
         if let Some(bytes) = terms.expected_length {
             options = options.expected_length(number("expected_length", bytes)?);
         }
+        options = options.after(terms.after.into_iter().map(named).collect::<Result<Vec<_>, _>>()?);
         if let Some(wait) = terms.wait_for_origin {
             options = options.wait_for_origin(seconds("wait_for_origin", wait)?);
         }
@@ -111,6 +113,10 @@ impl TryFrom<Terms> for ObjectOptions {
             (false, None) => Ok(options),
         }
     }
+}
+
+fn named((key, text): (String, String)) -> Result<(ObjectKey, Version), Exception> {
+    Ok((ObjectKey::new(key).map_err(Exception::invalid)?, version(&text)?))
 }
 
 pub(crate) fn upload_mode(name: &str) -> Result<UploadMode, Exception> {

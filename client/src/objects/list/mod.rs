@@ -157,7 +157,7 @@ impl Query<'_> {
 }
 
 /// A hanging origin looks like a hanging data node. Either way the shards may still answer, which callers want to know.
-fn blame_origin(error: ObjectError) -> ObjectError {
+pub(super) fn blame_origin(error: ObjectError) -> ObjectError {
     match error {
         ObjectError::Call(CallError::Unreachable { .. } | CallError::Deadline { .. }) => {
             OriginFailure { kind: OriginFailureKind::Unavailable, why: error.to_string() }.into()

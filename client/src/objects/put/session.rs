@@ -8,6 +8,7 @@ use crate::{
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
         limit::poll_pause,
+        markers,
         options::ObjectOptions,
         overwrite::mismatch,
         shards::{Shards, key_bytes},
@@ -119,6 +120,7 @@ impl PutSession {
                 multipart: options.multipart,
                 needs_check,
                 condition: Some(options.condition()),
+                named: markers::count(&options.after),
                 metadata: options.metadata.clone().into(),
             };
             let send = |link, request| async move { control::objects(link).open_object(request).await };

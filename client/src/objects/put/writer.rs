@@ -8,7 +8,7 @@ use super::{
     source::{FileWindow, Source},
 };
 use crate::{
-    objects::{Objects, error::ObjectError, limit::Limit, persist, types::ObjectStat},
+    objects::{Objects, error::ObjectError, limit::Limit, markers, persist, types::ObjectStat},
     session::calls::Scope,
 };
 use bytes::{BufMut as _, Bytes};
@@ -62,6 +62,7 @@ impl ObjectWriter {
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
         let keeper = pages.session.keep(move |error| halt.fail(error));
+        Box::pin(markers::store(&pages.session, &options.after, objects.limit()?)).await?;
         // A put of one page holds no room while it waits, so it saves the round trip.
         let reserved = length.filter(|length| *length > PAGE_PAYLOAD_BYTES);
         if let Some(length) = reserved {

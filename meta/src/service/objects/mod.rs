@@ -3,6 +3,7 @@
 //! `multipart` continues the sessions of multipart uploads, and `overwrite` checks the conditions of a put.
 
 mod mark;
+mod markers;
 mod multipart;
 mod overwrite;
 mod records;
@@ -173,6 +174,8 @@ fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
             Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() })
         }
         ObjectRefusal::Closing => rpc::not_ready(refusal.to_string(), rpc::RETRY),
+        ObjectRefusal::WrongNames => Refusal::malformed("named objects", "the announced number, in order", "others"),
+        ObjectRefusal::TooManyNames => markers::no_room(),
         ObjectRefusal::VersionTaken => Refusal::malformed("version", "a new one for each put", "that of another key"),
         ObjectRefusal::NoPageNumbers => Refusal::malformed("upload", "one with fewer attempts at parts", "too many"),
         ObjectRefusal::TooManyMultiparts => rpc::too_large(
@@ -295,6 +298,33 @@ impl Objects for ObjectsService {
     async fn read_part_table(&self, request: Request<v1::ObjectSession>) -> Result<Response<v1::PartTable>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(self.part_table(request.into_inner(), deadline)).await
+    }
+
+    async fn name_objects(
+        &self,
+        request: Request<v1::NameObjectsRequest>,
+    ) -> Result<Response<v1::NameObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.name(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn list_named(&self, request: Request<v1::ListNamedRequest>) -> Result<Response<v1::ListNamedReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.named(request.into_inner(), deadline)).await
+    }
+
+    async fn persist_named(
+        &self,
+        request: Request<v1::PersistNamedRequest>,
+    ) -> Result<Response<v1::PersistNamedReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.report_named(request.into_inner(), deadline)).await
+    }
+
+    async fn count_puts(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::CountPutsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.open_puts(request.into_inner(), deadline)).await
     }
 
     async fn stat_objects(&self, request: Request<v1::ObjectKeys>) -> Result<Response<v1::StatObjectsReply>, Status> {

@@ -1,7 +1,9 @@
 //! `OpenObject`, `RenewObject`, `AbortObject` and `PublishObject`: the session of one put.
 
 use super::{
-    ObjectsService, overwrite,
+    ObjectsService,
+    markers::announced,
+    overwrite,
     records::{check_version_9, info},
     refused,
 };
@@ -207,7 +209,7 @@ impl ObjectsService {
     }
 
     /// Parses a session of the caller, in a shard that this node leads.
-    fn session(
+    pub(super) fn session(
         &self,
         session: v1::ObjectSession,
         caller: &Caller,
@@ -268,7 +270,7 @@ pub(super) fn not_checked(OriginError { cause, why }: OriginError) -> Result<Key
 }
 
 /// Proposes a command for an existing session. A shard without objects has none, and must keep its state version.
-async fn propose_for_session(
+pub(super) async fn propose_for_session(
     shard: &HostedShard,
     namespace: NamespaceId,
     command: ObjectCommand,
@@ -302,5 +304,5 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
 /// Validates the options of a put that need state version 9.
 fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
     let metadata = objects::metadata(&request.metadata)?;
-    Ok(ExtraTerms { multipart: request.multipart, metadata, overwrite: None })
+    Ok(ExtraTerms { multipart: request.multipart, metadata, named: announced(request)?, overwrite: None })
 }

@@ -1,10 +1,12 @@
 //! Subcommands, flags and their defaults.
 
+mod checkpoints;
 mod multipart;
 mod namespaces;
 mod objects;
 mod urls;
 
+pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
 pub(crate) use multipart::MultipartCommand;
 pub(crate) use namespaces::{PurgeArgs, SetArgs};
 pub(crate) use objects::{
@@ -100,6 +102,9 @@ pub(crate) enum Command {
     /// List and abort open multipart uploads.
     #[command(subcommand)]
     Multipart(MultipartCommand),
+    /// List and prune the checkpoints of a training run.
+    #[command(subcommand)]
+    Checkpoint(CheckpointCommand),
     /// Check the object store behind a namespace.
     #[command(subcommand)]
     Origin(OriginCommand),
@@ -400,6 +405,12 @@ pub(crate) struct PutArgs {
     /// Keep the values only on disk until they are read. Needs a durable namespace.
     #[arg(long)]
     pub(crate) bulk: bool,
+    /// Make the object a marker, which is uploaded only after the current version of this one; may be repeated.
+    #[arg(long, value_name = "KEY", conflicts_with = "files")]
+    pub(crate) after: Vec<OsString>,
+    /// Like --after, for all objects in the cluster whose keys begin with this text.
+    #[arg(long, value_name = "TEXT", conflicts_with = "files")]
+    pub(crate) after_prefix: Option<OsString>,
     #[command(flatten)]
     pub(crate) upload: UploadArgs,
     #[command(flatten)]

@@ -26,7 +26,8 @@ impl Command {
                     Some(prefix) => vec![prefix],
                     None => args.key.iter_mut().chain(args.files.iter_mut().filter(may_be_url)).collect(),
                 };
-                resolve(&mut args.namespace, keys)
+                let named = args.after.iter_mut().chain(&mut args.after_prefix).filter(|key| split(key).is_some());
+                resolve(&mut args.namespace, keys.into_iter().chain(named).collect())
             }
             Self::Get(args) => resolve(&mut args.namespace, args.keys.iter_mut().collect()),
             Self::Cat(args) => resolve(&mut args.namespace, args.keys.iter_mut().collect()),

@@ -466,3 +466,24 @@ async fn ls_and_cp_serve_what_they_can_and_name_what_is_missing() {
         assert_eq!(tree(&saved.path(folder)), [("ours".into(), b"ours".into())].into());
     }
 }
+
+#[tokio::test]
+async fn markers_make_checkpoints_that_are_listed_and_pruned() {
+    let saved = Saved::new("--upload manual").await;
+    fs::write(saved.path("file"), "bytes").unwrap();
+    saved.run("checkpoint ls quarry://saved/run --latest", 3);
+    saved.refuses("put run/1/.metadata file --after run/1/a", 3, "run/1/a");
+    for (step, option) in [(1, "--after quarry://saved/run/1/a"), (2, "--after-prefix run/2/ --wait-origin")] {
+        saved.run(&format!("put run/{step}/a file"), 0);
+        saved.run(&format!("put run/{step}/.metadata file {option}"), 0);
+    }
+    assert_eq!(saved.state("run/2/a"), "uploaded");
+    let column =
+        |line: &str, name: &str| Value::from_iter(saved.rows(line, 0).into_iter().map(|row| row[name].clone()));
+    assert_eq!(column("checkpoint ls quarry://saved/run/", "in_origin"), serde_json::json!([false, true]));
+    assert_eq!(text(&saved.run("checkpoint ls quarry://saved/run --latest", 0).stdout), "quarry://saved/run/2\n");
+    let prune = "checkpoint prune quarry://saved/run --keep 1";
+    assert_eq!(column(&format!("{prune} --dry-run"), "action"), serde_json::json!(["dry_run", "kept"]));
+    assert_eq!(column(prune, "action"), serde_json::json!(["deleted", "kept"]));
+    saved.run("stat run/1/a", 3);
+}

@@ -25,6 +25,7 @@ impl Shard {
         }
         objects.table.records().values().try_for_each(|record| self.check_record(record))?;
         Violation::unless(self.are_released_valid(), Invariant::NothingLeaks, || "released objects".to_owned())?;
+        Violation::unless(self.are_name_lists_valid(), Invariant::IndexAgrees, || "lists of markers".to_owned())?;
         self.check_page_owners()
     }
 

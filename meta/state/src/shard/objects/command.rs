@@ -10,7 +10,7 @@ use crate::{
 };
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
-    object::{ORIGIN_TOKEN_BYTES_MAX, ObjectKey, UploadMode, UploadState},
+    object::{Named, ORIGIN_TOKEN_BYTES_MAX, ObjectKey, UploadMode, UploadState},
     version::Version,
 };
 use serde::{Deserialize, Serialize};
@@ -174,6 +174,15 @@ pub enum ObjectCommand {
         after: Duration,
         /// The reason for the delay.
         detail: Detail,
+    },
+    /// Appends to the list of a marker's session. Idempotent. This is a command of state version 9.
+    Name {
+        /// The session.
+        object: ObjectId,
+        /// The position of the first name in the list.
+        offset: u32,
+        /// The names.
+        names: Vec<Named>,
     },
 }
 
@@ -342,4 +351,10 @@ pub enum ObjectRefusal {
     /// The key does not have the version that the put expects, but this one or none.
     #[error("the key does not have the expected version")]
     VersionMismatch(Option<Version>),
+    /// A `Name` leaves a gap or exceeds the announced number, or a `Publish` comes before the last one.
+    #[error("the named objects are not the announced ones")]
+    WrongNames,
+    /// The lists of all markers would exceed [`quarry_wire::object::NAMED_BYTES_PER_SHARD_MAX`].
+    #[error("the shard has no room for more named objects")]
+    TooManyNames,
 }

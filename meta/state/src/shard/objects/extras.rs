@@ -1,6 +1,8 @@
 //! What state version 9 adds to sessions and records. Their own layouts are frozen, so snapshots store these apart.
 
-use super::{ObjectId, ObjectRecord, Objects, Overwrite, multipart::Attempts, overwrite::Inherited, sessions::Session};
+use super::{
+    NameList, ObjectId, ObjectRecord, Objects, Overwrite, multipart::Attempts, overwrite::Inherited, sessions::Session,
+};
 use quarry_wire::object::{Metadata, PartTable};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -14,6 +16,8 @@ pub struct ExtraTerms {
     pub metadata: Metadata,
     /// `None` creates the object once.
     pub overwrite: Option<Overwrite>,
+    /// The objects that a marker names. The open has only their number.
+    pub named: NameList,
 }
 
 /// The further fields of an [`ObjectRecord`].
@@ -27,6 +31,8 @@ pub struct Extras {
     /// The user's pairs. A tombstone has none.
     pub metadata: Metadata,
     pub(super) inherited: Option<Box<Inherited>>,
+    /// The objects that a marker names. A tombstone has none.
+    pub named: NameList,
 }
 
 /// The extras that differ from their defaults.

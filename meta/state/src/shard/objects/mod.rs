@@ -10,6 +10,7 @@
 //! | `extras` | the fields that state version 9 adds to sessions and records |
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `overwrite` | the conditions of a put, and what a version inherits from earlier ones |
+//! | `markers` | the lists of objects that are uploaded before another |
 //! | `tombstones` | deletes |
 //! | `purge` | dropping objects without a delete in the origin |
 //! | `leases` | requests that may still reach the origin |
@@ -25,6 +26,7 @@ mod command;
 mod extras;
 mod judge;
 mod leases;
+mod markers;
 mod multipart;
 mod overwrite;
 mod purge;
@@ -44,6 +46,7 @@ pub(super) use extras::StoredExtras;
 pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
+pub use markers::{NameList, NamedStatus};
 pub use multipart::{Completion, MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
 pub use overwrite::{Condition, Overwrite};
 pub use read::{ObjectCount, ObjectTotals};
@@ -106,6 +109,7 @@ impl Shard {
                 self.cold.since.get_or_insert(self.now);
                 self.apply_multipart(&object, step)
             }
+            ObjectCommand::Name { object, offset, names } => self.name_objects(&object, offset, names).map(done),
             ObjectCommand::Renew(object) => self.renew_session(&object).map(done),
             ObjectCommand::Abort(object) => {
                 self.end_session(&object);

@@ -232,7 +232,13 @@ impl Shard {
         }
         let manifest = self.manifest_of(session, length, checksum)?;
         let (parts, completion) = session.chosen.clone().unzip();
-        let extras = Extras { parts, completion, metadata: session.extra.metadata.clone(), inherited: None };
+        let extras = Extras {
+            parts,
+            completion,
+            metadata: session.extra.metadata.clone(),
+            named: session.extra.named.clone(),
+            inherited: None,
+        };
         let overwrite = session.extra.overwrite;
         self.objects.sessions.remove(id);
         let record = ObjectRecord {
@@ -255,6 +261,9 @@ impl Shard {
     /// Verifies a session's pages and returns its manifest.
     fn manifest_of(&self, session: &Session, length: u64, checksum: u32) -> Result<Manifest, ObjectRefusal> {
         let Session { id, terms, .. } = session;
+        if !session.extra.named.is_complete() {
+            return Err(ObjectRefusal::WrongNames);
+        }
         let table = session.chosen.as_ref().map(|(table, _)| table);
         if session.extra.multipart && table.is_none() {
             return Err(ObjectRefusal::Ended);

@@ -32,6 +32,9 @@ pub(super) struct Table {
     /// The ends of holds, except those that wait for an upload.
     holds: Set<(LogTime, RecordKey)>,
     pub(super) uploads: Queue,
+    pub(super) markers: Queue,
+    /// The sum of the markers' lists.
+    pub(super) named_bytes: u64,
     pub(super) checks: Queue,
     pub(super) evictable: Queue,
     /// The objects that want an upload, by age.
@@ -99,8 +102,10 @@ impl Table {
         let queued = |at| (namespace, at, key.clone());
         let timed = |at| (at, (namespace, key.clone()));
         if let Some(due_at) = record.due_at {
-            toggle(if record.wants_upload() { &mut self.uploads } else { &mut self.checks }, queued(due_at), add);
+            let uploads = if record.is_marker() { &mut self.markers } else { &mut self.uploads };
+            toggle(if record.wants_upload() { uploads } else { &mut self.checks }, queued(due_at), add);
         }
+        count(&mut self.named_bytes, record.extras.named.bytes(), add);
         if record.wants_upload() {
             toggle(&mut self.backlog, timed(record.since), add);
         }

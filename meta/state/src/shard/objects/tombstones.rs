@@ -2,7 +2,7 @@
 //! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
 //! Only a put that may overwrite takes over a tombstone.
 
-use super::{Detail, Extras, Leases, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
+use super::{Detail, Extras, Leases, NameList, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::Shard,
@@ -56,6 +56,7 @@ impl Shard {
         if record.manifest.take().is_some() {
             record.restart(self.now);
             record.extras.metadata = Metadata::default();
+            record.extras.named = NameList::default();
         }
         // A repeated delete ends the backoff, as a persist does for an upload.
         if record.due_at.is_none_or(|due_at| due_at > self.now) {

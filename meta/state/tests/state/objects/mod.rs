@@ -2,6 +2,7 @@
 
 mod encoding;
 mod fixture;
+mod markers;
 mod multipart;
 mod overwrites;
 mod purges;

@@ -51,6 +51,12 @@ impl History {
         let conditions = [Condition::Any, Condition::Absent, Condition::Version(current), Condition::Found(current)];
         let _ = match conditions.get(self.roll(8) as usize) {
             Some(condition) => self.store.open_over(&id, (mode, hold_ms), *condition),
+            None if self.roll(3) == 0 => self.store.open_marker(&id, terms(mode, hold_ms), 2).map(|()| {
+                for _ in 0..4 {
+                    let offset = self.roll(2);
+                    let _ = self.store.name(&id, offset, &[super::markers::named(&id)]);
+                }
+            }),
             None => self.store.open(&id, terms(mode, hold_ms)),
         };
         self.write(&id);
@@ -152,7 +158,8 @@ impl History {
         let scan =
             |wanted: &dyn Fn(&ObjectRecord) -> bool| ids(shard.list_objects(SPACE, b"", None).filter(|it| wanted(it)));
         let is_cached = |it: &ObjectRecord| it.state() == Some(UploadState::Uploaded) && it.has_pages();
-        assert_eq!(ids(shard.due_uploads(SPACE)), scan(&ObjectRecord::wants_upload));
+        assert_eq!(ids(shard.due_uploads(SPACE)), scan(&|it| it.wants_upload() && !it.is_marker()));
+        assert_eq!(ids(shard.due_markers(SPACE)), scan(&|it| it.wants_upload() && it.is_marker()));
         assert!(shard.due_uploads(SPACE).is_sorted_by_key(|it| it.due_at));
         assert_eq!(ids(shard.due_checks(SPACE)), scan(&|it| it.is_abandoned() && it.due_at.is_some()));
         assert_eq!(ids(shard.evictable_objects(SPACE)), scan(&is_cached));

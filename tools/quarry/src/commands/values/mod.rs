@@ -16,7 +16,7 @@ mod write;
 
 pub(crate) use inspect::{exists, ls};
 pub(crate) use namespaces::namespace;
-pub(crate) use objects::{cp, multipart, mv, origin, persist, sync};
+pub(crate) use objects::{checkpoint, cp, multipart, mv, origin, persist, sync};
 pub(crate) use read::{cat, get};
 pub(crate) use remove::rm;
 pub(crate) use stat::stat;

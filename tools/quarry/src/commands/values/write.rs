@@ -152,6 +152,9 @@ fn put_options(args: &PutArgs) -> Result<PutOptions, Failure> {
             "--upload, --content-type, --if-absent, --if-version and --wait-origin need a namespace of objects",
         ));
     }
+    if !args.after.is_empty() || args.after_prefix.is_some() {
+        return Err(Failure::usage("--after and --after-prefix need a namespace of objects"));
+    }
     let options = PutOptions::new().bulk(args.bulk);
     let options = args.copies.map_or(options, |copies| options.copies(copies));
     Ok(args.hold.map_or(options, |hold| options.hold(hold)))

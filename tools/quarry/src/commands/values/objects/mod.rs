@@ -1,5 +1,6 @@
 //! The commands on objects: `cp`, `mv`, `sync`, `persist`, `origin check`, and the value commands in a namespace of objects.
 
+mod checkpoints;
 mod copy;
 mod delete;
 mod existing;
@@ -16,6 +17,7 @@ mod sync;
 mod transfer;
 mod value_commands;
 
+pub(crate) use checkpoints::checkpoint;
 pub(crate) use copy::cp;
 pub(super) use delete::rm;
 pub(super) use input::Started;

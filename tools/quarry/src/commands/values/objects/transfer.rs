@@ -73,7 +73,7 @@ pub(super) struct Transfers {
     /// Only compare. The targets in a namespace must exist.
     pub(super) dry_run: bool,
     pub(super) range: Option<ByteRange>,
-    options: ObjectOptions,
+    pub(super) options: ObjectOptions,
     /// Whether `options` has a condition on the existing object.
     is_conditional: bool,
     requested: Requested,

@@ -7,16 +7,17 @@ use super::{
         tally::{Tally, error_field},
     },
     input::{Source, Started},
-    parse_key, parse_readable_key, stat_json,
+    list_all, parse_key, parse_readable_key, stat_json,
     transfer::{Copied, Job, Target, Transfers},
 };
 use crate::{
     cli::{GetArgs, PutArgs},
-    exit::{Failure, Format},
+    exit::{Code, Failure, Format},
 };
-use quarry_client::{Client, Key, Objects};
+use quarry_client::{Client, Key, ObjectKey, ObjectOptions, Objects, Version};
 use std::{
     collections::BTreeMap,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
 };
 
@@ -67,7 +68,32 @@ pub(in crate::commands::values) async fn put(
     };
     let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
     transfers.skip_same = !single;
+    transfers.options = transfers.options.after(named(&objects, args).await?);
     transfers.run(client, jobs, Progress::new(&args.watch, format, sources.len()), tally, row).await
+}
+
+/// The objects that `--after` and `--after-prefix` name, in their current versions.
+async fn named(objects: &Objects, args: &PutArgs) -> Result<BTreeMap<ObjectKey, Version>, Failure> {
+    let objects = objects.with_options(ObjectOptions::new().cluster_only(true));
+    let absent = |what: String| Failure::new(Code::NotFound, format!("the cluster has no object {what} to name"));
+    let mut found = Vec::new();
+    if let Some(prefix) = &args.after_prefix {
+        found = list_all(&objects, prefix.as_bytes()).await?;
+        let own = args.key.as_ref().map(|key| args.form.read_all(std::slice::from_ref(key))).transpose()?;
+        found.retain(|stat| own.iter().flatten().all(|own| own.as_bytes() != stat.key.as_ref()));
+        if found.is_empty() {
+            return Err(absent(format!("with the prefix {}", prefix.display())));
+        }
+    }
+    for key in args.form.read_all(&args.after)? {
+        found.push(objects.stat(key.as_bytes()).await?.ok_or_else(|| absent(args.form.text(&key)))?);
+    }
+    let mut named = BTreeMap::new();
+    for stat in found {
+        let version = stat.version.ok_or_else(|| absent(stat.key.to_string()))?;
+        named.insert(stat.key, version);
+    }
+    Ok(named)
 }
 
 /// Reads `keys` into the file or folder `target`.

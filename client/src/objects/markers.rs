@@ -1,0 +1,99 @@
+//! Stores and reads the list of objects that a marker names.
+
+use super::{
+    Objects,
+    error::{ObjectError, refuse_unimplemented},
+    limit::Limit,
+    put::session::PutSession,
+};
+use crate::{error::untrusted, session::control};
+use quarry_proto::{objects, v1};
+use quarry_wire::{
+    ids::ShardId,
+    object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, Named, ObjectKey, named_bytes},
+    version::Version,
+};
+
+impl Objects {
+    /// Returns the objects that a marker names, as given to [`ObjectOptions::after`](crate::ObjectOptions::after).
+    /// The list of any other object is empty. `None` if the cluster has no such object: the origin keeps no list.
+    ///
+    /// # Errors
+    /// [`ObjectError::Deleted`] if the marker is deleted or replaced during the call.
+    pub async fn named_by(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<(ObjectKey, Version)>>, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("named_by", async { Ok(read(self, &key?).await?.map(|(_, names)| names)) }).await
+    }
+}
+
+/// Validates the list of a put.
+pub(super) fn check(names: &[Named]) -> Result<(), ObjectError> {
+    if names.len() > NAMED_MAX as usize {
+        return Err(ObjectError::invalid("after", "a list of at most 100,000 objects", names.len()));
+    }
+    let unwritable = names.iter().find(|(key, _)| !key.is_writable());
+    unwritable.map_or(Ok(()), |(key, _)| Err(ObjectError::invalid("after", "objects that Quarry wrote", key)))
+}
+
+/// Sends the list of an open session.
+pub(super) async fn store(session: &PutSession, mut names: &[Named], limit: Limit) -> Result<(), ObjectError> {
+    let mut offset = 0;
+    while !names.is_empty() {
+        let (batch, rest) = names.split_at(fitting(names));
+        let call = |shard: ShardId| async move {
+            let objects = batch.iter().map(Into::into).collect();
+            let request = v1::NameObjectsRequest { session: Some(session.message(shard)), offset, objects };
+            let send = |link, request| async move {
+                control::objects(link).name_objects(request).await.map_err(refuse_unimplemented)
+            };
+            session.shards.control().call_leader_over(shard.0, "NameObjects", &request, limit.step(), send).await
+        };
+        if session.shards.routed(&session.key, call).await?.ended {
+            return Err(session.ended());
+        }
+        (names, offset) = (rest, offset + count(batch));
+    }
+    Ok(())
+}
+
+/// The version of an object and its list.
+pub(super) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(Version, Vec<Named>)>, ObjectError> {
+    let (shards, limit) = (&objects.shards(), objects.limit()?);
+    let (mut first, mut names) = (None, Vec::new());
+    loop {
+        let offset = count(&names);
+        let call = |shard: ShardId| async move {
+            let request = v1::ListNamedRequest { marker: Some(shards.keys(shard, &[key])), offset };
+            let send = |link, request| async move {
+                control::objects(link).list_named(request).await.map_err(refuse_unimplemented)
+            };
+            shards.control().call_leader_over(shard.0, "ListNamed", &request, limit.step(), send).await
+        };
+        let reply = shards.routed(key, call).await?;
+        let version = reply.version.map(Version::try_from).transpose().map_err(|it| untrusted(&it.to_string()))?;
+        if *first.get_or_insert(version) != version {
+            return Err(ObjectError::Deleted { key: key.clone() });
+        }
+        if reply.more && (reply.objects.is_empty() || offset > NAMED_MAX) {
+            return Err(untrusted("the list of a marker does not end").into());
+        }
+        names.extend(objects::named(reply.objects).map_err(|it| untrusted(&it.to_string()))?);
+        if !reply.more {
+            return Ok(version.map(|version| (version, names)));
+        }
+    }
+}
+
+pub(super) fn count(names: &[Named]) -> u32 {
+    u32::try_from(names.len()).unwrap_or(u32::MAX)
+}
+
+/// The number of leading names that fit one call.
+fn fitting(names: &[Named]) -> usize {
+    let mut bytes = 0;
+    let fits = |named: &&Named| {
+        bytes += named_bytes(named);
+        bytes <= NAMED_BYTES_PER_CALL_MAX
+    };
+    names.iter().take_while(fits).count()
+}

@@ -1,0 +1,236 @@
+//! Collects what the shards and the origin have of a run. After the origin's first failure it asks only the shards.
+
+use super::{
+    folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key},
+    names::{parts_in, step_of},
+};
+use crate::{
+    error::untrusted,
+    objects::{
+        Objects,
+        error::ObjectError,
+        list::blame_origin,
+        markers,
+        shards::{Query, key_bytes},
+        types::{ObjectStat, Record},
+    },
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::ShardId,
+    object::{OBJECTS_PER_CALL_MAX, ObjectKey},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
+
+const FOLDERS_AT_ONCE: usize = 4;
+const CALLS_AT_ONCE: usize = 4;
+const LIST_ENTRIES: u32 = 1000;
+
+pub(super) struct Survey {
+    objects: Objects,
+    /// The same handle, which ignores the origin.
+    cluster: Objects,
+    origin_failure: OnceLock<ObjectError>,
+}
+
+impl Survey {
+    pub(super) fn new(objects: Objects) -> Self {
+        let cluster = objects.with_options((*objects.options).clone().cluster_only(true));
+        Self { objects, cluster, origin_failure: OnceLock::new() }
+    }
+
+    pub(super) fn origin_failure(&self) -> Option<ObjectError> {
+        self.origin_failure.get().cloned()
+    }
+
+    fn asks_origin(&self) -> bool {
+        !self.objects.options.cluster_only && self.origin_failure.get().is_none()
+    }
+
+    /// Turns a failure of the origin into `None`.
+    fn unless_down<T>(&self, result: Result<T, ObjectError>) -> Result<Option<T>, ObjectError> {
+        match result {
+            Err(error @ ObjectError::Origin(_)) => {
+                self.origin_failure.get_or_init(|| error);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+
+    /// The steps and folders below `prefix`, in ascending order.
+    pub(super) async fn folders(&self, prefix: &str) -> Result<Vec<(u64, String)>, ObjectError> {
+        let (mut found, mut after) = (Vec::new(), None);
+        loop {
+            let objects = if self.asks_origin() { &self.objects } else { &self.cluster };
+            let listed = objects.list_folder(prefix, after.as_ref(), usize::MAX).await;
+            let Some(page) = self.unless_down(listed)? else { continue };
+            for folder in page.folders {
+                let key = folder.trim_end_matches('/');
+                found.extend(key.strip_prefix(prefix).and_then(step_of).map(|step| (step, key.to_owned())));
+            }
+            after = page.after;
+            if after.is_none() {
+                found.sort();
+                return Ok(found);
+            }
+        }
+    }
+
+    pub(super) async fn all(&self, prefix: &str) -> Result<Vec<Folder>, ObjectError> {
+        let mut calls = Vec::new();
+        for (step, key) in self.folders(prefix).await? {
+            calls.push(Box::pin(self.folder(step, key)));
+        }
+        stream::iter(calls).buffered(FOLDERS_AT_ONCE).try_collect().await
+    }
+
+    pub(super) async fn first_complete(&self, folders: Vec<(u64, String)>) -> Result<Option<Checkpoint>, ObjectError> {
+        for (step, key) in folders {
+            let Folder { checkpoint, .. } = Box::pin(self.folder(step, key)).await?;
+            if checkpoint.state == CheckpointState::Complete {
+                return Ok(Some(checkpoint));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
+        let (start, metadata) = (format!("{key}/"), metadata_key(&key)?);
+        let mut facts = Facts::default();
+        // First of all, so that the listings have every object that was put before it.
+        self.look_up(&mut facts, vec![metadata.clone()]).await?;
+        let is_known = matches!(facts.records.get(&metadata), Some(Some(Record::Object(_))));
+        let mut parts = if is_known { self.named(&metadata).await? } else { Vec::new() };
+        let mut keys = self.list_cluster(&start).await?;
+        keys.extend(parts.iter().map(|(key, _)| key.clone()));
+        self.look_up(&mut facts, keys).await?;
+        // After the records, so that the listing has every object that they call uploaded.
+        if self.asks_origin() {
+            facts.origin = self.unless_down(self.list_origin(&start, &parts).await.map_err(blame_origin))?;
+        }
+        let listed: Vec<ObjectKey> = facts.origin.iter().flat_map(BTreeMap::keys).cloned().collect();
+        self.look_up(&mut facts, listed).await?;
+        if parts.is_empty() && facts.is_readable(&metadata) {
+            parts = self.referred_to(&mut facts, &start, &metadata).await?;
+        }
+        Ok(facts.judge(step, key, &metadata, parts))
+    }
+
+    /// The objects that `metadata` names as a marker.
+    async fn named(&self, metadata: &ObjectKey) -> Result<Vec<Part>, ObjectError> {
+        match markers::read(&self.objects, metadata).await {
+            Ok(Some((_, names))) => Ok(names.into_iter().map(|(key, version)| (key, Some(version))).collect()),
+            // An older cluster has no markers, and the read of a deleted object notices the delete.
+            Ok(None) | Err(ObjectError::Deleted { .. } | ObjectError::ClusterTooOld) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The files that the bytes of `metadata` refer to. If it cannot be read, `facts` are changed to say so.
+    async fn referred_to(
+        &self,
+        facts: &mut Facts,
+        start: &str,
+        metadata: &ObjectKey,
+    ) -> Result<Vec<Part>, ObjectError> {
+        let read = match self.objects.get(metadata).await {
+            Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. } | ObjectError::Expired { .. }) => Ok(None),
+            other => other,
+        };
+        let Some(Some(pickle)) = self.unless_down(read)? else {
+            facts.records.insert(metadata.clone(), None);
+            facts.origin = facts.origin.take().filter(|_| self.asks_origin());
+            if let Some(origin) = &mut facts.origin {
+                origin.remove(metadata);
+            }
+            return Ok(Vec::new());
+        };
+        let mut keys = Vec::new();
+        for path in parts_in(&pickle) {
+            keys.extend(ObjectKey::for_reading(format!("{start}{path}")).ok());
+        }
+        self.look_up(facts, keys.clone()).await?;
+        Ok(keys.into_iter().map(|key| (key, None)).collect())
+    }
+
+    async fn list_cluster(&self, start: &str) -> Result<Vec<ObjectKey>, ObjectError> {
+        let (mut keys, mut after) = (Vec::new(), None);
+        loop {
+            let page = self.cluster.list(start, after.as_ref(), usize::MAX).await?;
+            keys.extend(page.entries.into_iter().map(|stat| stat.key));
+            after = page.after;
+            if after.is_none() {
+                return Ok(keys);
+            }
+        }
+    }
+
+    /// The origin's objects in a folder, and its parts outside. An ordinary listing would hide them behind records.
+    async fn list_origin(&self, start: &str, parts: &[Part]) -> Result<BTreeMap<ObjectKey, ObjectStat>, ObjectError> {
+        let mut found = BTreeMap::new();
+        if self.objects.policy().origin.is_none() {
+            return Ok(found);
+        }
+        let (origin, limit) = (self.objects.origin(), self.objects.limit()?);
+        let mut request = v1::ListOriginRequest {
+            namespace: self.objects.info().id.0,
+            prefix: start.to_owned().into(),
+            limit: LIST_ENTRIES,
+            ..Default::default()
+        };
+        loop {
+            let page = origin.list(&request, limit.step()).await?;
+            if let Some(last) = page.entries.last() {
+                request.after = key_bytes(&last.key);
+            } else if !page.resume.is_empty() && page.resume == request.resume {
+                return Err(untrusted("the origin's listing does not advance").into());
+            }
+            found.extend(page.entries.into_iter().map(|stat| (stat.key.clone(), stat)));
+            request.resume = page.resume;
+            if request.resume.is_empty() {
+                break;
+            }
+        }
+        for (key, _) in parts {
+            if !key.as_str().starts_with(start) {
+                found.extend(origin.stat_fresh(key, None, limit.step()).await?.map(|stat| (key.clone(), stat)));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds the records that `facts` lack. Unlike a listing, they show tombstones and lost pages.
+    async fn look_up(&self, facts: &mut Facts, keys: Vec<ObjectKey>) -> Result<(), ObjectError> {
+        let shards = self.objects.shards();
+        let new: BTreeSet<ObjectKey> = keys.into_iter().filter(|key| !facts.records.contains_key(key)).collect();
+        let mut groups: BTreeMap<ShardId, Vec<&ObjectKey>> = BTreeMap::new();
+        for key in &new {
+            groups.entry(shards.shard_of(key)).or_default().push(key);
+        }
+        let mut calls = Vec::new();
+        for (shard, keys) in &groups {
+            for batch in keys.chunks(OBJECTS_PER_CALL_MAX) {
+                calls.push(Box::pin(self.records(*shard, batch)));
+            }
+        }
+        let mut batches = stream::iter(calls).buffer_unordered(CALLS_AT_ONCE);
+        while let Some(batch) = batches.try_next().await? {
+            facts.records.extend(batch);
+        }
+        Ok(())
+    }
+
+    async fn records(
+        &self,
+        shard: ShardId,
+        keys: &[&ObjectKey],
+    ) -> Result<Vec<(ObjectKey, Option<Record>)>, ObjectError> {
+        let lookups = self.objects.shards().look_up(shard, keys, Query::Stat, self.objects.limit()?.step()).await?;
+        Ok(keys.iter().zip(lookups).map(|(key, lookup)| ((*key).clone(), lookup.record)).collect())
+    }
+}
