@@ -7,7 +7,8 @@ from typing import Literal
 
 from . import _native
 from ._batches import checked
-from ._calls import Steps, awaitable, blocking, step as call
+from ._calls import Steps, awaitable, blocking
+from ._calls import step as call
 from ._object_options import Seconds, Terms, seconds
 from ._objects import AsyncObjects, Objects
 from .errors import InvalidArgumentError

@@ -60,7 +60,8 @@ def test_latest_skips_what_does_not_load_and_keep_last_spares_saves_in_progress(
     assert run.keep_last(1, dry_run=True) == run.keep_last(1) == [2]
     with objects.create("run/step-4/b", upload="manual"):
         assert run.keep_last(1, grace=0) == [3]
-    assert [it.step for it in run.steps()] == [1, 4, 10, 11, 12] and objects.stat("run/logs/a")
+    assert [it.step for it in run.steps()] == [1, 4, 10, 11, 12]
+    assert objects.stat("run/logs/a")
     with pytest.raises(qs.InvalidArgumentError):
         run.keep_last(0)
 
@@ -73,12 +74,14 @@ def test_checkpoints_that_only_the_origin_has_are_found_and_pruned_on_request(
     save_as_stock(origin / "step-2", ["__0_0.distcp", "__1_0.distcp"])
     save_as_stock(origin / "step-3", ["__0_0.distcp"])
     latest = run.latest()
-    assert latest and (latest.step, latest.in_cluster, latest.in_origin) == (2, False, True)
+    assert latest
+    assert (latest.step, latest.in_cluster, latest.in_origin) == (2, False, True)
     assert run.latest(cluster_only=True) is None
     with pytest.raises(qs.BatchError, match="only in the origin"):
         run.keep_last(1)
     assert run.keep_last(1, include_origin_only=True) == [1]
-    assert [it.state for it in run.steps()] == ["complete", "broken"] and not list(origin.glob("step-1/*"))
+    assert [it.state for it in run.steps()] == ["complete", "broken"]
+    assert not list(origin.glob("step-1/*"))
 
 
 def test_wait_for_returns_the_first_complete_checkpoint_from_a_step_on(objects: Objects) -> None:
