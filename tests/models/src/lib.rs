@@ -19,6 +19,8 @@ mod lease;
 #[cfg(test)]
 mod marker;
 #[cfg(test)]
+mod multipart;
+#[cfg(test)]
 mod origin;
 #[cfg(test)]
 mod removal;
