@@ -63,6 +63,17 @@ pub enum CallError {
         /// Its ID, which is never reused.
         id: NamespaceId,
     },
+    /// The client's credentials are limited to other namespaces. This one may or may not exist.
+    #[error(
+        "the credentials are limited to the namespaces {}: for {name:?}, get others from quarry keys client --namespace {name} and connect again",
+        allowed.join(", ")
+    )]
+    NamespaceForbidden {
+        /// The requested name.
+        name: String,
+        /// The namespaces that the credentials list.
+        allowed: Vec<String>,
+    },
 }
 
 /// Why connecting failed.

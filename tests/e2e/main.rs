@@ -13,6 +13,7 @@ mod health;
 mod hints;
 mod leases;
 mod library;
+mod limited;
 mod members;
 mod moves;
 mod namespaces;

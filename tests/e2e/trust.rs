@@ -29,21 +29,21 @@ use std::{
 use tempfile::TempDir;
 use tokio::process::Command;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A cluster's root key and a folder for the credentials that it issues.
-struct Authority {
+pub(crate) struct Authority {
     root: Root,
     folder: TempDir,
 }
 
 impl Authority {
-    fn of(cluster: &TestCluster) -> Self {
+    pub(crate) fn of(cluster: &TestCluster) -> Self {
         let root = Root::read(&cluster.dir().join("root.key")).unwrap();
         Self { root, folder: tempfile::tempdir().unwrap() }
     }
 
-    fn client(&self, roles: &[Role], name: &str) -> Identity {
+    pub(crate) fn client(&self, roles: &[Role], name: &str) -> Identity {
         Identity::client(self.root.cluster, roles, name).unwrap()
     }
 
@@ -52,13 +52,13 @@ impl Authority {
     }
 
     /// Writes credentials that are valid for `span` and returns their path.
-    fn file(&self, identity: &Identity, span: Duration) -> PathBuf {
+    pub(crate) fn file(&self, identity: &Identity, span: Duration) -> PathBuf {
         let path = self.folder.path().join(identity.to_string().replace([':', '/'], "-"));
         write(&path, &self.root, identity, &[], lasting(span)).unwrap();
         path
     }
 
-    fn trust(&self, identity: &Identity) -> Trust {
+    pub(crate) fn trust(&self, identity: &Identity) -> Trust {
         Trust::mutual(&self.file(identity, DAY), self.root.cluster, self.root.public()).unwrap()
     }
 }
@@ -67,7 +67,7 @@ fn lasting(span: Duration) -> Validity {
     Validity::lasting(SystemClock.wall_ms(), span)
 }
 
-fn server_addresses(cluster: &TestCluster) -> [String; 2] {
+pub(crate) fn server_addresses(cluster: &TestCluster) -> [String; 2] {
     [cluster.address(cluster.metas()[0]), cluster.address(cluster.data_nodes()[0])]
 }
 
@@ -169,7 +169,7 @@ async fn trust_failures_are_reported_promptly_with_a_reason() {
     assert!(why.contains("speaks TLS"), "{why}");
 }
 
-fn forbidden<T: std::fmt::Debug>(result: CallResult<T>) -> v1::Forbidden {
+pub(crate) fn forbidden<T: std::fmt::Debug>(result: CallResult<T>) -> v1::Forbidden {
     match refusal(result) {
         Refusal::Forbidden(it) => it,
         other => panic!("{other:?}"),
@@ -328,11 +328,15 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
 /// Connects a [`RawWriter`] with new writer credentials for `name`.
 async fn raw_writer(cluster: &TestCluster, authority: &Authority, name: &str) -> (RawWriter, Trust) {
     let identity = authority.client(&[Role::Writer], name);
-    let path = authority.file(&identity, DAY);
+    (raw_writer_as(cluster, authority, &identity).await, authority.trust(&identity))
+}
+
+pub(crate) async fn raw_writer_as(cluster: &TestCluster, authority: &Authority, identity: &Identity) -> RawWriter {
+    let path = authority.file(identity, DAY);
     let file = Cluster::from_file(cluster.cluster_file()).unwrap().with_credentials(&path);
-    let at = authority.folder.path().join(format!("{name}.toml"));
+    let at = path.with_extension("toml");
     std::fs::write(&at, file.to_toml()).unwrap();
-    (RawWriter::connect(&at).await, authority.trust(&identity))
+    RawWriter::connect(&at).await
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
-//! Compiles the services without a `protoc` binary, and generates the traits of `src/fakes.rs`.
+//! Compiles the services without a `protoc` binary, and generates the traits of `src/fakes.rs` and the table of
+//! `src/calls.rs`.
 
+use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 use std::{env, error::Error, fs, path::Path};
 use tonic_prost_build::FileDescriptorSet;
 
@@ -8,6 +10,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors =
         protox::compile(["proto/quarry.proto", "proto/objects.proto", "proto/namespaces.proto"], ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("calls.rs"), calls(&pool))?;
     tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(descriptors)?;
     Ok(())
 }
@@ -28,6 +32,46 @@ fn fakes(descriptors: &FileDescriptorSet) -> String {
             };
         }
         code += "}\n";
+    }
+    code
+}
+
+/// One `Call` per method.
+fn calls(pool: &DescriptorPool) -> String {
+    let mut code = String::from("&[\n");
+    for service in pool.services() {
+        for method in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            let is_streamed = method.is_server_streaming();
+            let request = namespace_fields(&method.input(), &[], &[]);
+            let reply = namespace_fields(&method.output(), &[], &[]);
+            code += &format!("Call {{ path: {path:?}, is_streamed: {is_streamed}, ");
+            code += &format!("request: &[{request}], reply: &[{reply}] }},\n");
+        }
+    }
+    code + "]"
+}
+
+/// One `Field` per field that concerns namespaces. `message` lies in the fields `numbers` of the messages `outer`.
+fn namespace_fields(message: &MessageDescriptor, numbers: &[u32], outer: &[MessageDescriptor]) -> String {
+    let outer = [outer, std::slice::from_ref(message)].concat();
+    let mut code = String::new();
+    for field in message.fields() {
+        let numbers = [numbers, &[field.number()]].concat();
+        let kind = match field.kind() {
+            Kind::Uint32 if field.name() == "namespace" && !field.is_list() => "Id",
+            Kind::Message(it) if it.name() == "Changes" => "Changes",
+            // A path of numbers cannot describe every depth of a recursive message.
+            Kind::Message(it) if it.name() == "Namespace" || outer.contains(&it) => "Other",
+            Kind::Message(it) if it.is_map_entry() && it.map_entry_key_field().kind() == Kind::Uint32 => "Other",
+            _ if field.name().contains("namespace") => "Other",
+            Kind::Message(it) => {
+                code += &namespace_fields(&it, &numbers, &outer);
+                continue;
+            }
+            _ => continue,
+        };
+        code += &format!("Field {{ numbers: &{numbers:?}, kind: FieldKind::{kind} }}, ");
     }
     code
 }

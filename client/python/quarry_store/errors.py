@@ -87,6 +87,10 @@ class RefusedError(QuarryError):
     """The cluster refused the request, for example because the credentials lack the role."""
 
 
+class NamespaceForbiddenError(RefusedError, PermissionError):
+    """The credentials are limited to other namespaces."""
+
+
 class BatchError(QuarryError):
     """Some items of a batch failed, and the others took effect. `key` is that of the first failure."""
 

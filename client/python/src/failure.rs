@@ -17,6 +17,7 @@ pub(crate) enum Kind {
     Integrity,
     InvalidArgument,
     Lost,
+    NamespaceForbidden,
     NamespaceNotFound,
     NoSpace,
     ObjectNotFound,
@@ -104,6 +105,7 @@ impl From<CallError> for Exception {
             CallError::Indeterminate { .. } => Kind::Indeterminate,
             CallError::Untrusted { .. } => Kind::Integrity,
             CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Kind::NamespaceNotFound,
+            CallError::NamespaceForbidden { .. } => Kind::NamespaceForbidden,
             CallError::Closed => Kind::Closed,
             CallError::Refused(refusal) => match **refusal {
                 Refusal::NotLeader(_)

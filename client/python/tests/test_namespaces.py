@@ -1,13 +1,16 @@
 """Changing, clearing and deleting namespaces."""
 
 import asyncio
+import subprocess
 import uuid
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
 import quarry_store as qs
 from quarry_store import Client, LocalCluster, Namespace
+from quarry_store._local import find_command
 from support import MIB
 
 
@@ -47,3 +50,17 @@ def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: Loca
                 await client.objects(name)
 
     asyncio.run(main())
+
+
+def test_limited_credentials_open_only_their_namespaces(
+    cluster: LocalCluster, namespace: Namespace, tmp_path: Path
+) -> None:
+    pem = tmp_path / "limited.pem"
+    options = [f"--root={cluster.file.parent / 'root.key'}", "--role=writer", "--name=limited", f"--out={pem}"]
+    subprocess.run([find_command(), "keys", "client", *options, f"--namespace={namespace.name}"], check=True)
+    with cluster.connect(credentials=pem, timeout=60) as limited:
+        limited.namespace(namespace.name).put("key", b"value")
+        with pytest.raises(qs.NamespaceForbiddenError, match="quarry keys client --namespace other") as refused:
+            limited.objects("other")
+    assert isinstance(refused.value, PermissionError) and not refused.value.retryable
+    assert namespace.get("key") is not None

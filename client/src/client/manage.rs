@@ -265,6 +265,7 @@ impl<'a> Wait<'a> {
 
 /// The namespace that has this name now.
 async fn confirmed(session: &Session, name: &str, deadline: Instant) -> Result<NamespaceInfo, NamespaceError> {
+    session.check_allowed(name)?;
     session.control.describe_confirmed(deadline).await?;
     let found = session.control.view().read().namespace(name).cloned();
     Ok(found.ok_or_else(|| CallError::UnknownNamespace { what: name.to_owned() })?)

@@ -99,12 +99,13 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist. Only the directory's leader
-    /// can tell that.
+    /// can tell that. [`CallError::NamespaceForbidden`] if the credentials are limited to others.
     pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
         let deadline = self.session().deadline()?;
         if let Some(found) = self.cached_namespace(name) {
             return Ok(found);
         }
+        self.session().check_allowed(name)?;
         let control = &self.session().control;
         let refresh = async {
             // Any replica may show that a namespace exists. If it was deleted since, the handle's calls say so.
@@ -170,7 +171,7 @@ impl Client {
         Ok(info)
     }
 
-    /// Lists all namespaces, sorted by name.
+    /// Lists all namespaces that the credentials allow, sorted by name.
     ///
     /// # Errors
     /// [`NamespaceError::Call`] if the directory has no leader, because another node's list may be outdated.

@@ -53,6 +53,13 @@ impl Session {
         Ok(self.options.deadline())
     }
 
+    /// Refuses a namespace outside the credentials' limit. The nodes hide it, so it would seem not to exist.
+    pub(crate) fn check_allowed(&self, name: &str) -> Result<(), CallError> {
+        let Some(identity) = self.control.trust().identity().filter(|it| !it.may_use(name)) else { return Ok(()) };
+        let allowed = identity.namespaces().map(str::to_owned).collect();
+        Err(CallError::NamespaceForbidden { name: name.to_owned(), allowed })
+    }
+
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.is_cancelled()
     }

@@ -5,6 +5,7 @@
 
 pub(crate) mod heartbeat;
 pub(crate) mod meta_client;
+mod names;
 pub(crate) mod re_sign;
 pub(crate) mod registration;
 pub(crate) mod sync;

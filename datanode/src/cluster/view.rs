@@ -3,12 +3,13 @@
 //! Changes are accepted from any meta node, because the root signs certificates and revocations and the generation is
 //! monotonic.
 
+use super::names::Names;
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
 use quarry_proto::v1;
 use quarry_wire::{
     certificate::Certificate,
-    ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NodeId},
+    ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NamespaceId, NodeId},
     keyring::{Keyring, TrustError, Verified},
     signed::{SecretKey, Signed, Statement},
 };
@@ -19,6 +20,7 @@ pub(crate) struct NodeView {
     cluster: ClusterUuid,
     signer: RwLock<Signer>,
     known: RwLock<ClusterView>,
+    names: RwLock<Names>,
     namespace_changed: Notify,
 }
 
@@ -39,6 +41,7 @@ impl NodeView {
             cluster: keyring.cluster(),
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
             known: RwLock::new(ClusterView::new(keyring)),
+            names: RwLock::default(),
             namespace_changed: Notify::new(),
         })
     }
@@ -54,6 +57,11 @@ impl NodeView {
     /// Waits until [`NodeView::seen`] has passed a change of a namespace since the last call. Only one task may wait.
     pub(crate) async fn namespace_changed(&self) {
         self.namespace_changed.notified().await;
+    }
+
+    pub(crate) fn namespace_name(&self, id: NamespaceId) -> Option<String> {
+        let generation = self.generation();
+        self.names.read().get(generation, id)
     }
 
     pub(crate) fn generation(&self) -> Generation {
@@ -75,6 +83,7 @@ impl NodeView {
     pub(crate) fn apply(&self, changes: v1::Changes) {
         let before = self.revoked();
         self.known.write().apply(&changes);
+        self.names.write().apply(&changes);
         if !changes.namespaces.is_empty() || !changes.deleted_namespaces.is_empty() {
             self.namespace_changed.notify_one();
         }

@@ -39,7 +39,7 @@ use quarry_proto::{
         stripes_server::{Stripes, StripesServer},
     },
 };
-use quarry_trust::{Caller, Limits, Trust};
+use quarry_trust::{Caller, Limits, Scope, Trust};
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::RegionIndex,
@@ -87,6 +87,7 @@ pub(crate) async fn serve(
 ) {
     let (health, health_server) = tonic_health::server::health_reporter();
     let store = Arc::clone(&service.store);
+    let scope = Scope::new(Arc::clone(&service.cluster) as _);
     let service = Arc::new(service);
     let journal = JournalServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -107,6 +108,7 @@ pub(crate) async fn serve(
         .layer(counters)
         .layer(policy.guard())
         .layer(policy.admission())
+        .layer(scope)
         .add_service(health_server)
         .add_service(InterceptedService::new(service, Check))
         .add_service(InterceptedService::new(journal, Check))

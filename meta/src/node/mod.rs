@@ -302,6 +302,7 @@ impl MetaNode {
             .layer(counters.clone())
             .layer(policy.guard())
             .layer(policy.admission())
+            .layer(quarry_trust::Scope::new(Arc::clone(&groups) as _))
             .add_service(health_service)
             .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(

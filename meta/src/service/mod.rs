@@ -9,6 +9,7 @@
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
 //! | `gate` | admission and deadlines of calls |
+//! | `names` | the names of namespaces, for limited clients |
 //! | `messages`, `rpc`, `validate` | conversions, refusals and checks that the handlers share |
 
 mod admin;
@@ -16,6 +17,7 @@ pub(crate) mod control;
 pub(crate) mod durability;
 mod gate;
 pub(crate) mod messages;
+mod names;
 mod namespaces;
 mod objects;
 mod registry;

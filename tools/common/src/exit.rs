@@ -22,6 +22,7 @@ Exit codes:
   4  conflict: exists already, a node number that was used before, another version is current
   5  no space
   6  unavailable, or deadline exceeded
+  7  the credentials are limited to other namespaces
 
 With -o json an error is one line of JSON on standard error:
   {\"error\": {\"code\": \"not_found\", \"exit_code\": 3, \"message\": .., \"hint\": .. or null}}";
@@ -52,6 +53,8 @@ pub enum Code {
     NoSpace = 5,
     /// The cluster is unreachable, overloaded or not ready, or the deadline passed. A retry may succeed.
     Unavailable = 6,
+    /// The credentials are limited to other namespaces.
+    NamespaceForbidden = 7,
 }
 
 impl Code {
@@ -65,6 +68,7 @@ impl Code {
             Self::Conflict => "conflict",
             Self::NoSpace => "no_space",
             Self::Unavailable => "unavailable",
+            Self::NamespaceForbidden => "namespace_forbidden",
         }
     }
 }
@@ -267,6 +271,7 @@ fn of_call(error: &CallError) -> Code {
             Code::Unavailable
         }
         CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Code::NotFound,
+        CallError::NamespaceForbidden { .. } => Code::NamespaceForbidden,
         CallError::Refused(refusal) => of_refusal(refusal),
         _ => Code::Error,
     }
@@ -469,7 +474,8 @@ mod tests {
 
     #[test]
     fn every_code_is_in_the_help() {
-        for code in [Code::Error, Code::Usage, Code::NotFound, Code::Conflict, Code::NoSpace, Code::Unavailable] {
+        use Code::{Conflict, NamespaceForbidden, NoSpace, NotFound, Unavailable, Usage};
+        for code in [Code::Error, Usage, NotFound, Conflict, NoSpace, Unavailable, NamespaceForbidden] {
             assert!(CODES_HELP.contains(&format!("\n  {}  ", code as u8)), "{code:?}");
         }
     }

@@ -288,6 +288,18 @@ mod tests {
         assert!(still.is_ok(), "open connections survive: {still:?}");
     }
 
+    #[tokio::test]
+    async fn a_running_client_keeps_its_namespaces() {
+        let fixture = Fixture::new();
+        let limited = |namespace| fixture.writer().limited_to(&[namespace]).unwrap();
+        let trust = fixture.trust("client", &limited("a"));
+        let validity = Validity::lasting(SystemClock.wall_ms(), DAY);
+        write(&fixture.path("client"), &fixture.root, &limited("b"), &[], validity).unwrap();
+        let status = until("the reload fails", async || trust.status().filter(|it| !it.reload_error.is_empty())).await;
+        assert!(status.reload_error.contains("restart the client"), "{status:?}");
+        assert_eq!(*trust.identity().unwrap(), limited("a"));
+    }
+
     /// Kubernetes mounts a Secret as symlinks through `..data`, which it swaps atomically. The files are owned by root
     /// and group-readable.
     #[tokio::test]

@@ -4,6 +4,7 @@
 //! [`convert`] validates incoming messages once, at the service boundary.
 
 pub mod call_id;
+pub mod calls;
 pub mod confirmation;
 pub mod convert;
 pub mod counters;

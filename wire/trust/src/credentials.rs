@@ -185,12 +185,19 @@ impl Credentials {
     }
 
     /// Reads the file again. A client may change its name and roles; a node may not, since its peers expect its
-    /// identity.
+    /// identity. A client may not change its namespaces: its writer ID and its view of the feed depend on them.
     fn reload(&self, in_use: &Identity) -> Result<Loaded, CredentialsError> {
         let loaded = Loaded::read(&self.path, self.cluster, self.root)?;
         if (in_use.is(Role::Meta) || in_use.is(Role::DataNode)) && *loaded.identity != *in_use {
             let why = format!(
                 "they must be those of {in_use}, found {}; make new ones with quarry keys node",
+                loaded.identity
+            );
+            return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });
+        }
+        if !loaded.identity.namespaces().eq(in_use.namespaces()) {
+            let why = format!(
+                "they must have the namespaces of {in_use}, found {}; restart the client to change them",
                 loaded.identity
             );
             return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });

@@ -227,6 +227,13 @@ impl Connector {
                     "{address} rejected the credentials {file}: they are valid by the local clock but not by the server's; correct the wrong clock"
                 )
             }
+            rustls::Error::AlertReceived(AlertDescription::CertificateUnknown)
+                if credentials.current().identity.is_limited() =>
+            {
+                format!(
+                    "{address} rejected the credentials {file}: its build cannot limit clients to namespaces; update all nodes"
+                )
+            }
             rustls::Error::AlertReceived(alert) => {
                 let what = match alert {
                     AlertDescription::CertificateExpired => "they have expired".to_owned(),

@@ -81,7 +81,7 @@ impl Caller {
     }
 }
 
-fn forbidden(method: &str, found: &Identity, expected: Vec<String>) -> Refusal {
+pub(crate) fn forbidden(method: &str, found: &Identity, expected: Vec<String>) -> Refusal {
     Refusal::Forbidden(v1::Forbidden { method: method.to_owned(), found: found.to_string(), expected })
 }
 

@@ -3,14 +3,16 @@
 //! A certificate carries exactly one name of this form among its subject alternative names:
 //!
 //! ```text
-//! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>
+//! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>[/<namespace>[+<namespace>..]]
 //! ```
 //! A node has one role, and its name is its id. A client has one or more roles, and a name of 1 to 64 ASCII letters,
-//! digits, `-`, `_` and `.`.
+//! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces. Builds that cannot enforce that
+//! refuse the fourth part.
 
 use quarry_wire::{
     certificate::Role,
     ids::{ClusterUuid, NodeId, WriterId},
+    limits::NAMESPACE_NAME_BYTES_MAX,
 };
 use sha2::{Digest as _, Sha256};
 use std::{collections::BTreeSet, fmt, str::FromStr};
@@ -18,8 +20,11 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 const SCHEME: &str = "quarry://";
 /// Longest name of a client.
 pub const NAME_BYTES_MAX: usize = 64;
+/// Most namespaces of a limited client. Refusals repeat the identity, and must fit in gRPC's headers.
+pub const NAMESPACES_MAX: usize = 32;
 /// Domain separator for the hash that derives the owner part of a writer id.
 const OWNER_DOMAIN: &[u8] = b"quarry-writer-v1\0";
+const NAME_RULE: &str = "1 to 64 ASCII letters, digits, '-', '_' and '.'";
 const ROLES: [Role; 5] = [Role::Meta, Role::DataNode, Role::Writer, Role::Reader, Role::Admin];
 
 /// The cluster, roles and name of a process.
@@ -28,6 +33,8 @@ pub struct Identity {
     cluster: ClusterUuid,
     roles: BTreeSet<Role>,
     name: String,
+    /// Empty: all.
+    namespaces: BTreeSet<String>,
 }
 
 /// An invalid identity.
@@ -70,6 +77,25 @@ impl Identity {
         Self::validated(cluster, roles.iter().copied().collect(), name.to_owned())
     }
 
+    /// Limits a client to the namespaces with these names, whenever they are created. An empty list means all.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if a name is invalid, there are too many, or this is a node or an administrator.
+    pub fn limited_to(self, namespaces: &[impl AsRef<str>]) -> Result<Self, IdentityError> {
+        let invalid = |field, expected, found| Err(IdentityError { field, expected, found });
+        let namespaces: BTreeSet<String> = namespaces.iter().map(|name| name.as_ref().to_owned()).collect();
+        if !namespaces.is_empty() && self.roles.iter().any(|role| !matches!(role, Role::Writer | Role::Reader)) {
+            return invalid("the roles of a client that is limited to namespaces", "writer or reader", self.roles());
+        }
+        if namespaces.len() > NAMESPACES_MAX {
+            return invalid("the number of a client's namespaces", "at most 32", namespaces.len().to_string());
+        }
+        if let Some(name) = namespaces.iter().find(|name| !is_name(name, NAMESPACE_NAME_BYTES_MAX)) {
+            return invalid("the name of a namespace", NAME_RULE, name.clone());
+        }
+        Ok(Self { namespaces, ..self })
+    }
+
     fn validated(cluster: ClusterUuid, roles: BTreeSet<Role>, name: String) -> Result<Self, IdentityError> {
         let invalid = |field, expected, found| Err(IdentityError { field, expected, found });
         if roles.is_empty() || (roles.len() > 1 && roles.iter().any(|role| is_node(*role))) {
@@ -81,13 +107,10 @@ impl Identity {
             if !name.parse::<u64>().is_ok_and(|id| id != 0 && id.to_string() == name) {
                 return invalid("the name of a node", "its id, a number from 1 on", name);
             }
-        } else {
-            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-            if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed) {
-                return invalid("the name of a client", "1 to 64 ASCII letters, digits, '-', '_' and '.'", name);
-            }
+        } else if !is_name(&name, NAME_BYTES_MAX) {
+            return invalid("the name of a client", NAME_RULE, name);
         }
-        Ok(Self { cluster, roles, name })
+        Ok(Self { cluster, roles, name, namespaces: BTreeSet::new() })
     }
 
     /// The identity's cluster.
@@ -108,17 +131,35 @@ impl Identity {
         self.roles.iter().map(ToString::to_string).collect::<Vec<_>>().join("+")
     }
 
+    /// Whether this is a client that may use only some namespaces.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        !self.namespaces.is_empty()
+    }
+
+    /// The namespaces of a limited client, sorted. None for any other identity.
+    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.namespaces.iter().map(String::as_str)
+    }
+
+    /// Whether the identity's roles apply in the namespace with this name.
+    #[must_use]
+    pub fn may_use(&self, namespace: &str) -> bool {
+        !self.is_limited() || self.namespaces.contains(namespace)
+    }
+
     /// The node id, if this is a node with `role`.
     #[must_use]
     pub fn node_as(&self, role: Role) -> Option<NodeId> {
         if is_node(role) && self.is(role) { self.name.parse().ok().map(NodeId) } else { None }
     }
 
-    /// The suffix of this identity's writer ids. Depends only on cluster and name, so it survives role changes.
+    /// The suffix of this identity's writer ids. It survives role changes. It depends on the namespaces, so that a
+    /// limited client owns no grant or pin of a namesake with other rights.
     #[must_use]
     pub fn owner_hash(&self) -> [u8; 8] {
-        let hash =
-            Sha256::new().chain_update(OWNER_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name).finalize();
+        let named = Sha256::new().chain_update(OWNER_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name);
+        let hash = self.namespaces().fold(named, |hash, name| hash.chain_update("/").chain_update(name)).finalize();
         let mut owner = [0; 8];
         owner.copy_from_slice(&hash[..8]);
         owner
@@ -129,6 +170,11 @@ impl Identity {
     pub fn owns(&self, writer: WriterId) -> bool {
         writer.owner() == self.owner_hash()
     }
+}
+
+fn is_name(name: &str, bytes_max: usize) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    (1..=bytes_max).contains(&name.len()) && name.bytes().all(allowed)
 }
 
 const fn is_node(role: Role) -> bool {
@@ -143,7 +189,11 @@ pub fn role(name: &str) -> Option<Role> {
 
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.roles(), self.name)
+        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.roles(), self.name)?;
+        for (index, namespace) in self.namespaces().enumerate() {
+            write!(f, "{}{namespace}", if index == 0 { '/' } else { '+' })?;
+        }
+        Ok(())
     }
 }
 
@@ -153,14 +203,18 @@ impl FromStr for Identity {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError {
             field: "the name in the certificate",
-            expected: "quarry://CLUSTER/ROLE/NAME",
+            expected: "quarry://CLUSTER/ROLE/NAME[/NAMESPACES]",
             found: text.chars().take(200).collect(),
         };
         let parts: Vec<&str> = text.strip_prefix(SCHEME).ok_or_else(malformed)?.split('/').collect();
-        let [cluster, roles, name] = parts[..] else { return Err(malformed()) };
+        let (cluster, roles, name, namespaces) = match parts[..] {
+            [cluster, roles, name] => (cluster, roles, name, Vec::new()),
+            [cluster, roles, name, namespaces] => (cluster, roles, name, namespaces.split('+').collect()),
+            _ => return Err(malformed()),
+        };
         let cluster = cluster.parse().map_err(|_| malformed())?;
         let roles = roles.split('+').map(role).collect::<Option<BTreeSet<_>>>().ok_or_else(malformed)?;
-        let identity = Self::validated(cluster, roles, name.to_owned())?;
+        let identity = Self::validated(cluster, roles, name.to_owned())?.limited_to(&namespaces)?;
         // Require the canonical form, so that comparisons and logs use exactly the certified name.
         if identity.to_string() == text { Ok(identity) } else { Err(malformed()) }
     }
@@ -184,7 +238,15 @@ mod tests {
         for invalid in [
             "writer",
             "writer/",
-            "writer/a/b",
+            "writer/a/",
+            "writer/a/b/c",
+            "writer/a/c+b",
+            "writer/a/b+b",
+            "writer/a/b+",
+            "writer/a/*",
+            "admin/a/b",
+            "writer+admin/a/b",
+            "datanode/1/b",
             "/a",
             "wrıter/a",
             "admin+writer/a",
@@ -205,6 +267,36 @@ mod tests {
         assert!(of(&format!("writer/{}", "a".repeat(NAME_BYTES_MAX))).is_ok());
         assert!(of(&format!("writer/{}", "a".repeat(NAME_BYTES_MAX + 1))).is_err());
         assert!("https://x/writer/a".parse::<Identity>().is_err());
+    }
+
+    fn writer(namespaces: &[&str]) -> Identity {
+        Identity::client(CLUSTER, &[Role::Writer], "ci").unwrap().limited_to(namespaces).unwrap()
+    }
+
+    #[test]
+    fn a_limited_client_may_use_exactly_its_namespaces() {
+        let limited = writer(&["kv", "ckpt", "kv"]);
+        assert_eq!(limited.to_string(), format!("quarry://{CLUSTER}/writer/ci/ckpt+kv"));
+        assert_eq!(limited.to_string().parse(), Ok(limited.clone()));
+        assert_eq!(["kv", "ckpt", "k", "kv2", "KV"].map(|it| limited.may_use(it)), [true, true, false, false, false]);
+        assert!(writer(&[]).may_use("kv") && !writer(&[]).is_limited());
+        let many: Vec<String> = (0..=NAMESPACES_MAX).map(|number| number.to_string()).collect();
+        assert!(writer(&[]).limited_to(&many).is_err() && writer(&[]).limited_to(&many[1..]).is_ok());
+    }
+
+    #[test]
+    fn released_builds_refuse_limited_identities_and_agree_on_the_others() {
+        // Their parser demands exactly cluster, roles and name.
+        let is_accepted = |it: Identity| it.to_string().strip_prefix(SCHEME).unwrap().split('/').count() == 3;
+        assert!(is_accepted(writer(&[])) && !is_accepted(writer(&["kv"])) && !is_accepted(writer(&["a", "b"])));
+        let released = Sha256::digest([&b"quarry-writer-v1\0"[..], &CLUSTER.0, b"ci"].concat());
+        assert_eq!(writer(&[]).owner_hash(), released[..8]);
+    }
+
+    #[test]
+    fn namesakes_with_other_namespaces_own_other_writer_ids() {
+        let lists: [&[&str]; 5] = [&[], &["a"], &["b"], &["a", "b"], &["ab"]];
+        assert_eq!(BTreeSet::from(lists.map(|it| writer(it).owner_hash())).len(), lists.len());
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Authentication, authorization and resource limits for connections between processes.
 //!
 //! Processes authenticate with mutual TLS 1.3, using certificates signed by the cluster's root key. A certificate
-//! encodes an [`Identity`], [`permissions`] maps calls to roles, and [`Limits`] bounds resource use. Services use
-//! [`Caller`] to check calls that concern a specific node or writer. This crate issues no certificates: that requires
-//! the root key, which no running process holds.
+//! encodes an [`Identity`], [`permissions`] maps calls to roles, [`Scope`] confines clients to their namespaces, and
+//! [`Limits`] bounds resource use. Services use [`Caller`] to check calls that concern a specific node or writer. This
+//! crate issues no certificates: that requires the root key, which no running process holds.
 //!
 //! Maintains *Known callers*: every call is authorized by role, and no caller can impersonate a node or writer.
 #![warn(missing_docs)]
@@ -20,6 +20,7 @@ pub mod identity;
 mod limits;
 mod listener;
 pub mod permissions;
+mod scope;
 pub mod secret;
 mod status;
 mod stream;
@@ -35,6 +36,7 @@ pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
 pub use listener::{ListenerPolicy, listen};
+pub use scope::{NamespaceNames, Scope, Scoped};
 pub use stream::{Connection, Stream};
 
 use credentials::Credentials;

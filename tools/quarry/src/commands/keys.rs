@@ -39,9 +39,10 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
             ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
             node(&root, role, NodeId(id), &addresses, &out, &lasting, format)
         }
-        KeysCommand::Client { root, roles, name, out, lasting } => {
+        KeysCommand::Client { root, roles, name, namespaces, out, lasting } => {
             let root = read(&root)?;
-            let identity = Identity::client(root.cluster, &roles, &name).map_err(Failure::usage)?;
+            let identity = Identity::client(root.cluster, &roles, &name).and_then(|it| it.limited_to(&namespaces));
+            let identity = identity.map_err(Failure::usage)?;
             credentials::write(&out, &root, &identity, &[], validity(&lasting)).map_err(Failure::of)?;
             made(&identity, &[&out], &lasting, format)
         }

@@ -1,0 +1,24 @@
+//! The names by which limited clients are admitted, from the local directory replica.
+
+use super::rpc;
+use crate::groups::Groups;
+use quarry_meta_state::{Directory, directory::namespaces::NAMESPACES_PER_GENERATION};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_trust::NamespaceNames;
+use quarry_wire::ids::NamespaceId;
+
+#[tonic::async_trait]
+impl NamespaceNames for Groups {
+    fn name(&self, id: NamespaceId) -> Option<String> {
+        self.directory.read(|it| Some(it.namespace(id).or_else(|| it.deleted_namespace(id))?.name.clone()))
+    }
+
+    async fn discover(&self, id: NamespaceId) -> Result<String, Refusal> {
+        let ended_generations = self.directory.read(Directory::generation).0.saturating_sub(1);
+        // No namespace will get an ID of an ended generation, such as one that the restored backup lacked.
+        if id.0 <= ended_generations.saturating_mul(NAMESPACES_PER_GENERATION) {
+            return Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() }));
+        }
+        Err(rpc::not_ready(format!("the directory replica does not know {id}"), rpc::RETRY))
+    }
+}

@@ -1,0 +1,84 @@
+//! The table of calls that a limited client may make. Unlisted calls are denied to it, whatever its roles.
+
+/// Why a call cannot reach into another namespace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Access {
+    /// The request has fields `namespace`, which must all be allowed.
+    Named,
+    /// The request names a grant or a pin, and the service checks its writer ID. The caller's writer IDs are bound to
+    /// its namespaces, so a `Named` call has created all that they own.
+    Owned,
+    /// The request names tickets, which are random and come only from `Named` calls.
+    Ticket,
+    /// The call concerns no namespace.
+    Cluster,
+    /// Like `Cluster`, but the reply lists the policies of namespaces.
+    Policies,
+}
+use Access::{Cluster, Named, Owned, Policies, Ticket};
+
+const CALLS: &[(&str, Access)] = &[
+    ("/quarry.v1.Control/Describe", Cluster),
+    ("/quarry.v1.Control/Grant", Named),
+    ("/quarry.v1.Control/Seal", Owned),
+    ("/quarry.v1.Control/Delete", Named),
+    ("/quarry.v1.Control/Resolve", Named),
+    ("/quarry.v1.Control/Pin", Named),
+    ("/quarry.v1.Control/RenewPin", Owned),
+    ("/quarry.v1.Control/ReleasePin", Owned),
+    ("/quarry.v1.Control/Exists", Named),
+    ("/quarry.v1.Control/List", Named),
+    ("/quarry.v1.DataNode/Arm", Owned),
+    ("/quarry.v1.DataNode/Commit", Owned),
+    ("/quarry.v1.DataNode/Close", Owned),
+    ("/quarry.v1.DataNode/RegionRecord", Cluster),
+    ("/quarry.v1.DataNode/ReportDamage", Named),
+    ("/quarry.v1.Durability/GrantWith", Named),
+    ("/quarry.v1.Durability/Locate", Named),
+    ("/quarry.v1.Journal/ReadPage", Named),
+    ("/quarry.v1.Journal/ReleaseTickets", Ticket),
+    ("/quarry.v1.Stripes/OpenStripes", Cluster),
+    ("/quarry.v1.Fabric/DescribeFabric", Cluster),
+    ("/quarry.v1.Objects/DescribeObjects", Policies),
+    ("/quarry.v1.Objects/OpenObject", Named),
+    ("/quarry.v1.Objects/ReserveRoom", Named),
+    ("/quarry.v1.Objects/GrantPages", Named),
+    ("/quarry.v1.Objects/RenewObject", Named),
+    ("/quarry.v1.Objects/AbortObject", Named),
+    ("/quarry.v1.Objects/PublishObject", Named),
+    ("/quarry.v1.Objects/StatObjects", Named),
+    ("/quarry.v1.Objects/ListObjects", Named),
+    ("/quarry.v1.Objects/PersistObjects", Named),
+    ("/quarry.v1.Objects/DeleteObjects", Named),
+    ("/quarry.v1.Origins/StatOrigin", Named),
+    ("/quarry.v1.Origins/ReadOrigin", Named),
+    ("/quarry.v1.Origins/ListOrigin", Named),
+];
+
+/// The class of the call at `path`, or `None` if a limited client may not make it.
+pub(super) fn access(path: &str) -> Option<Access> {
+    CALLS.iter().find(|(call, _)| *call == path).map(|(_, access)| *access)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::permissions::callers;
+    use quarry_proto::calls::{self, Call, FieldKind};
+    use quarry_wire::certificate::Role;
+
+    #[test]
+    fn every_call_of_a_client_is_classified_by_what_its_messages_hold() {
+        for Call { path, is_streamed, request, reply } in calls::CALLS {
+            let is_for_clients = callers(path).unwrap().iter().any(|role| matches!(role, Role::Reader | Role::Writer));
+            assert_eq!(access(path).is_some(), is_for_clients, "{path} must be listed if clients may call it");
+            let Some(access) = access(path) else { continue };
+            assert!(request.iter().all(|it| it.kind == FieldKind::Id), "{path} names a namespace in an unchecked way");
+            assert_eq!(access == Named, !request.is_empty(), "{path}");
+            assert!(!is_streamed || reply.is_empty(), "{path}: a stream is not filtered");
+            let unfiltered = reply.iter().filter(|it| it.kind != FieldKind::Changes).count();
+            assert_eq!(unfiltered, if access == Policies { 2 } else { 0 }, "{path} may reveal other namespaces");
+        }
+        assert!(CALLS.iter().all(|(path, _)| Call::at(path).is_some()), "a listed call no longer exists");
+    }
+}
