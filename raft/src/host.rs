@@ -216,6 +216,7 @@ impl Host {
         let had_leader = raft.metrics().borrow_watched().vote.is_committed();
         let handler = GroupHandler {
             raft: raft.clone(),
+            cell: Arc::clone(&cell),
             snapshots,
             leader_contact: leader_contact.clone(),
             group: id,

@@ -21,6 +21,8 @@ pub enum FaultCause {
     Format,
     /// The program panicked.
     Panic,
+    /// The leader's log contradicts entries that this node has committed.
+    Diverged,
 }
 
 /// A failure that stops one or all groups on this node until the process restarts.

@@ -14,12 +14,15 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::config::Timing;
 use crate::group::Node;
+use crate::group::divergence::contradiction;
 use crate::group::election_order::{campaign_delay, election_rank};
+use crate::group::fault::{Fault, FaultCause};
+use crate::group::replica::Cell;
 use crate::ids::GroupId;
 use crate::machine::Machine;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::transport::{Boxed, PeerHandler, decode, encode, pb, poll_once};
-use crate::types::{Metrics, Snapshot, Types, Vote, term_of};
+use crate::types::{LogId, Metrics, Snapshot, Types, Vote, term_of};
 
 /// Tracks when a leader last contacted this node.
 #[derive(Clone)]
@@ -51,6 +54,7 @@ impl LeaderContact {
 /// The [`PeerHandler`] of a running group.
 pub(crate) struct GroupHandler<M: Machine> {
     pub(crate) raft: Node<M>,
+    pub(crate) cell: Arc<Cell<M>>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) group: GroupId,
@@ -95,12 +99,32 @@ fn without_foreign_commit(mut request: AppendEntriesRequest<Types>) -> AppendEnt
     request
 }
 
+/// Fails the group if `entries` of the leader with `vote` contradict its committed log, before openraft sees them.
+fn check_history<M: Machine>(
+    raft: &Node<M>,
+    cell: &Cell<M>,
+    vote: &Vote,
+    entries: impl IntoIterator<Item = LogId>,
+) -> Result<(), pb::Reason> {
+    let metrics = raft.metrics();
+    let (term, committed) = {
+        let metrics = metrics.borrow_watched();
+        (metrics.current_term, metrics.local_committed)
+    };
+    let Some(committed) = committed else { return Ok(()) };
+    let Some(entry) = contradiction((term, committed), vote.leader_id.term, entries) else { return Ok(()) };
+    let describe = |id: LogId| format!("entry {} of term {}", id.index(), term_of(&id));
+    let why = format!("the leader's {} contradicts the committed {}", describe(entry), describe(committed));
+    cell.faults().record(Fault::new(FaultCause::Diverged, why));
+    Err(pb::Reason::Stopped)
+}
+
 impl<M: Machine> PeerHandler for GroupHandler<M> {
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>> {
         fn answer<T: Serialize, E>(answer: Result<T, E>) -> Result<Bytes, pb::Reason> {
             encode(&answer.map_err(|_| pb::Reason::Stopped)?).map_err(|_| pb::Reason::Malformed)
         }
-        let raft = self.raft.clone();
+        let (raft, cell) = (self.raft.clone(), Arc::clone(&self.cell));
         if kind == pb::Kind::Append {
             self.leader_contact.record();
         }
@@ -113,7 +137,11 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
             match kind {
                 pb::Kind::Append => {
                     let request: AppendEntriesRequest<Types> = decode(&body).map_err(malformed)?;
-                    answer(raft.append_entries(without_foreign_commit(request)).await)
+                    let request = without_foreign_commit(request);
+                    let entries = request.entries.iter().map(|entry| entry.log_id);
+                    let known = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
+                    check_history(&raft, &cell, &request.vote, known)?;
+                    answer(raft.append_entries(request).await)
                 }
                 pb::Kind::Vote => {
                     let request: VoteRequest<Types> = decode(&body).map_err(malformed)?;
@@ -156,8 +184,9 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
     }
 
     fn install(&self, vote: Vote, snapshot: SnapshotFile) -> Boxed<Result<Bytes, pb::Reason>> {
-        let raft = self.raft.clone();
+        let (raft, cell) = (self.raft.clone(), Arc::clone(&self.cell));
         Box::pin(async move {
+            check_history(&raft, &cell, &vote, snapshot.meta().last_log_id)?;
             let snapshot = Snapshot { meta: snapshot.meta().clone(), snapshot };
             let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(|_| pb::Reason::Stopped)?;
             encode(&installed).map_err(|_| pb::Reason::Malformed)
@@ -191,7 +220,6 @@ mod tests {
     use super::*;
     use crate::config::{DiskSync, HostConfig};
     use crate::group::Group;
-    use crate::group::fault::FaultCause;
     use crate::host::Host;
     use crate::ids::{LogIndex, RaftNodeId};
     use crate::machine::SnapshotWriter;
@@ -332,6 +360,27 @@ mod tests {
         let applied = watch.wait_for(|status| status.applied == Some(LogIndex(4)) || status.fault.is_some());
         assert_eq!(tokio::time::timeout(TIMEOUT, applied).await.unwrap().unwrap().fault, None);
         assert_eq!(follower.group.with(|counter, _| counter.0), 1, "only entry 1 is a committed command");
+        follower.host.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leader_that_lacks_committed_entries_stops_the_group_and_changes_nothing() {
+        let follower = Follower::start().await;
+        follower.append(0, 5, 5, b"").await.unwrap();
+        let mut watch = follower.group.watch();
+        let applied = watch.wait_for(|status| status.applied == Some(LogIndex(4)));
+        drop(tokio::time::timeout(TIMEOUT, applied).await.unwrap().unwrap());
+        // The two other nodes were rolled back to entry 1, and have elected a leader.
+        let request = AppendEntriesRequest::<Types> {
+            vote: Vote::new_committed(2, 3),
+            prev_log_id: Some(log_id(1, 1)),
+            entries: (2..=5).map(|index| Entry { log_id: log_id(2, index), payload: EntryPayload::Blank }).collect(),
+            leader_commit: Some(log_id(2, 5)),
+        };
+        follower.handler.call(pb::Kind::Append, encode(&request).unwrap()).await.unwrap_err();
+        let why = "entry 2 of term 2 contradicts the committed entry 4 of term 1";
+        assert_eq!(follower.fault(why).await, FaultCause::Diverged);
+        assert_eq!(follower.group.with(|counter, index| (counter.0, index)), (4, LogIndex(4)));
         follower.host.shutdown().await;
     }
 

@@ -1,6 +1,7 @@
 //! The handle to one Raft group on this node: proposals, reads, status and membership changes.
 //! It translates between openraft's API and this crate's, and does not interpret the state.
 
+mod divergence;
 pub(crate) mod election_order;
 pub(crate) mod fault;
 pub(crate) mod handler;

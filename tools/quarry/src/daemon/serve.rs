@@ -107,6 +107,10 @@ fn fault_message(fault: &Fault, data_dir: &Path) -> String {
     let remedy = match fault.cause {
         FaultCause::Disk => "check the disk of that folder, then start it again",
         FaultCause::Format => "run the newest build that any meta node runs here too, then start it again",
+        FaultCause::Diverged => {
+            "meta folders were rolled back: keep this one, stop all meta nodes, and run raft-admin recover on a node \
+              whose folder was not rolled back"
+        }
         // A panic, and causes that this program does not know yet.
         _ => {
             "start it again; if it fails again, report this message with the node's log, and keep the folder: it is the only \
