@@ -100,7 +100,7 @@ impl Failure {
                 "quarry top shows what is free; add data nodes unless a quota is full or a journal has failed"
                     .to_owned(),
             ),
-            Code::Error | Code::Usage | Code::NotFound | Code::Conflict => None,
+            Code::Error | Code::Usage | Code::NotFound | Code::Conflict | Code::NamespaceForbidden => None,
         };
         Self { code, message: message.to_string(), hint }
     }

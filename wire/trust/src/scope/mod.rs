@@ -169,10 +169,14 @@ impl Limited {
 
     fn own_policies(&self, reply: &[u8]) -> Result<Vec<u8>, DecodeError> {
         let mut reply = v1::DescribeObjectsReply::decode(reply)?;
-        reply.policies.retain(|id, _| self.may_use(*id));
-        reply.deleted_namespaces.retain(|id| self.may_use(*id));
+        // The pattern is exhaustive, so that a new field cannot be forgotten.
+        let v1::DescribeObjectsReply { policies, folders, deleted_namespaces, overwriting, knows_overwrite: _ } =
+            &mut reply;
+        policies.retain(|id, _| self.may_use(*id));
+        deleted_namespaces.retain(|id| self.may_use(*id));
+        overwriting.retain(|id| self.may_use(*id));
         // Only data nodes use the folders.
-        reply.folders.clear();
+        folders.clear();
         Ok(reply.encode_to_vec())
     }
 
@@ -276,6 +280,7 @@ mod tests {
             let mut reply = v1::DescribeObjectsReply::default();
             reply.policies.extend(ids.iter().map(|id| (*id, v1::ObjectPolicy::default())));
             reply.deleted_namespaces.extend(ids);
+            reply.overwriting.extend(ids);
             reply.folders.resize(folders, v1::ExpectedFolder::default());
             reply.encode_to_vec()
         };
