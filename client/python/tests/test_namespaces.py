@@ -62,5 +62,6 @@ def test_limited_credentials_open_only_their_namespaces(
         limited.namespace(namespace.name).put("key", b"value")
         with pytest.raises(qs.NamespaceForbiddenError, match="quarry keys client --namespace other") as refused:
             limited.objects("other")
-    assert isinstance(refused.value, PermissionError) and not refused.value.retryable
+    assert isinstance(refused.value, PermissionError)
+    assert not refused.value.retryable
     assert namespace.get("key") is not None
