@@ -79,6 +79,11 @@ impl CpuMeter {
         })
     }
 
+    /// The time of all processes per call, in seconds. `None` as for [`Self::cost`].
+    pub(super) fn total_seconds(&self) -> Option<f64> {
+        self.cost().map(|it| (it.client + it.data_node + it.leader + it.followers) / 1e6)
+    }
+
     fn of_servers(&self) -> [Duration; 3] {
         self.servers.each_ref().map(|pids| pids.iter().map(|pid| of_process(*pid)).sum())
     }

@@ -29,6 +29,9 @@ pub(crate) enum Unit {
     /// A hit rate or a share of the memory; more is better.
     #[serde(rename = "%")]
     Percent,
+    /// CPU time of all processes per GiB of payload; less is better.
+    #[serde(rename = "CPU s/GiB")]
+    CpuSecondsPerGib,
 }
 
 impl Unit {
@@ -41,6 +44,7 @@ impl Unit {
             Self::BytesPerByte => "B/B",
             Self::PercentOfCore => "% of a core",
             Self::Percent => "%",
+            Self::CpuSecondsPerGib => "CPU s/GiB",
         }
     }
 
@@ -49,7 +53,12 @@ impl Unit {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
             Self::Micros => measured.percentile_us(0.5),
-            Self::PerSecond | Self::Bytes | Self::PercentOfCore | Self::BytesPerByte | Self::Percent => measured.rate(),
+            Self::PerSecond
+            | Self::Bytes
+            | Self::PercentOfCore
+            | Self::BytesPerByte
+            | Self::Percent
+            | Self::CpuSecondsPerGib => measured.rate(),
         }
     }
 }

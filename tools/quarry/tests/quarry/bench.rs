@@ -214,5 +214,8 @@ fn bench_object_compares_with_its_references() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["object"]);
     let compared = rows.iter().filter(|row| row["ratio"].is_number()).count();
-    assert_eq!((rows.len(), compared), (20, 16), "{:?}", names(&rows));
+    // A kernel may keep no CPU times.
+    let cpu = rows.iter().filter(|row| row["unit"] == "CPU s/GiB" && row["value"].as_f64() > Some(0.0)).count();
+    assert_eq!(cpu == 4, std::path::Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
+    assert_eq!((rows.len() - cpu, compared), (20, 16), "{:?}", names(&rows));
 }

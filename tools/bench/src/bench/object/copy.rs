@@ -4,7 +4,7 @@
 
 use super::{Bench, key, rate, rate_row};
 use crate::{
-    bench::{Session, bench_cluster::Folder, error::BenchError, measure::Measured},
+    bench::{Session, bench_cluster::Folder, error::BenchError, measure::Measured, report::Aim},
     scratch::unique_name,
 };
 use std::{
@@ -55,7 +55,7 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
     }
     let [into_row, out_row, uploaded_row] = ROWS;
     session.push(rate_row(into_row, &into).against("cp + fsync, 1 copy (Quarry: 2)", rate(&cp)));
-    session.push(rate_row(out_row, &out).against("cp + fsync", rate(&cp)));
+    session.push(rate_row(out_row, &out).against("cp + fsync", rate(&cp)).aiming(Aim::RatioAtLeast(0.6)));
     let row = rate_row(uploaded_row, &uploaded);
     session.push(match session.object.store_command {
         Some(_) => row.against("the store's command", rate(&store)),

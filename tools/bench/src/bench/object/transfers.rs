@@ -1,13 +1,14 @@
-//! Puts and gets of objects, in turn with the raw fabric and the raw disk. The aim refers to the slower of the two.
+//! Puts and gets of objects, in turn with the raw fabric and the raw disk. Each also reports its CPU time.
 
 use super::{Bench, COPIES, key, rate, rate_row, read};
 use crate::bench::{
     Session,
+    cpu::CpuMeter,
     durable::{MIB, disk::Appends},
     error::BenchError,
     measure::{Measured, Workload as _},
     raw::Raw,
-    report::Aim,
+    report::{Aim, Row, Unit},
     values::ValueSource,
 };
 use quarry_client::ObjectKey;
@@ -23,6 +24,12 @@ const STREAMS: [usize; 2] = [1, 8];
 const OPERATION_BYTES: usize = 4 * MIB;
 /// MiB per sync of the raw disk.
 const GROUP: usize = 64;
+/// The aims: the share of the slower of fabric and disk for a put, and that of the fabric for a get.
+const PUT_RATIO: f64 = 0.8;
+const GET_RATIO: f64 = 0.55;
+/// The aims in CPU seconds per GiB.
+const PUT_CPU: f64 = 2.4;
+const GET_CPU: f64 = 1.2;
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let mut raw = Raw::start(128 * MIB)?;
@@ -36,10 +43,12 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
             continue;
         }
         let (mut put, mut get) = (Sides::default(), Sides::default());
+        let cluster = bench.store.cluster.handle();
+        let (mut put_cpu, mut get_cpu) = (CpuMeter::new(cluster).await?, CpuMeter::new(cluster).await?);
         for round in 0..bench.rounds {
             let keys: Vec<_> = (0..streams).map(|stream| key(put_row, round * streams + stream)).collect();
-            put.ours.add(bench.timed(put_all(bench, &keys)).await?);
-            get.ours.add(bench.timed(get_all(bench, &keys)).await?);
+            put.ours.add(metered(&mut put_cpu, bench.timed(put_all(bench, &keys))).await?);
+            get.ours.add(metered(&mut get_cpu, bench.timed(get_all(bench, &keys))).await?);
             bench.delete(&keys).await?;
 
             // The client sends each copy itself.
@@ -51,10 +60,30 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
             get.disk.add(bench.round(disk.read_back()?));
         }
         let twice = |label: String| format!("{label}, {COPIES} copies");
-        put.report(session, put_row, twice(raw.name(Write, write_depth)), twice("append + fdatasync".to_owned()));
-        get.report(session, get_row, raw.name(Read, read_depth), "sequential read".to_owned());
+        let [slower, fabric, disk] =
+            put.rows(put_row, twice(raw.name(Write, write_depth)), twice("append + fdatasync".to_owned()));
+        let put_rows = [slower.aiming(Aim::RatioAtLeast(PUT_RATIO)), fabric, disk];
+        let [slower, fabric, disk] = get.rows(get_row, raw.name(Read, read_depth), "sequential read".to_owned());
+        let get_rows = [slower, fabric.aiming(Aim::RatioAtLeast(GET_RATIO)), disk];
+        let put_rows = put_rows.into_iter().chain(cpu_row(bench, put_row, &put_cpu, PUT_CPU));
+        for row in put_rows.chain(get_rows).chain(cpu_row(bench, get_row, &get_cpu, GET_CPU)) {
+            session.push(row);
+        }
     }
     Ok(())
+}
+
+async fn metered<T>(meter: &mut CpuMeter, work: impl Future<Output = T>) -> T {
+    meter.begin();
+    let output = meter.call(work).await;
+    meter.end();
+    output
+}
+
+/// The mean of the rounds. `None` if the kernel does not count CPU time.
+fn cpu_row(bench: &Bench, case: &str, meter: &CpuMeter, aim: f64) -> Option<Row> {
+    let per_gib = meter.total_seconds()? * f64::from(1 << 30) / bench.data.len() as f64;
+    Some(Row::plain(format!("{case}/cpu"), Unit::CpuSecondsPerGib, per_gib).aiming(Aim::ValueAtMost(aim)))
 }
 
 /// Puts an equal share of the data under each key, all at once.
@@ -85,11 +114,13 @@ struct Sides {
 }
 
 impl Sides {
-    fn report(&self, session: &mut Session, case: &str, fabric_label: String, disk_label: String) {
+    /// The case against the slower reference, against the fabric, and against the disk.
+    fn rows(&self, case: &str, fabric_label: String, disk_label: String) -> [Row; 3] {
         let slower = rate(&self.fabric).min(rate(&self.disk));
-        let row = rate_row(case, &self.ours).against("the slower of fabric and disk", slower);
-        session.push(row.aiming(Aim::RatioAtLeast(0.8)));
-        session.push(rate_row(&format!("{case}/fabric"), &self.ours).against(fabric_label, rate(&self.fabric)));
-        session.push(rate_row(&format!("{case}/disk"), &self.ours).against(disk_label, rate(&self.disk)));
+        [
+            rate_row(case, &self.ours).against("the slower of fabric and disk", slower),
+            rate_row(&format!("{case}/fabric"), &self.ours).against(fabric_label, rate(&self.fabric)),
+            rate_row(&format!("{case}/disk"), &self.ours).against(disk_label, rate(&self.disk)),
+        ]
     }
 }
