@@ -45,6 +45,10 @@ pub trait Origin: fmt::Debug + Send + Sync {
     fn commit<'a>(&'a self, upload: &'a Upload, receipts: &'a [String], not_after: OriginTime)
     -> BoxFuture<'a, Change>;
 
+    /// Like [`Origin::commit`], for a small object whose `bytes` are at hand and match its checksum. It needs no
+    /// [`Origin::begin`], and no abort stops it.
+    fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply>;
+
     /// Discards the staged parts where the origin can. Idempotent.
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()>;
 
@@ -182,6 +186,21 @@ pub enum Change {
     Failed(OriginError),
     /// It may have taken effect, or may still do so.
     Unanswered(OriginError),
+}
+
+/// The reply to [`Origin::put`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PutReply {
+    /// The result.
+    pub change: Change,
+    /// The ETag of the new object, if the request is done and the origin has named one.
+    pub etag: Option<String>,
+}
+
+impl From<Change> for PutReply {
+    fn from(change: Change) -> Self {
+        Self { change, etag: None }
+    }
 }
 
 /// A failed request.

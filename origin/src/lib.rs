@@ -1,7 +1,7 @@
 //! The object stores behind a namespace, behind the trait [`Origin`].
 //!
-//! This crate sends single requests. The shard leader decides what to send and when to retry. Every upload stages parts
-//! and then commits them, even if it has one part, because only a commit can be made to expire.
+//! This crate sends single requests. The shard leader decides what to send and when to retry. An upload stages parts and
+//! then commits them, because only a short request can be made to expire. A small object takes one such request.
 #![warn(missing_docs)]
 
 mod api;

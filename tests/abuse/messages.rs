@@ -531,6 +531,8 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");
     send_mutants(shard, "/quarry.v1.Objects/OpenObject", &open, seed).await;
+    let opens = v1::OpenObjectsRequest { items: vec![open.clone(); 8] };
+    send_with_mutants(shard, "/quarry.v1.Objects/OpenObjects", &opens, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
     let named = vec![v1::NamedObject { key: "k".into(), version }];
     let name = v1::NameObjectsRequest { session: Some(session.clone()), offset: 0, objects: named.clone() };
@@ -547,6 +549,11 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);
     send_mutants_matching(shard, "/quarry.v1.Objects/PublishObject", &publish, seed, has_length).await;
+    let publishes = v1::PublishObjectsRequest { items: vec![publish; 2] };
+    let have_lengths = |bytes: &Bytes| {
+        v1::PublishObjectsRequest::decode(bytes.clone()).map_or(true, |it| it.items.iter().all(|it| it.length > 0))
+    };
+    send_mutants_matching(shard, "/quarry.v1.Objects/PublishObjects", &publishes, seed, have_lengths).await;
     send_with_mutants(shard, "/quarry.v1.Objects/AbortObject", &session, seed).await;
     send_multipart_calls(shard, v1::OpenObjectRequest { request: request(SHARD), ..open }, list, seed).await;
     let grant = v1::GrantRequest {
@@ -629,6 +636,14 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     send_with_mutants(node, "/quarry.v1.Origins/StagePart", &stage, seed).await;
     let commit = v1::CommitUploadRequest { target: target.clone(), receipts: vec!["0".to_owned()], not_after_ms };
     send_with_mutants(node, "/quarry.v1.Origins/CommitUpload", &commit, seed).await;
+    let put = v1::PutOriginRequest {
+        commit: Some(commit),
+        pages: vec![v1::stage_part_request::Source::default()],
+        urgent: false,
+    };
+    send_with_mutants(node, "/quarry.v1.Origins/PutOrigin", &put, seed).await;
+    let find = v1::FindAbsentRequest { namespace, keys: vec![key.clone(), "absent".into()] };
+    send_with_mutants(node, "/quarry.v1.Origins/FindAbsent", &find, seed).await;
     send_with_mutants(node, "/quarry.v1.Origins/AbortUpload", &v1::AbortUploadRequest { target }, seed).await;
     let delete =
         v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms, ..Default::default() };

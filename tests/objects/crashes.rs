@@ -3,7 +3,7 @@
 use crate::{
     proxy::{Held, Step},
     rig::{FIRST, Rig, SECOND, SHORT_LEASES, Setup},
-    site::{PAGE, PATIENCE, SMALL, Site, TWO_PARTS, assert_fails, content, wait_for_error},
+    site::{ONE_PART, PAGE, PATIENCE, SMALL, Site, TWO_PARTS, assert_fails, content, wait_for_error},
     store::Backend,
 };
 use futures::future::join_all;
@@ -12,15 +12,17 @@ use quarry_tests::{Member, eventually, sockets, tools};
 use std::{fs, time::Duration};
 
 /// One object for each point at which an upload can stop.
-const STOPS: [(&str, usize); 8] = [
-    ("before-begin", SMALL),
-    ("after-begin", SMALL),
+const STOPS: [(&str, usize); 10] = [
+    ("before-begin", ONE_PART),
+    ("after-begin", ONE_PART),
     ("before-stage", TWO_PARTS),
-    ("after-stage", SMALL),
-    ("before-commit", SMALL),
-    ("after-commit", SMALL),
-    ("before-look", SMALL),
-    ("before-last-look", SMALL),
+    ("after-stage", ONE_PART),
+    ("before-commit", ONE_PART),
+    ("before-put", SMALL),
+    ("after-put", SMALL),
+    ("after-commit", ONE_PART),
+    ("before-look", ONE_PART),
+    ("before-last-look", ONE_PART),
 ];
 
 /// Puts an object and stops its upload at the point that its key names. Returns the request that it waits for.
@@ -31,7 +33,7 @@ async fn stop_upload(site: &Site, key: &str, length: usize) -> Held {
         "begin" => (Step::Begin, None),
         "stage" => (Step::Stage, None),
         "look" => (Step::Stage, Some(Step::Look)),
-        "commit" => (Step::Commit, None),
+        "commit" | "put" => (Step::Commit, None),
         _ => (Step::Commit, Some(Step::Look)),
     };
     let trap = site.store.trap(first, key);
@@ -53,7 +55,7 @@ async fn kill_at_every_step(rig: &mut Rig, victims: &[Member]) -> Vec<Site> {
     let sites = join_all(Backend::CLOUDS.map(|backend| rig.site(backend))).await;
     let mut held = Vec::new();
     // The leader soon repeats a slow look on another node, so those stops come last.
-    for stops in [&STOPS[..6], &STOPS[6..]] {
+    for stops in [&STOPS[..8], &STOPS[8..]] {
         let stop_all = |site| stops.iter().map(move |(key, length)| stop_upload(site, key, *length));
         held.extend(join_all(sites.iter().flat_map(stop_all)).await);
     }
@@ -94,7 +96,7 @@ async fn the_other_holder_takes_over_from_an_uploader_that_stays_dead() {
     for (backend, step) in [(Backend::Azure, Step::Stage), (Backend::S3, Step::Commit)] {
         let site = rig.site(backend).await;
         let trap = site.store.trap(step, "key");
-        site.put("key", SMALL).await;
+        site.put("key", ONE_PART).await;
         let request = trap.sprung().await;
         let has_sent = |node: &Member| {
             sockets::of(rig.cluster.pid(*node).unwrap()).iter().any(|socket| socket.port == request.peer.port())
@@ -102,7 +104,7 @@ async fn the_other_holder_takes_over_from_an_uploader_that_stays_dead() {
         let uploader = [FIRST, SECOND].into_iter().find(has_sent).unwrap();
         rig.kill(&[uploader]).await;
         drop(request);
-        site.assert_uploads("key", SMALL).await;
+        site.assert_uploads("key", ONE_PART).await;
         rig.revive().await;
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     proxy::{Held, Step},
     rig::{Rig, SHORT_LEASES, Setup},
-    site::{PATIENCE, SMALL, Site, wait_for_error},
+    site::{ONE_PART, PATIENCE, SMALL, Site, wait_for_error},
     store::Backend,
 };
 use futures::future::join_all;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Puts an object, and takes its request of kind `step` from the sender.
 async fn put_and_intercept(site: &Site, step: Step) -> Held {
     let trap = site.store.trap(step, "key");
-    site.put("key", SMALL).await;
+    site.put("key", ONE_PART).await;
     let mut request = trap.sprung().await;
     request.cut();
     request
@@ -31,13 +31,13 @@ async fn start_delete(site: &Site) -> Deletion {
 /// The first commit stays unanswered while a second one uploads the object.
 async fn commit_arrives_after_the_tombstone(site: Site) {
     let (stage, commit) = (site.store.trap(Step::Stage, "key"), site.store.trap(Step::Commit, "key"));
-    site.put("key", SMALL).await;
+    site.put("key", ONE_PART).await;
     let mut stage = stage.sprung().await;
     stage.deliver().await;
     stage.cut();
     let mut commit = commit.sprung().await;
     commit.cut();
-    site.assert_uploads("key", SMALL).await;
+    site.assert_uploads("key", ONE_PART).await;
 
     site.delete("key").await;
     stage.deliver().await;
@@ -45,9 +45,21 @@ async fn commit_arrives_after_the_tombstone(site: Site) {
     site.assert_gone("key").await;
 }
 
-async fn commit_arrives_during_the_tombstone(site: Site) {
+/// A single request stays unanswered while a second one uploads the object. Its signature ends before the tombstone.
+async fn single_request_arrives_after_the_tombstone(site: Site) {
     let trap = site.store.trap(Step::Commit, "key");
     site.put("key", SMALL).await;
+    let mut request = trap.sprung().await;
+    request.cut();
+    site.assert_uploads("key", SMALL).await;
+    site.delete("key").await;
+    assert!(!request.deliver().await.is_success());
+    site.assert_gone("key").await;
+}
+
+async fn commit_arrives_during_the_tombstone(site: Site, length: usize) {
+    let trap = site.store.trap(Step::Commit, "key");
+    site.put("key", length).await;
     let commit = trap.sprung().await;
     start_delete(&site).await;
     assert_eq!((site.objects.stat("key").await.unwrap(), site.keys("", 9).await), (None, Vec::new()));
@@ -60,11 +72,11 @@ async fn part_arrives_in_the_next_life(site: Site) {
     let stage = put_and_intercept(&site, Step::Stage).await;
     site.delete("key").await;
     let trap = site.store.trap(Step::Commit, "key");
-    site.put("key", SMALL + 1).await;
+    site.put("key", ONE_PART + 1).await;
     let commit = trap.sprung().await;
     stage.deliver().await;
     commit.release().await;
-    site.assert_uploads("key", SMALL + 1).await;
+    site.assert_uploads("key", ONE_PART + 1).await;
 }
 
 #[tokio::test]
@@ -73,11 +85,14 @@ async fn late_requests_of_an_upload_neither_bring_a_deleted_object_back_nor_ente
     let check = async |backend| {
         tokio::join!(
             commit_arrives_after_the_tombstone(rig.site(backend).await),
-            commit_arrives_during_the_tombstone(rig.site(backend).await),
+            commit_arrives_during_the_tombstone(rig.site(backend).await, ONE_PART),
+            commit_arrives_during_the_tombstone(rig.site(backend).await, SMALL),
             part_arrives_in_the_next_life(rig.site(backend).await),
         )
     };
-    join_all(Backend::CLOUDS.map(check)).await;
+    // S3's emulator does not enforce the end of a signature.
+    let single = single_request_arrives_after_the_tombstone(rig.site(Backend::Azure).await);
+    tokio::join!(join_all(Backend::CLOUDS.map(check)), single);
     rig.wait_for_pages(2 * 2).await;
 }
 

@@ -2,6 +2,7 @@
 //! stays deleted*, *Pinned until uploaded*, *One version per read*).
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
+mod batches;
 mod crashes;
 mod deletes;
 mod life;

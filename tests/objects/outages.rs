@@ -3,7 +3,7 @@
 use crate::{
     proxy::Step,
     rig::{Rig, Setup},
-    site::{PATIENCE, SMALL, assert_fails, content},
+    site::{ONE_PART, PATIENCE, SMALL, assert_fails, content},
     store::{Backend, Cloud},
 };
 use futures::future::join_all;
@@ -153,7 +153,7 @@ async fn a_hold_that_ends_during_an_upload_waits_for_it() {
         for seconds in [1, 2, 4, 8, 16, 32] {
             let (key, hold) = (&format!("held-{seconds}"), Duration::from_secs(seconds));
             let trap = site.store.trap(Step::Stage, key);
-            site.put_with(key, SMALL, ObjectOptions::new().hold(hold)).await;
+            site.put_with(key, ONE_PART, ObjectOptions::new().hold(hold)).await;
             let stage = tokio::select! {
                 stage = trap.sprung() => stage,
                 _ = site.wait_for(key, UploadState::Expired) => continue,
@@ -164,12 +164,12 @@ async fn a_hold_that_ends_during_an_upload_waits_for_it() {
             let stat = site.stat(key).await;
             // If the held request has timed out, another holder has finished the upload.
             assert!(stat.state == Some(UploadState::Uploading) && stat.cached || stat.etag.is_some(), "{stat:?}");
-            site.assert_reads(key, SMALL).await;
+            site.assert_reads(key, ONE_PART).await;
 
             stage.release().await;
-            site.assert_uploads(key, SMALL).await;
+            site.assert_uploads(key, ONE_PART).await;
             site.wait_until(key, "loses its pages", |stat: &ObjectStat| !stat.cached).await;
-            return site.assert_reads(key, SMALL).await;
+            return site.assert_reads(key, ONE_PART).await;
         }
         panic!("no upload began within its hold");
     };

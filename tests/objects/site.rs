@@ -15,6 +15,8 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 #[expect(clippy::cast_possible_truncation, reason = "a page has 4 MiB")]
 pub(crate) const PAGE: usize = PAGE_PAYLOAD_BYTES as usize;
 pub(crate) const SMALL: usize = 10_000;
+/// The shortest object that is staged and committed. A smaller one takes a single request.
+pub(crate) const ONE_PART: usize = (1 << 20) + 1;
 /// The length of an object of two parts.
 pub(crate) const TWO_PARTS: usize = 4 * PAGE + SMALL;
 

@@ -3,7 +3,7 @@
 use crate::{
     proxy::Step,
     rig::{Rig, Setup},
-    site::{PAGE, SMALL, TWO_PARTS, assert_fails, content},
+    site::{ONE_PART, PAGE, SMALL, TWO_PARTS, assert_fails, content},
     store::{Backend, Cloud},
 };
 use futures::future::join_all;
@@ -105,7 +105,7 @@ async fn a_paused_leader_and_its_successor_upload_one_object_once() {
         let site = rig.site(backend).await;
         for (key, step) in [("staging", Step::Stage), ("committing", Step::Commit)] {
             let trap = site.store.trap(step, key);
-            site.put(key, SMALL).await;
+            site.put(key, ONE_PART).await;
             held.push((step, trap.sprung().await));
         }
         sites.push(site);
@@ -118,14 +118,14 @@ async fn a_paused_leader_and_its_successor_upload_one_object_once() {
     }
     let mut etags = Vec::new();
     for (site, key) in sites.iter().flat_map(|site| [(site, "staging"), (site, "committing")]) {
-        etags.push((site, key, site.assert_uploads(key, SMALL).await.etag));
+        etags.push((site, key, site.assert_uploads(key, ONE_PART).await.etag));
     }
 
     join_all(held.into_iter().map(|(_, commit)| commit.release())).await;
     rig.cluster.resume(paused).await.unwrap();
     rig.cluster.assert_converged().await;
     for (site, key, etag) in etags {
-        assert_eq!(site.assert_uploads(key, SMALL).await.etag, etag);
+        assert_eq!(site.assert_uploads(key, ONE_PART).await.etag, etag);
         assert_eq!(site.mirror().await.stat(key).await.unwrap().unwrap().etag, etag);
     }
 }

@@ -7,12 +7,9 @@ use super::{
     types::{Deletion, PrefixDeletion, Record},
 };
 use crate::error::CallError;
-use futures::{StreamExt as _, stream};
 use quarry_proto::v1;
 use quarry_wire::object::ObjectKey;
 use tokio::time::{Instant, sleep};
-
-const DELETES_AT_ONCE: usize = 32;
 
 pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<PrefixDeletion, ObjectError> {
     if prefix.is_empty() {
@@ -28,11 +25,8 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
             break;
         }
     }
-    let delete = |key: ObjectKey| async move {
-        let result = objects.delete(&key).await;
-        (key, result)
-    };
-    Ok(PrefixDeletion { results: stream::iter(keys).map(delete).buffered(DELETES_AT_ONCE).collect().await, left_out })
+    let results = objects.delete_many(keys.clone()).await;
+    Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out })
 }
 
 pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {

@@ -8,9 +8,11 @@
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
 //! | `overwrite` | the conditions of a put |
 //! | `markers`, `run` | objects that are uploaded after others; the checkpoints of a training run |
+//! | `batch` | sharing requests among concurrent calls |
 //! | `shards` | requests to the shards, which hold the manifests |
 //! | `origin` | requests to the origin, through the data nodes |
 
+mod batch;
 mod delete;
 mod error;
 mod get;
@@ -45,6 +47,7 @@ use crate::{
     read::Access,
     session::{calls, view::NamespaceInfo},
 };
+use batch::Batches;
 use bytes::Bytes;
 use get::page_reader::PageReader;
 use limit::Limit;
@@ -89,6 +92,8 @@ pub struct Objects {
     shared: Arc<Shared>,
     namespace: Arc<ObjectNamespace>,
     options: Arc<ObjectOptions>,
+    /// Set if concurrent calls share requests.
+    batches: Option<Arc<Batches>>,
 }
 
 #[derive(Debug)]
@@ -109,7 +114,7 @@ impl Objects {
             bookmarks: Bookmarks::default(),
             outage: Outage::default(),
         });
-        Self { shared, namespace, options: Arc::default() }
+        Self { shared, namespace, options: Arc::default(), batches: None }
     }
 
     /// The settings that this namespace has in common with one of durable values.
@@ -359,7 +364,7 @@ impl Objects {
     }
 
     fn shards(&self) -> Shards {
-        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id }
+        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id, batches: self.batches.clone() }
     }
 
     fn origin(&self) -> Origin<'_> {
@@ -392,6 +397,8 @@ mod tests {
         send((objects.list("", None, 1), objects.persist(&[], Duration::ZERO)));
         send((objects.list_folder("", None, 1), objects.delete_prefix("a")));
         send((object.read(0..1), object.read_into(0, &mut []), object.stream(0..1)));
+        send((objects.put_many([("a", "b")]), objects.get_many(["a"])));
+        send((objects.stat_many(["a"]), objects.delete_many(["a"])));
         send(writer.write(b"b"));
         let run = Run::new(objects.clone(), "a").unwrap();
         send((objects.named_by("a"), run.latest(), run.steps(), run.wait_for(1, Duration::ZERO)));

@@ -1,6 +1,6 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
-use super::{error::OriginFailure, types::Record};
+use super::{batch::Batches, error::OriginFailure, types::Record};
 use crate::{
     error::{CallError, untrusted},
     session::{
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 pub(crate) struct Shards {
     pub(crate) session: Arc<Session>,
     pub(crate) namespace: NamespaceId,
+    pub(crate) batches: Option<Arc<Batches>>,
 }
 
 /// What a shard keeps under a key.
@@ -76,6 +77,9 @@ impl Shards {
     }
 
     pub(crate) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
+        if let Some(lookup) = Box::pin(self.stat_in_batch(key, deadline)).await {
+            return Ok(lookup);
+        }
         let call = |shard| async move { self.look_up(shard, &[key], Query::Stat, deadline).await };
         Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
     }
@@ -147,22 +151,38 @@ impl Shards {
         found: Option<&v1::OriginObject>,
         deadline: Instant,
     ) -> Result<Option<Version>, CallError> {
-        let call = |shard: ShardId| async move {
-            let keys = self.keys(shard, &[key]);
-            let make = |request| v1::DeleteObjectsRequest {
-                keys: Some(keys.clone()),
-                request: Some(request),
-                found: found.cloned(),
-            };
-            let send = |link, request| async move { control::objects(link).delete_objects(request).await };
-            let control = self.control();
-            let reply =
-                control.command_over(shard.0, "DeleteObjects", Duplicate::Harmful, make, deadline, send).await?;
-            control.record_reply(shard.0, reply.applied_ms, None);
-            reply.items.into_iter().next().ok_or_else(|| untrusted("the reply has no result for this key"))
+        if found.is_none()
+            && let Some(result) = Box::pin(self.delete_in_batch(key, deadline)).await
+        {
+            return result;
+        }
+        let call = |shard| async move { self.delete_keys(shard, &[key], found, deadline).await };
+        Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
+    }
+
+    /// Deletes `keys`, which fit one call to `shard`.
+    pub(crate) async fn delete_keys(
+        &self,
+        shard: ShardId,
+        keys: &[&ObjectKey],
+        found: Option<&v1::OriginObject>,
+        deadline: Instant,
+    ) -> Result<Vec<Option<Version>>, CallError> {
+        let message = self.keys(shard, keys);
+        let make = |request| v1::DeleteObjectsRequest {
+            keys: Some(message.clone()),
+            request: Some(request),
+            found: found.cloned(),
         };
-        let version = self.routed(key, call).await?.version;
-        version.map(Version::try_from).transpose().map_err(|error| untrusted(&error.to_string()))
+        let send = |link, request| async move { control::objects(link).delete_objects(request).await };
+        let control = self.control();
+        let reply = control.command_over(shard.0, "DeleteObjects", Duplicate::Harmful, make, deadline, send).await?;
+        control.record_reply(shard.0, reply.applied_ms, None);
+        if reply.items.len() != keys.len() {
+            return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
+        }
+        let versions = reply.items.into_iter().map(|item| item.version.map(Version::try_from).transpose());
+        versions.collect::<Result<_, _>>().map_err(|error| untrusted(&error.to_string()))
     }
 
     pub(crate) fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {

@@ -10,9 +10,10 @@ use super::{
     pool_key::SlabPoolKey,
 };
 use crate::{error::PutError, namespace::put_options::Terms, types::PutMode};
+use bytes::Bytes;
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key};
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 
 /// Room for the header of a page.
@@ -68,19 +69,51 @@ impl Writer {
         deadline: Instant,
     ) -> Result<(), PutError> {
         self.endpoints.ready(deadline).await?;
-        let shards = self.session.control.shards();
-        let pool = self.pools.get(SlabPoolKey {
-            namespace,
-            shard: key.shard(namespace, shards),
-            slot_size: slot_bytes(payload.len()),
-            terms: Terms { copies, hold_ms: 0, bulk: true, pages: true },
-            shards,
-        });
+        let pool = self.pools.get(self.page_pool(namespace, copies, &key, payload.len()));
         let page =
             PendingPut::new(self.versions.next(), 0, key, Payload::Placed, payload.len() as u64, PutMode::Create);
         let group = PutGroup::new(pool, vec![PendingPut { crc: Some(crc), ..page }], Some(memory.into()));
         let (_, result) = self.run_groups(vec![group], deadline).await.pop().expect("one value has one outcome");
         result.map(drop)
+    }
+
+    /// Creates small pages with one write per slab and copy. Returns for each whether it was created.
+    pub(crate) async fn put_pages(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        copies: u8,
+        pages: Vec<(Key, Bytes)>,
+        deadline: Instant,
+    ) -> Vec<bool> {
+        let mut created = vec![false; pages.len()];
+        if self.endpoints.ready(deadline).await.is_err() {
+            return created;
+        }
+        let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
+        for (index, (key, bytes)) in pages.into_iter().enumerate() {
+            let (pool, length) = (self.page_pool(namespace, copies, &key, bytes.len()), bytes.len() as u64);
+            let page =
+                PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), length, PutMode::Create);
+            by_pool.entry(pool).or_default().push(page);
+        }
+        let groups =
+            by_pool.into_iter().map(|(pool, pages)| PutGroup::new(self.pools.get(pool), pages, None)).collect();
+        for (index, result) in self.run_groups(groups, deadline).await {
+            created[index] = result.is_ok();
+        }
+        created
+    }
+
+    fn page_pool(&self, namespace: NamespaceId, copies: u8, key: &Key, payload_bytes: usize) -> SlabPoolKey {
+        let shards = self.session.control.shards();
+        let terms = Terms { copies, hold_ms: 0, bulk: true, pages: true };
+        SlabPoolKey {
+            namespace,
+            shard: key.shard(namespace, shards),
+            slot_size: slot_bytes(payload_bytes),
+            terms,
+            shards,
+        }
     }
 }
 

@@ -17,10 +17,10 @@ pub(crate) fn describe() {
     describe_counter!(
         REQUESTS,
         Unit::Count,
-        "Requests to origins, by operation (look, read, list, check, begin, stage, commit, abort, delete) and result \
-         (ok, changed, unavailable, denied, failed)."
+        "Requests to origins, by operation (look, read, list, check, begin, stage, commit, put, abort, delete) and \
+         result (ok, changed, unavailable, denied, failed)."
     );
-    describe_counter!(UPLOADED, Unit::Bytes, "Bytes of the parts that this node staged in origins.");
+    describe_counter!(UPLOADED, Unit::Bytes, "Bytes of the parts and small objects that this node uploaded.");
     describe_counter!(READ, Unit::Bytes, "Bytes that this node read from origins.");
     describe_counter!(FETCHED, Unit::Bytes, "Bytes that this node fetched from other nodes to upload them.");
     describe_counter!(DEFERRED, Unit::Count, "Parts that this node deferred because of an upload limit.");
@@ -55,6 +55,7 @@ pub(crate) enum Operation {
     Begin,
     Stage,
     Commit,
+    Put,
     Abort,
     Delete,
 }
@@ -77,6 +78,7 @@ pub(crate) fn requested(operation: Operation, error: Option<&OriginError>) {
         Operation::Begin => "begin",
         Operation::Stage => "stage",
         Operation::Commit => "commit",
+        Operation::Put => "put",
         Operation::Abort => "abort",
         Operation::Delete => "delete",
     };

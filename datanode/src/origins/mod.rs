@@ -14,6 +14,7 @@
 //! cache. No task waits for one of these budgets while it holds another, and repairs have their own. A part for a
 //! folder origin also has a buffer of up to 1 MiB.
 
+mod absent;
 mod config;
 mod failure;
 mod folders;

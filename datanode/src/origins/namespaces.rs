@@ -109,6 +109,10 @@ impl LazyOrigin {
         Self { url, settings, opened: OnceCell::new() }
     }
 
+    pub(crate) fn kind(&self) -> OriginKind {
+        self.url.kind()
+    }
+
     pub(crate) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
         let opened = self.opened.get_or_try_init(|| {
             let url = self.url.clone();

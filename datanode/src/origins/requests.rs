@@ -32,7 +32,7 @@ pub(crate) async fn head(
     Ok(messages::head_reply(send(Operation::Head, deadline, origin.head(&key)).await?))
 }
 
-async fn check_writable(
+pub(super) async fn check_writable(
     shared: &Arc<Namespace>,
     origin: &Arc<dyn Origin>,
     deadline: Instant,
@@ -177,7 +177,7 @@ async fn origin_of(
 }
 
 /// The leader takes a refused call for an unanswered request, and would wait until it cannot take effect.
-fn not_sent(failure: OriginCallError) -> Change {
+pub(super) fn not_sent(failure: OriginCallError) -> Change {
     Change::Failed(match failure {
         OriginCallError::Origin(error) => error,
         OriginCallError::Refused(refusal) => unavailable(refusal.to_string()),

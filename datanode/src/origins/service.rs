@@ -1,6 +1,7 @@
 //! Routes the calls of the `Origins` service, and puts an origin's errors into their replies.
 
 use super::{
+    absent,
     config::{OriginConfig, TransferMemory},
     failure::respond,
     folders::Inspector,
@@ -99,6 +100,19 @@ impl Origins for OriginService {
         let deadline = call_deadline(request.metadata());
         let result = requests::head(&self.namespaces, request.into_inner(), deadline).await;
         respond(result, |failure| v1::LookReply { failure, ..Default::default() })
+    }
+
+    async fn find_absent(&self, request: Request<v1::FindAbsentRequest>) -> Reply<v1::FindAbsentReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = absent::find(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::FindAbsentReply { failure, absent: Vec::new() })
+    }
+
+    async fn put_origin(&self, request: Request<v1::PutOriginRequest>) -> Reply<v1::PutOriginReply> {
+        let deadline = call_deadline(request.metadata());
+        let reply = self.stager.put_whole(&self.namespaces, request.into_inner(), deadline).await?;
+        let (change, etag) = (Some(change_reply(reply.change)), reply.etag.unwrap_or_default());
+        Ok(Response::new(v1::PutOriginReply { change, etag }))
     }
 
     async fn begin_upload(&self, request: Request<v1::BeginUploadRequest>) -> Reply<v1::BeginUploadReply> {

@@ -4,6 +4,8 @@
 //! after its request lease is replicated. A delete of the object does not interrupt it, so that an answered request
 //! always returns its lease.
 
+mod single;
+
 use super::{
     error::{Cause, OriginError, RETRY},
     io::{AttemptIo, ChangeResult},
@@ -49,6 +51,10 @@ impl From<OriginError> for Stop {
 /// The step before the next HEAD.
 enum Phase {
     Started,
+    /// The single request of a small object was refused or not sent. Another holder or an older node may stage it.
+    NeedsParts,
+    /// The reply to the single request has ended the attempt, so no HEAD follows.
+    Uploaded,
     Staged {
         target: v1::UploadTarget,
         receipts: Vec<String>,
@@ -94,13 +100,18 @@ impl<I: AttemptIo> Attempt<'_, I> {
     }
 
     async fn reconcile(&self) -> Result<(), Stop> {
-        let mut phase = Phase::Started;
+        let mut phase = self.start_single().await?;
         let mut may_restart = true;
-        loop {
+        while !matches!(phase, Phase::Uploaded) {
             let head = self.head().await?;
             phase = match (head.record.judge(&head.seen, &self.rules), phase) {
                 (NextStep::Propose(command), _) => return self.conclude(command).await,
-                (NextStep::Upload, Phase::Started) => self.stage(&head, true).await?,
+                (NextStep::Upload, Phase::Started) => match self.single_layout(&head.record) {
+                    Some(layout) => self.put_after(&head, layout).await?,
+                    None => self.stage(&head, true).await?,
+                },
+                (NextStep::Upload, Phase::NeedsParts) => self.stage(&head, false).await?,
+                (_, Phase::Uploaded) => unreachable!("the loop has ended"),
                 (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, target, receipts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
@@ -110,6 +121,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
                 (NextStep::Delete(request), _) => self.delete(head, request).await?,
             };
         }
+        Ok(())
     }
 
     async fn head(&self) -> Result<Head, Stop> {

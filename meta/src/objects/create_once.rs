@@ -62,6 +62,11 @@ impl CreateOnce {
         self.is_waived || url.kind() != OriginKind::S3 || self.verdict(url) == Some(true)
     }
 
+    /// Whether the store is known to refuse a request that would replace an object.
+    pub(super) fn is_proven(&self, url: &OriginUrl) -> bool {
+        url.kind() != OriginKind::S3 || self.verdict(url) == Some(true)
+    }
+
     fn verdict(&self, url: &OriginUrl) -> Option<bool> {
         self.checks.borrow().get(&url.to_string())?.passed
     }

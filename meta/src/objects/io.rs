@@ -4,7 +4,7 @@
 
 use super::{
     error::OriginError,
-    origins::{CALL_TIMEOUT, Origins},
+    origins::{CALL_TIMEOUT, Origins, is_unimplemented},
     staging::{Receipts, Staging},
 };
 use crate::{
@@ -12,14 +12,17 @@ use crate::{
     groups::hosted::PROPOSAL_TIMEOUT,
     shard::{HostedShard, objects::Progress},
 };
-use quarry_meta_state::shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult};
+use quarry_meta_state::{
+    Shard,
+    shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult},
+};
 use quarry_proto::{
     refusal::Refusal,
-    v1::{self, change_reply},
+    v1::{self, change_reply, stage_part_request::Source},
 };
 use quarry_wire::{ids::NodeId, object::Layout, units::LogTime};
 use std::{sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 /// Timeout of a commit or a delete. It is long because an origin can be slow to assemble many parts, and a commit that
 /// times out keeps its request lease, which delays a later delete.
@@ -27,6 +30,9 @@ const CHANGE_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
 
 /// The shard and the origin of one object. A `node` is the data node that sends the request.
 pub trait AttemptIo {
+    /// Counts an upload against the limit of its node until it is dropped.
+    type Turn;
+
     /// The object's record in the leader's replica.
     fn record(&self) -> Option<Arc<ObjectRecord>>;
     /// The leader's log clock; `None` if this node does not lead.
@@ -56,6 +62,14 @@ pub trait AttemptIo {
     fn clear_progress(&self);
     /// Sends a commit, once.
     fn commit(&self, node: NodeId, message: v1::CommitUploadRequest) -> impl Future<Output = ChangeResult>;
+    /// Whether a small object may be uploaded by one request. Before state version 9, a leader may trust an abort.
+    fn allows_single(&self) -> bool;
+    /// A node that may send that request without a HEAD, and the origin's time at its last one.
+    fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)>;
+    /// Checks that the request can be sent, and waits until `node` has room for it.
+    fn wait_for_turn(&self, node: NodeId, layout: Layout) -> impl Future<Output = Result<Self::Turn, OriginError>>;
+    /// Sends a small object with the terms of `commit`, once.
+    fn put(&self, node: NodeId, layout: Layout, commit: v1::CommitUploadRequest) -> impl Future<Output = ChangeResult>;
     /// Sends a delete, once.
     fn delete(&self, node: NodeId, message: v1::DeleteOriginRequest) -> impl Future<Output = ChangeResult>;
 }
@@ -66,12 +80,22 @@ pub struct ChangeResult {
     /// Whether the request has taken effect or never will.
     pub(super) is_answered: bool,
     pub(super) failure: Option<OriginError>,
+    /// The ETag of the object that a single request has created.
+    pub(super) etag: Option<String>,
+}
+
+impl From<v1::PutOriginReply> for ChangeResult {
+    fn from(v1::PutOriginReply { change, etag }: v1::PutOriginReply) -> Self {
+        let change = change.unwrap_or_default();
+        let is_created = change.outcome() == change_reply::Outcome::Done && !etag.is_empty();
+        Self { etag: is_created.then_some(etag), ..change.into() }
+    }
 }
 
 impl From<v1::ChangeReply> for ChangeResult {
     fn from(reply: v1::ChangeReply) -> Self {
         let is_answered = reply.outcome() != change_reply::Outcome::Unanswered;
-        Self { is_answered, failure: reply.failure.map(Into::into) }
+        Self { is_answered, failure: reply.failure.map(Into::into), etag: None }
     }
 }
 
@@ -82,9 +106,9 @@ impl ChangeResult {
             CallError::Refused(refusal) => {
                 matches!(refusal, Refusal::NotReady(_) | Refusal::TooManyRequests(_) | Refusal::Forbidden(_))
             }
-            CallError::Failed(_) | CallError::TimedOut => false,
+            CallError::Failed(_) | CallError::TimedOut => is_unimplemented(error),
         };
-        Self { is_answered, failure: Some(OriginError::unreachable(node, error)) }
+        Self { is_answered, failure: Some(OriginError::unreachable(node, error)), etag: None }
     }
 }
 
@@ -107,9 +131,16 @@ impl<'a> LeaderIo<'a> {
         let Self { shard, origins, id, upload_parts, .. } = *self;
         Staging { shard, origins, id, layout, upload_parts }
     }
+
+    /// The available copies of a small object's page. An empty object has no page.
+    fn sources(&self, layout: Layout) -> Result<Vec<Source>, OriginError> {
+        self.staging(layout).sources(0, &self.origins.silent_nodes())
+    }
 }
 
 impl AttemptIo for LeaderIo<'_> {
+    type Turn = OwnedSemaphorePermit;
+
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         self.shard.hosted.read(|state| state.object_version(self.id).cloned())
     }
@@ -123,7 +154,9 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     async fn head(&self) -> Result<(NodeId, v1::LookReply), OriginError> {
-        self.origins.head(self.id, false, Instant::now() + CALL_TIMEOUT).await
+        let (node, reply) = self.origins.head(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
+        self.origins.contacts.record(Instant::now(), self.id.namespace, node, reply.origin_ms);
+        Ok((node, reply))
     }
 
     async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
@@ -157,6 +190,49 @@ impl AttemptIo for LeaderIo<'_> {
                 client.commit_upload(request).await
             });
         call.await.map_or_else(|error| ChangeResult::of_failed_call(node, &error), Into::into)
+    }
+
+    fn allows_single(&self) -> bool {
+        self.shard.hosted.read(Shard::is_cold_enabled)
+    }
+
+    fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)> {
+        let namespace = self.id.namespace;
+        let origin_ms = |node| self.origins.contacts.origin_ms(Instant::now(), namespace, node);
+        let sources = self.sources(layout).ok().filter(|_| self.origins.has_conditions(namespace))?;
+        let mut nodes = sources.first().map_or_else(
+            || self.origins.live_nodes(),
+            |page| page.holders.iter().map(|holder| NodeId(holder.node)).collect(),
+        );
+        nodes.retain(|node| origin_ms(*node).is_some());
+        let (node, _) = self.origins.least_busy(namespace, nodes.into_iter(), self.upload_parts)?;
+        Some((node, origin_ms(node)?))
+    }
+
+    async fn wait_for_turn(&self, node: NodeId, layout: Layout) -> Result<Self::Turn, OriginError> {
+        self.sources(layout)?;
+        self.origins.require_create_once(self.id.namespace, Instant::now() + CALL_TIMEOUT).await?;
+        let slots = self.origins.least_busy(self.id.namespace, [node].into_iter(), self.upload_parts);
+        let (_, slots) = slots.expect("one node is the least busy");
+        Ok(slots.acquire_owned().await.expect("the semaphore is never closed"))
+    }
+
+    async fn put(&self, node: NodeId, layout: Layout, commit: v1::CommitUploadRequest) -> ChangeResult {
+        let pages = match self.sources(layout) {
+            Ok(pages) => pages,
+            Err(failure) => return ChangeResult { is_answered: true, failure: Some(failure), etag: None },
+        };
+        let urgent = self.shard.objects.is_awaited() || self.origins.is_backlogged(node);
+        let message = v1::PutOriginRequest { commit: Some(commit), pages, urgent };
+        let call =
+            self.origins.call(node, message, Instant::now() + CHANGE_TIMEOUT, |mut client, request| async move {
+                client.put_origin(request).await
+            });
+        let result = call.await.map_or_else(|error| ChangeResult::of_failed_call(node, &error), Into::into);
+        if result.failure.is_some() {
+            self.origins.contacts.forget(self.id.namespace);
+        }
+        result
     }
 
     async fn delete(&self, node: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {

@@ -11,6 +11,7 @@
 //! | `io` | the effects of those steps |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
+//! | `contacts` | which nodes may upload a small object without a HEAD |
 //! | `folders`, `identity` | verifying that folder origins are mounted |
 //! | `create_once` | finding stores without conditional writes |
 //! | `error` | causes and delays |
@@ -19,6 +20,7 @@
 
 mod alarms;
 mod attempt;
+mod contacts;
 mod create_once;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod error;

@@ -1,6 +1,7 @@
 //! Calls to the data nodes' `Origins` service. A meta node has no credentials and never contacts an origin itself.
 
 use super::{
+    contacts::Contacts,
     create_once::CreateOnce,
     error::{Cause, OriginError},
     folders::Folders,
@@ -23,7 +24,7 @@ use quarry_proto::{
 };
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
-    object::{OriginKind, OriginUrl, UploadState},
+    object::{ObjectKey, OriginKind, OriginUrl, UploadState},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,6 +55,7 @@ pub(crate) struct Origins {
     pub(super) groups: Arc<Groups>,
     pub(super) folders: Folders,
     pub(super) create_once: CreateOnce,
+    pub(super) contacts: Contacts,
     liveness: Arc<NodeLiveness>,
     /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
     holders: Holders,
@@ -77,6 +79,7 @@ impl Origins {
             groups,
             folders,
             create_once,
+            contacts: Contacts::default(),
             liveness,
             holders,
             unuploaded_percent,
@@ -110,7 +113,11 @@ impl Origins {
     }
 
     /// Waits until the namespace's store has passed the check of conditional writes, if it needs one.
-    async fn require_create_once(&self, namespace: NamespaceId, deadline: Instant) -> Result<(), OriginError> {
+    pub(super) async fn require_create_once(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), OriginError> {
         let url = self.groups.directory.read(|directory| {
             directory.object_policy(namespace).filter(|_| directory.requires_create_once(namespace))?.origin.clone()
         });
@@ -142,7 +149,34 @@ impl Origins {
             }
             Ok(reply)
         };
-        self.on_any_node(id.namespace, deadline, head).await
+        self.on_any_node(id.namespace, deadline, head).await.inspect_err(|_| self.contacts.forget(id.namespace))
+    }
+
+    /// For each of `keys`, whether the origin is known to lack it. Makes the checks of a HEAD for a put.
+    pub(crate) async fn find_absent(
+        &self,
+        namespace: NamespaceId,
+        keys: &[ObjectKey],
+        deadline: Instant,
+    ) -> Result<Vec<bool>, OriginError> {
+        self.identify(namespace, deadline).await?;
+        self.require_create_once(namespace, deadline).await?;
+        let keys = keys.iter().map(|key| key.to_string().into()).collect();
+        let message = &v1::FindAbsentRequest { namespace: namespace.0, keys };
+        let find = |node| async move {
+            let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
+                client.find_absent(request).await
+            });
+            let reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
+            OriginError::check(reply.failure).map(|()| reply.absent)
+        };
+        Ok(self.on_any_node(namespace, deadline, find).await?.1)
+    }
+
+    /// Whether an upload needs no HEAD to spare another program's object.
+    pub(super) fn has_conditions(&self, namespace: NamespaceId) -> bool {
+        let url = self.groups.directory.read(|directory| directory.object_policy(namespace)?.origin.clone());
+        url.is_some_and(|url| self.create_once.is_proven(&url))
     }
 
     /// Whether the object was uploaded to a folder that `node`, as one of an older release, may not have mounted.

@@ -200,7 +200,7 @@ impl Staging<'_> {
     }
 
     /// The available copies of each page of a part.
-    fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, OriginError> {
+    pub(super) fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, OriginError> {
         let bytes = self.layout.bytes_of(self.layout.part(part));
         let (map, located): (PageMap, Vec<_>) = self.shard.hosted.read(|state| {
             let map = state.multipart_pages(self.id).unwrap_or_else(|| self.layout.into());

@@ -2,15 +2,16 @@
 //! to replace an earlier version.
 //!
 //! A block's ID is the version and the part's number, so every uploader stages the same bytes under the same ID. The ID
-//! is also the receipt. Azure refuses an empty block, so an empty object is an empty list.
+//! is also the receipt. Azure refuses an empty block, so an empty object is an empty list. A small object
+//! is one Put Blob under the same condition.
 
 mod account;
 mod client;
 mod list;
 
 use crate::{
-    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
-    Settings, Upload,
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
+    Revision, Settings, Upload,
     cloud::{self, Delivery, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
     common::{CheckedPart, crc_text, random, version_text},
 };
@@ -46,6 +47,15 @@ impl Azure {
         Request::new(method, escape_path(&self.prefix, key))
     }
 
+    /// A request that sets the metadata and the condition of a new object.
+    fn object_request(&self, upload: &Upload) -> Request {
+        let request = self.request(Method::PUT, upload.key.as_str());
+        let request = request.content_type("x-ms-blob-content-type", &upload.content_type);
+        let request = request.headers(cloud::metadata::azure_headers(&upload.metadata));
+        let request = request.replacing(upload.replaces.as_deref());
+        request.header(VERSION, version_text(upload.version)).header(CHECKSUM, crc_text(upload.checksum.0))
+    }
+
     async fn look_up(&self, key: &ObjectKey) -> Result<Lookup, OriginError> {
         check_name(key)?;
         let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
@@ -75,6 +85,15 @@ impl Azure {
         let request = request.query("comp", "blocklist");
         let head = self.client.sign_until(request, (&format!("{}{key}", self.prefix), "w"), not_after).await?;
         self.client.transport.send(head, body.into(), delivery).await
+    }
+
+    async fn put_blob(&self, upload: &Upload, bytes: Bytes, not_after: OriginTime) -> Result<Response, NoReply> {
+        let crc = base64_encode(&crc_fast::checksum(CrcAlgorithm::Crc64Nvme, &bytes).to_le_bytes());
+        let request = self.object_request(upload).header("x-ms-blob-type", "BlockBlob");
+        let request = request.header("x-ms-content-crc64", crc);
+        let blob = format!("{}{}", self.prefix, upload.key);
+        let head = self.client.sign_until(request, (&blob, "w"), not_after).await?;
+        self.client.transport.send(head, bytes, Delivery::Once).await
     }
 
     async fn delete_blob(&self, key: &ObjectKey, etag: &str, not_after: OriginTime) -> Result<Response, NoReply> {
@@ -191,19 +210,23 @@ impl Origin for Azure {
                 return Change::Failed(error);
             }
             let key = upload.key.as_str();
-            let request = self.request(Method::PUT, key).content_type("x-ms-blob-content-type", &upload.content_type);
-            let request = request.headers(cloud::metadata::azure_headers(&upload.metadata));
-            let request = request.header(VERSION, version_text(upload.version));
-            let request = request.header(CHECKSUM, crc_text(upload.checksum.0)).replacing(upload.replaces.as_deref());
+            let request = self.object_request(upload);
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
             let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
-            let change = |reply: Response| {
-                if reply.is_missing_object() { Change::ConditionFailed } else { reply.change(&self.name, not_after) }
-            };
-            match reply.map_or_else(Change::from, change) {
+            match cloud::put_reply(reply, &self.name, not_after).change {
                 Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
                 change => change,
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply> {
+        Box::pin(async move {
+            let reply = cloud::put_reply(self.put_blob(upload, bytes, not_after).await, &self.name, not_after);
+            match reply.change {
+                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await).into(),
+                _ => reply,
             }
         })
     }

@@ -19,7 +19,7 @@ pub(crate) use skew::{SKEW_MAX, Skew};
 pub(crate) use transport::{Delivery, NoReply, Transport};
 pub(crate) use xml::{Element, escape_xml};
 
-use crate::{Change, FailureKind, HeadReply, Origin, OriginError};
+use crate::{Change, FailureKind, HeadReply, Origin, OriginError, OriginTime, PutReply};
 use bytes::Bytes;
 use quarry_wire::object::ObjectKey;
 
@@ -39,6 +39,18 @@ pub(crate) fn name_taken(key: &ObjectKey, lookup: Result<Lookup, OriginError>) -
         return Change::ConditionFailed;
     }
     Change::Failed(FailureKind::Refused.because(format!("the origin has a directory named {key}; use another key")))
+}
+
+/// The result of a conditional PUT to `origin` that was valid until `not_after`.
+pub(crate) fn put_reply(sent: Result<Response, NoReply>, origin: &str, not_after: OriginTime) -> PutReply {
+    match sent {
+        Ok(reply) if reply.is_missing_object() => Change::ConditionFailed.into(),
+        Ok(reply) => {
+            let change = reply.change(origin, not_after);
+            PutReply { etag: reply.etag().ok().filter(|_| change == Change::Done), change }
+        }
+        Err(no_reply) => Change::from(no_reply).into(),
+    }
 }
 
 /// Reads an empty range, which HTTP cannot express.

@@ -11,13 +11,14 @@ mod staging;
 mod tree;
 
 use crate::{
-    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, Reply, Revision, Settings, Upload,
-    common::{CheckedPart, crc_text},
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, PutReply, Reply, Revision,
+    Settings, Upload,
+    common::{CheckedPart, crc_text, too_late},
 };
 use blocks::Block;
 use bytes::Bytes;
 use dir::{Result, failure};
-use futures::future::BoxFuture;
+use futures::{StreamExt as _, future::BoxFuture, stream};
 use quarry_wire::object::{ObjectKey, OriginUrl};
 use std::{
     fs::{File, TryLockError},
@@ -182,6 +183,16 @@ impl Folder {
         }
         Ok(change)
     }
+
+    /// Stages the only part of a small object, unless the request is late: no abort would follow it.
+    async fn stage_whole(&self, upload: &Upload, bytes: Bytes, not_after: OriginTime) -> Result<String> {
+        if OriginTime::local() >= not_after {
+            return Err(too_late());
+        }
+        self.begin(upload).await?;
+        let body = stream::iter([Ok(bytes)]).boxed();
+        self.stage_part(upload, Part { number: 0, crc: upload.checksum.0, body }).await
+    }
 }
 
 impl Origin for Folder {
@@ -232,6 +243,22 @@ impl Origin for Folder {
         not_after: OriginTime,
     ) -> BoxFuture<'a, Change> {
         Box::pin(async move { self.commit_parts(upload, receipts, not_after).await.unwrap_or_else(Change::Failed) })
+    }
+
+    fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply> {
+        Box::pin(async move {
+            let change = match self.stage_whole(upload, bytes, not_after).await {
+                Ok(receipt) => self.commit(upload, &[receipt], not_after).await,
+                Err(error) => Change::Failed(error),
+            };
+            if change != Change::Done {
+                return change.into();
+            }
+            let key = upload.key.clone();
+            let found = self.run(move |tree| tree.head(&key)).await.ok().flatten();
+            let ours = found.filter(|found| found.uploaded_as == Some((upload.version, upload.checksum)));
+            PutReply { change, etag: ours.map(|ours| ours.etag) }
+        })
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()> {

@@ -3,16 +3,16 @@
 //!
 //! A receipt is the part's CRC in Base64, a space and its ETag.
 //!
-//! Some stores refuse an empty part, so the commit of an empty object is a plain PUT under the same condition. No abort
-//! stops it: only its deadline does.
+//! A small object is a plain PUT under the same condition. So is the commit of an empty one, because some stores refuse
+//! an empty part. No abort stops a PUT: only its deadline does.
 
 mod client;
 mod encryption;
 mod list;
 
 use crate::{
-    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
-    Settings, Upload,
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
+    Revision, Settings, Upload,
     check::creates_once,
     cloud::{
         self, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted,
@@ -121,17 +121,21 @@ impl S3 {
         if reply.code == "NoSuchUpload" { Ok(()) } else { reply.success(&self.name).map(drop) }
     }
 
+    async fn put_object(&self, upload: &Upload, bytes: Bytes, not_after: OriginTime) -> Result<Response, NoReply> {
+        let request = self.object_request(Method::PUT, upload).replacing(upload.replaces.as_deref());
+        let request = self.encryption.apply(request);
+        let request = match bytes.is_empty() {
+            true => request.header("content-md5", EMPTY_MD5),
+            false => request.header("x-amz-checksum-crc32c", base64_encode(&upload.checksum.0.to_be_bytes())),
+        };
+        self.client.send_until(&request, bytes, not_after).await
+    }
+
     async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, NoReply> {
         upload.check_receipts(receipts)?;
         if is_empty(upload)? {
-            let request = self.object_request(Method::PUT, upload).replacing(upload.replaces.as_deref());
-            let request = self.encryption.apply(request).header("content-md5", EMPTY_MD5);
-            let reply = self.client.send_until(&request, Bytes::new(), not_after).await?;
-            return Ok(if reply.is_missing_object() {
-                Change::ConditionFailed
-            } else {
-                reply.change(&self.name, not_after)
-            });
+            let sent = self.put_object(upload, Bytes::new(), not_after).await;
+            return Ok(cloud::put_reply(sent, &self.name, not_after).change);
         }
         let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;
         let request = request.replacing(upload.replaces.as_deref()).header("content-type", "application/xml");
@@ -253,6 +257,16 @@ impl Origin for S3 {
             match self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from) {
                 Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
                 change => change,
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply> {
+        Box::pin(async move {
+            let reply = cloud::put_reply(self.put_object(upload, bytes, not_after).await, &self.name, not_after);
+            match reply.change {
+                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await).into(),
+                _ => reply,
             }
         })
     }

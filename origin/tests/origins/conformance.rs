@@ -77,6 +77,7 @@ async fn conforms(store: &Store) {
     let cases = [
         small_objects_keep_their_bytes_and_metadata(store).boxed_local(),
         two_uploaders_share_the_parts_of_one_object(store).boxed_local(),
+        a_single_request_creates_once(store).boxed_local(),
         the_first_commit_wins(store).boxed_local(),
         a_foreign_object_is_neither_replaced_nor_taken_for_ours(store).boxed_local(),
         a_commit_replaces_only_the_object_that_was_seen(store).boxed_local(),
@@ -116,6 +117,22 @@ async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
     assert_eq!(origin.read(&ten, &etag, 3..11).await.map_err(|error| error.kind), Err(FailureKind::Refused));
     assert_eq!(head(origin, "deep/er").await, None);
     assert_eq!(head(origin, "one/below").await, None);
+}
+
+async fn a_single_request_creates_once(store: &Store) {
+    let origin = &*store.open("single");
+    let put = async |object: &Object, end| origin.put(&object.upload, object.bytes.clone(), end).await;
+    for (name, bytes) in [("empty", ""), ("deep/ten", "0123456789")] {
+        let (first, second) = (Object::new(name, bytes), Object::new(name, "other"));
+        let late = put(&first, OriginTime(now(origin).await.0 - 60_000)).await;
+        assert!(matches!(late.change, Change::Failed(_)) && head(origin, name).await.is_none(), "{late:?}");
+        let created = put(&first, later(origin).await).await;
+        assert_eq!(put(&second, later(origin).await).await, Change::ConditionFailed.into());
+        let stored = head(origin, name).await.expect("the object exists");
+        assert_eq!((created.change, created.etag), (Change::Done, Some(stored.etag)));
+        assert_eq!((stored.uploaded_as, stored.content_type), (first.identity(), first.upload.content_type));
+        assert_eq!(store.get(&format!("single/{name}")), Some(bytes.into()));
+    }
 }
 
 async fn two_uploaders_share_the_parts_of_one_object(store: &Store) {

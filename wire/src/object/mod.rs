@@ -30,6 +30,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 pub const ORIGIN_TOKEN_BYTES_MAX: usize = 2048;
 /// Maximum objects per call.
 pub const OBJECTS_PER_CALL_MAX: usize = 48;
+/// Longest object that one request uploads. If that request gets no reply, a delete must wait for its lease.
+pub const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// Highest limit of parts that one node uploads at once for a namespace.
 pub const UPLOAD_PARTS_MAX: u32 = 1024;
 /// A session that is not renewed for this long ends, and its pages are freed.

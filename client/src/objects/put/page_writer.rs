@@ -9,10 +9,12 @@ use super::{
     source::{self, Source},
 };
 use crate::{
+    checksum,
     client::shared::Shared,
     error::{CallError, PutError},
     metrics,
     objects::{
+        batch,
         error::ObjectError,
         limit::Limit,
         options::{ObjectOptions, Progress},
@@ -20,6 +22,7 @@ use crate::{
     session::{calls::Scope, retry},
     write::page::slot_bytes,
 };
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_wire::object::Checksum;
 use std::sync::{
@@ -190,8 +193,19 @@ impl PageWriter {
         if self.shared.session.is_closing() {
             return Err(CallError::Closed.into());
         }
-        let frame =
-            writer.reserve_page(key.page(*version, self.first_page + number).to_key(), source.len(), deadline).await?;
+        let key = key.page(*version, self.first_page + number);
+        if let (Source::Memory(bytes), None) = (source, *first_crc)
+            && shards.batches.is_some()
+            && bytes.len() <= batch::PAGE_BYTES_MAX
+        {
+            // The batch may outlive this put, and thus the caller's memory.
+            let page = (key.to_key(), Bytes::copy_from_slice(bytes));
+            *first_crc = Some(checksum::of(&page.1));
+            if shards.store_in_batch(&self.shared, self.copies, page, deadline).await {
+                return Ok(());
+            }
+        }
+        let frame = writer.reserve_page(key.to_key(), source.len(), deadline).await?;
         let (frame, crc) = source.fill(frame, deadline).await?;
         if *first_crc.get_or_insert(crc) != crc {
             return Err(source::changed().into());

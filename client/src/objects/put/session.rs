@@ -123,6 +123,9 @@ impl PutSession {
                 named: markers::count(&options.after),
                 metadata: options.metadata.clone().into(),
             };
+            if let Some(reply) = Box::pin(self.shards.open_in_batch(shard, make, deadline)).await {
+                return Ok(reply);
+            }
             let send = |link, request| async move { control::objects(link).open_object(request).await };
             let reply = control.command_over(shard.0, "OpenObject", Duplicate::Harmless, make, deadline, send).await?;
             control.record_reply(shard.0, reply.applied_ms, None);
@@ -243,7 +246,10 @@ impl PutSession {
         let call = |shard: ShardId| async move {
             let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum };
             let send = |link, request| async move { control::objects(link).publish_object(request).await };
-            let reply = control.call_leader_over(shard.0, "PublishObject", &request, deadline, send).await?;
+            let reply = match Box::pin(self.shards.publish_in_batch(shard, &request, deadline)).await {
+                Some(reply) => reply,
+                None => control.call_leader_over(shard.0, "PublishObject", &request, deadline, send).await?,
+            };
             control.record_reply(shard.0, reply.applied_ms, None);
             reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
         };

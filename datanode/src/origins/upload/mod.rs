@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `staging` | admitting and supervising the uploads of parts |
 //! | `part` | streaming one part from the journal and from other holders |
+//! | `single` | uploading a small object by one request |
 //! | `background` | the threads that parts run on |
 //! | `rate_limiter` | limiting the bytes per second, without I/O |
 //! | `throttle` | slowing parts down while reads need the CPU |
@@ -11,5 +12,6 @@
 pub(crate) mod background;
 pub(crate) mod part;
 pub(crate) mod rate_limiter;
+mod single;
 pub(crate) mod staging;
 pub(crate) mod throttle;

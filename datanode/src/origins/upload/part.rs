@@ -187,6 +187,17 @@ impl PageSources {
         })
     }
 
+    /// Reads the only part of a small object at the pace of an upload. `None` unless the holders supply its bytes.
+    pub(super) async fn collect(self: Arc<Self>, plan: PartPlan, pace: Pace) -> Option<Bytes> {
+        let pages = (0..).zip(plan.pages).collect::<Vec<_>>().into_iter();
+        let mut body = Body { sources: self, pages, page: Bytes::new(), pace, progress: Arc::default() };
+        let mut bytes = Vec::new();
+        while let Some(chunk) = body.next().await.ok()? {
+            bytes.extend_from_slice(&chunk);
+        }
+        (journal::checksum(&bytes) == plan.upload.checksum.0).then(|| bytes.into())
+    }
+
     /// The checksum of a part, which the origin needs first. The pages that it shares with other parts are read for it.
     async fn checksum(&self, pages: &[Copies]) -> Result<Checksum, PartError> {
         let mut sum = Checksum::default();

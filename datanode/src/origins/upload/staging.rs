@@ -49,9 +49,9 @@ type Task = BoxFuture<'static, Outcome>;
 
 /// Uploads parts.
 pub(crate) struct Stager {
-    sources: Arc<PageSources>,
-    throttle: Arc<Throttle>,
-    background: Background,
+    pub(super) sources: Arc<PageSources>,
+    pub(super) throttle: Arc<Throttle>,
+    pub(super) background: Background,
     budget: ByteBudget,
     running: Mutex<BTreeMap<PartId, WeakShared<Task>>>,
     stop: CancellationToken,
@@ -113,16 +113,17 @@ impl Stager {
         part
     }
 
+    /// Waits `until` then for the turn of a part of `bytes`, and for the memory of one page. Returns the permits.
+    pub(super) async fn admit(&self, namespace: &Namespace, bytes: u64, until: Instant) -> Option<impl Sized> {
+        let slot = timeout_at(until, namespace.parts.acquire()).await.ok()?.ok()?;
+        let share = namespace.upload_share.take(bytes.min(PAGE_PAYLOAD_BYTES), until).await.ok()?;
+        Some((slot, share, self.budget.take(bytes.min(PAGE_PAYLOAD_BYTES), until).await.ok()?))
+    }
+
     async fn run(self: Arc<Self>, namespace: Arc<Namespace>, plan: PartPlan) -> Outcome {
         let number = plan.number;
         let bytes = plan.bytes();
-        let queued_until = Instant::now() + QUEUE_TIMEOUT;
-        let admit = async {
-            let slot = timeout_at(queued_until, namespace.parts.acquire()).await.ok()?.ok()?;
-            let share = namespace.upload_share.take(bytes.min(PAGE_PAYLOAD_BYTES), queued_until).await.ok()?;
-            Some((slot, share, self.budget.take(bytes.min(PAGE_PAYLOAD_BYTES), queued_until).await.ok()?))
-        };
-        let Some(_permits) = admit.await else {
+        let Some(_permits) = self.admit(&namespace, bytes, Instant::now() + QUEUE_TIMEOUT).await else {
             metrics::deferred();
             return Outcome::RetryAfterMs(RETRY_AFTER_MS);
         };

@@ -2,6 +2,7 @@
 //! Both use `vanished` for uploaded objects that the origin may have lost. `room` shares the journals among puts.
 //! `multipart` continues the sessions of multipart uploads, and `overwrite` checks the conditions of a put.
 
+mod batches;
 mod mark;
 mod markers;
 mod multipart;
@@ -211,7 +212,7 @@ impl Objects for ObjectsService {
     ) -> Result<Response<v1::OpenObjectReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(self.open(request.into_inner(), caller, deadline)).await
+        self.gate.call(self.open(request.into_inner(), caller, false, deadline)).await
     }
 
     async fn reserve_room(
@@ -325,6 +326,24 @@ impl Objects for ObjectsService {
     async fn count_puts(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::CountPutsReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(self.open_puts(request.into_inner(), deadline)).await
+    }
+
+    async fn open_objects(
+        &self,
+        request: Request<v1::OpenObjectsRequest>,
+    ) -> Result<Response<v1::OpenObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.open_batch(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn publish_objects(
+        &self,
+        request: Request<v1::PublishObjectsRequest>,
+    ) -> Result<Response<v1::PublishObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.publish_batch(request.into_inner(), caller, deadline)).await
     }
 
     async fn stat_objects(&self, request: Request<v1::ObjectKeys>) -> Result<Response<v1::StatObjectsReply>, Status> {

@@ -39,6 +39,15 @@ use quarry_wire::{
 };
 use tokio::time::Instant;
 
+/// How a put's key is checked in the origin.
+#[derive(Clone, Copy)]
+struct OriginCheck {
+    /// The put fails if the origin is unavailable.
+    needs_check: bool,
+    /// The origin has lacked the key during this call.
+    is_absent: bool,
+}
+
 /// The result of checking a put's key.
 pub(super) enum KeyCheck {
     Passed,
@@ -55,17 +64,19 @@ impl KeyCheck {
 }
 
 impl ObjectsService {
+    /// `is_absent` is set if the origin has lacked the key during this call.
     pub(crate) async fn open(
         &self,
         mut request: v1::OpenObjectRequest,
         caller: Caller,
+        is_absent: bool,
         deadline: Instant,
     ) -> Result<v1::OpenObjectReply, Refusal> {
         let (shard, object) = self.session(required("session", request.session.take())?, &caller, "OpenObject")?;
         let request_id = request_id(request.request, 0)?;
         check_version(object.version.clock, self.config.wall.now_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
-        let needs_check = request.needs_check;
+        let origin = OriginCheck { needs_check: request.needs_check, is_absent };
         let mut extra = extra_terms(&request)?;
         let overwrites = self.groups.directory.read(|directory| directory.overwrites(object.namespace));
         extra.overwrite = overwrite::requested(&request, overwrites)?;
@@ -75,7 +86,7 @@ impl ObjectsService {
         }
         let mut terms = object_terms(request, &policy)?;
         let unchecked =
-            match self.check_key(shard, &object, terms.upload, &mut extra.overwrite, needs_check, deadline).await? {
+            match self.check_key(shard, &object, terms.upload, &mut extra.overwrite, origin, deadline).await? {
                 KeyCheck::Passed => false,
                 KeyCheck::Unanswered => true,
                 KeyCheck::Reply(outcome) => {
@@ -116,7 +127,7 @@ impl ObjectsService {
         object: &ObjectId,
         upload: UploadMode,
         replace: &mut Option<Overwrite>,
-        needs_check: bool,
+        OriginCheck { needs_check, is_absent }: OriginCheck,
         deadline: Instant,
     ) -> Result<KeyCheck, Refusal> {
         let known = shard.hosted.read(|state| state.object(object.namespace, &object.key).cloned());
@@ -148,6 +159,10 @@ impl ObjectsService {
             let is_open = matches!(outcome, Opened::TtlMs(_));
             let refusal = if is_open { Box::pin(self.confirm_found(shard, object, deadline)).await? } else { None };
             return Ok(KeyCheck::reply(refusal.unwrap_or(outcome)));
+        }
+        if is_absent && record.is_none() && overwrite::after_head(terms, None, None).is_ok() {
+            *replace = terms;
+            return Ok(KeyCheck::Passed);
         }
         match self.origins.head(object, true, reply_deadline(deadline)).await {
             Ok((_, reply)) => Ok(match overwrite::after_head(terms, record.as_deref(), reply.object) {

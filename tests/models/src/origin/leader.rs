@@ -26,10 +26,16 @@ pub(super) enum Task {
         life: Life,
         upload: UploadId,
     },
+    Planned {
+        life: Life,
+        replaces: Life,
+    },
     NeedsLease(Request),
     Leased(Request),
     /// The origin has answered the request, or will refuse it because its lease has ended.
     Answered(Request),
+    /// The origin has replied that a single request has created the object.
+    Created(Life),
     Verifying(Life),
     Found {
         life: Life,
@@ -49,6 +55,10 @@ pub(super) enum Step {
     Begin,
     /// Replaces the recorded upload, as after a reply that parts are missing.
     BeginAgain,
+    /// A HEAD finds an earlier life, which a single request is to replace.
+    PlanSingle,
+    /// Records the start of an upload by one request. It needs no HEAD to create the object.
+    BeginSingle,
     Start,
     Stage,
     Head,
@@ -80,6 +90,16 @@ impl Leader<'_> {
         match (step, task) {
             (Step::Outwait, Task::Idle) => self.shard.outwait(rules).map(|()| Task::Idle),
             (Step::Begin | Step::BeginAgain, Task::Idle) => self.begin(step == Step::BeginAgain),
+            (Step::PlanSingle, Task::Idle) if self.shard.is_due() => {
+                let life = self.shard.life;
+                Some(Task::Planned { life, replaces: self.shard.earlier(life, self.store.blob?)? })
+            }
+            (Step::BeginSingle, Task::Idle) => self.begin_single(self.shard.life, 0),
+            (Step::BeginSingle, Task::Planned { life, replaces }) => self.begin_single(life, replaces),
+            (Step::GiveBack, Task::Created(life)) => {
+                self.shard.give_back(rules, self.index);
+                Some(Task::Found { life, is_ours: true })
+            }
             (Step::Start, Task::Begun { life, upload, replaces }) => {
                 self.shard.start_upload(life, upload, replaces).map(|()| Task::Started { life, upload })
             }
@@ -93,7 +113,11 @@ impl Leader<'_> {
             (Step::Send, Task::Leased(request)) => self.send(request),
             (Step::GiveBack, Task::Answered(request)) => {
                 self.shard.give_back(rules, self.index);
-                Some(if let Request::Commit { life, .. } = request { Task::Verifying(life) } else { Task::Idle })
+                Some(if let Request::Commit { life, .. } | Request::Put { life, .. } = request {
+                    Task::Verifying(life)
+                } else {
+                    Task::Idle
+                })
             }
             (Step::Report, Task::Found { life, is_ours }) => {
                 self.shard.report(rules, life, is_ours).map(|()| Task::Idle)
@@ -111,6 +135,8 @@ impl Leader<'_> {
             (Step::Abort, Task::Idle) if record == Record::Tombstone => {
                 if let Some(upload) = self.shard.upload {
                     self.store.abort(rules, upload);
+                } else if rules.has(Mutant::AbortFencesPut) {
+                    self.shard.forget_leases();
                 }
                 Some(Task::Aborted(self.shard.life))
             }
@@ -133,6 +159,10 @@ impl Leader<'_> {
             None => {}
         }
         Some(Task::Begun { life, upload: self.store.begin(rules, life), replaces })
+    }
+
+    fn begin_single(&mut self, life: Life, replaces: Life) -> Option<Task> {
+        self.shard.start_single(self.rules, life).map(|()| Task::NeedsLease(Request::Put { life, replaces }))
     }
 
     fn head(&self, task: Task) -> Option<Task> {
@@ -171,10 +201,16 @@ impl Leader<'_> {
 
     fn send(&mut self, request: Request) -> Option<Task> {
         self.store.lock()?;
+        let before = self.store.blob;
         let has_found_object = self.store.apply(self.rules, request);
         match request {
             Request::Commit { life, .. } if has_found_object && self.rules.has(Mutant::AnyExistingObjectIsSuccess) => {
                 Some(Task::Found { life, is_ours: true })
+            }
+            Request::Put { life, .. }
+                if self.store.blob != before || self.rules.has(Mutant::AnyExistingObjectIsSuccess) =>
+            {
+                Some(Task::Created(life))
             }
             _ => Some(Task::Answered(request)),
         }

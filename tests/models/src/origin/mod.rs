@@ -35,4 +35,6 @@ enum Request {
     Commit { life: Life, upload: UploadId, replaces: Life },
     /// `found` is the life whose ETag is the condition.
     Delete { life: Life, found: Life },
+    /// Like a commit, for a small object without parts. No abort affects it.
+    Put { life: Life, replaces: Life },
 }

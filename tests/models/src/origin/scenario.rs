@@ -22,6 +22,8 @@ pub(super) struct Scenario {
     pub(super) has_found: bool,
     /// A put may replace a manifest or a tombstone.
     pub(super) has_overwrites: bool,
+    /// A leader may upload by one request, with or without a HEAD before it.
+    pub(super) has_singles: bool,
     pub(super) mutant: Option<Mutant>,
 }
 
@@ -72,6 +74,10 @@ pub(super) enum Mutant {
     FillTakesNewestRemovals,
     RestoreForgetsThatUploadBegan,
     RestoreForgetsLeases,
+    PutWithoutLease,
+    PutPrecedesBegin,
+    AbortFencesPut,
+    PutIsUnconditional,
     UploadedIsFinal,
     VanishedIgnoresLeases,
     VanishedIgnoresRevision,

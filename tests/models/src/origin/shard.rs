@@ -115,6 +115,14 @@ impl Shard {
         Some(())
     }
 
+    /// Records an upload without an ID. The leader may have read the record before another one began in parts.
+    pub(super) fn start_single(&mut self, rules: &Scenario, life: Life) -> Option<()> {
+        require(life == self.life && self.is_due() && !self.is_unsettled)?;
+        (self.record, self.upload) = (Record::Uploading, None);
+        self.has_begun |= !rules.has(Mutant::PutPrecedesBegin);
+        Some(())
+    }
+
     /// Ends an attempt without a result.
     pub(super) fn postpone(&mut self, rules: &Scenario) -> Option<()> {
         require(self.record == Record::Uploading)?;
@@ -157,6 +165,10 @@ impl Shard {
             Request::Commit { life, upload, .. } => {
                 require(life == self.life && self.record == Record::Uploading && self.upload == Some(upload))?;
                 self.leased[leader].commit = !rules.has(Mutant::CommitsWithoutLease);
+            }
+            Request::Put { life, .. } => {
+                require(life == self.life && self.record == Record::Uploading && self.upload.is_none())?;
+                self.leased[leader].commit = !rules.has(Mutant::PutWithoutLease);
             }
             Request::Delete { life, .. } => {
                 require(life == self.life && self.record == Record::Tombstone)?;

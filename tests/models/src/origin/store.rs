@@ -45,6 +45,8 @@ pub(super) struct Store {
     pub(super) late_conditions: [Set; UPLOADS],
     /// The lives whose ETags they name.
     pub(super) late_deletes: Set,
+    /// By life, the conditions of its unanswered single requests.
+    late_puts: [Set; UPLOADS],
     /// Folder: a commit that has checked its deadline and holds the lock.
     pub(super) linking: Option<Request>,
     pub(super) has_deleted_foreign: bool,
@@ -115,9 +117,26 @@ impl Store {
                     self.blob = None;
                 }
             }
-            (Request::Commit { .. }, _) | (Request::Delete { .. }, None) => {}
+            (Request::Put { life, replaces }, _) if may_commit(replaces) || rules.has(Mutant::PutIsUnconditional) => {
+                self.has_deleted_foreign |= matches!(found, Some(Blob::Foreign | Blob::Twin));
+                self.blob = Some(Blob::Ours { version: life, bytes: life });
+            }
+            (Request::Commit { .. } | Request::Put { .. }, _) | (Request::Delete { .. }, None) => {}
         }
         found.is_some()
+    }
+
+    /// A folder stages the object of a single request, and then commits it like any other.
+    pub(super) fn receive_late_put(&mut self, rules: &Scenario, life: Life, replaces: Life) -> Option<()> {
+        require(self.late_puts[usize::from(life)].contains(replaces.into()))?;
+        self.lock()?;
+        if rules.backend == Backend::Folder {
+            self.staged[area(rules, life)] = Some(life);
+            self.linking = Some(Request::Commit { life, upload: life, replaces });
+        } else {
+            self.apply(rules, Request::Put { life, replaces });
+        }
+        Some(())
     }
 
     /// Records a request whose sender has stopped waiting for it.
@@ -128,6 +147,7 @@ impl Store {
                 self.late_conditions[usize::from(upload)] |= Set::of(replaces.into());
             }
             Request::Delete { found, .. } => self.late_deletes |= Set::of(found.into()),
+            Request::Put { life, replaces } => self.late_puts[usize::from(life)] |= Set::of(replaces.into()),
         }
     }
 
@@ -135,5 +155,6 @@ impl Store {
         self.late_commits = [None; UPLOADS];
         self.late_conditions = [Set::EMPTY; UPLOADS];
         self.late_deletes = Set::EMPTY;
+        self.late_puts = [Set::EMPTY; UPLOADS];
     }
 }

@@ -49,6 +49,7 @@ pub(super) enum Action {
     /// With the life that it replaces, or 0.
     LateCommit(UploadId, Life),
     LateDelete(Life),
+    LatePut(Life, Life),
     /// A commit that holds the folder's lock completes.
     Link,
     /// The origin's clock passes the end of every lease, and the margin after it.
@@ -116,6 +117,7 @@ impl State {
                 store.lock()?;
                 store.apply(rules, Request::Delete { life, found: life });
             }
+            Action::LatePut(life, replaces) => store.receive_late_put(rules, life, replaces)?,
             Action::Link => {
                 let request = store.linking.take()?;
                 store.apply(rules, request);
@@ -171,6 +173,11 @@ impl Model for Scenario {
             actions.extend((0..=self.uploads.max(self.lives)).map(|upload| Action::LateCommit(upload, replaces)));
         }
         actions.extend(self.strangers.iter().copied().map(Action::StrangerPuts));
+        if self.has_singles {
+            actions
+                .extend((0..LEADERS).flat_map(|index| [PlanSingle, BeginSingle].map(|it| Action::Leader(index, it))));
+            actions.extend((1..=self.lives).flat_map(|life| (0..life).map(move |it| Action::LatePut(life, it))));
+        }
         let rechecks =
             (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
         let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();

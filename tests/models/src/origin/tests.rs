@@ -22,6 +22,7 @@ const AZURE: Scenario = Scenario {
     has_rechecks: false,
     has_found: false,
     has_overwrites: false,
+    has_singles: false,
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
@@ -153,6 +154,26 @@ fn an_overwrite_waits_for_the_late_requests_of_earlier_versions_and_spares_a_str
 fn a_read_never_returns_an_overwritten_version() {
     let scenario = Scenario { has_overwrites: true, has_holds: true, ..AZURE };
     expose(scenario, &[(ReadAcceptsEarlierVersion, STALE_READ)]);
+}
+
+#[test]
+fn a_single_request_is_replicated_first_and_holds_a_tombstone_until_its_reply_or_the_end_of_its_lease() {
+    let mutants = [
+        (PutWithoutLease, RESURRECTED),
+        (PutPrecedesBegin, RESURRECTED),
+        (AbortFencesPut, RESURRECTED),
+        (PutIsUnconditional, FOREIGN_DELETED),
+    ];
+    // S3 has no upload IDs here, so its objects take single requests only.
+    let single = Scenario { has_singles: true, strangers: &[Blob::Foreign], uploads: 0, ..S3 };
+    verify(single, &[&mutants[..], &[(AnyExistingObjectIsSuccess, NOT_UPLOADED)]].concat());
+    verify(Scenario { has_overwrites: true, ..single }, &[(OverwriteForgetsLeases, RESURRECTED)]);
+    for backend in [Backend::S3, Backend::Azure, Backend::Folder] {
+        verify(
+            Scenario { backend, lives: if is_long_form() { 2 } else { 1 }, uploads: 1, strangers: &[], ..single },
+            &[],
+        );
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use quarry_meta_state::{
     shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd},
 };
 use quarry_proto::v1::{self, change_reply::Outcome, origin_failure::Kind};
+use quarry_raft::sim;
 use quarry_wire::{
     ids::{NodeId, ShardId},
     object::Layout,
@@ -82,6 +83,21 @@ impl SimIo {
         self.propose(ObjectCommand::EndUpload { object: self.id.clone(), end }).await;
     }
 
+    async fn committed(&self, result: Result<Commit, RequestError>) -> ChangeResult {
+        match result {
+            Ok(Commit::Created) => reply(Outcome::Done, None),
+            Ok(Commit::Exists) => {
+                if self.is(Mutant::TrustAny409) {
+                    self.claim_uploaded().await;
+                }
+                reply(Outcome::ConditionFailed, None)
+            }
+            Ok(Commit::PartsMissing) => reply(Outcome::Failed, Some(Kind::PartsMissing)),
+            Ok(Commit::TooLate) => reply(Outcome::Failed, Some(Kind::Unavailable)),
+            Err(error) => error.into(),
+        }
+    }
+
     async fn stall(&self) {
         if self.link.injects("paused uploader", 25) {
             pause(200, 3_500).await;
@@ -94,6 +110,8 @@ impl SimIo {
 }
 
 impl AttemptIo for SimIo {
+    type Turn = ();
+
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         if !self.is_deposed.get() {
             self.last_read
@@ -194,17 +212,33 @@ impl AttemptIo for SimIo {
             self.claim_uploaded().await;
             self.propose(ObjectCommand::Evict(vec![self.id.clone()])).await;
         }
-        match self.link.write(move |origin| origin.commit(&upload, message.not_after_ms)).await {
-            Ok(Commit::Created) => reply(Outcome::Done, None),
-            Ok(Commit::Exists) => {
-                if self.is(Mutant::TrustAny409) {
-                    self.claim_uploaded().await;
-                }
-                reply(Outcome::ConditionFailed, None)
+        self.committed(self.link.write(move |origin| origin.commit(&upload, message.not_after_ms)).await).await
+    }
+
+    /// Each attempt draws its path, so both meet in one life of a key. The mutants change uploads in parts.
+    fn allows_single(&self) -> bool {
+        self.world.mutant().is_none() && sim::chance(300)
+    }
+
+    fn recent_contact(&self, _: Layout) -> Option<(NodeId, u64)> {
+        Some((NODE, self.link.origin().head(&self.id.key).0))
+    }
+
+    async fn wait_for_turn(&self, _: NodeId, _: Layout) -> Result<(), OriginError> {
+        self.page().map(drop)
+    }
+
+    async fn put(&self, _: NodeId, _: Layout, commit: v1::CommitUploadRequest) -> ChangeResult {
+        let upload = self.upload(&commit.target.expect("a put names its upload"));
+        let Some(bytes) = self.page().ok().filter(|_| !self.link.injects("older data node", 100)) else {
+            return reply(Outcome::Failed, Some(Kind::Unavailable));
+        };
+        match self.link.write(move |origin| origin.put(&upload, bytes, commit.not_after_ms)).await {
+            Ok((Commit::Created, etag)) => {
+                let change = Some(v1::ChangeReply { outcome: Outcome::Done.into(), failure: None });
+                v1::PutOriginReply { change, etag }.into()
             }
-            Ok(Commit::PartsMissing) => reply(Outcome::Failed, Some(Kind::PartsMissing)),
-            Ok(Commit::TooLate) => reply(Outcome::Failed, Some(Kind::Unavailable)),
-            Err(error) => error.into(),
+            other => self.committed(other.map(|(commit, _)| commit)).await,
         }
     }
 

@@ -108,7 +108,8 @@ impl Origin {
 
     fn block(&self, Upload { object, id, .. }: &Upload) -> (ObjectKey, String) {
         let is_shared = self.unversioned_blocks && !self.is_s3();
-        (object.key.clone(), if is_shared { String::new() } else { id.clone() })
+        let own = if self.is_s3() { id.clone() } else { object.version.to_string() };
+        (object.key.clone(), if is_shared { String::new() } else { own })
     }
 
     /// The origin's time and what it stores under `key`.
@@ -165,6 +166,25 @@ impl Origin {
         }
         self.create(key, bytes, Some((upload.object.version, upload.checksum)));
         Commit::Created
+    }
+
+    /// Creates the object by one request, which no abort affects.
+    pub(super) fn put(&mut self, upload: &Upload, bytes: Bytes, not_after_ms: u64) -> (Commit, String) {
+        let key = &upload.object.key;
+        if self.clock_ms() >= not_after_ms {
+            self.checks.count("request refused as late");
+            return (Commit::TooLate, String::new());
+        }
+        if self.blobs.get(key).map(|blob| &blob.etag) != upload.replaces.as_ref() {
+            return (Commit::Exists, String::new());
+        }
+        if upload.replaces.is_some() && !self.holds(&upload.object) {
+            self.checks.count("replaced in the origin");
+            self.remove(key, true);
+        }
+        self.checks.count("uploaded by one request");
+        self.create(key, bytes, Some((upload.object.version, upload.checksum)));
+        (Commit::Created, self.blobs[key].etag.clone())
     }
 
     /// Azure cannot discard staged blocks. S3 refuses later parts, but a commit that it has begun may still succeed.

@@ -2,7 +2,8 @@
 //!
 //! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`] and its
 //! [`ObjectRecord::inherited_uploads`], sends a HEAD to the origin, and calls [`ObjectRecord::judge`], in this order. No
-//! reply to a commit or a delete decides anything: only a HEAD does.
+//! reply to a commit or a delete decides anything: only a HEAD does. The exception is the success of a small object's
+//! single request, which names the new ETag.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
 use quarry_wire::{

@@ -195,7 +195,8 @@ impl ObjectRecord {
     }
 
     /// Whether the origin may hold an earlier version, so that the key must not become free without a delete there.
-    pub(super) const fn has_inheritance(&self) -> bool {
+    #[must_use]
+    pub const fn has_inheritance(&self) -> bool {
         self.extras.inherited.is_some()
     }
 

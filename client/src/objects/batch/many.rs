@@ -1,0 +1,105 @@
+//! The calls on many objects. Each runs the single call for all items, on a handle that shares requests.
+
+use crate::{
+    objects::{
+        Objects,
+        error::ObjectError,
+        types::{Deletion, ObjectStat},
+    },
+    read::Access,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use quarry_wire::object::{OBJECTS_PER_CALL_MAX, ObjectKey};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// A put has three steps, and each should have a full batch in flight while the next ones fill.
+const TRANSFERS_AT_ONCE: usize = 6 * OBJECTS_PER_CALL_MAX;
+/// A delete waits for the origin within its timeout, so it must not queue behind too many others.
+const DELETES_AT_ONCE: usize = 2 * OBJECTS_PER_CALL_MAX;
+/// The bytes of the transfers of one call. A large object counts as an eighth of them.
+const TRANSFER_BYTES: u32 = 64 << 20;
+
+impl Objects {
+    /// Returns a handle whose concurrent calls share requests and log entries, up to 48 at a time. Each step of a call
+    /// waits a few milliseconds for others, and then for the slowest in its batch. The results are the same.
+    ///
+    /// Clones and [`with_options`](Self::with_options) share the batches. [`put_many`](Self::put_many) and its siblings
+    /// use such a handle; use one yourself if the objects have different options, or do not fit in memory together.
+    #[must_use]
+    pub fn batched(&self) -> Self {
+        Self { batches: Some(self.batches.clone().unwrap_or_default()), ..self.clone() }
+    }
+
+    /// Runs [`put`](Self::put) for each key and its bytes, in batches. Returns one result per item, in order.
+    pub async fn put_many<K: AsRef<[u8]>, B: Into<Bytes>>(
+        &self,
+        items: impl IntoIterator<Item = (K, B)>,
+    ) -> Vec<Result<ObjectStat, ObjectError>> {
+        let (objects, budget) = (&self.batched(), &Semaphore::new(TRANSFER_BYTES as usize));
+        let put = |(key, bytes): (Vec<u8>, Bytes)| async move {
+            let _permit = admit(budget, bytes.len() as u64).await;
+            objects.put(key, bytes).await
+        };
+        let items = items.into_iter().map(|(key, bytes)| (key.as_ref().to_vec(), bytes.into())).collect();
+        each(items, TRANSFERS_AT_ONCE, put).await
+    }
+
+    /// Runs [`get`](Self::get) for each key, in batches. Returns one result per key, in order.
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Vec<Result<Option<Bytes>, ObjectError>> {
+        let (objects, budget) = (&self.batched(), &Semaphore::new(TRANSFER_BYTES as usize));
+        let get = |key: Vec<u8>| {
+            objects.call("get_object", async move {
+                let key = ObjectKey::for_reading(key)?;
+                let Some(object) = objects.open_key(&key).await? else { return Ok(None) };
+                let _permit = admit(budget, object.stat().length).await;
+                match object.collect(0..u64::MAX, Access::Leased).await {
+                    Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => objects.get_once(&key).await,
+                    result => result.map(Some),
+                }
+            })
+        };
+        each(owned(keys), TRANSFERS_AT_ONCE, get).await
+    }
+
+    /// Runs [`stat`](Self::stat) for each key, in batches. Returns one result per key, in order.
+    pub async fn stat_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Vec<Result<Option<ObjectStat>, ObjectError>> {
+        let objects = self.batched();
+        each(owned(keys), TRANSFERS_AT_ONCE, |key| objects.stat(key)).await
+    }
+
+    /// Runs [`delete`](Self::delete) for each key, in batches. Returns one result per key, in order.
+    pub async fn delete_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Vec<Result<Deletion, ObjectError>> {
+        let objects = self.batched();
+        each(owned(keys), DELETES_AT_ONCE, |key| objects.delete(key)).await
+    }
+}
+
+fn owned(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<Vec<u8>> {
+    keys.into_iter().map(|key| key.as_ref().to_vec()).collect()
+}
+
+async fn admit(budget: &Semaphore, length: u64) -> SemaphorePermit<'_> {
+    let permits = u32::try_from(length).unwrap_or(u32::MAX).min(TRANSFER_BYTES / 8);
+    budget.acquire_many(permits).await.expect("the semaphore is never closed")
+}
+
+/// Runs `call` for `width` items at a time. A slow one does not delay the start of the others.
+async fn each<T, F: Future>(items: Vec<T>, width: usize, call: impl Fn(T) -> F) -> Vec<F::Output> {
+    let start = |(index, item): (usize, T)| {
+        let call = Box::pin(call(item));
+        async move { (index, call.await) }
+    };
+    let mut results: Vec<_> = stream::iter(items).enumerate().map(start).buffer_unordered(width).collect().await;
+    results.sort_unstable_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}

@@ -1,0 +1,71 @@
+//! Many small objects: calls in batches, and uploads by one request.
+
+use crate::{
+    proxy::Step,
+    rig::Rig,
+    site::{PAGE, PATIENCE, SMALL, assert_fails, content},
+    store::Backend,
+};
+use futures::future::join_all;
+use quarry_client::{Deletion, ObjectError, ObjectKey, ObjectOptions, UploadMode};
+
+#[tokio::test]
+async fn the_items_of_batches_fail_independently_and_keep_their_order() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site(backend).await;
+        let objects = site.objects.with_options(ObjectOptions::new().upload(UploadMode::Manual));
+        site.store.put("d/07", "theirs").await;
+        site.put_manual("d/11", 5).await;
+        let mut keys: Vec<String> = (0..40).map(|number| format!("d/{number:02}")).collect();
+        keys[13] = "d//invalid".to_owned();
+        let length = |index: usize| [0, PAGE + 1, 70_000].get(index).copied().unwrap_or(100 * index);
+        let items = keys.iter().enumerate().map(|(index, key)| (key, content(key, length(index))));
+
+        let stored = objects.put_many(items).await;
+        let (read, stats) = (objects.get_many(&keys).await, objects.stat_many(&keys).await);
+        let deleted = objects.delete_many(&keys).await;
+        let results = stored.into_iter().zip(read).zip(stats).zip(deleted);
+        assert_eq!(results.len(), keys.len());
+        for (index, (((stored, read), stat), deleted)) in results.enumerate() {
+            match index {
+                7 => {
+                    assert_fails!(stored, ObjectError::Exists { version: None, .. });
+                    assert_eq!(read.unwrap().unwrap(), "theirs");
+                    assert_fails!(deleted, ObjectError::OnlyInOrigin { .. });
+                }
+                11 => assert_fails!(stored, ObjectError::Exists { version: Some(_), .. }),
+                13 => assert_fails!(stored.and(read).and(deleted), ObjectError::InvalidKey(_)),
+                _ => {
+                    assert_eq!(stat.unwrap(), Some(stored.unwrap()));
+                    assert!(read.unwrap() == Some(content(&keys[index], length(index))), "{backend:?} {index}");
+                    assert_eq!(deleted.unwrap(), Deletion::Done);
+                }
+            }
+        }
+        assert_eq!(site.keys("", 99).await, ["d/07"]);
+    };
+    join_all(Backend::ALL.map(check)).await;
+}
+
+#[tokio::test]
+async fn small_objects_are_uploaded_without_parts_and_under_the_origins_etags() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site(backend).await;
+        let items = [("empty", 0), ("a", 1), ("b", SMALL), ("largest", 1 << 20)];
+        for stored in site.objects.put_many(items.map(|(key, length)| (key, content(key, length)))).await {
+            stored.unwrap();
+        }
+        site.objects.persist(&items.map(|(key, _)| ObjectKey::new(key).unwrap()), PATIENCE).await;
+        let mirror = site.mirror().await;
+        for (key, length) in items {
+            let (ours, theirs) = (site.assert_uploads(key, length).await, mirror.stat(key).await.unwrap().unwrap());
+            assert_eq!((ours.etag, ours.version, ours.checksum), (theirs.etag, theirs.version, theirs.checksum));
+            if backend != Backend::Folder {
+                assert_eq!([Step::Begin, Step::Stage].map(|step| site.store.count(step, &format!("/{key}"))), [0, 0]);
+            }
+        }
+    };
+    join_all(Backend::ALL.map(check)).await;
+}
