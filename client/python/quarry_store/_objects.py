@@ -12,7 +12,7 @@ from stat import S_ISREG
 from typing import Literal, Protocol, TypeVar, Unpack
 
 from . import _native
-from ._batches import Key, about, checked, key_list
+from ._batches import Items, Key, about, checked, key_list, split
 from ._buffers import Data, source
 from ._calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
 from ._link import Handle, Link
@@ -218,6 +218,35 @@ def delete(
         return (yield from step(native.delete(key)))
 
 
+def put_many(self: _Base, items: Items, **options: Unpack[PutOptions]) -> Steps[list[ObjectStat]]:
+    """Runs `put` for a mapping or pairs of key and data, in batches. Items fail independently, with `BatchError`."""
+    keys, values = split(items)
+    results = yield from step(self._with(**options).put_many(keys, list(map(source, values))))
+    return checked(keys, [ObjectStat(**result) if isinstance(result, dict) else result for result in results])
+
+
+def get_many(self: _Base, keys: Iterable[Key], *, timeout: float | None = None) -> Steps[list[bytes | None]]:
+    """Returns the result of `get` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    return checked(keys, (yield from step(self._with(timeout=timeout).get_many(keys))))
+
+
+def stat_many(self: _Base, keys: Iterable[Key], *, timeout: float | None = None) -> Steps[list[ObjectStat | None]]:
+    """Returns the result of `stat` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    results = yield from step(self._with(timeout=timeout).stat_many(keys))
+    return checked(keys, [ObjectStat(**result) if isinstance(result, dict) else result for result in results])
+
+
+def delete_many(
+    self: _Base, keys: Iterable[Key], *, include_origin_only: bool = False, timeout: float | None = None
+) -> Steps[list[Literal["done", "pending"] | None]]:
+    """Returns the result of `delete` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    native = self._native.with_options(Terms(timeout=timeout, include_origin_only=include_origin_only))
+    return checked(keys, (yield from step(native.delete_many(keys))))
+
+
 def delete_prefix(
     self: _Base,
     prefix: Key,
@@ -273,6 +302,10 @@ class Objects(_Base):
     named_by = blocking(named_by)
     persist = blocking(persist)
     delete = blocking(delete)
+    put_many = blocking(put_many)
+    get_many = blocking(get_many)
+    stat_many = blocking(stat_many)
+    delete_many = blocking(delete_many)
     delete_prefix = blocking(delete_prefix)
     list_folder = blocking(list_folder)
 
@@ -334,6 +367,10 @@ class AsyncObjects(_Base):
     named_by = awaitable(named_by)
     persist = awaitable(persist)
     delete = awaitable(delete)
+    put_many = awaitable(put_many)
+    get_many = awaitable(get_many)
+    stat_many = awaitable(stat_many)
+    delete_many = awaitable(delete_many)
     delete_prefix = awaitable(delete_prefix)
     list_folder = awaitable(list_folder)
 

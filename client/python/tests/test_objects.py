@@ -38,6 +38,20 @@ def origin(cluster: LocalCluster, objects: Objects) -> Path:
     return cluster.origin_folder / objects.name
 
 
+def test_many_objects_are_put_read_and_deleted_and_fail_independently(objects: Objects) -> None:
+    items = {f"many/{number:02}": payload(str(number), number) for number in range(20)}
+    stored = objects.put_many(items, upload="manual")
+    assert [(stat.key, stat.size) for stat in stored] == [(key, len(data)) for key, data in items.items()]
+    assert objects.get_many([*items, "absent"]) == [*items.values(), None]
+    assert objects.stat_many(["absent", "many/03"]) == [None, stored[3]]
+    with pytest.raises(qs.BatchError) as failed:
+        objects.put_many([("many/01", b"again"), ("new", b"new"), ("in//valid", b"")], upload="manual")
+    errors = [(error.key, type(error)) for error in failed.value.errors]
+    assert errors == [("many/01", qs.AlreadyExistsError), ("in//valid", qs.InvalidArgumentError)]
+    assert objects.delete_many([*items, "absent", "new"]) == [*["done"] * 20, None, "done"]
+    assert (objects.put_many({}), list(objects.list())) == ([], [])
+
+
 def test_a_folder_is_listed_and_deleted_and_foreign_objects_need_the_option(objects: Objects, origin: Path) -> None:
     for key in ("run/1/a", "run/1/b/c", "run/10/a", "run/note"):
         objects.put(key, b"ours", wait_for_origin=True)

@@ -25,7 +25,7 @@ use crate::{
     process::ProcessLocal,
 };
 use futures::FutureExt as _;
-use pyo3::prelude::*;
+use pyo3::{prelude::*, types::PyBytes};
 use quarry_client::{Deletion, ObjectKey, ObjectStat, UploadState};
 use std::{
     collections::BTreeMap,
@@ -153,6 +153,28 @@ impl Objects {
         Call::new(None, async move { Ok(deletion_name(objects.delete(key).await?)) }.boxed())
     }
 
+    fn put_many(&self, keys: Vec<Bound<'_, PyAny>>, data: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let (objects, keys, loans) = (self.0.get()?.clone(), key_bytes(&keys)?, Loans::default());
+        let sources = data.iter().map(|data| Ok(loans.source(Exported::readable(data)?)));
+        let pairs: Vec<_> = keys.into_iter().zip(sources.collect::<PyResult<Vec<_>>>()?).collect();
+        Call::lending(loans, None, async move { Ok(items(objects.put_many(pairs).await, Stat::from)) }.boxed())
+    }
+
+    fn get_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        Call::new(None, async move { Ok(items(objects.get_many(keys).await, |it| it.map(Contents))) }.boxed())
+    }
+
+    fn stat_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        Call::new(None, async move { Ok(items(objects.stat_many(keys).await, |it| it.map(Stat::from))) }.boxed())
+    }
+
+    fn delete_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        Call::new(None, async move { Ok(items(objects.delete_many(keys).await, deletion_name)) }.boxed())
+    }
+
     /// The listed keys, the result for each, and the names and reasons of the objects left out.
     fn delete_prefix(&self, prefix: &Bound<'_, PyAny>) -> PyResult<Call> {
         let objects = self.0.get()?.clone();
@@ -179,6 +201,24 @@ const fn deletion_name(deletion: Deletion) -> Option<&'static str> {
 /// The client applies the stricter rules for writing.
 fn object_key(key: &Bound<'_, PyAny>) -> PyResult<ObjectKey> {
     with_key_bytes(key, |bytes| ObjectKey::for_reading(bytes))?.map_err(|error| Exception::invalid(error).about(key))
+}
+
+/// The client validates these keys, so that an invalid one fails alone.
+fn key_bytes(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Vec<u8>>> {
+    keys.iter().map(|key| with_key_bytes(key, <[u8]>::to_vec)).collect()
+}
+
+/// Becomes `bytes`.
+struct Contents(bytes::Bytes);
+
+impl<'py> IntoPyObject<'py> for Contents {
+    type Target = PyBytes;
+    type Output = Bound<'py, PyBytes>;
+    type Error = std::convert::Infallible;
+
+    fn into_pyobject(self, py: Python<'py>) -> Result<Self::Output, Self::Error> {
+        Ok(PyBytes::new(py, &self.0))
+    }
 }
 
 /// The fields of `quarry_store.ObjectStat`, as a dictionary.
