@@ -87,6 +87,7 @@ pub struct Failure {
     pub code: Code,
     message: String,
     hint: Option<String>,
+    is_of_listing: bool,
 }
 
 impl Failure {
@@ -102,7 +103,7 @@ impl Failure {
             ),
             Code::Error | Code::Usage | Code::NotFound | Code::Conflict | Code::NamespaceForbidden => None,
         };
-        Self { code, message: message.to_string(), hint }
+        Self { code, message: message.to_string(), hint, is_of_listing: false }
     }
     /// Creates a failure with [`Code::Error`].
     pub fn error(message: impl ToString) -> Self {
@@ -139,6 +140,18 @@ impl Failure {
         self
     }
 
+    /// Marks it as the failure of a listing, which a count of keys leaves out.
+    #[must_use]
+    pub fn of_listing(self) -> Self {
+        Self { is_of_listing: true, ..self }
+    }
+
+    /// Whether it is the failure of a listing.
+    #[must_use]
+    pub const fn is_of_listing(&self) -> bool {
+        self.is_of_listing
+    }
+
     /// Rewrites the message, keeping the code and the hint.
     #[must_use]
     pub fn about(self, message: impl FnOnce(&str) -> String) -> Self {
@@ -148,7 +161,7 @@ impl Failure {
     /// The error object that `-o json` prints.
     #[must_use]
     pub fn json(&self) -> Value {
-        let Self { code, message, hint } = self;
+        let Self { code, message, hint, .. } = self;
         json!({ "error": { "code": code.name(), "exit_code": *code as u8, "message": message, "hint": hint } })
     }
 

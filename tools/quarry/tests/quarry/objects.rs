@@ -462,7 +462,8 @@ async fn ls_and_cp_serve_what_they_can_and_name_what_is_missing() {
     assert_eq!(text(&listed.stdout), "run/ours\n");
     assert!(text(&listed.stderr).contains("--cluster-only"), "{}", text(&listed.stderr));
     for (line, folder, code) in [("", "partial", 6), ("--cluster-only", "wanted", 0)] {
-        saved.run(&format!("cp -r quarry://saved/run {folder} {line}"), code);
+        let copied = saved.run(&format!("cp -r quarry://saved/run {folder} {line}"), code);
+        assert_eq!(text(&copied.stderr).contains("1 listing failed"), code == 6, "{}", text(&copied.stderr));
         assert_eq!(tree(&saved.path(folder)), [("ours".into(), b"ours".into())].into());
     }
 }

@@ -133,7 +133,7 @@ pub(super) fn walk(
     let entries = match entries(folder) {
         Ok(entries) => entries,
         Err(error) => {
-            let failure = Failure::of(error).about(|why| format!("the folder cannot be read: {why}"));
+            let failure = Failure::of(error).about(|why| format!("the folder cannot be read: {why}")).of_listing();
             return found.push((Err(failure), folder.to_owned()));
         }
     };

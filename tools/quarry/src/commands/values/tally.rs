@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 pub(super) struct Tally {
     keys: usize,
     failed: usize,
+    /// Failed listings, which hide an unknown number of keys.
+    listings: usize,
     worst: Option<(String, Failure)>,
 }
 
@@ -17,8 +19,12 @@ impl Tally {
     }
 
     pub(super) fn record_failure(&mut self, key: String, failure: Failure) {
-        self.keys += 1;
-        self.failed += 1;
+        if failure.is_of_listing() {
+            self.listings += 1;
+        } else {
+            self.keys += 1;
+            self.failed += 1;
+        }
         // Any other error takes precedence over "not found". Otherwise the first one wins.
         if self.worst.as_ref().is_none_or(|(_, worst)| worst.code == Code::NotFound && failure.code != Code::NotFound) {
             self.worst = Some((key, failure));
@@ -33,18 +39,24 @@ impl Tally {
     }
 
     pub(super) const fn has_failures(&self) -> bool {
-        self.failed > 0
+        self.worst.is_some()
     }
 
     /// The command's overall result.
     pub(super) fn end(self) -> Result<(), Failure> {
         match self.worst {
             None => Ok(()),
-            Some((_, failure)) if self.keys == 1 => Err(failure),
+            Some((_, failure)) if self.keys + self.listings == 1 => Err(failure),
             Some((key, failure)) => {
-                let failed = self.failed;
-                let keys = self.keys;
-                Err(failure.about(|message| format!("{failed} of {keys} keys failed, first {key}: {message}")))
+                let keys = format!("{} of {} keys", self.failed, self.keys);
+                let listings =
+                    if self.listings == 1 { "1 listing".to_owned() } else { format!("{} listings", self.listings) };
+                let what = match (self.listings, self.failed) {
+                    (0, _) => keys,
+                    (_, 0) => listings,
+                    _ => format!("{listings} and {keys}"),
+                };
+                Err(failure.about(|message| format!("{what} failed, first {key}: {message}")))
             }
         }
     }
@@ -77,6 +89,20 @@ mod tests {
             (failure.code, failure.to_string()),
             (Code::NoSpace, "3 of 4 keys failed, first b: full".to_owned())
         );
+    }
+
+    #[test]
+    fn a_failed_listing_fails_the_command_but_is_no_key() {
+        let end = |result: Result<(), Failure>| {
+            let mut tally = Tally::default();
+            tally.record_failure("run/".into(), Failure::error("down").of_listing());
+            assert!(tally.has_failures());
+            tally.record_success();
+            tally.record("run/b".into(), result);
+            tally.end().unwrap_err().to_string()
+        };
+        assert_eq!(end(Ok(())), "1 listing failed, first run/: down");
+        assert_eq!(end(Err(missing("b"))), "1 listing and 1 of 2 keys failed, first run/: down");
     }
 
     #[test]

@@ -103,11 +103,16 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
             names.push((name, shown));
         }
     }
-    let mut progress = Progress::new(&args.transfer.watch, format, jobs.len());
+    let mut progress = Progress::new(&args.transfer.watch, format, count_keys(&jobs));
     if matches!(destination, Location::Local(_)) && args.recursive && !into_folder && !args.no_target_directory {
         progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";
     }
     Ok(Plan { client, jobs, names, progress, has_rows: *destination != Location::Standard })
+}
+
+/// The jobs that are about one file or object.
+pub(super) fn count_keys(jobs: &[Job]) -> usize {
+    jobs.iter().filter(|job| !job.plan.as_ref().is_err_and(Failure::is_of_listing)).count()
 }
 
 /// Whether `root` itself looks like a whole or partial copy of the folder that has `entries`.
@@ -160,7 +165,7 @@ pub(super) async fn open_all(args: &TransferArgs, locations: &[Location]) -> Res
         if let Location::Remote { namespace, .. } = location
             && !namespaces.contains_key(namespace)
         {
-            namespaces.insert(namespace.clone(), open(&client, namespace).await?);
+            namespaces.insert(namespace.clone(), open(&client, namespace).await?.batched());
         }
     }
     Ok((client, namespaces))
@@ -245,7 +250,7 @@ pub(super) async fn objects_in(
     }
     if let Some(failure) = &listing.origin_failure {
         // The first failure sets the exit code.
-        entries.insert(0, failed(&prefix, failure.clone()));
+        entries.insert(0, failed(&prefix, failure.clone().of_listing()));
         if stats.is_empty() && !source.is_folder() {
             // The source may be one object.
             stats.extend(listing.objects.stat(folder).await.ok().flatten());

@@ -3,7 +3,7 @@
 use super::{
     super::{close, remove::Scope, tally::missing},
     listing::{Listing, left_out_failure},
-    metadata::{CALLS_MAX, Row, report},
+    metadata::{Row, report},
 };
 use crate::{
     cli::RmArgs,
@@ -15,6 +15,8 @@ use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::timeout;
 
+/// The most deletes at once: two batches.
+pub(super) const DELETES_MAX: usize = 2 * quarry_wire::object::OBJECTS_PER_CALL_MAX;
 const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a command deletes.
@@ -85,7 +87,7 @@ pub(in crate::commands::values) async fn rm(
     scopes: &[Scope],
     format: Format,
 ) -> Result<(), Failure> {
-    let objects = objects.with_options(ObjectOptions::new().cluster_only(args.cluster_only));
+    let objects = objects.batched().with_options(ObjectOptions::new().cluster_only(args.cluster_only));
     let deleter = Deleter { dry_run: args.dry_run, include_origin_only: args.include_origin_only };
     let mut found = Found::new();
     for scope in scopes {
@@ -101,7 +103,7 @@ pub(in crate::commands::values) async fn rm(
         };
         Ok((fields, format!("{name}: {text}")))
     };
-    let result = report(&args.form, &keys, stream::iter(&keys).map(&row).buffered(CALLS_MAX), format).await;
+    let result = report(&args.form, &keys, stream::iter(&keys).map(&row).buffered(DELETES_MAX), format).await;
     close(client).await;
     result
 }

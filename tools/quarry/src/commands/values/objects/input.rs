@@ -6,15 +6,18 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use quarry_client::{ObjectKey, ObjectStat, ObjectStream, Objects};
 use std::{
-    fs::File,
+    fs::{File, Metadata},
     io::{self, ErrorKind, Read, Seek as _, SeekFrom},
     ops::Range,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use tokio::task::spawn_blocking;
 
 const CHUNK_BYTES: usize = 1 << 20;
+/// A file up to this length is read when it is opened, and its put shares its write with others.
+pub(super) const SMALL_BYTES: u64 = 64 << 10;
 
 /// A pipe or device that the command began to read before it knew the kind of namespace.
 pub(in crate::commands::values) struct Started {
@@ -46,6 +49,8 @@ pub(super) struct Input {
     pub(super) length: Option<u64>,
     /// A regular file, which the client can read without this process's buffers.
     pub(super) window: Option<(Arc<File>, Range<u64>)>,
+    /// All bytes of a small file.
+    pub(super) whole: Option<Bytes>,
     pub(super) stat: Option<ObjectStat>,
     chunks: Chunks,
     /// The length and CRC-32C of the chunks so far.
@@ -73,7 +78,14 @@ impl Input {
                 let range = select(range, object.stat().length)?;
                 let length = Some(range.end - range.start);
                 let stat = Some(object.stat().clone());
-                Ok(Self { length, window: None, stat, chunks: Chunks::Remote(object.stream(range)), seen: (0, 0) })
+                Ok(Self {
+                    length,
+                    window: None,
+                    whole: None,
+                    stat,
+                    chunks: Chunks::Remote(object.stream(range)),
+                    seen: (0, 0),
+                })
             }
         }
     }
@@ -102,6 +114,10 @@ impl Input {
             return Ok(Self { length: Some(0), ..stream(Box::new(file))? });
         }
         let range = select(range, about.len())?;
+        if let Some(bytes) = read_small(&file, &about, &range) {
+            let input = Self::local(path.to_owned(), bytes.clone(), Box::new(io::empty()));
+            return Ok(Self { length: Some(bytes.len() as u64), whole: Some(bytes), ..input });
+        }
         file.seek(SeekFrom::Start(range.start)).map_err(failed)?;
         let file = Arc::new(file);
         let length = range.end - range.start;
@@ -111,7 +127,7 @@ impl Input {
 
     fn local(path: PathBuf, head: Bytes, reader: Box<dyn Read + Send>) -> Self {
         let chunks = Chunks::Local { path, head, reader: Some(reader) };
-        Self { length: None, window: None, stat: None, chunks, seen: (0, 0) }
+        Self { length: None, window: None, whole: None, stat: None, chunks, seen: (0, 0) }
     }
 
     /// The next bytes, or `None` at the end.
@@ -168,6 +184,15 @@ impl Input {
         while self.seen.0 <= length && self.next().await?.is_some() {}
         Ok(self.seen == (length, checksum))
     }
+}
+
+/// Reads a small range of a file. `None` also if that fails or the file has changed: the usual path then reports it.
+fn read_small(file: &File, before: &Metadata, range: &Range<u64>) -> Option<Bytes> {
+    let length = Some(range.end - range.start).filter(|length| *length <= SMALL_BYTES)?;
+    let mut bytes = vec![0; usize::try_from(length).ok()?];
+    file.read_exact_at(&mut bytes, range.start).ok()?;
+    let stamp = |about: &Metadata| (about.len(), about.modified().ok());
+    (stamp(&file.metadata().ok()?) == stamp(before)).then(|| bytes.into())
 }
 
 fn select(range: Option<ByteRange>, length: u64) -> Result<Range<u64>, Failure> {

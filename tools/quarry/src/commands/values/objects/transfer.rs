@@ -8,7 +8,7 @@ use super::{
         tally::Tally,
     },
     existing::confirm,
-    input::{Input, Source},
+    input::{Input, SMALL_BYTES, Source},
     output::{Output, prepare},
     requested::Requested,
     state_name,
@@ -31,8 +31,10 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
-/// The most transfers at once. Each takes a slot per MiB, and at most half of them, which bounds the memory.
-const SLOTS: u32 = 64;
+/// The most transfers at once: enough small ones to fill the batches of all their steps. The others take
+/// [`SLOTS_PER_MIB`] slots per MiB, and at most half of them, which bounds the memory.
+const SLOTS: u32 = 256;
+const SLOTS_PER_MIB: u32 = 4;
 /// How often a download starts over because its object was overwritten.
 const RESTARTS_MAX: u32 = 32;
 pub(super) const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -181,7 +183,9 @@ impl Transfers {
         let object = source.again();
         let mut input = Input::open(source, self.range).await?;
         let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
-        let _slots = slots.acquire_many(mebibytes.clamp(1, SLOTS / 2)).await.map_err(Failure::error)?;
+        let is_small = input.length.is_some_and(|length| length <= SMALL_BYTES);
+        let needed = if is_small { 1 } else { mebibytes.max(1).saturating_mul(SLOTS_PER_MIB).min(SLOTS / 2) };
+        let _slots = slots.acquire_many(needed).await.map_err(Failure::error)?;
         let path = match target {
             Target::Object(objects, key) if objects.overwrites() && self.skip_same && !self.is_conditional => {
                 return self.replace(input, object, &objects, key).await;
@@ -354,6 +358,9 @@ async fn write(
     key: &ObjectKey,
     is_interrupted: &AtomicBool,
 ) -> Result<Result<ObjectStat, ObjectError>, Failure> {
+    if let Some(bytes) = input.whole.clone() {
+        return Ok(objects.put(key, bytes).await);
+    }
     if let Some((file, range)) = &input.window {
         return Ok(objects.host_write(key, file, range.clone()).await);
     }

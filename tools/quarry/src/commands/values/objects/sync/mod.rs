@@ -10,10 +10,10 @@ use super::{
         progress::Progress,
         tally::{Tally, error_field},
     },
-    copy::{Entry, Namespaces, check, files_in, objects_in, open_all, row, target, transfers},
-    delete::Deleter,
+    copy::{Entry, Namespaces, check, count_keys, files_in, objects_in, open_all, row, target, transfers},
+    delete::{DELETES_MAX, Deleter},
     location::{Location, address, path_of},
-    metadata::{CALLS_MAX, Row},
+    metadata::Row,
     printable,
     transfer::{Copied, Job},
 };
@@ -91,7 +91,7 @@ impl Run<'_> {
             return tally.end().map_err(|failure| failure.about(|why| format!("nothing is deleted: {why}")));
         }
         let delete = async |entry: &Entry| self.delete(entry).await;
-        let mut rows = stream::iter(&surplus).zip(stream::iter(&surplus).map(&delete).buffered(CALLS_MAX));
+        let mut rows = stream::iter(&surplus).zip(stream::iter(&surplus).map(&delete).buffered(DELETES_MAX));
         while let Some((entry, row)) = rows.next().await {
             self.report(&entry.name, row, &mut tally)?;
         }
@@ -140,7 +140,7 @@ impl Run<'_> {
             }
             _ => row(&names[index], result, self.format, usize::MAX),
         };
-        let progress = Progress::new(&transfer.watch, self.format, jobs.len());
+        let progress = Progress::new(&transfer.watch, self.format, count_keys(&jobs));
         let mut transfers = transfers(transfer);
         transfers.dry_run = *dry_run;
         transfers.copy_all(self.client, jobs, progress, tally, row).await
