@@ -5,7 +5,7 @@ adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 """
 
 from ._client import AsyncClient, Client, connect, connect_async
-from ._local import LocalCluster, up
+from ._local import LocalCluster, LocalGateway, up
 from ._multipart import AsyncMultipart, Multipart, MultipartStat, Part
 from ._namespace import AsyncNamespace, Namespace, Stat
 from ._native import Value
@@ -62,6 +62,7 @@ __all__ = [
     "IntegrityError",
     "InvalidArgumentError",
     "LocalCluster",
+    "LocalGateway",
     "LostError",
     "Multipart",
     "MultipartStat",

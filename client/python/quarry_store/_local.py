@@ -6,6 +6,7 @@ import os
 import selectors
 import subprocess
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 from shutil import rmtree, which
@@ -20,6 +21,16 @@ from .errors import ConfigurationError, DeadlineError
 _STOP_TIMEOUT = 30.0
 
 
+@dataclass(frozen=True)
+class LocalGateway:
+    """How S3 clients reach a local cluster. The key and the socket have the role admin."""
+
+    endpoint: str
+    socket: str
+    access_key: str
+    secret_key: str = field(repr=False)
+
+
 class LocalCluster:
     """A cluster that runs until `close`, or until this process ends."""
 
@@ -29,11 +40,14 @@ class LocalCluster:
     """The root of `folder://` origins: `folder://NAME` uploads an object to `origin_folder / NAME / KEY`."""
     pids: dict[str, int]
     """The process ID of each node, by name."""
+    gateway: LocalGateway | None
+    """The S3 server, if `up` was asked for one."""
 
     def __init__(self, report: dict[str, Any], cleanup: ExitStack) -> None:
         self.file = Path(report["cluster"])
         self.origin_folder = Path(report["origin_folder"])
         self.pids = {process["name"]: process["pid"] for process in report["processes"]}
+        self.gateway = LocalGateway(**report["gateway"]) if "gateway" in report else None
         self._cleanup = cleanup
         self._owner = os.getpid()
         atexit.register(self.close)
@@ -64,11 +78,13 @@ def up(
     data_nodes: int | None = None,
     memory: int | str = "256MiB",
     timeout: float = 120.0,
+    gateway: bool = False,
 ) -> LocalCluster:
     """Starts three meta nodes and, by default, two data nodes with `memory` each. They listen on loopback.
 
     A value must be smaller than a sixteenth of `memory`, and than 64 MiB. Without `directory` the cluster is temporary.
     A `directory` that holds a cluster is reopened with its settings, durable values and objects.
+    With `gateway`, the cluster also serves S3.
     """
     with ExitStack() as cleanup:
         if directory is None:
@@ -78,6 +94,8 @@ def up(
         command.append(f"--dir={Path(directory).expanduser().absolute()}")
         if data_nodes is not None:
             command.append(f"--data-nodes={data_nodes}")
+        if gateway:
+            command.append("--gateway")
         log = cleanup.enter_context(TemporaryFile())
         # In its own session, the cluster survives the Ctrl-C that interrupts a notebook's cell.
         process = subprocess.Popen(

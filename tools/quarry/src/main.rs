@@ -34,7 +34,9 @@ fn main() -> ExitCode {
     if let Err(failure) = command.resolve_urls(&matches) {
         return failure.report(PROGRAM, cli.output);
     }
-    if matches!(command, Command::Meta(_) | Command::Datanode(_)) {
+    if matches!(command, Command::Meta(_) | Command::Datanode(_) | Command::Gateway(_))
+        || matches!(&command, Command::Up(args) if args.gateway)
+    {
         quarry_fabric::keep_freed_memory(few_processors());
     }
     let result = match runtime() {
@@ -64,7 +66,7 @@ fn few_processors() -> bool {
 
 async fn run(command: Command, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
     // Daemons start logging once they know their node id.
-    if !matches!(command, Command::Meta(_) | Command::Datanode(_)) {
+    if !matches!(command, Command::Meta(_) | Command::Datanode(_) | Command::Gateway(_)) {
         daemon::logs::start(None, daemon::logs::COMMAND, log_format)?;
     }
     match command {
@@ -76,6 +78,8 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
             daemon::serve::datanode(&args, log_format).await?;
             report_config_check(&args, format)
         }
+        Command::Gateway(args) => Box::pin(daemon::gateway::run(&args, log_format, format)).await,
+        Command::AccessKey(command) => commands::access_keys::run(command, format),
         Command::Up(args) => commands::up::up(&args, format).await,
         Command::Keys(command) => commands::keys::run(command, format),
         Command::Namespace(command) => commands::values::namespace(command, format).await,

@@ -87,6 +87,7 @@ fn describe_all() {
     quarry_datanode::describe_metrics();
     quarry_fabric::describe_metrics();
     quarry_client::describe_metrics();
+    quarry_gateway::describe_metrics();
     describe_gauge!(BUILD_INFO, Unit::Count, "Always 1: the version and build, role and node of this process.");
     describe_gauge!(START_TIME, Unit::Seconds, "When this process started, in seconds since 1970.");
     describe_gauge!(OPEN_FDS, Unit::Count, "Files and sockets that this process has open.");

@@ -41,6 +41,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("quarry-client", &["quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
+    ("quarry-gateway", &["quarry-client"]),
     ("quarry-python", &["quarry", "quarry-client", "quarry-fabric"]),
     // The next two crates must not depend on the daemons, so that a daemon change does not rebuild the benchmarks.
     ("quarry-tools-common", &["quarry-client", "quarry-proto", "quarry-wire"]),
@@ -79,6 +80,7 @@ const ALL: &[&str] = &[
     "quarry-meta",
     "quarry-datanode",
     "quarry-client",
+    "quarry-gateway",
     "quarry-tools-common",
     "quarry-bench",
     "quarry",

@@ -1,12 +1,14 @@
 //! Subcommands, flags and their defaults.
 
 mod checkpoints;
+mod gateway;
 mod multipart;
 mod namespaces;
 mod objects;
 mod urls;
 
 pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
+pub(crate) use gateway::{AccessKeyCommand, GatewayArgs};
 pub(crate) use multipart::MultipartCommand;
 pub(crate) use namespaces::{PurgeArgs, SetArgs};
 pub(crate) use objects::{
@@ -69,6 +71,12 @@ pub(crate) enum Command {
     Meta(DaemonArgs),
     /// Run a data node.
     Datanode(DaemonArgs),
+    /// Run an S3 server for the namespaces of objects.
+    #[command(mut_arg("timeout", |it| it.default_value("30s").help("Deadline of each step of a request in the cluster.")))]
+    Gateway(Box<GatewayArgs>),
+    /// Create, list and revoke the access keys of gateways.
+    #[command(subcommand)]
+    AccessKey(AccessKeyCommand),
     /// Run a cluster on this host, in one folder, until Ctrl-C.
     Up(UpArgs),
     /// Create the root key of a cluster, and keys and credentials for nodes and clients.
@@ -219,6 +227,12 @@ pub(crate) struct UpArgs {
     /// Create the cluster without TLS: every user of this host has full access.
     #[arg(long)]
     pub(crate) plaintext: bool,
+    /// Also serve S3 on loopback and on a Unix socket in the folder, and print an access key.
+    #[arg(long)]
+    pub(crate) gateway: bool,
+    /// Port of the gateway [default: a free one]
+    #[arg(long, value_name = "PORT", requires = "gateway")]
+    pub(crate) gateway_port: Option<u16>,
     /// Write the path of the cluster file to FILE once the cluster is ready; removed on exit.
     #[arg(long, value_name = "FILE")]
     pub(crate) ready_file: Option<PathBuf>,

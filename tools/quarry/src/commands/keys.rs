@@ -131,7 +131,7 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
 /// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update
 /// replaces the file.
 #[expect(clippy::disallowed_methods, reason = "a file lock has no timed wait, and no other task runs")]
-fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
+pub(super) fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
     let path = list.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     let folder = fs::File::open(path).map_err(|error| Failure::of_file(path, &error))?;
     for _ in 0..LOCK_ATTEMPTS {

@@ -1,9 +1,11 @@
 //! The subcommands other than the daemons.
 
+pub(crate) mod access_keys;
 pub(crate) mod doctor;
 pub(crate) mod inspect;
 pub(crate) mod keys;
 pub(crate) mod launcher;
+mod local_gateway;
 pub(crate) mod top;
 pub(crate) mod up;
 pub(crate) mod values;

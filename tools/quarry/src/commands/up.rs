@@ -2,6 +2,7 @@
 
 use crate::{
     cli::UpArgs,
+    commands::local_gateway::LocalGateway,
     daemon::serve::ShutdownSignals,
     exit::{Failure, Format},
 };
@@ -102,9 +103,20 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
             cluster.log_file(*member).display()
         ));
     }
+    let gateway = if args.gateway {
+        match Box::pin(LocalGateway::start(&cluster, args.gateway_port.unwrap_or(0))).await {
+            Ok(gateway) => Some(gateway),
+            Err(failure) => {
+                cluster.stop().await?;
+                return Err(failure);
+            }
+        }
+    } else {
+        None
+    };
     match format {
-        Format::Text => print_text(&cluster, &file).await?,
-        Format::Json => print_json(&cluster, &file).await?,
+        Format::Text => print_text(&cluster, &file, gateway.as_ref()).await?,
+        Format::Json => print_json(&cluster, &file, gateway.as_ref()).await?,
     }
     let ready = args.ready_file.as_deref().map(|path| ReadyFile::write(path, &file)).transpose()?;
     let mut poll = tokio::time::interval(POLL_INTERVAL);
@@ -126,6 +138,9 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         // The terminal may be closed, which must not prevent a graceful shutdown.
         let _: io::Result<()> = line("stopping");
     }
+    if let Some(gateway) = gateway {
+        gateway.stop().await;
+    }
     Ok(cluster.stop().await?)
 }
 
@@ -144,7 +159,7 @@ async fn start(cluster: &mut LocalCluster) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+async fn print_text(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalGateway>) -> Result<(), Failure> {
     for (member, report) in cluster.status().await {
         let pid = cluster.pid(member).unwrap_or_default();
         let admin = report.admin_address().unwrap_or_default();
@@ -158,6 +173,9 @@ async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
     line(format_args!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE=kv", file.display()))?;
     line(format_args!("  quarry namespace create kv --copies {}", cluster.data_nodes().len().min(2)))?;
     line("  echo hello | quarry put greeting && quarry get greeting\n")?;
+    if let Some(gateway) = gateway {
+        line(gateway.text())?;
+    }
     line(format_args!("Durable values stay in {} for the next start; cache values do not.", cluster.dir().display()))?;
     line(format_args!(
         "Objects are uploaded to {}, unless their namespace names another origin.",
@@ -168,7 +186,7 @@ async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
 }
 
 /// Prints the ready cluster as one JSON document.
-async fn print_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+async fn print_json(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalGateway>) -> Result<(), Failure> {
     let mut processes = Vec::new();
     for (member, report) in cluster.status().await {
         processes.push(json!({
@@ -179,7 +197,11 @@ async fn print_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
             "log": cluster.log_file(member),
         }));
     }
-    Ok(line(json!({ "cluster": file, "origin_folder": cluster.origin_folder(), "processes": processes }))?)
+    let mut report = json!({ "cluster": file, "origin_folder": cluster.origin_folder(), "processes": processes });
+    if let Some(gateway) = gateway {
+        report["gateway"] = gateway.json();
+    }
+    Ok(line(report)?)
 }
 
 /// A file that exists while the cluster is ready.

@@ -7,18 +7,22 @@ use tracing::{info, warn};
 /// Descriptors reserved for files, lanes (7 for each of 256), nodes, administrators, handshakes and metrics.
 const RESERVED: u64 = 4096;
 
-/// Raises the soft limit on open files to the hard limit, and lowers `limits` to fit.
-pub(crate) fn fit(limits: &mut Limits) {
+/// Raises the soft limit on open files to the hard limit. Returns it, if there is one.
+pub(crate) fn raise() -> Option<u64> {
     let found = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: found.maximum, ..found };
-    let current = match setrlimit(Resource::Nofile, raised) {
+    match setrlimit(Resource::Nofile, raised) {
         Ok(()) => found.maximum,
         Err(error) => {
             warn!(%error, "failed to raise the open file limit");
             found.current
         }
-    };
-    let Some(files) = current else { return };
+    }
+}
+
+/// Raises the limit on open files, and lowers `limits` to fit.
+pub(crate) fn fit(limits: &mut Limits) {
+    let Some(files) = raise() else { return };
     let fitting = connections(files);
     if fitting >= limits.connections_max {
         info!(files, connections_max = limits.connections_max, "client connection limit");

@@ -87,7 +87,7 @@ async fn tick(watchdog: &mut Option<tokio::time::Interval>) {
 }
 
 /// Sends a notification. A failure is only logged, so that the node keeps serving.
-fn notify(states: &[NotifyState<'_>]) {
+pub(super) fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "failed to notify the service manager");
     }

@@ -13,7 +13,7 @@ units are seconds and bytes, and labels never hold a key.
 <!-- Only the column of labels is edited by hand. -->";
 
 /// Each section's heading, the subsystems of its metrics, and its introduction.
-const SECTIONS: [(&str, &[&str], &str); 7] = [
+const SECTIONS: [(&str, &[&str], &str); 8] = [
     ("Every node", &["build", "process"], "Meta and data nodes export these."),
     (
         "Calls and connections",
@@ -36,6 +36,7 @@ const SECTIONS: [(&str, &[&str], &str); 7] = [
          [upload state](../use/objects.md#states).",
     ),
     ("Fabric", &["fabric"], "Data nodes and client applications export these."),
+    ("Gateways", &["gateway"], "[Gateways](../operate/gateway.md) export these, and those of a client."),
     ("Clients", &["client"], "To export these, an application installs a `metrics` recorder before it connects."),
 ];
 

@@ -1,0 +1,118 @@
+//! Turns the headers of a put into an object's metadata, and an object into the headers of a reply.
+
+use super::{
+    errors::{invalid, refuse},
+    etag,
+    headers::{set, text},
+};
+use http::HeaderMap;
+use quarry_client::{Metadata, MetadataError, ObjectOptions, ObjectStat};
+use s3s::{S3Result, dto::Timestamp};
+use std::time::{Duration, SystemTime};
+
+const USER: &str = "x-amz-meta-";
+/// Headers that S3 stores with an object. Quarry keeps them as metadata with the prefix [`KEPT`].
+const STORED: [&str; 5] = ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
+const KEPT: &str = "http-";
+
+/// What an object has besides its bytes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Attributes {
+    content_type: String,
+    metadata: Metadata,
+}
+
+impl Attributes {
+    pub(crate) fn of_request(headers: &HeaderMap) -> S3Result<Self> {
+        let mut pairs = Vec::new();
+        for name in headers.keys().map(|name| name.as_str()) {
+            if let Some(own) = name.strip_prefix(USER) {
+                pairs.push((own.to_owned(), text(headers, name)?.unwrap_or_default().to_owned()));
+            }
+        }
+        for name in STORED {
+            let Some(value) = text(headers, name)? else { continue };
+            // That coding belongs to the request, not to the object.
+            let items = value.split(',').filter(|item| name != "content-encoding" || item.trim() != "aws-chunked");
+            let value = items.collect::<Vec<_>>().join(",");
+            if !value.trim().is_empty() {
+                pairs.push((format!("{KEPT}{name}"), value.trim().to_owned()));
+            }
+        }
+        let metadata = Metadata::new(pairs).map_err(|error| match error {
+            MetadataError::TooLarge => refuse(400, "MetadataTooLarge", error),
+            _ => invalid(error),
+        })?;
+        Ok(Self { content_type: text(headers, "content-type")?.unwrap_or_default().to_owned(), metadata })
+    }
+
+    pub(crate) fn of_object(stat: &ObjectStat) -> Self {
+        Self { content_type: stat.content_type.clone().unwrap_or_default(), metadata: stat.metadata.clone() }
+    }
+
+    pub(crate) fn apply(&self, options: ObjectOptions) -> ObjectOptions {
+        options.content_type(self.content_type.as_str()).metadata(self.metadata.clone())
+    }
+
+    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
+        let content_type = Some(self.content_type.as_str()).filter(|it| !it.is_empty());
+        set(headers, "content-type", content_type.unwrap_or("application/octet-stream"));
+        for (name, value) in self.metadata.iter() {
+            match name.strip_prefix(KEPT).filter(|name| STORED.contains(name)) {
+                Some(name) => set(headers, name, value),
+                None => set(headers, &format!("{USER}{name}"), value),
+            }
+        }
+    }
+}
+
+/// The ETag and Quarry's own headers.
+pub(crate) fn of_state(stat: &ObjectStat) -> HeaderMap {
+    let values = [
+        ("etag", Some(format!("\"{}\"", etag::of(stat).value()))),
+        ("x-quarry-length", Some(stat.length.to_string())),
+        ("x-quarry-upload-state", stat.state.map(|state| state.to_string())),
+        ("x-quarry-detail", Some(stat.detail.clone()).filter(|detail| !detail.is_empty())),
+        ("x-quarry-version", stat.version.map(|version| version.to_string())),
+        ("x-quarry-checksum", stat.checksum.map(|crc| format!("{crc:08x}"))),
+        ("x-quarry-copies", stat.state.map(|_| stat.copies.to_string())),
+        ("x-quarry-hold-left-ms", stat.hold_left.map(|left| left.as_millis().to_string())),
+    ];
+    let mut headers = HeaderMap::new();
+    for (name, value) in values {
+        if let Some(value) = value {
+            set(&mut headers, name, value);
+        }
+    }
+    headers
+}
+
+/// With its milliseconds: `aws s3 sync` would otherwise upload a file again that was written in the same second.
+pub(crate) fn modified(stat: &ObjectStat) -> Timestamp {
+    stat.modified.unwrap_or(SystemTime::UNIX_EPOCH).into()
+}
+
+/// The time as a header shows it.
+pub(crate) fn modified_second(stat: &ObjectStat) -> Timestamp {
+    let since = stat.modified.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
+    (SystemTime::UNIX_EPOCH + Duration::from_secs(since.as_secs())).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::testing::headers;
+
+    #[test]
+    fn stored_headers_return_without_the_coding_of_the_request() {
+        let kept = [("content-type", "a/b"), ("cache-control", "no-cache, private"), ("x-amz-meta-http-date", "1")];
+        let round_trip = |coding: &str| {
+            let request = headers(&[&kept[..], &[("content-encoding", coding), ("accept", "x")]].concat());
+            let mut reply = HeaderMap::new();
+            Attributes::of_request(&request).unwrap().add_to(&mut reply);
+            reply
+        };
+        assert_eq!(round_trip("aws-chunked"), headers(&kept));
+        assert_eq!(round_trip("aws-chunked, gzip")["content-encoding"], "gzip");
+    }
+}

@@ -1,0 +1,111 @@
+//! Buckets. Namespaces of values are none, and do not appear.
+
+use super::{Reply, Store, require};
+use crate::{
+    keys::Role,
+    rules::{
+        errors::{failed, invalid, refuse},
+        headers::number,
+        options,
+    },
+};
+use quarry_client::{CallError, NamespaceError, ObjectError, ObjectsSpec, Unuploaded};
+use s3s::{S3Request, S3Response, S3Result, dto};
+
+pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput>) -> Reply<dto::ListBucketsOutput> {
+    let input = &request.input;
+    let room = input.max_buckets.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(0).max(1));
+    let (mut names, mut continuation_token) = (Vec::new(), None);
+    for name in store.client.list_namespaces().await.map_err(failed)?.into_iter().map(|info| info.name) {
+        let is_wanted = name.starts_with(input.prefix.as_deref().unwrap_or_default())
+            && Some(&name) > input.continuation_token.as_ref()
+            && require(&request, Role::Reader, &name).is_ok();
+        if !is_wanted || !holds_objects(store, &name).await? {
+            continue;
+        }
+        if names.len() == room {
+            continuation_token = names.last().cloned();
+            break;
+        }
+        names.push(name);
+    }
+    // The cluster does not record when a namespace was created, but clients need a date.
+    let bucket = |name| dto::Bucket { name: Some(name), creation_date: Some(Default::default()), bucket_region: None };
+    let buckets = Some(names.into_iter().map(bucket).collect());
+    let owner = Some(dto::Owner { display_name: Some("quarry".into()), id: Some("quarry".into()) });
+    Ok(S3Response::new(dto::ListBucketsOutput { buckets, continuation_token, owner, prefix: request.input.prefix }))
+}
+
+async fn holds_objects(store: &Store, name: &str) -> S3Result<bool> {
+    match store.client.object_policy(name).await {
+        Err(ObjectError::Call(CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. })) => Ok(false),
+        policy => Ok(policy.map_err(failed)?.is_some()),
+    }
+}
+
+/// Asks the directory first. No later call would reveal that another client has deleted the namespace.
+async fn confirm(store: &Store, name: &str) -> S3Result {
+    store.client.list_namespaces().await.map_err(failed)?;
+    store.bucket(name).await.map(drop)
+}
+
+pub(super) async fn head(store: &Store, request: S3Request<dto::HeadBucketInput>) -> Reply<dto::HeadBucketOutput> {
+    confirm(store, &request.input.bucket).await?;
+    Ok(S3Response::new(dto::HeadBucketOutput { bucket_region: Some("us-east-1".into()), ..Default::default() }))
+}
+
+pub(super) async fn location(
+    store: &Store,
+    request: S3Request<dto::GetBucketLocationInput>,
+) -> Reply<dto::GetBucketLocationOutput> {
+    confirm(store, &request.input.bucket).await?;
+    Ok(S3Response::new(dto::GetBucketLocationOutput::default()))
+}
+
+/// The empty reply says that versioning was never enabled.
+pub(super) async fn versioning(
+    store: &Store,
+    request: S3Request<dto::GetBucketVersioningInput>,
+) -> Reply<dto::GetBucketVersioningOutput> {
+    confirm(store, &request.input.bucket).await?;
+    Ok(S3Response::new(dto::GetBucketVersioningOutput::default()))
+}
+
+pub(super) async fn create(
+    store: &Store,
+    request: S3Request<dto::CreateBucketInput>,
+) -> Reply<dto::CreateBucketOutput> {
+    let name = request.input.bucket.as_str();
+    if store.client.list_namespaces().await.map_err(failed)?.iter().any(|info| info.name == name) {
+        return Err(if holds_objects(store, name).await? {
+            failed(NamespaceError::Exists { name: name.to_owned() })
+        } else {
+            refuse(409, "BucketAlreadyExists", "a namespace of values has this name")
+        });
+    }
+    require(&request, Role::Admin, name)?;
+    if !s3s::path::check_bucket_name(name) {
+        return Err(refuse(400, "InvalidBucketName", "expected 3 to 63 lower-case letters, digits, '-' and '.'"));
+    }
+    let copies = number(&request.headers, "x-quarry-copies")?.unwrap_or(store.bucket_copies);
+    let mut spec = ObjectsSpec::new(name).copies(copies).overwrite(options::overwrite(&request.headers)?);
+    if let Some(origin) = store.origin_of(name).map_err(invalid)? {
+        spec = spec.origin(origin);
+    }
+    store.client.create_objects(spec).await.map_err(failed)?;
+    Ok(S3Response::new(dto::CreateBucketOutput { location: Some(format!("/{name}")) }))
+}
+
+pub(super) async fn delete(
+    store: &Store,
+    request: S3Request<dto::DeleteBucketInput>,
+) -> Reply<dto::DeleteBucketOutput> {
+    let name = request.input.bucket.as_str();
+    if !store.bucket(name).await?.list("", None, 1).await.map_err(failed)?.entries.is_empty() {
+        return Err(refuse(409, "BucketNotEmpty", "the namespace or its origin has objects"));
+    }
+    // An object that has been put since is refused here, or else is in the origin and stays there.
+    store.client.delete_namespace(name, Unuploaded::Refuse).await.map_err(failed)?;
+    store.handles.lock().remove(name);
+    Ok(S3Response::new(dto::DeleteBucketOutput::default()))
+}

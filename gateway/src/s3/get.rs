@@ -1,0 +1,163 @@
+//! Gets, heads and persists.
+
+use super::{Reply, Store, signed};
+use crate::{
+    metrics::BROKEN_READS,
+    rules::{
+        attributes::{self, Attributes},
+        conditions::{Verdict, judge},
+        digests::{Algorithm, encode},
+        errors::{failed, no_such_key, precondition_failed, refuse},
+        etag,
+        headers::{set, text},
+        options,
+        query::Query,
+    },
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
+use metrics::counter;
+use quarry_client::{Object, ObjectError, ObjectKey, ObjectStat, Objects, PAGE_PAYLOAD_BYTES};
+use s3s::{S3Request, S3Response, S3Result, dto};
+use std::{ops::Range, time::Duration};
+use tracing::warn;
+
+/// How often a get opens an object that is replaced before its first byte is read.
+const OPENS_MAX: u32 = 5;
+const PERSIST_WAIT: Duration = Duration::from_secs(30);
+
+pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) -> Reply<dto::GetObjectOutput> {
+    let input = &request.input;
+    let objects = store.bucket(&input.bucket).await?;
+    let mut opens = 0;
+    loop {
+        opens += 1;
+        let object = open(&objects, &input.key).await?;
+        let stat = object.stat();
+        let Selection { range, content_range, mut headers } =
+            select(stat, &request.headers, input.range, input.part_number)?;
+        // A part of a page may keep the whole page in memory.
+        let permit = store.budget.reserve(stat.length.min(range.end - range.start + PAGE_PAYLOAD_BYTES)).await?;
+        let mut rest = object.stream(range.clone());
+        // The first page comes before the reply, so that most failures get a status.
+        let first = match rest.try_next().await {
+            Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) if opens < OPENS_MAX => continue,
+            first => first.map_err(failed)?,
+        };
+        let body = stream::iter(first.map(Ok)).chain(rest).inspect_err(move |error| {
+            let _held_by_the_body = &permit;
+            counter!(BROKEN_READS).increment(1);
+            warn!(%error, "get failed after its reply had begun");
+        });
+        // `s3s` sets the headers that these parameters replace.
+        for name in Query::of(&request.uri).pairs().filter_map(|(name, _)| name.strip_prefix("response-")) {
+            headers.remove(name);
+        }
+        let output = dto::GetObjectOutput {
+            body: Some(dto::StreamingBlob::wrap(body)),
+            content_length: signed(range.end - range.start),
+            content_range,
+            last_modified: Some(attributes::modified(stat)),
+            ..Default::default()
+        };
+        return Ok(S3Response::with_headers(output, headers));
+    }
+}
+
+pub(super) async fn head(store: &Store, request: S3Request<dto::HeadObjectInput>) -> Reply<dto::HeadObjectOutput> {
+    let input = &request.input;
+    let stat = stat(&store.bucket(&input.bucket).await?, &input.key).await?;
+    let Selection { range, content_range, headers } = select(&stat, &request.headers, input.range, input.part_number)?;
+    let output = dto::HeadObjectOutput {
+        content_length: signed(range.end - range.start),
+        content_range,
+        last_modified: Some(attributes::modified(&stat)),
+        ..Default::default()
+    };
+    Ok(S3Response::with_headers(output, headers))
+}
+
+/// No object has tags, but tools ask for them when they copy.
+pub(super) async fn tags(
+    store: &Store,
+    request: S3Request<dto::GetObjectTaggingInput>,
+) -> Reply<dto::GetObjectTaggingOutput> {
+    stat(&store.bucket(&request.input.bucket).await?, &request.input.key).await?;
+    Ok(S3Response::new(dto::GetObjectTaggingOutput::default()))
+}
+
+impl Store {
+    /// Returns the headers of the reply.
+    pub(crate) async fn persist(&self, bucket: &str, key: &str, headers: &HeaderMap) -> S3Result<HeaderMap> {
+        let wait = options::wait(headers)?.unwrap_or(PERSIST_WAIT);
+        let objects = self.bucket(bucket).await?;
+        let key = ObjectKey::new(key).map_err(failed)?;
+        match objects.persist(&[key], wait).await.pop().expect("each key has a result") {
+            Ok(stat) => Ok(attributes::of_state(&stat)),
+            Err(error @ ObjectError::VersionMismatch { .. }) => Err(refuse(409, "ObjectChanged", error)),
+            Err(error) => Err(failed(error)),
+        }
+    }
+}
+
+pub(super) async fn open(objects: &Objects, key: &str) -> S3Result<Object> {
+    found(objects.open(key).await)
+}
+
+pub(super) async fn stat(objects: &Objects, key: &str) -> S3Result<ObjectStat> {
+    found(objects.stat(key).await)
+}
+
+/// Tools probe for names such as `dir/`, which no object can have.
+fn found<T>(result: Result<Option<T>, ObjectError>) -> S3Result<T> {
+    match result {
+        Ok(None) | Err(ObjectError::InvalidKey(_)) => Err(no_such_key()),
+        Ok(Some(found)) => Ok(found),
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// The bytes that a get or head asks for, and the headers of its reply.
+struct Selection {
+    range: Range<u64>,
+    content_range: Option<String>,
+    headers: HeaderMap,
+}
+
+fn select(stat: &ObjectStat, sent: &HeaderMap, range: Option<dto::Range>, part: Option<i32>) -> S3Result<Selection> {
+    let (etag, mut headers) = (etag::of(stat), attributes::of_state(stat));
+    match judge(sent, "", &etag, &attributes::modified_second(stat))? {
+        Verdict::Proceed => {}
+        Verdict::Failed => return Err(precondition_failed()),
+        Verdict::NotModified => {
+            let mut error = refuse(304, "NotModified", "");
+            error.set_headers(headers);
+            return Err(error);
+        }
+    }
+    // As its ETag says, every object consists of one part.
+    match part {
+        None => {}
+        Some(1) => set(&mut headers, "x-amz-mp-parts-count", 1),
+        Some(_) => return Err(refuse(416, "InvalidPartNumber", "the object has one part")),
+    }
+    Attributes::of_object(stat).add_to(&mut headers);
+    set(&mut headers, "accept-ranges", "bytes");
+    let is_current = text(sent, "if-range")?.is_none_or(|known| known.trim_matches('"') == etag.value());
+    let Some(range) = range.filter(|_| is_current) else {
+        if let Some(crc) = stat.checksum.filter(|_| sent.contains_key("x-amz-checksum-mode")) {
+            set(&mut headers, Algorithm::Crc32c.header(), encode(&crc.to_be_bytes()));
+            set(&mut headers, "x-amz-checksum-type", "FULL_OBJECT");
+        }
+        return Ok(Selection { range: 0..stat.length, content_range: None, headers });
+    };
+    let Some(range) = range.check(stat.length).ok().filter(|range| !range.is_empty()) else {
+        let mut error = refuse(416, "InvalidRange", format!("the object has {} bytes", stat.length));
+        let mut headers = attributes::of_state(stat);
+        set(&mut headers, "content-range", format!("bytes */{}", stat.length));
+        error.set_headers(headers);
+        return Err(error);
+    };
+    let content_range = Some(format!("bytes {}-{}/{}", range.start, range.end - 1, stat.length));
+    Ok(Selection { range, content_range, headers })
+}

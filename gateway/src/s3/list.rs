@@ -1,0 +1,175 @@
+//! Listings of objects, uploads and parts.
+
+use super::{Reply, Store, multipart, signed};
+use crate::rules::{
+    attributes,
+    errors::{failed, invalid, unsupported},
+    etag,
+    listing::{Listing, NAMES_MAX, escape, key_at_or_before},
+    parts,
+};
+use quarry_client::{MultipartStat, ObjectStat, Part};
+use s3s::{S3Request, S3Response, S3Result, dto};
+
+type Encode = fn(&str) -> String;
+
+pub(super) async fn version_1(
+    store: &Store,
+    request: S3Request<dto::ListObjectsInput>,
+) -> Reply<dto::ListObjectsOutput> {
+    let input = &request.input;
+    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_keys)?);
+    let (prefix, delimiter, marker) = (text(&input.prefix), text(&input.delimiter), text(&input.marker));
+    let page = fetch(store, &input.bucket, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
+    Ok(S3Response::new(dto::ListObjectsOutput {
+        name: Some(input.bucket.clone()),
+        // Unlike in version 2, clients do not decode it.
+        prefix: Some(prefix.to_owned()),
+        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        marker: Some(encode(marker)),
+        next_marker: page.is_truncated.then(|| encode(&page.last)),
+        max_keys: signed(most as u64),
+        is_truncated: Some(page.is_truncated),
+        contents: Some(contents(&page, encode)),
+        common_prefixes: Some(prefixes(&page, encode)),
+        encoding_type: input.encoding_type.clone(),
+        request_charged: None,
+    }))
+}
+
+pub(super) async fn version_2(
+    store: &Store,
+    request: S3Request<dto::ListObjectsV2Input>,
+) -> Reply<dto::ListObjectsV2Output> {
+    let input = &request.input;
+    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_keys)?);
+    let (prefix, delimiter) = (text(&input.prefix), text(&input.delimiter));
+    let token = hex::decode(text(&input.continuation_token)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let token = token.ok_or_else(|| invalid("the continuation token is not one of this gateway"))?;
+    let marker = if token.is_empty() { text(&input.start_after) } else { token.as_str() };
+    let page = fetch(store, &input.bucket, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
+    Ok(S3Response::new(dto::ListObjectsV2Output {
+        name: Some(input.bucket.clone()),
+        prefix: Some(encode(prefix)),
+        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        start_after: input.start_after.as_deref().map(encode),
+        continuation_token: input.continuation_token.clone(),
+        next_continuation_token: page.is_truncated.then(|| hex::encode(&page.last)),
+        max_keys: signed(most as u64),
+        key_count: signed((page.entries.len() + page.folders.len()) as u64),
+        is_truncated: Some(page.is_truncated),
+        contents: Some(contents(&page, encode)),
+        common_prefixes: Some(prefixes(&page, encode)),
+        encoding_type: input.encoding_type.clone(),
+        request_charged: None,
+    }))
+}
+
+async fn fetch(
+    store: &Store,
+    bucket: &str,
+    prefix: &str,
+    mut listing: Listing<ObjectStat>,
+) -> S3Result<Listing<ObjectStat>> {
+    let objects = store.bucket(bucket).await?;
+    while let Some((after, keys)) = listing.wanted() {
+        let page = objects.list(prefix, after.as_ref(), keys).await.map_err(failed)?;
+        listing.add(page.entries, |stat| stat.key.as_str(), page.after);
+    }
+    Ok(listing)
+}
+
+fn contents(page: &Listing<ObjectStat>, encode: Encode) -> Vec<dto::Object> {
+    let object = |stat: &ObjectStat| dto::Object {
+        key: Some(encode(stat.key.as_str())),
+        size: signed(stat.length),
+        e_tag: Some(etag::of(stat)),
+        last_modified: Some(attributes::modified(stat)),
+        storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
+        ..Default::default()
+    };
+    page.entries.iter().map(object).collect()
+}
+
+fn prefixes(page: &Listing<ObjectStat>, encode: Encode) -> Vec<dto::CommonPrefix> {
+    page.folders.iter().map(|folder| dto::CommonPrefix { prefix: Some(encode(folder)) }).collect()
+}
+
+pub(super) async fn parts(store: &Store, request: S3Request<dto::ListPartsInput>) -> Reply<dto::ListPartsOutput> {
+    let input = request.input;
+    let most = most(input.max_parts)?;
+    let upload = multipart::open(&store.bucket(&input.bucket).await?, &input.key, &input.upload_id)?;
+    let mut recorded = upload.parts().await.map_err(failed)?;
+    recorded.retain(|part| i64::from(part.number) > i64::from(input.part_number_marker.unwrap_or(0)));
+    let part = |part: &Part| dto::Part {
+        part_number: signed(part.number.into()),
+        size: signed(part.length),
+        e_tag: Some(parts::etag(part.checksum, None)),
+        last_modified: Some(part.modified.into()),
+        ..Default::default()
+    };
+    let parts: Vec<_> = recorded.iter().take(most).map(part).collect();
+    Ok(S3Response::new(dto::ListPartsOutput {
+        bucket: Some(input.bucket),
+        key: Some(input.key),
+        upload_id: Some(input.upload_id),
+        max_parts: signed(most as u64),
+        is_truncated: Some(most > 0 && recorded.len() > most),
+        part_number_marker: input.part_number_marker,
+        next_part_number_marker: parts.last().and_then(|last| last.part_number),
+        parts: Some(parts),
+        ..Default::default()
+    }))
+}
+
+pub(super) async fn uploads(
+    store: &Store,
+    request: S3Request<dto::ListMultipartUploadsInput>,
+) -> Reply<dto::ListMultipartUploadsOutput> {
+    let input = &request.input;
+    if !text(&input.delimiter).is_empty() {
+        return Err(unsupported("a listing of uploads with a delimiter"));
+    }
+    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_uploads)?.max(1));
+    let (prefix, marker) = (text(&input.prefix), text(&input.key_marker));
+    let (key, version) = (key_at_or_before(marker), etag::parse_upload_id(text(&input.upload_id_marker)));
+    let objects = store.bucket(&input.bucket).await?;
+    let page = objects.list_multiparts(prefix, key.as_ref().map(|key| (key, version)), most).await.map_err(failed)?;
+    let upload = |it: &MultipartStat| dto::MultipartUpload {
+        key: Some(encode(it.key.as_str())),
+        upload_id: Some(etag::upload_id(it.version)),
+        initiated: Some(it.began.into()),
+        ..Default::default()
+    };
+    let last = page.entries.last().filter(|_| page.more).map(upload).unwrap_or_default();
+    Ok(S3Response::new(dto::ListMultipartUploadsOutput {
+        bucket: Some(input.bucket.clone()),
+        prefix: Some(encode(prefix)),
+        key_marker: Some(encode(marker)),
+        upload_id_marker: input.upload_id_marker.clone(),
+        max_uploads: signed(most as u64),
+        is_truncated: Some(last.key.is_some()),
+        next_key_marker: last.key,
+        next_upload_id_marker: last.upload_id,
+        uploads: Some(page.entries.iter().filter(|it| it.key.as_str() >= marker).map(upload).collect()),
+        encoding_type: input.encoding_type.clone(),
+        ..Default::default()
+    }))
+}
+
+fn text(parameter: &Option<String>) -> &str {
+    parameter.as_deref().unwrap_or_default()
+}
+
+fn most(wanted: Option<i32>) -> S3Result<usize> {
+    let wanted = wanted.map_or(Ok(NAMES_MAX), usize::try_from);
+    Ok(wanted.map_err(|_| invalid("the size of a page must not be negative"))?.min(NAMES_MAX))
+}
+
+fn encoding(wanted: Option<&dto::EncodingType>) -> S3Result<Encode> {
+    match wanted.map(dto::EncodingType::as_str) {
+        None => Ok(str::to_owned),
+        Some("url") => Ok(escape),
+        Some(_) => Err(invalid("the encoding type must be url")),
+    }
+}

@@ -1,0 +1,143 @@
+//! Multipart uploads. The shard keeps their state, and an upload's ID is its version.
+
+use super::{
+    Reply, Store,
+    input::{Input, open_source},
+    put::with_condition,
+};
+use crate::rules::{
+    attributes::{self, Attributes},
+    conditions::Expected,
+    errors::{failed, invalid, refuse},
+    etag, options, parts,
+};
+use http::HeaderMap;
+use quarry_client::{Multipart, ObjectError, ObjectOptions, Objects, Part, PartId};
+use s3s::{S3Request, S3Response, S3Result, dto};
+
+pub(super) async fn begin(
+    store: &Store,
+    request: S3Request<dto::CreateMultipartUploadInput>,
+) -> Reply<dto::CreateMultipartUploadOutput> {
+    let options = Attributes::of_request(&request.headers)?.apply(options::of_put(&request.headers)?);
+    let input = request.input;
+    let objects = store.bucket(&input.bucket).await?.with_options(options);
+    let upload = objects.begin_multipart(&input.key).await.map_err(failed)?;
+    Ok(S3Response::new(dto::CreateMultipartUploadOutput {
+        bucket: Some(input.bucket),
+        key: Some(input.key),
+        upload_id: Some(etag::upload_id(upload.version())),
+        checksum_algorithm: input.checksum_algorithm,
+        checksum_type: input.checksum_type,
+        ..Default::default()
+    }))
+}
+
+pub(super) async fn put_part(
+    store: &Store,
+    mut request: S3Request<dto::UploadPartInput>,
+) -> Reply<dto::UploadPartOutput> {
+    let body = request.input.body.take();
+    let mut input = Input::of_body(&request, body)?;
+    let dto::UploadPartInput { bucket, key, upload_id, part_number, .. } = &request.input;
+    let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
+    let e_tag = Some(parts::etag(part.checksum, input.verified.first()));
+    let mut reply = S3Response::new(dto::UploadPartOutput { e_tag, ..Default::default() });
+    input.confirm(&mut reply.headers);
+    Ok(reply)
+}
+
+pub(super) async fn copy_part(
+    store: &Store,
+    request: S3Request<dto::UploadPartCopyInput>,
+) -> Reply<dto::UploadPartCopyOutput> {
+    let dto::UploadPartCopyInput { bucket, key, upload_id, part_number, copy_source, copy_source_range, .. } =
+        &request.input;
+    let source = open_source(store, &request, copy_source).await?;
+    let length = source.stat().length;
+    let range = match copy_source_range.as_deref().map(dto::Range::parse) {
+        None => 0..length,
+        Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < length => first..last + 1,
+        Some(_) => return Err(invalid(format!("the source's range must be bytes=FIRST-LAST within {length} bytes"))),
+    };
+    let mut input = Input::of_object(&source, range);
+    let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
+    let (e_tag, last_modified) = (Some(parts::etag(part.checksum, None)), Some(part.modified.into()));
+    let copy_part_result = Some(dto::CopyPartResult { e_tag, last_modified, ..Default::default() });
+    Ok(S3Response::new(dto::UploadPartCopyOutput { copy_part_result, ..Default::default() }))
+}
+
+async fn store_part(
+    store: &Store,
+    (bucket, key, id): (&String, &String, &String),
+    number: i32,
+    input: &mut Input,
+) -> S3Result<Part> {
+    let number = u32::try_from(number).ok().filter(|number| (1..=10_000).contains(number));
+    let number = number.ok_or_else(|| invalid("a part has a number from 1 to 10000"))?;
+    let upload = open(&store.bucket(bucket).await?.with_options(input.announce(ObjectOptions::new())), key, id)?;
+    let _buffers = store.budget.reserve(input.length.map_or(u64::MAX, |length| 2 * length)).await?;
+    let mut writer = upload.create_part(number).await.map_err(failed)?;
+    while let Some(bytes) = input.next().await? {
+        writer.write(&bytes).await.map_err(failed)?;
+    }
+    writer.finish().await.map_err(failed)
+}
+
+pub(super) async fn complete(
+    store: &Store,
+    request: S3Request<dto::CompleteMultipartUploadInput>,
+) -> Reply<dto::CompleteMultipartUploadOutput> {
+    let dto::CompleteMultipartUploadInput { bucket, key, upload_id, multipart_upload, .. } = &request.input;
+    let headers = &request.headers;
+    let named = parts::named(multipart_upload.as_ref().and_then(|it| it.parts.as_deref()).unwrap_or_default())?;
+    let objects = store.bucket(bucket).await?;
+    let expected = Expected::of(headers)?;
+    let options = with_condition(&objects, key, &expected, options::of_put(headers)?).await?;
+    let upload = open(&objects.with_options(options), key, upload_id)?;
+    if parts::describes_whole(headers) {
+        check_whole(&upload, headers, &named).await?;
+    }
+    let ids: Vec<_> = named.iter().map(|part| PartId { number: part.number, checksum: part.crc32c }).collect();
+    let stat = upload.complete(&ids).await.map_err(|error| expected.explain(error))?;
+    let output = dto::CompleteMultipartUploadOutput {
+        bucket: Some(bucket.clone()),
+        key: Some(key.clone()),
+        location: Some(request.uri.path().to_owned()),
+        e_tag: Some(etag::of(&stat)),
+        ..Default::default()
+    };
+    Ok(S3Response::with_headers(output, attributes::of_state(&stat)))
+}
+
+async fn check_whole(upload: &Multipart, headers: &HeaderMap, named: &[parts::Named]) -> S3Result {
+    let recorded = match upload.parts().await {
+        // The completion may be a repeat, which the shard recognizes.
+        Err(ObjectError::NoSuchUpload { .. }) => return Ok(()),
+        recorded => recorded.map_err(failed)?,
+    };
+    let length = |part: &parts::Named| {
+        let index = recorded.binary_search_by_key(&part.number, |it| it.number);
+        index
+            .map(|index| recorded[index].length)
+            .map_err(|_| parts::invalid_part(format!("part {} is missing", part.number)))
+    };
+    parts::check_whole(headers, named, &named.iter().map(length).collect::<S3Result<Vec<_>>>()?)
+}
+
+pub(super) async fn abort(
+    store: &Store,
+    request: S3Request<dto::AbortMultipartUploadInput>,
+) -> Reply<dto::AbortMultipartUploadOutput> {
+    let dto::AbortMultipartUploadInput { bucket, key, upload_id, .. } = &request.input;
+    let was_open = open(&store.bucket(bucket).await?, key, upload_id)?.abort().await.map_err(failed)?;
+    if was_open { Ok(S3Response::new(dto::AbortMultipartUploadOutput::default())) } else { Err(no_such_upload()) }
+}
+
+pub(super) fn open(objects: &Objects, key: &str, id: &str) -> S3Result<Multipart> {
+    objects.multipart(key, etag::parse_upload_id(id).ok_or_else(no_such_upload)?).map_err(failed)
+}
+
+fn no_such_upload() -> s3s::S3Error {
+    refuse(404, "NoSuchUpload", "the upload is not open")
+}

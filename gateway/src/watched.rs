@@ -1,0 +1,90 @@
+//! A value that is loaded from files again whenever they have changed.
+
+use parking_lot::Mutex;
+use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
+use tracing::{error, info};
+
+/// The inode, length and change time of each file that exists.
+type Stamp = Vec<Option<(u64, u64, i64, i64)>>;
+type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
+
+pub(crate) struct Watched<T> {
+    paths: Vec<PathBuf>,
+    load: Load<T>,
+    loaded: Mutex<Loaded<T>>,
+}
+
+struct Loaded<T> {
+    stamp: Stamp,
+    /// The result of the last load that succeeded.
+    value: Arc<T>,
+    is_current: bool,
+}
+
+impl<T> Watched<T> {
+    pub(crate) fn new(
+        paths: Vec<PathBuf>,
+        load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
+        let loaded = Loaded { stamp: stamp(&paths), value: Arc::new(load()?), is_current: true };
+        Ok(Self { paths, load: Box::new(load), loaded: Mutex::new(loaded) })
+    }
+
+    /// The value of the files as they are now; `None` while they cannot be loaded.
+    pub(crate) fn current(&self) -> Option<Arc<T>> {
+        let (value, is_current) = self.refresh();
+        is_current.then_some(value)
+    }
+
+    /// The last value that could be loaded.
+    pub(crate) fn last_valid(&self) -> Arc<T> {
+        self.refresh().0
+    }
+
+    fn refresh(&self) -> (Arc<T>, bool) {
+        let mut loaded = self.loaded.lock();
+        let stamp = stamp(&self.paths);
+        let has_changed = stamp != loaded.stamp;
+        // A load can also fail for a passing reason, such as a lack of descriptors.
+        if has_changed || !loaded.is_current {
+            loaded.stamp = stamp;
+            match (self.load)() {
+                Ok(value) => {
+                    info!(files = ?self.paths, "reloaded");
+                    (loaded.value, loaded.is_current) = (Arc::new(value), true);
+                }
+                Err(why) => {
+                    if has_changed {
+                        error!(why, "failed to reload");
+                    }
+                    loaded.is_current = false;
+                }
+            }
+        }
+        (Arc::clone(&loaded.value), loaded.is_current)
+    }
+}
+
+fn stamp(paths: &[PathBuf]) -> Stamp {
+    let of = |path| fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+    paths.iter().map(of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_shows_at_once_and_a_missing_file_has_no_current_value() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        fs::write(&path, "a").unwrap();
+        let source = path.clone();
+        let load = move || fs::read_to_string(&source).map_err(|error| error.to_string());
+        let watched = Watched::new(vec![path.clone()], load).unwrap();
+        fs::write(&path, "bb").unwrap();
+        assert_eq!(*watched.current().unwrap(), "bb");
+        fs::remove_file(&path).unwrap();
+        assert_eq!((watched.current(), watched.last_valid().as_str()), (None, "bb"));
+    }
+}

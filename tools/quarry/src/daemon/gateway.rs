@@ -1,0 +1,124 @@
+//! Runs `quarry gateway` until SIGTERM or Ctrl-C.
+
+use crate::{
+    cli::{GatewayArgs, LogFormat},
+    commands::values::{DeadlineScope, connect},
+    daemon::{descriptors, http::EXPOSITION, http_limits, logs, serve::ShutdownSignals, service_manager::notify},
+    exit::{Failure, Format},
+};
+use axum::{
+    Router,
+    http::{StatusCode, header::CONTENT_TYPE},
+    routing::get,
+};
+use quarry::{
+    metrics::{Exporter, UPKEEP},
+    stdout::line,
+};
+use quarry_client::NodeId;
+use quarry_gateway::{Gateway, Rights, Settings, SocketSettings, TlsSettings};
+use sd_notify::NotifyState;
+use serde_json::json;
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use tokio::{net::TcpListener, task::JoinSet, time::interval};
+use tracing::{info, warn};
+
+/// `s3s` logs every refused request as an error, and signed requests at its lower levels.
+const LOG_FILTER: &str = "info,s3s=off";
+
+pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
+    let mut shutdown = ShutdownSignals::of_daemon()?;
+    logs::start(None, LOG_FILTER, log_format)?;
+    descriptors::raise();
+    let is_ready = Arc::new(AtomicBool::new(false));
+    let mut admin_tasks = JoinSet::new();
+    let admin = match args.admin_listen {
+        Some(address) => Some(open_admin_port(address, &is_ready, &mut admin_tasks).await?),
+        None => None,
+    };
+    let client = tokio::select! {
+        client = connect(&args.connect, DeadlineScope::Series) => client?,
+        () = shutdown.wait() => return Ok(()),
+    };
+    let gateway = Gateway::bind(client.clone(), &settings(args)).await.map_err(Failure::error)?;
+    let endpoint = gateway.endpoint();
+    if args.tls_certificate.is_none() && !args.listen.ip().is_loopback() {
+        warn!("TLS is off: requests are signed, but the network can read objects and repeat requests");
+    }
+    is_ready.store(true, Ordering::Relaxed);
+    notify(&[NotifyState::Ready]);
+    info!(endpoint, socket = ?args.socket, ?admin, "the gateway serves");
+    if format == Format::Json {
+        line(json!({ "endpoint": endpoint, "socket": args.socket, "admin_address": admin }))?;
+    }
+    let stop = async {
+        shutdown.wait().await;
+        is_ready.store(false, Ordering::Relaxed);
+        notify(&[NotifyState::Stopping]);
+        info!("the gateway drains");
+    };
+    gateway.serve(stop, args.stop_timeout).await;
+    if let Err(error) = client.close().await {
+        warn!(%error, "failed to close the client");
+    }
+    Ok(())
+}
+
+fn settings(args: &GatewayArgs) -> Settings {
+    let namespaces = Some(args.socket_namespaces.clone()).filter(|names| !names.is_empty());
+    let rights = Rights { role: args.socket_role, namespaces };
+    let tls = args.tls_certificate.clone().zip(args.tls_key.clone());
+    Settings {
+        listen: args.listen,
+        tls: tls.map(|(certificate, key)| TlsSettings { certificate, key }),
+        keys: args.keys.clone(),
+        socket: args.socket.clone().map(|path| SocketSettings { path, mode: args.socket_mode, rights }),
+        bucket_origin: args.bucket_origin.clone(),
+        bucket_copies: args.bucket_copies,
+        connections: args.connections,
+        buffer_bytes: args.buffers,
+        client_timeout: args.client_timeout,
+    }
+}
+
+/// A gateway is ready while it listens. An outage of the cluster concerns all gateways, so it removes none.
+async fn open_admin_port(
+    address: SocketAddr,
+    is_ready: &Arc<AtomicBool>,
+    tasks: &mut JoinSet<()>,
+) -> Result<SocketAddr, Failure> {
+    let failed = |error| Failure::error(format!("--admin-listen {address}: {error}"));
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    // A gateway has neither a node number nor a data folder, so it reports no disk.
+    let exporter = Exporter::install("gateway", NodeId(0), "".into()).map_err(Failure::error)?;
+    let (ready, also_ready, rendering) = (Arc::clone(is_ready), Arc::clone(is_ready), exporter.clone());
+    let metrics =
+        move || async move { ([(CONTENT_TYPE, EXPOSITION)], rendering.render(ready.load(Ordering::Relaxed))) };
+    let readiness = move || async move {
+        if also_ready.load(Ordering::Relaxed) {
+            (StatusCode::OK, "ready\n")
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, "the gateway is starting or draining\n")
+        }
+    };
+    let router = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/readyz", get(readiness))
+        .route("/livez", get(|| async { "alive\n" }));
+    tasks.spawn(http_limits::serve(listener, router));
+    tasks.spawn(async move {
+        let mut ticks = interval(UPKEEP);
+        loop {
+            ticks.tick().await;
+            exporter.upkeep();
+        }
+    });
+    Ok(address)
+}
