@@ -18,7 +18,7 @@ def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[LocalCluster]:
     """A cluster that tests share and must not disturb."""
-    with quarry_store.up(memory="2GiB") as cluster:
+    with quarry_store.up(memory="2GiB", gateway=True) as cluster:
         yield cluster
 
 

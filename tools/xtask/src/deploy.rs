@@ -27,7 +27,9 @@ pub(crate) struct DeployArgs {
 
 /// The PyPI packages that validate manifests and run compose files.
 const PACKAGES: [&str; 2] = ["kubernetes-validate==1.37.0", "podman-compose==1.6.0"];
-const OVERLAYS: [&str; 2] = ["example", "rdma"];
+/// The name of each rendered file, and its folder in deploy/kubernetes.
+const OVERLAYS: [(&str, &str); 3] =
+    [("example", "overlays/example"), ("rdma", "overlays/rdma"), ("gateway", "gateway")];
 
 /// Why the task failed.
 #[derive(Debug, thiserror::Error)]
@@ -115,11 +117,11 @@ fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(
     let overlays = work.join("kubernetes/overlays");
     let mut init = Command::new(overlays.join("example/init"));
     execute("deploy/kubernetes/overlays/example/init", init.env("QUARRY", binaries.join("quarry")))?;
-    for overlay in OVERLAYS {
+    for (overlay, folder) in OVERLAYS {
         let path = work.join(format!("{overlay}.yaml"));
         let file = fs::File::create(&path).map_err(|source| DeployError::Io { path: path.clone(), source })?;
         let mut kubectl = Command::new("kubectl");
-        execute("kubectl kustomize", kubectl.arg("kustomize").arg(overlays.join(overlay)).stdout(file))?;
+        execute("kubectl kustomize", kubectl.arg("kustomize").arg(work.join("kubernetes").join(folder)).stdout(file))?;
         let mut validate = Command::new(tools.join("bin/kubernetes-validate"));
         execute("kubernetes-validate", validate.args(["--strict", "--quiet"]).arg(&path))?;
     }

@@ -151,6 +151,7 @@ fn the_dashboard_keeps_its_uid_and_uses_the_selected_data_source() {
 #[test]
 fn kustomize_builds_the_manifests() {
     assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
+    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/gateway"], &root()));
 }
 
 #[test]
@@ -208,7 +209,10 @@ fn systemd_accepts_the_units() {
             fs::write(dir.path().join(name), &text).unwrap();
         }
     }
-    for unit in ["quarry-meta@1.service", "quarry-datanode@1.service"] {
+    let gateway =
+        read("deploy/systemd/quarry-gateway.service").replace("/usr/bin/quarry", env!("CARGO_BIN_EXE_quarry"));
+    fs::write(dir.path().join("quarry-gateway.service"), gateway).unwrap();
+    for unit in ["quarry-meta@1.service", "quarry-datanode@1.service", "quarry-gateway.service"] {
         let Some(output) = tool("systemd-analyze", &["verify", &format!("./{unit}")], dir.path()) else { return };
         let diagnostics = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success() && !diagnostics.contains("Unknown"), "{unit}: {diagnostics}");

@@ -1,0 +1,150 @@
+"""The gateway, as the AWS command line, rclone, s5cmd and s3torchconnector use it with their default checksums.
+
+Only `tools/test-python --s3-tools` runs this file, and installs the programs.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from s3_rig import ISOLATED, REGION, connect, new_bucket
+
+from quarry_store import LocalCluster
+from support import MIB, code_blocks, payload
+
+Run = Callable[..., str]
+pytestmark = pytest.mark.timeout(900)
+
+CHECKPOINT = """
+import sys, torch
+import torch.distributed.checkpoint as dcp
+from s3torchconnector import S3ClientConfig
+from s3torchconnector.dcp import S3StorageReader, S3StorageWriter
+
+where = {"region": sys.argv[1], "path": sys.argv[2], "s3client_config": S3ClientConfig(force_path_style=True)}
+for _ in range(2):
+    saved, loaded = {"weight": torch.rand(3 << 20)}, {"weight": torch.zeros(3 << 20)}
+    dcp.save(saved, storage_writer=S3StorageWriter(**where))
+    dcp.load(loaded, storage_reader=S3StorageReader(**where))
+    assert torch.equal(saved["weight"], loaded["weight"])
+"""
+
+
+@pytest.fixture
+def s3(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Any:
+    assert cluster.gateway
+    for name, value in ISOLATED.items():
+        monkeypatch.setenv(name, value)
+    return connect(cluster.gateway)
+
+
+@pytest.fixture
+def run(cluster: LocalCluster, tmp_path: Path) -> Run:
+    """Runs a program that knows only the gateway, and returns all its output."""
+    gateway = cluster.gateway
+    assert gateway
+    environment = ISOLATED | {
+        "PATH": os.environ["PATH"],
+        "HOME": str(tmp_path),
+        "AWS_ACCESS_KEY_ID": gateway.access_key,
+        "AWS_SECRET_ACCESS_KEY": gateway.secret_key,
+        "AWS_DEFAULT_REGION": REGION,
+        "AWS_REGION": REGION,
+        "AWS_ENDPOINT_URL": gateway.endpoint,
+        "S3_ENDPOINT_URL": gateway.endpoint,
+        "QUARRY_GATEWAY_SOCKET": gateway.socket,
+        "RCLONE_CONFIG": os.devnull,
+        "RCLONE_CONFIG_Q_TYPE": "s3",
+        "RCLONE_CONFIG_Q_PROVIDER": "Other",
+        "RCLONE_CONFIG_Q_ENDPOINT": gateway.endpoint,
+        "RCLONE_CONFIG_Q_ACCESS_KEY_ID": gateway.access_key,
+        "RCLONE_CONFIG_Q_SECRET_ACCESS_KEY": gateway.secret_key,
+    }
+
+    def run(*command: str) -> str:
+        done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=600)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+# Each tool's commands to sync up, to sync down, to move and to remove the bucket. `{}` is the bucket.
+TOOLS = {
+    "aws": (
+        "aws s3 sync --delete --no-progress up s3://{}/in",
+        "aws s3 sync s3://{}/in down",
+        "aws s3 mv s3://{0}/in/large s3://{0}/in/moved",
+        "aws s3 rb --force s3://{}",
+    ),
+    "rclone": (
+        "rclone sync -v --retries=1 --s3-upload-cutoff=10M up q:{}/in",
+        "rclone sync --retries=1 q:{}/in down",
+        "rclone moveto --retries=1 q:{0}/in/large q:{0}/in/moved",
+        "rclone purge --retries=1 q:{}",
+    ),
+    "s5cmd": (
+        "s5cmd sync --delete --part-size=5 up/ s3://{}/in/",
+        "s5cmd sync s3://{}/in/* down/",
+        "s5cmd mv s3://{0}/in/large s3://{0}/in/moved",
+        "s5cmd rm s3://{}/*",
+    ),
+}
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+def test_a_tool_syncs_changes_and_moves(tool: str, s3: Any, run: Run, tmp_path: Path) -> None:
+    bucket, source = new_bucket(s3), tmp_path / "up"
+    up, down, move, remove = (command.format(bucket).split() for command in TOOLS[tool])
+    sizes = {"large": 17 * MIB, "empty": 0, "changed": 9, "gone": 1, "a b/c+d&e=%41": 2000, "größe/☃": 3}
+    for name, size in sizes.items():
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_bytes(payload(name, size))
+
+    def etags() -> dict[str, str]:
+        return {entry["Key"]: entry["ETag"] for entry in s3.list_objects_v2(Bucket=bucket).get("Contents", [])}
+
+    run(*up)
+    first = etags()
+    run(*up)
+    assert (etags(), len(first)) == (first, len(sizes))
+    (source / "changed").write_bytes(b"other bytes")
+    (source / "gone").unlink()
+    run(*up)
+    assert [key for key, etag in etags().items() if first[key] != etag] == ["in/changed"]
+    run(*move)
+    (source / "large").rename(source / "moved")
+    run(*down)
+    assert contents(tmp_path / "down") == contents(source)
+    run(*remove)
+    assert bucket not in [entry["Name"] for entry in s3.list_buckets()["Buckets"]] or not etags()
+
+
+def test_1500_files_are_listed_in_pages_by_every_tool(s3: Any, run: Run, tmp_path: Path) -> None:
+    bucket = new_bucket(s3)
+    (tmp_path / "up").mkdir()
+    for number in range(1500):
+        (tmp_path / "up" / f"file-{number}").write_bytes(b"x")
+    run("s5cmd", "cp", "up/", f"s3://{bucket}/")
+    for command in f"aws s3 ls s3://{bucket}", f"rclone ls q:{bucket}", f"s5cmd ls s3://{bucket}":
+        assert run(*command.split()).count("file-") == 1500, command
+    run("s5cmd", "rm", f"s3://{bucket}/*")
+    assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
+
+
+def test_s3torchconnector_saves_a_checkpoint_twice_and_loads_it(s3: Any, run: Run) -> None:
+    run(sys.executable, "-c", CHECKPOINT, REGION, f"s3://{new_bucket(s3)}/step-1")
+
+
+def test_the_manual_stores_and_persists_a_file(cluster: LocalCluster, run: Run, tmp_path: Path) -> None:
+    (tmp_path / "model.bin").write_bytes(b"weights")
+    run("sh", "-ec", code_blocks("docs/use/s3.md", "sh")[0])
+    assert (cluster.origin_folder / "saved/step-1/model.bin").read_bytes() == b"weights"
