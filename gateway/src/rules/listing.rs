@@ -121,7 +121,7 @@ mod tests {
                 rest.truncate(limit.min(batch));
                 read += rest.len();
                 let next = rest.last().filter(|_| has_more).map(|key| ObjectKey::for_reading(key).unwrap());
-                page.add(rest, |key| *key, next);
+                page.add(rest, |key| key, next);
             }
             let count = page.entries.len() + page.folders.len();
             assert!(if page.is_truncated { count == names } else { count <= names });
