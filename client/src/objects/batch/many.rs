@@ -57,7 +57,7 @@ impl Objects {
                 let Some(object) = objects.open_key(&key).await? else { return Ok(None) };
                 let _permit = admit(budget, object.stat().length).await;
                 match object.collect(0..u64::MAX, Access::Leased).await {
-                    Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => objects.get_once(&key).await,
+                    Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => objects.get_latest(&key).await,
                     result => result.map(Some),
                 }
             })
