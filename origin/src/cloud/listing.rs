@@ -249,7 +249,8 @@ mod tests {
             let mut names: Vec<_> = names.map(cut).collect();
             names.dedup();
             let next = (names.len() > size as usize).then(|| names[size as usize - 1].to_owned());
-            let names = names.iter().take(size as usize).map(|&name| (name.to_owned(), Some((String::new(), 0))));
+            let empty = || Properties { etag: String::new(), length: 0, modified: None };
+            let names = names.iter().take(size as usize).map(|&name| (name.to_owned(), Some(empty())));
             Box::pin(std::future::ready(Ok(Page { names: names.collect(), next, is_in_byte_order: false })))
         }
     }
