@@ -82,7 +82,7 @@ impl Markers {
             }
             NamedStatus::Broken(detail) => {
                 // The commit of an earlier attempt may have landed before the part was deleted.
-                if !record.upload_id.is_empty() && attempt.concludes_if_uploaded().await {
+                if record.may_be_in_origin() && attempt.concludes_if_uploaded().await {
                     return Outcome::Done;
                 }
                 metrics::objects::attempted(attempt.shard, "failed", 1);

@@ -148,11 +148,7 @@ impl Pruner<'_> {
             let keys: Vec<ObjectKey> =
                 files.iter().filter(|it| it.state.is_none() == is_foreign).map(|it| it.key.clone()).collect();
             let objects = self.objects.with_options((*self.objects.options).clone().include_origin_only(is_foreign));
-            let mut calls = Vec::new();
-            for key in keys {
-                calls.push(Box::pin(objects.delete(key)));
-            }
-            for deletion in stream::iter(calls).buffered(32).collect::<Vec<_>>().await {
+            for deletion in objects.delete_many(keys).await {
                 is_done &= deletion? != Deletion::Pending;
             }
         }

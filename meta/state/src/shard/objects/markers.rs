@@ -83,6 +83,12 @@ impl ObjectRecord {
     pub const fn is_marker(&self) -> bool {
         !self.extras.named.is_empty()
     }
+
+    /// Whether an upload of it may have begun.
+    #[must_use]
+    pub const fn may_be_in_origin(&self) -> bool {
+        self.exposed
+    }
 }
 
 impl Shard {
