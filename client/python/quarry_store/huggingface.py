@@ -116,9 +116,10 @@ def _download(folder: Folder, local: Path) -> None:
         raise ObjectNotFoundError(f"{folder.url} was deleted")
     try:
         index = json.loads(data)
-    except ValueError:
+        save, names = index["folder"], index["files"]
+    except (ValueError, LookupError, TypeError):
         raise InvalidArgumentError(f"{folder.url} was not saved by this callback") from None
-    for name in index["files"]:
+    for name in names:
         if Path(name).is_absolute() or ".." in Path(name).parts:
             raise InvalidArgumentError(f"{folder.url} names a file outside its folder: {name!r}")
         (local / name).parent.mkdir(parents=True, exist_ok=True)
@@ -126,7 +127,7 @@ def _download(folder: Folder, local: Path) -> None:
         partial = local.with_name(f".quarry-{secrets.token_hex(8)}")
         try:
             with partial.open("wb") as file:
-                file.writelines(folder.objects.stream(folder.key(f"{index['folder']}/{name}"), timeout=folder.timeout))
+                file.writelines(folder.objects.stream(folder.key(f"{save}/{name}"), timeout=folder.timeout))
             os.replace(partial, local / name)
         finally:
             partial.unlink(missing_ok=True)
