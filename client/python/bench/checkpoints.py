@@ -107,7 +107,7 @@ def measure(cleanup: ExitStack, disk: Path, total_bytes: int, rounds: int) -> li
     client = cleanup.enter_context(cluster.connect(timeout=60))
     places: dict[str, Any] = {LOCAL: disk / "local", S3: minio.endpoint}
     places |= {name: client.create_objects(f"copies-{n}", origin=None, copies=n) for name, n in QUARRY.items()}
-    group = cleanup.enter_context(Group(RANKS, **minio.environment))
+    group = cleanup.enter_context(Group(RANKS, joined=True, **minio.environment))
 
     seconds: defaultdict[tuple[str, bool], list[float]] = defaultdict(list)
     # The first, small round makes the connections.

@@ -88,7 +88,7 @@ class QuarryCallback(TrainerCallback):
     def _prune(self) -> None:
         try:
             if self._keep_last:
-                self._run.keep_last(self._keep_last)
+                self._run.keep_last(self._keep_last, include_origin_only=True)
         except QuarryError as error:
             warnings.warn(f"old checkpoints stay until the next save: {error}", RuntimeWarning, stacklevel=1)
 

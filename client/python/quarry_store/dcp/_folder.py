@@ -107,17 +107,14 @@ class Folder:
         return False
 
     def _remove_broken(self) -> bool:
-        """Deletes a marker that has expired or lost a part for good. A resumed run reaches its step again."""
+        """Deletes the marker of a step that can never load. `latest` skips it, so a resumed run saves it again."""
         key = self.key(METADATA)
-        marker = self.objects.stat(key, timeout=self.timeout)
-        if marker is None:
-            return True
-        if marker.state in (None, "uploaded"):
+        steps = Run(self.objects, self.path.rpartition("/")[0]).steps(timeout=self.timeout)
+        if not any(it.key == self.path and it.state == "broken" for it in steps):
             return False
-        if marker.state != "expired":
-            names = [name for name, _ in self.objects.named_by(key, timeout=self.timeout) or ()]
-            if all(part and part.state != "expired" for part in self.objects.stat_many(names, timeout=self.timeout)):
-                return False
+        # Another program may still be copying a checkpoint that only the origin has.
+        if (marker := self.objects.stat(key, timeout=self.timeout)) and marker.state is None:
+            return False
         self.objects.delete(key, timeout=self.timeout)
         return True
 
