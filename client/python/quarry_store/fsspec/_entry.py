@@ -1,6 +1,7 @@
 """One path of the file system: its namespace, its key, and the errors and details that fsspec expects of it."""
 
 import errno
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -18,9 +19,12 @@ from ..errors import AlreadyExistsError, NamespaceNotFoundError, ObjectNotFoundE
 
 Details: TypeAlias = dict[str, Any]
 
+REOPEN_AFTER = 5.0
+"""The seconds until a file system notices that a namespace has new settings, or was deleted and created again."""
+
 # Libraries create a file system per URL and set of options. Those of one cluster share a connection.
 _links: dict[Settings, Link] = {}
-_namespaces: dict[tuple[Settings, str], AsyncObjects] = {}
+_namespaces: dict[tuple[Settings, str], tuple[AsyncObjects, float]] = {}
 
 
 def namespace_names(settings: Settings) -> Steps[list[str]]:
@@ -44,13 +48,13 @@ class Entry:
     @classmethod
     def at(cls, settings: Settings, path: str, cluster_only: bool) -> Steps[Self]:
         name, _, key = path.partition("/")
-        if (objects := _namespaces.get((settings, name))) is None:
+        objects, opened_at = _namespaces.get((settings, name), (None, 0.0))
+        if objects is None or time.monotonic() - opened_at > REOPEN_AFTER:
             link = _links.setdefault(settings, Link(settings))
             client = yield Blocking(link.client)
             with _translated(settings, path):
-                objects = _namespaces[settings, name] = AsyncObjects(
-                    (yield from step(client.objects(name, None))), link
-                )
+                objects = AsyncObjects((yield from step(client.objects(name, None))), link)
+            _namespaces[settings, name] = objects, time.monotonic()
         return cls(settings, objects, key, cluster_only)
 
     @property
@@ -114,8 +118,9 @@ class Entry:
     def open(self) -> Steps[Opened]:
         if not self.key:
             raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", self.path)
+        # A load reads many short ranges of a shard, which should evict nothing from the data nodes' memory.
         with self.errors():
-            return (yield from self.objects._open(self.key, None))
+            return (yield from self.objects._open(self.key, None, read_once=self.key.endswith(".distcp")))
 
     def delete(self) -> Steps[Literal["done", "pending"] | None]:
         """Deletes what `stat` finds, and so also an object that only the origin has."""

@@ -240,13 +240,14 @@ class QuarryFileSystem(AsyncFileSystem):
         return [results[index] for index in range(len(paths))]
 
     async def _read(self, path: str, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
-        """Starts over once if the object changes meanwhile."""
+        """Starts over if the object changes meanwhile."""
         entry = await self._entry(path)
-        with suppress(ConflictError):
-            return await self._read_once(entry, bounds, slots)
-        return await self._read_once(entry, bounds, slots)
+        for _ in range(_objects._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
+            with suppress(ConflictError):
+                return await self._read_version(entry, bounds, slots)
+        return await self._read_version(entry, bounds, slots)
 
-    async def _read_once(self, entry: Entry, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
+    async def _read_version(self, entry: Entry, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
         opened = await complete_async(entry.open())
         spans = [range(opened.stat.size)[start:end] for start, end in bounds]
         results = [b""] * len(spans)
@@ -377,7 +378,9 @@ class QuarryFileSystem(AsyncFileSystem):
                 return False
             raise
         kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
-        draft = await complete_async(Draft.begin(target, self._put_options(kept | options, False)))
+        put_options = self._put_options(kept | options, False)
+        put_options["expected_length"] = opened.stat.size
+        draft = await complete_async(Draft.begin(target, put_options))
         try:
             for span in opened.chunks(range(opened.stat.size)):
                 await complete_async(draft.write(await complete_async(opened.read(span))))
