@@ -10,7 +10,8 @@ use quarry_client::{
     CheckpointState, NAMED_MAX, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Pruning, Retention, Run, UploadMode,
     UploadState, Version,
 };
-use quarry_tests::{LocalSpec, eventually};
+use quarry_proto::v1::{TransferLeaderRequest, admin_client::AdminClient};
+use quarry_tests::{LocalSpec, Member, calls, eventually};
 use std::time::Duration;
 
 fn named(stat: &ObjectStat) -> (ObjectKey, Version) {
@@ -21,12 +22,29 @@ fn after(parts: &[ObjectStat], upload: UploadMode) -> ObjectOptions {
     ObjectOptions::new().after(parts.iter().map(named)).upload(upload)
 }
 
+/// Makes meta node N the leader of shard N, so that shards reach each other over the network.
+async fn spread_leaders(rig: &Rig) {
+    for group in 1..=3 {
+        let to = u64::from(group);
+        eventually(PATIENCE, "the leadership moves", async || {
+            let leader = rig.cluster.leader(group, PATIENCE).await.ok()?;
+            if leader != Member::Meta(to) {
+                let mut admin = AdminClient::new(calls::connect(&rig.cluster.address(leader)).await.ok()?);
+                admin.transfer_leader(TransferLeaderRequest { group, to }).await.ok()?;
+            }
+            (leader == Member::Meta(to)).then_some(())
+        })
+        .await;
+    }
+}
+
 #[tokio::test]
 async fn a_marker_waits_for_parts_in_all_shards_without_its_writer_and_across_a_leader_change() {
     let change = |spec: &mut LocalSpec| spec.raft.shards = 3;
     let clouds = vec![Cloud::shared(Backend::Azure).await];
     let mut rig = Setup { metas: 3, clouds, change, ..Setup::default() }.start().await;
     let site = rig.site(Backend::Azure).await;
+    spread_leaders(&rig).await;
     let in_shard = |shard: u32| {
         let keys = (0..).map(|number| ObjectKey::new(format!("key-{number:03}")).unwrap());
         keys.filter(|key| key.shard(site.objects.info().id, 3).0 == shard).take(2).collect::<Vec<_>>()

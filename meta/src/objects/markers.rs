@@ -31,7 +31,7 @@ use quarry_proto::{
 use quarry_trust::Expect;
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
-    object::{NAMED_PER_CALL_MAX, Named, OBJECTS_PER_CALL_MAX, UploadState},
+    object::{NAMED_MAX, NAMED_PER_CALL_MAX, Named, OBJECTS_PER_CALL_MAX, UploadState},
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -110,11 +110,14 @@ impl Markers {
         let namespace = record.id.namespace;
         let count = self.groups.shard_count();
         let mut by_shard = vec![Vec::new(); self.groups.shards.len()];
-        for (position, named) in record.extras.named.starting_at(0).enumerate() {
-            by_shard[named.0.shard(namespace, count).0 as usize - 1].push(named.clone());
-            if position % NAMED_PER_CALL_MAX == NAMED_PER_CALL_MAX - 1 {
-                tokio::task::yield_now().await;
+        for offset in (0..NAMED_MAX).step_by(NAMED_PER_CALL_MAX) {
+            if record.extras.named.starting_at(offset).next().is_none() {
+                break;
             }
+            for named in record.extras.named.starting_at(offset).take(NAMED_PER_CALL_MAX) {
+                by_shard[named.0.shard(namespace, count).0 as usize - 1].push(named.clone());
+            }
+            tokio::task::yield_now().await;
         }
         let mut calls = Vec::new();
         for (shard, names) in self.groups.shards.iter().zip(&by_shard) {

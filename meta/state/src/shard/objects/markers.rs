@@ -114,7 +114,7 @@ impl Shard {
             let waiting = || NamedStatus::Waiting(detail("a named object is not uploaded yet"));
             let broken = |what: &str| NamedStatus::Broken(detail(&format!("a named object {what}")));
             let may_restart = restart && own.is_some_and(|record| record.has_pages());
-            status = status.and(match own.and_then(|record| record.state()) {
+            let found = match own.and_then(|record| record.state()) {
                 Some(Uploaded) => continue,
                 Some(Pending | Uploading) => waiting(),
                 Some(state) if state == Manual || may_restart && matches!(state, Failed | Conflict) => {
@@ -125,7 +125,8 @@ impl Shard {
                 None if self.session_end(&id).is_some() => waiting(),
                 None if current.is_some() => broken("was replaced"),
                 None => broken("is missing"),
-            });
+            };
+            status = status.and(found);
         }
         (status, stopped)
     }
