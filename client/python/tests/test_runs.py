@@ -84,6 +84,15 @@ def test_checkpoints_that_only_the_origin_has_are_found_and_pruned_on_request(
     assert not list(origin.glob("step-1/*"))
 
 
+def test_a_folder_stays_while_a_kept_checkpoint_has_a_part_in_it(objects: Objects) -> None:
+    run = Run(objects)
+    for step in (1, 2):
+        save(objects, run.key(step), upload="manual")
+    objects.put("step-3/.metadata", b"", after=objects.scan("step-1/a"), wait_for_origin=True)
+    assert run.keep_last(1) == [2]
+    assert run.latest() == qs.Checkpoint(3, "step-3", "complete", True, True, 0, "")
+
+
 def test_wait_for_returns_the_first_complete_checkpoint_from_a_step_on(objects: Objects) -> None:
     run = Run(objects, "run")
     save(objects, run.key(10))

@@ -198,7 +198,8 @@ impl Survey {
         }
         for (key, _) in parts {
             if !key.as_str().starts_with(start) {
-                found.extend(origin.stat_fresh(key, None, limit.step()).await?.map(|stat| (key.clone(), stat)));
+                let mark = self.objects.shards().stat(key, limit.step()).await?.mark;
+                found.extend(origin.stat_fresh(key, mark, limit.step()).await?.map(|stat| (key.clone(), stat)));
             }
         }
         Ok(found)
