@@ -534,7 +534,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let opens = v1::OpenObjectsRequest { items: vec![open.clone(); 8] };
     send_with_mutants(shard, "/quarry.v1.Objects/OpenObjects", &opens, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
-    let named = vec![v1::NamedObject { key: "k".into(), version }];
+    let named = vec![v1::NamedObject { key: "k".into(), version: session.version.clone() }];
     let name = v1::NameObjectsRequest { session: Some(session.clone()), offset: 0, objects: named.clone() };
     send_with_mutants(shard, "/quarry.v1.Objects/NameObjects", &name, seed).await;
     let list_named = v1::ListNamedRequest { marker: Some(keys("k")), offset: 1 };
