@@ -216,6 +216,6 @@ fn bench_object_compares_with_its_references() {
     let compared = rows.iter().filter(|row| row["ratio"].is_number()).count();
     // A kernel may keep no CPU times.
     let cpu = rows.iter().filter(|row| row["unit"] == "CPU s/GiB" && row["value"].as_f64() > Some(0.0)).count();
-    assert_eq!(cpu == 4, std::path::Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
+    assert_eq!(cpu == 4, Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
     assert_eq!((rows.len() - cpu, compared), (20, 16), "{:?}", names(&rows));
 }
