@@ -85,6 +85,7 @@ fn classify(error: &ObjectError) -> (u16, &'static str) {
         ObjectError::Put(PutError::NoSpace { .. }) => (507, "NoSpace"),
         _ if error.is_retryable() => (503, "ServiceUnavailable"),
         ObjectError::Origin(_) => (424, "OriginRefused"),
+        ObjectError::Call(CallError::NamespaceForbidden { .. }) => (403, "AccessDenied"),
         ObjectError::Call(CallError::Refused(refusal)) => match **refusal {
             Refusal::Forbidden(_) => (403, "AccessDenied"),
             Refusal::Malformed(_) | Refusal::TooLarge(_) => (400, "InvalidArgument"),
@@ -108,6 +109,8 @@ mod tests {
 
     #[test]
     fn an_unreachable_cluster_is_not_a_missing_object() {
+        let forbidden = CallError::NamespaceForbidden { name: "b".to_owned(), allowed: Vec::new() };
+        assert_eq!(classify(&forbidden.into()), (403, "AccessDenied"));
         assert_eq!(classify(&CallError::Deadline { last: String::new() }.into()), (503, "ServiceUnavailable"));
     }
 }
