@@ -37,6 +37,10 @@ pub(crate) fn precondition_failed() -> S3Error {
 /// The reply to a failed call of the client.
 pub(crate) fn failed(error: impl Into<ObjectError>) -> S3Error {
     let error = error.into();
+    // The client's message would name namespaces that the caller may not know.
+    if matches!(error, ObjectError::Call(CallError::NamespaceForbidden { .. })) {
+        return refuse(403, "AccessDenied", "the gateway's credentials do not cover this namespace");
+    }
     let (status, code) = classify(&error);
     let mut reply = refuse(status, code, &error);
     if let ObjectError::Stored { stat, .. } | ObjectError::NotUploaded { stat } | ObjectError::UploadTimeout { stat } =
