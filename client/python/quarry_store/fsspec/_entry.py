@@ -10,6 +10,7 @@ from typing import Any, Literal, Self, TypeAlias
 from .. import _objects
 from .._calls import Blocking, Steps, step
 from .._link import Link
+from .._native import Client
 from .._object_options import Terms
 from .._object_stat import ObjectStat
 from .._objects import AsyncObjects
@@ -28,7 +29,7 @@ _namespaces: dict[tuple[Settings, str], tuple[AsyncObjects, float]] = {}
 
 
 def namespace_names(settings: Settings) -> Steps[list[str]]:
-    client = yield Blocking(_links.setdefault(settings, Link(settings)).client)
+    client: Client = yield Blocking(_links.setdefault(settings, Link(settings)).client)
     return (yield from step(client.namespaces(None)))
 
 
