@@ -227,8 +227,17 @@ mod tests {
             .map(|call| format!("/quarry.v1.{call}"));
         // The first opens a bounded number of read-only endpoints.
         let stripes = ["Stripes/OpenStripes", "Fabric/DescribeFabric"].map(|call| format!("/quarry.v1.{call}"));
-        let object_calls =
-            ["DescribeObjects", "StatObjects", "ListObjects"].map(|call| format!("/quarry.v1.Objects/{call}"));
+        let object_calls = [
+            "DescribeObjects",
+            "ListParts",
+            "ListMultiparts",
+            "ReadPartTable",
+            "ListNamed",
+            "CountPuts",
+            "StatObjects",
+            "ListObjects",
+        ]
+        .map(|call| format!("/quarry.v1.Objects/{call}"));
         let origin_calls = ["StatOrigin", "ReadOrigin", "ListOrigin"].map(|call| format!("/quarry.v1.Origins/{call}"));
         let reads = [&reads[..], &data_node_calls, &durable_calls, &stripes, &object_calls, &origin_calls].concat();
         assert_eq!(allowed(Reader), reads);
