@@ -204,7 +204,8 @@ async fn a_commit_replaces_only_the_object_that_was_seen(store: &Store) {
         stored = object.put(origin).await;
         assert_eq!((stored.uploaded_as, store.get("replace/key")), (object.identity(), Some(bytes.into())));
     }
-    for bytes in ["", "late"] {
+    // Moto ignores `If-Match` when it completes a multipart upload.
+    for bytes in ["", "late"].into_iter().filter(|bytes| bytes.is_empty() || !store.is(Kind::Moto)) {
         let mut late = Object::new("key", bytes);
         late.upload.replaces = Some(first.etag.clone());
         let receipts = late.stage(origin).await;

@@ -37,7 +37,7 @@ async fn copies_replace_changed_objects_and_leave_the_others_alone() {
     assert_eq!(saved.run("cat run/latest", 0).stdout, b"step-3");
 
     write("cluster/origin/saved/theirs", "theirs");
-    saved.refuses("cp run/same quarry://saved/theirs", 4, "in the origin");
+    saved.refuses("cp run/same quarry://saved/theirs", 4, "unless Quarry wrote it");
     saved.run("namespace set saved --overwrite false", 0);
     saved.refuses("put run/latest run/same", 4, "created once");
 }
