@@ -459,7 +459,11 @@ async fn assert_object_is_unchanged(
 /// The upload has no parts, so only a completion that names none could publish it.
 async fn send_multipart_calls(shard: &str, open: v1::OpenObjectRequest, list: v1::ListRequest, seed: &mut Seed) {
     let session = open.session.clone().unwrap();
-    let open = v1::OpenObjectRequest { multipart: true, ..open };
+    // The calls before this one may have outlasted the stamp of the first open.
+    let applied_ms =
+        calls::describe(shard).await.unwrap().groups.iter().find(|it| it.group == SHARD).unwrap().applied_ms;
+    let request = Some(v1::RequestId { applied_ms, random: random() });
+    let open = v1::OpenObjectRequest { multipart: true, named: 0, request, ..open };
     let () = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     let begin = v1::BeginPartRequest { session: Some(session.clone()), pages: 2 };
     send_with_mutants(shard, "/quarry.v1.Objects/BeginPart", &begin, seed).await;
@@ -555,7 +559,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     };
     send_mutants_matching(shard, "/quarry.v1.Objects/PublishObjects", &publishes, seed, have_lengths).await;
     send_with_mutants(shard, "/quarry.v1.Objects/AbortObject", &session, seed).await;
-    send_multipart_calls(shard, v1::OpenObjectRequest { request: request(SHARD), ..open }, list, seed).await;
+    send_multipart_calls(shard, open, list, seed).await;
     let grant = v1::GrantRequest {
         shard: SHARD,
         request: request(SHARD),
