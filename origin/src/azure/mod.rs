@@ -20,6 +20,7 @@ use client::Client;
 use crc_fast::{CrcAlgorithm, Digest};
 use futures::future::BoxFuture;
 use http::Method;
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use quarry_wire::object::{ObjectKey, OriginUrl};
 use reqsign_core::hash::{base64_decode, base64_encode};
@@ -88,9 +89,10 @@ impl Azure {
     }
 
     async fn put_blob(&self, upload: &Upload, bytes: Bytes, not_after: OriginTime) -> Result<Response, NoReply> {
-        let crc = base64_encode(&crc_fast::checksum(CrcAlgorithm::Crc64Nvme, &bytes).to_le_bytes());
+        // Azurite refuses a CRC in a request.
+        let digest = base64_encode(&Md5::digest(&bytes));
         let request = self.object_request(upload).header("x-ms-blob-type", "BlockBlob");
-        let request = request.header("x-ms-content-crc64", crc);
+        let request = request.header("content-md5", digest);
         let blob = format!("{}{}", self.prefix, upload.key);
         let head = self.client.sign_until(request, (&blob, "w"), not_after).await?;
         self.client.transport.send(head, bytes, Delivery::Once).await

@@ -13,6 +13,9 @@ use quarry_wire::{
     object::{Layout, OriginKind, SINGLE_REQUEST_BYTES_MAX, UploadState},
 };
 
+/// After this many failed attempts an object is staged. A store may fail single requests alone, with a server error.
+const FAILURES_MAX: u32 = 3;
+
 impl<I: AttemptIo> Attempt<'_, I> {
     /// The ID that the shard records. A cloud has nothing to abort, but a crash can leave a staged file in a folder.
     fn single_id(&self) -> String {
@@ -23,7 +26,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
     pub(super) fn single_layout(&self, record: &ObjectRecord) -> Option<Layout> {
         let manifest = record.manifest.as_ref().filter(|it| it.length <= SINGLE_REQUEST_BYTES_MAX)?;
         let has_no_parts = record.upload_id.is_empty() || record.upload_id == self.single_id();
-        (record.wants_upload() && has_no_parts && self.io.allows_single()).then(|| manifest.layout())
+        let may_try = record.wants_upload() && record.failures < FAILURES_MAX;
+        (may_try && has_no_parts && self.io.allows_single()).then(|| manifest.layout())
     }
 
     /// Starts the first attempt for a small object of a free key without a HEAD, if another upload has just sent one.
