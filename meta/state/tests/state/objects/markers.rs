@@ -53,9 +53,8 @@ fn a_marker_is_published_only_with_its_whole_list_and_keeps_it_until_its_delete(
     store.restore(store.shard.clone());
     assert_eq!((names(store.shard.due_markers(SPACE)), store.shard.due_uploads(SPACE).count()), (vec!["marker"], 0));
     let resharded = Shard::reshard(std::slice::from_ref(&store.shard), 3);
-    let decoded: Vec<Shard> = resharded.iter().map(|shard| Shard::decode(&shard.encode()).unwrap()).collect();
-    let moved = decoded.iter().find_map(|shard| shard.due_markers(SPACE).next()).unwrap();
-    assert!(moved.extras.named.starting_at(0).eq(&list));
+    store.restore(resharded.into_iter().find(|shard| shard.due_markers(SPACE).next().is_some()).unwrap());
+    assert!(store.record(&marker).extras.named.starting_at(0).eq(&list));
     store.remove(&marker);
     assert!(!store.record(&marker).is_marker());
 }
