@@ -38,8 +38,10 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
             raise FileExistsError(
                 errno.EEXIST, "the checkpoint is complete; remove its folder first", entry.parent.path
             )
-    if not entry.objects.overwrite and not options.get("if_absent") and (yield from entry.stat()):
-        yield from release_shards(entry)
+    if not entry.objects.overwrite and not options.get("if_absent") and (leftover := (yield from entry.stat())):
+        # That check asks the origin, which may be down, and concerns only the files that the origin may have.
+        if leftover.state not in ("manual", "never"):
+            yield from release_shards(entry)
         yield from entry.delete()
     # A file that has never reached the origin is deleted at once, so the next save can reuse its name. The marker
     # starts the uploads of the shards.

@@ -139,7 +139,7 @@ def test_folders_include_the_origin_and_moves_lose_nothing(
     fs: AbstractFileSystem, mutable: Objects, namespace: Namespace, cluster: LocalCluster, tmp_path: Path
 ) -> None:
     root = mutable.name
-    fs.pipe({f"{root}/a/1": b"1", f"{root}/a/b/2": b"2", f"{root}/ab": b"3"})
+    fs.pipe({f"{root}/a/0": b"", f"{root}/a/1": b"1", f"{root}/a/b/2": b"2", f"{root}/ab": b"3"})
     foreign = cluster.origin_folder / root / "c/foreign"
     foreign.parent.mkdir(parents=True)
     foreign.write_bytes(b"4")
@@ -155,14 +155,15 @@ def test_folders_include_the_origin_and_moves_lose_nothing(
         fs.rm(f"{root}/a")
     with pytest.raises(FileNotFoundError):
         fs.rm(f"{root}/missing")
-    fs.mv(f"{root}/a", f"{root}/d", recursive=True, maxdepth=1)
+    fs.mv(f"{root}/a/", f"{root}/d/", recursive=True, maxdepth=1)
     fs.rm(f"{root}/c", recursive=True)
-    assert fs.cat(fs.find(root)) == {f"{root}/a/b/2": b"2", f"{root}/ab": b"3", f"{root}/d/1": b"1"}
+    assert fs.glob(f"{root}/*/?") == [f"{root}/a/b", f"{root}/d/0", f"{root}/d/1"]
 
-    (tmp_path / "kept").write_bytes(b"kept")
+    fs.get(f"{root}/", str(tmp_path), recursive=True)
     with pytest.raises(FileNotFoundError):
-        fs.get_file(f"{root}/missing", str(tmp_path / "kept"))
-    assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"kept"]
+        fs.get_file(f"{root}/missing", str(tmp_path / "ab"))
+    files = {str(file.relative_to(tmp_path)): file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
+    assert files == {"a/b/2": b"2", "ab": b"3", "d/0": b"", "d/1": b"1"}
 
 
 def test_an_outage_does_not_look_like_a_missing_file(

@@ -9,6 +9,8 @@ import torch.distributed.checkpoint as dcp
 from fsspec import AbstractFileSystem
 
 from quarry_store import LocalCluster, Objects
+from quarry_store._calls import Steps
+from quarry_store.fsspec._entry import Entry
 from support import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -99,3 +101,20 @@ def test_a_checkpoint_that_is_put_or_moved_gets_its_marker_last(
     assert len(once.named_by("moved/.metadata")) == 2
     assert fs.ls(once.name, detail=False) == [f"{once.name}/moved"]
     assert loaded_seed(f"quarry://{once.name}/moved") == 1
+
+
+def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
+    fs: AbstractFileSystem, once: Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete = Entry.delete
+
+    def never_confirmed(entry: Entry) -> Steps[str]:
+        yield from delete(entry)
+        return "pending"
+
+    dcp.save(state(1), checkpoint_id=f"quarry://{once.name}/step-1")
+    monkeypatch.setattr(Entry, "delete", never_confirmed)
+    for _ in range(2):
+        with pytest.raises(OSError, match="shards stay"):
+            fs.rm(f"{once.name}/step-1", recursive=True)
+    assert list(once.list(cluster_only=True)) == ["step-1/__0_0.distcp"]

@@ -1,4 +1,4 @@
-"""fsspec's own tests of a file system, on a namespace with overwrite."""
+"""fsspec's own tests of a file system, on a namespace with overwrite. `tools/test --long` runs them."""
 
 import posixpath
 import uuid
