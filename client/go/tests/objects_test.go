@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"io/fs"
 	"math"
 	"os"
 	"os/exec"
@@ -198,7 +199,8 @@ func TestListingsAndTheFileSystemShowOddKeys(t *testing.T) {
 			}
 		}
 		equal(t, paged, []string{keys[0], "d/", "d0"})
-		must(0, fstest.TestFS(quarry.FS(ctx, objects), keys...))
+		equal(t, string(must(fs.ReadFile(quarry.FS(ctx, objects), keys[0]))), keys[0][:2])
+		must(0, fstest.TestFS(must(fs.Sub(quarry.FS(ctx, objects), "d")), "1", "e/2"))
 		fails(t, errorOf(quarry.FS(ctx, objects).Open("d/missing")), os.ErrNotExist)
 	}, "fake", "tcp")
 }
