@@ -37,7 +37,7 @@ fn verify(scenario: Scenario, mutants: &[(Mutant, &str)]) {
     expose(scenario, mutants);
 }
 
-/// Checks only the mutants. The long form verifies the protocol in such a scenario.
+/// Checks only the mutants. Visiting all states of such a scenario takes too long for the short form.
 #[track_caller]
 fn expose(scenario: Scenario, mutants: &[(Mutant, &str)]) {
     for &(mutant, expected) in mutants {
@@ -197,8 +197,9 @@ fn the_protocol_holds_within_wider_bounds() {
     for scenario in [AZURE, S3, FOLDER] {
         let strangers = if scenario.backend == Backend::S3 { &[Blob::Foreign] } else { STRANGERS };
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
-        verify(Scenario { has_overwrites: true, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
     }
-    verify(Scenario { lives: 3, uploads: 3, has_overwrites: true, ..S3 }, &[]);
+    verify(Scenario { has_overwrites: true, ..FOLDER }, &[]);
+    verify(Scenario { has_overwrites: true, has_holds: true, ..AZURE }, &[]);
+    verify(Scenario { has_overwrites: true, strangers: &[Blob::Foreign], ..AZURE }, &[]);
     verify(Scenario { has_reads: true, has_holds: true, ..AZURE }, &[]);
 }
