@@ -32,6 +32,11 @@ class Put:
         self.size += length
         return length
 
+    def write_page(self, number: int, data: memoryview) -> Steps[int]:
+        """Stores one page and waits until it is durable. Threads may call it at once, in place of `write`."""
+        with about(self._key):
+            return (yield from step(self._native.write_page(number, data)))
+
     def finish(self) -> Steps[ObjectStat]:
         if self.stat is None:
             with about(self._key):

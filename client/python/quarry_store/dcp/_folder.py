@@ -24,7 +24,8 @@ TIMEOUT = 60.0
 _PART = re.compile(r"__\d+_0\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
 _HOLD_MARGIN = 5.0
 """The seconds by which `.metadata` ends before its parts, at most a tenth of their hold."""
-_SWEEP_TIMEOUT = 2.0
+_SWEEP_TIMEOUT = 20.0
+"""How long a save waits for the origin to delete leftovers. The cluster continues afterwards."""
 
 
 def unique_name() -> str:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-PIECE_BYTES = 16 << 20
+PIECE_BYTES = 8 << 20
 """The most that is copied at once from or to a strided tensor or a device."""
 EDGE_BYTES = 8 << 10
 """All but the elements of an ordinary tensor's archive lies within this many bytes of its ends."""
@@ -36,8 +36,8 @@ def is_plain(tensor: Any) -> bool:
 
 
 def pieces(tensor: Any) -> Iterator[Any]:
-    """Yields views whose elements, in order, are those of `tensor`. Only a plain one exceeds `PIECE_BYTES`."""
-    if tensor.nbytes <= PIECE_BYTES or is_plain(tensor):
+    """Yields views of at most `PIECE_BYTES` whose elements, in order, are those of `tensor`."""
+    if tensor.nbytes <= PIECE_BYTES:
         yield tensor
     elif rows := PIECE_BYTES // tensor[0].nbytes:
         yield from tensor.split(rows)

@@ -16,10 +16,10 @@ from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 from .._object_options import UPLOAD_TIMEOUT, Seconds
 from .._objects import Objects
 from .._run import Run
-from .._writer import ObjectWriter
 from ..errors import InvalidArgumentError
 from . import _format
 from ._folder import TIMEOUT, Folder, put_options, unique_name
+from ._shard import Shard
 
 _FORMAT_VERSION = "1.0.0"
 _ARCHIVE_BYTES = 2 << 10
@@ -112,10 +112,11 @@ class QuarryWriter(StorageWriter):
         name = f"__{self._rank}_0.{unique_name()}.distcp"
         options = self._options.copy()
         options["expected_length"] = sum(_element_bytes(item) + _ARCHIVE_BYTES for item in items)
-        with self._folder.objects.create(self._folder.key(name), **options) as file:
+        with Shard(self._folder, name, options) as file:
             infos = [_write_item(file, name, planner.resolve_data(item)) for item in items]
+            stat = file.finish()
         pairs = zip(items, infos, strict=True)
-        return [WriteResult(item.index, info.length, (info, file.stat)) for item, info in pairs]
+        return [WriteResult(item.index, info.length, (info, stat)) for item, info in pairs]
 
 
 def _element_bytes(item: Any) -> int:
@@ -123,22 +124,20 @@ def _element_bytes(item: Any) -> int:
     return int(data.chunk.sizes.numel() * data.properties.dtype.itemsize) if data else 0
 
 
-def _write_item(file: ObjectWriter, name: str, data: Any) -> Any:
-    info = _StorageInfo(name, file.tell(), 0)
+def _write_item(file: Shard, name: str, data: Any) -> Any:
+    info = _StorageInfo(name, file.size, 0)
     if isinstance(data, io.BytesIO):
-        file.write(data.getvalue())
+        file.write(memoryview(data.getvalue()))
     elif _format.is_dense(tensor := data.detach()) and tensor.numel():
         head, tail = _format.edges(tensor.dtype, tuple(tensor.shape))
-        file.write(head)
-        for piece in _format.pieces(tensor):
-            file.write(piece)
-        file.write(tail)
+        file.write(memoryview(head))
+        file.write_elements(tensor)
+        file.write(memoryview(tail))
         # A plain tuple, so that the metadata loads without this package.
         setattr(info, _format.ELEMENTS_ATTRIBUTE, (len(head), tensor.dtype, tuple(tensor.shape)))
     else:
-        # Torch would replace the error of a write by its own, so it does not get the file.
         archive = io.BytesIO()
         torch.save(tensor.to("cpu", copy=True), archive)
         file.write(archive.getbuffer())
-    info.length = file.tell() - info.offset
+    info.length = file.size - info.offset
     return info

@@ -1,0 +1,94 @@
+"""The object of one rank. Pages go from the tensors' memory to the client, which saves a copy of each."""
+
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Self
+
+import torch
+
+from .._buffers import shared
+from .._calls import complete
+from .._native import PAGE_BYTES
+from .._object_options import PutOptions
+from .._object_stat import ObjectStat
+from . import _format
+from ._folder import Folder
+
+_PAGES_IN_FLIGHT = 16
+"""As many as the client sends at once. Its frames for them take 64 MiB."""
+_BUFFERS_MAX = 8
+"""The buffers for pages that do not lie within one plain tensor."""
+
+
+class Shard:
+    """An open put. Leaving the `with` block before `finish` aborts it."""
+
+    def __init__(self, folder: Folder, name: str, options: PutOptions) -> None:
+        self.size = 0
+        self._put = complete(folder.objects._create(folder.key(name), options))
+        self._threads = ThreadPoolExecutor(_PAGES_IN_FLIGHT, "quarry-save")
+        self._in_flight: deque[tuple[Future[int], memoryview | None]] = deque()
+        self._free: list[memoryview] = []
+        self._buffers = 0
+        self._page: memoryview | None = None
+        self._staging: Any = None
+
+    def write(self, data: memoryview, *, is_stable: bool = False) -> None:
+        """Appends bytes. If they stay unchanged until `finish`, their whole pages are not copied."""
+        while data:
+            number, offset = divmod(self.size, PAGE_BYTES)
+            taken, data = data[: PAGE_BYTES - offset], data[PAGE_BYTES - offset :]
+            self.size += len(taken)
+            if is_stable and len(taken) == PAGE_BYTES:
+                self._send(number, taken, None)
+                continue
+            self._page = page = self._page or self._take_buffer()
+            page[offset : offset + len(taken)] = taken
+            if offset + len(taken) == PAGE_BYTES:
+                self._page = None
+                self._send(number, page, page)
+
+    def write_elements(self, tensor: Any) -> None:
+        if _format.is_plain(tensor):
+            self.write(shared(tensor), is_stable=True)
+            return
+        if self._staging is None:
+            self._staging = torch.empty(_format.PIECE_BYTES, dtype=torch.uint8, device="cpu", pin_memory=tensor.is_cuda)
+        for piece in _format.pieces(tensor):
+            self.write(shared(self._staging[: piece.nbytes].view(piece.dtype).view(piece.shape).copy_(piece)))
+
+    def finish(self) -> ObjectStat:
+        if self._page:
+            number, length = divmod(self.size, PAGE_BYTES)
+            self._send(number, self._page[:length], None)
+        while self._in_flight:
+            self._wait_for_oldest()
+        return complete(self._put.finish())
+
+    def _take_buffer(self) -> memoryview:
+        if not self._free and self._buffers < _BUFFERS_MAX:
+            self._buffers += 1
+            return shared(torch.empty(PAGE_BYTES, dtype=torch.uint8, device="cpu"))
+        while not self._free:
+            self._wait_for_oldest()
+        return self._free.pop()
+
+    def _send(self, number: int, data: memoryview, buffer: memoryview | None) -> None:
+        # Queued pages keep the threads busy while the oldest one is slow.
+        if len(self._in_flight) == 2 * _PAGES_IN_FLIGHT:
+            self._wait_for_oldest()
+        self._in_flight.append((self._threads.submit(complete, self._put.write_page(number, data)), buffer))
+
+    def _wait_for_oldest(self) -> None:
+        future, buffer = self._in_flight.popleft()
+        future.result()
+        if buffer:
+            self._free.append(buffer)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        # The running writes keep their memory alive, and end within the timeout.
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._put.end("aborted")
