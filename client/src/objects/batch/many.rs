@@ -9,14 +9,20 @@ use crate::{
     read::Access,
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_wire::object::{OBJECTS_PER_CALL_MAX, ObjectKey};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use std::time::Duration;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::Instant,
+};
 
 /// A put has three steps, and each should have a full batch in flight while the next ones fill.
 const TRANSFERS_AT_ONCE: usize = 6 * OBJECTS_PER_CALL_MAX;
 /// A delete waits for the origin within its timeout, so it must not queue behind too many others.
 const DELETES_AT_ONCE: usize = 2 * OBJECTS_PER_CALL_MAX;
+/// A call that ends within this time shows that there is room for more.
+const QUICK: Duration = Duration::from_millis(500);
 /// The bytes of the transfers of one call. A large object counts as an eighth of them.
 const TRANSFER_BYTES: u32 = 64 << 20;
 
@@ -93,13 +99,21 @@ async fn admit(budget: &Semaphore, length: u64) -> SemaphorePermit<'_> {
     budget.acquire_many(permits).await.expect("the semaphore is never closed")
 }
 
-/// Runs `call` for `width` items at a time. A slow one does not delay the start of the others.
+/// Runs `call` for up to `width` items at a time. It begins with one batch, and each quick call admits one more, so
+/// that a slow cluster or origin gets no queue that outlasts the timeout.
 async fn each<T, F: Future>(items: Vec<T>, width: usize, call: impl Fn(T) -> F) -> Vec<F::Output> {
     let start = |(index, item): (usize, T)| {
-        let call = Box::pin(call(item));
-        async move { (index, call.await) }
+        let (call, began) = (Box::pin(call(item)), Instant::now());
+        async move { (index, call.await, began) }
     };
-    let mut results: Vec<_> = stream::iter(items).enumerate().map(start).buffer_unordered(width).collect().await;
+    let (mut waiting, mut running) = (items.into_iter().enumerate(), FuturesUnordered::new());
+    let (mut results, mut window) = (Vec::new(), OBJECTS_PER_CALL_MAX);
+    loop {
+        running.extend(waiting.by_ref().take(window - running.len()).map(&start));
+        let Some((index, result, began)) = running.next().await else { break };
+        results.push((index, result));
+        window = width.min(window + usize::from(began.elapsed() < QUICK));
+    }
     results.sort_unstable_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }

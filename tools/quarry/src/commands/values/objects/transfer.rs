@@ -29,12 +29,16 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 
 /// The most transfers at once: enough small ones to fill the batches of all their steps. The others take
 /// [`SLOTS_PER_MIB`] slots per MiB, and at most half of them, which bounds the memory.
 const SLOTS: u32 = 256;
 const SLOTS_PER_MIB: u32 = 4;
+/// The transfers at once at the start. Each that ends within [`QUICK`] admits one more, so that a slow cluster or origin
+/// gets no queue that outlasts the timeout.
+const WINDOW_FIRST: usize = 64;
+const QUICK: Duration = Duration::from_millis(500);
 /// How often a download starts over because its object was overwritten.
 const RESTARTS_MAX: u32 = 32;
 pub(super) const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -131,11 +135,16 @@ impl Transfers {
     ) -> Result<(), Failure> {
         let mut interrupted = interruption(&self.is_interrupted)?;
         let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
-        let slots = Semaphore::new(SLOTS as usize);
+        let (slots, window) = (Semaphore::new(SLOTS as usize), Semaphore::new(WINDOW_FIRST));
         let start = |(index, Job { name, plan })| {
             let transfers = &self;
-            let slots = &slots;
-            async move { (index, name, Box::pin(transfers.copy(plan, slots)).await) }
+            let (slots, window) = (&slots, &window);
+            async move {
+                let (_turn, began) = (window.acquire().await, Instant::now());
+                let result = Box::pin(transfers.copy(plan, slots)).await;
+                window.add_permits(usize::from(result.is_ok() && began.elapsed() < QUICK));
+                (index, name, result)
+            }
         };
         let width = if concatenates { 1 } else { SLOTS as usize };
         let mut results = stream::iter(jobs).enumerate().map(start).buffered(width);
