@@ -25,12 +25,12 @@ pub(crate) fn judge(headers: &HeaderMap, prefix: &str, etag: &ETag, modified: &T
     let time = |name: &str| -> S3Result<Option<Timestamp>> {
         Ok(header(name)?.and_then(|text| Timestamp::parse(TimestampFormat::HttpDate, text).ok()))
     };
-    let holds = match header("if-match")?.map(parse).transpose()? {
-        Some(wanted) => wanted.as_etag().is_none_or(|wanted| wanted.strong_cmp(etag)),
+    let holds = match header("if-match")? {
+        Some(wanted) => names(wanted, |it| it.strong_cmp(etag))?,
         None => time("if-unmodified-since")?.is_none_or(|since| *modified <= since),
     };
-    let is_new = match header("if-none-match")?.map(parse).transpose()? {
-        Some(known) => known.as_etag().is_some_and(|known| !known.weak_cmp(etag)),
+    let is_new = match header("if-none-match")? {
+        Some(known) => !names(known, |it| it.weak_cmp(etag))?,
         None => time("if-modified-since")?.is_none_or(|since| *modified > since),
     };
     Ok(match (holds, is_new) {
@@ -40,8 +40,14 @@ pub(crate) fn judge(headers: &HeaderMap, prefix: &str, etag: &ETag, modified: &T
     })
 }
 
+/// Whether a list of ETags, or `*`, includes the object's.
+fn names(list: &str, is_its: impl Fn(&ETag) -> bool) -> S3Result<bool> {
+    let items = list.split(',').map(|item| parse(item.trim())).collect::<S3Result<Vec<_>>>()?;
+    Ok(items.iter().any(|item| item.as_etag().is_none_or(&is_its)))
+}
+
 fn parse(text: &str) -> S3Result<ETagCondition> {
-    text.parse().map_err(|_| invalid("a condition is * or one ETag"))
+    text.parse().map_err(|_| invalid("a condition needs * or ETags"))
 }
 
 /// What a put expects of its key.
@@ -86,6 +92,7 @@ mod tests {
         assert_eq!(verdict(&[("if-match", "\"a\""), ("if-unmodified-since", EARLIER)]), Verdict::Proceed);
         assert_eq!(verdict(&[("if-none-match", "b"), ("if-modified-since", THEN)]), Verdict::Proceed);
         assert_eq!(verdict(&[("if-unmodified-since", THEN), ("if-modified-since", EARLIER)]), Verdict::Proceed);
+        assert_eq!(verdict(&[("if-match", "\"b\", \"a\"")]), Verdict::Proceed);
         assert_eq!(verdict(&[("if-modified-since", THEN)]), Verdict::NotModified);
         assert_eq!(verdict(&[("if-match", "*"), ("if-none-match", "W/\"a\"")]), Verdict::NotModified);
         assert_eq!(verdict(&[("if-match", "W/\"a\""), ("if-none-match", "*")]), Verdict::Failed);

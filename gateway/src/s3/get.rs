@@ -144,14 +144,18 @@ fn select(stat: &ObjectStat, sent: &HeaderMap, range: Option<dto::Range>, part: 
     Attributes::of_object(stat).add_to(&mut headers);
     set(&mut headers, "accept-ranges", "bytes");
     let is_current = text(sent, "if-range")?.is_none_or(|known| known.trim_matches('"') == etag.value());
-    let Some(range) = range.filter(|_| is_current) else {
+    // Clients that ask for a part take the object's length from its range.
+    let range = range.or_else(|| part.map(|_| dto::Range::Suffix { length: u64::MAX }));
+    // The end of an empty object exists, but `Content-Range` cannot describe it.
+    let is_empty_end = stat.length == 0 && matches!(range, Some(dto::Range::Suffix { length: 1.. }));
+    let Some(range) = range.filter(|_| is_current && !is_empty_end) else {
         if let Some(crc) = stat.checksum.filter(|_| sent.contains_key("x-amz-checksum-mode")) {
             set(&mut headers, Algorithm::Crc32c.header(), encode(&crc.to_be_bytes()));
             set(&mut headers, "x-amz-checksum-type", "FULL_OBJECT");
         }
         return Ok(Selection { range: 0..stat.length, content_range: None, headers });
     };
-    let Some(range) = range.check(stat.length).ok().filter(|range| !range.is_empty()) else {
+    let Ok(range) = range.check(stat.length) else {
         let mut error = refuse(416, "InvalidRange", format!("the object has {} bytes", stat.length));
         let mut headers = attributes::of_state(stat);
         set(&mut headers, "content-range", format!("bytes */{}", stat.length));

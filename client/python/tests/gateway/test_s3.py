@@ -141,12 +141,13 @@ def test_a_put_overwrites_if_its_condition_holds(s3: Any, bucket: str) -> None:
     with refused("NoSuchKey"):
         s3.put_object(**where, Body=b"0", IfMatch="*")
     first = s3.put_object(**where, Body=b"", IfNoneMatch="*")["ETag"]
-    assert read(s3, bucket, "key") == b""
+    assert read(s3, bucket, "key") == read(s3, bucket, "key", Range="bytes=-8") == b""
     s3.put_object(**where, Body=b"2", IfMatch=first)
     for condition in {"IfMatch": first}, {"IfMatch": '"other"'}, {"IfNoneMatch": "*"}:
         with refused("PreconditionFailed"):
             s3.put_object(**where, Body=b"3", **condition)
-    assert read(s3, bucket, "key") == b"2"
+    reply = s3.get_object(**where, PartNumber=1)
+    assert (reply["Body"].read(), reply["ContentRange"], reply["PartsCount"]) == (b"2", "bytes 0-0/1", 1)
 
 
 def test_a_create_once_bucket_accepts_only_a_repeat(s3: Any, gateway: LocalGateway) -> None:
