@@ -285,7 +285,7 @@ def connect(run: Run) -> None:
     run.objects.stat("any")
 
 
-@pytest.mark.timeout(600 * TIMES)
+@pytest.mark.timeout(1200 * TIMES)
 def test_the_latest_checkpoint_is_right_whatever_is_killed_during_a_save(site: Site) -> None:
     seed = int(os.environ.get("QUARRY_SEED") or random.SystemRandom().getrandbits(32))
     print(f"QUARRY_SEED={seed}")

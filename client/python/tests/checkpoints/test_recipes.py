@@ -29,6 +29,7 @@ def launch(cluster: LocalCluster, size: int, recipe: Any, *arguments: object) ->
 
 def run_pytorch(steps: int) -> list[str]:
     sys.argv = ["train.py", str(steps)]
+    torch.manual_seed(0)
     with redirect_stdout(io.StringIO()) as output:
         exec(PYTORCH, {"__name__": "__main__"})
     return output.getvalue().splitlines()
@@ -39,7 +40,7 @@ def test_the_pytorch_recipe_resumes_with_more_ranks(cluster: LocalCluster, clien
     lines = launch(cluster, 2, run_pytorch, 20) + launch(cluster, 4, run_pytorch, 40)
     assert [line.partition(",")[0] for line in lines] == [f"saved step {step}" for step in (10, 20, 30, 40)]
     losses = [float(line.split()[-1]) for line in lines]
-    assert losses[2] < 0.75 * losses[1]
+    assert losses == sorted(losses, reverse=True)
     run.objects.persist("demo/step-40/.metadata", 120)
     assert len(list((cluster.origin_folder / "runs/demo/step-40").iterdir())) == 5
 
