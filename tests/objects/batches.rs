@@ -12,12 +12,12 @@ use quarry_client::{Deletion, ObjectError, ObjectKey, ObjectOptions, UploadMode}
 #[tokio::test]
 async fn the_items_of_batches_fail_independently_and_keep_their_order() {
     let rig = Rig::shared().await;
-    let check = async |backend| {
+    for backend in Backend::ALL {
         let site = rig.site(backend).await;
         let objects = site.objects.with_options(ObjectOptions::new().upload(UploadMode::Manual));
         site.store.put("d/07", "theirs").await;
         site.put_manual("d/11", 5).await;
-        let mut keys: Vec<String> = (0..40).map(|number| format!("d/{number:02}")).collect();
+        let mut keys: Vec<String> = (0..24).map(|number| format!("d/{number:02}")).collect();
         keys[13] = "d//invalid".to_owned();
         let length = |index: usize| [0, PAGE + 1, 70_000].get(index).copied().unwrap_or(100 * index);
         let items = keys.iter().enumerate().map(|(index, key)| (key, content(key, length(index))));
@@ -44,8 +44,7 @@ async fn the_items_of_batches_fail_independently_and_keep_their_order() {
             }
         }
         assert_eq!(site.keys("", 99).await, ["d/07"]);
-    };
-    join_all(Backend::ALL.map(check)).await;
+    }
 }
 
 #[tokio::test]

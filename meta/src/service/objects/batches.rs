@@ -2,12 +2,12 @@
 //! share log entries, and their reads a read-index round.
 
 use super::ObjectsService;
-use crate::service::rpc;
+use crate::{datanodes::holders::reply_deadline, service::rpc};
 use futures::future::join_all;
 use quarry_proto::{
     objects,
     refusal::Refusal,
-    v1::{self, open_objects_reply, publish_objects_reply},
+    v1::{self, open_object_reply::Outcome, open_objects_reply, publish_objects_reply},
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -28,11 +28,19 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::OpenObjectsReply, Refusal> {
         check_count(request.items.len())?;
+        // A slow item must not cost the others their replies.
+        let deadline = reply_deadline(deadline);
         let absent = self.find_absent(&request.items, &caller, deadline).await?;
-        let open = |(index, item)| Box::pin(self.open(item, caller.clone(), absent.contains(&index), deadline));
+        // The check has less time than in a call of its own, so only that call may fail for it, or go on unchecked.
+        let open = |(index, item)| {
+            let item = v1::OpenObjectRequest { needs_check: true, ..item };
+            Box::pin(self.open(item, caller.clone(), absent.contains(&index), deadline))
+        };
+        let is_checked = |reply: &v1::OpenObjectReply| !matches!(reply.outcome, Some(Outcome::OriginFailure(_)));
         let opens: Vec<_> = request.items.into_iter().enumerate().map(open).collect();
         let replies = replies(join_all(opens).await)?;
-        Ok(v1::OpenObjectsReply { items: replies.map(|reply| open_objects_reply::Item { reply }).collect() })
+        let items = replies.map(|reply| open_objects_reply::Item { reply: reply.filter(is_checked) });
+        Ok(v1::OpenObjectsReply { items: items.collect() })
     }
 
     pub(crate) async fn publish_batch(
@@ -42,6 +50,7 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::PublishObjectsReply, Refusal> {
         check_count(request.items.len())?;
+        let deadline = reply_deadline(deadline);
         let publish = |item| Box::pin(self.publish(item, caller.clone(), deadline));
         let publishes: Vec<_> = request.items.into_iter().map(publish).collect();
         let replies = replies(join_all(publishes).await)?;
@@ -64,7 +73,9 @@ impl ObjectsService {
         let unknown_key = |(index, item): (usize, &v1::OpenObjectRequest)| {
             let (shard, id) = self.own_session(item.session.clone()?, caller, "OpenObject").ok()?;
             let uploads = objects::upload_mode(item.upload).ok()?.unwrap_or(policy.upload) != UploadMode::Never;
-            let is_unknown = shard.hosted.read(|state| state.object(id.namespace, &id.key).is_none());
+            let is_unknown = shard
+                .hosted
+                .read(|state| state.object(id.namespace, &id.key).is_none() && state.session_end(&id).is_none());
             (id.namespace == namespace && uploads && is_unknown).then_some((index, id.key))
         };
         let (indexes, keys): (Vec<usize>, Vec<ObjectKey>) = items.iter().enumerate().filter_map(unknown_key).unzip();
