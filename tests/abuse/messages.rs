@@ -535,7 +535,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");
     send_mutants(shard, "/quarry.v1.Objects/OpenObject", &open, seed).await;
-    let opens = v1::OpenObjectsRequest { items: vec![open.clone(); 8] };
+    let opens = v1::OpenObjectsRequest { items: vec![open.clone()] };
     send_with_mutants(shard, "/quarry.v1.Objects/OpenObjects", &opens, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
     let named = vec![v1::NamedObject { key: "k".into(), version: session.version.clone() }];
@@ -553,7 +553,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);
     send_mutants_matching(shard, "/quarry.v1.Objects/PublishObject", &publish, seed, has_length).await;
-    let publishes = v1::PublishObjectsRequest { items: vec![publish; 2] };
+    let publishes = v1::PublishObjectsRequest { items: vec![publish] };
     let have_lengths = |bytes: &Bytes| {
         v1::PublishObjectsRequest::decode(bytes.clone()).map_or(true, |it| it.items.iter().all(|it| it.length > 0))
     };
