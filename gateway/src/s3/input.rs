@@ -84,6 +84,17 @@ impl Input {
         Ok(None)
     }
 
+    /// Receives and verifies all bytes, which [`next`](Self::next) then returns from memory.
+    pub(super) async fn gather(&mut self) -> S3Result {
+        let mut all = Vec::new();
+        while let Some(bytes) = self.next().await? {
+            all.extend_from_slice(&bytes);
+        }
+        self.chunks = futures::stream::iter([Ok(Bytes::from(all))]).boxed();
+        self.received = 0;
+        Ok(())
+    }
+
     /// Repeats the verified checksums in a reply. Clients send those of parts back with the completion.
     pub(super) fn confirm(&self, headers: &mut HeaderMap) {
         for (algorithm, digest) in &self.verified {

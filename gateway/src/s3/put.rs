@@ -23,6 +23,7 @@ use std::{ops::Range, sync::Arc};
 
 /// The ETag of a `dir/` that is not stored: the MD5 of no bytes, which clients may verify.
 const FOLDER_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInput>) -> Reply<dto::PutObjectOutput> {
     let body = request.input.body.take();
@@ -115,6 +116,7 @@ struct Put<'a> {
     options: ObjectOptions,
     /// Whether the request has neither a condition nor an option.
     is_plain: bool,
+    waits_for_origin: bool,
 }
 
 impl<'a> Put<'a> {
@@ -122,7 +124,8 @@ impl<'a> Put<'a> {
         let expected = Expected::of(headers)?;
         let options = with_condition(&objects, key, &expected, attributes.apply(options::of_put(headers)?)).await?;
         let is_plain = expected == Expected::Anything && !options::has_any(headers);
-        Ok(Self { objects, key, attributes, expected, options, is_plain })
+        let waits_for_origin = options::wait(headers)?.is_some();
+        Ok(Self { objects, key, attributes, expected, options, is_plain, waits_for_origin })
     }
 
     async fn host_write(self, exchange: Option<&Exchange>, range: Range<u64>) -> S3Result<ObjectStat> {
@@ -135,6 +138,13 @@ impl<'a> Put<'a> {
 
     async fn store(&self, store: &Store, input: &mut Input) -> S3Result<ObjectStat> {
         let _buffers = store.budget.reserve(input.length.map_or(u64::MAX, |length| 2 * length)).await?;
+        // A wait for the origin could hold its turn for hours.
+        let _turn = if input.length.is_some_and(|length| length <= SMALL_BYTES_MAX) && !self.waits_for_origin {
+            input.gather().await?;
+            Some(store.budget.take_turn().await?)
+        } else {
+            None
+        };
         let explain = |error| self.expected.explain(error);
         let mut writer = match self.objects.with_options(input.announce(self.options.clone())).create(self.key).await {
             Err(error @ ObjectError::Exists { .. }) if self.is_plain => {
