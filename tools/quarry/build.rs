@@ -18,13 +18,14 @@ const SOURCES: &[&str] = &[
     "origin",
     "datanode",
     "client",
+    "gateway",
     "tools/bench",
     "tools/common",
     "tools/quarry",
 ];
 
 /// Subfolders that do not affect the binary.
-const EXCLUDED: [&str; 6] = ["target", "tests", "examples", "benches", "python", "emulators"];
+const EXCLUDED: [&str; 8] = ["target", "tests", "examples", "benches", "python", "go", "emulators", "__pycache__"];
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
