@@ -71,7 +71,8 @@ def test_an_object_is_uploaded_created_once_and_deleted_in_the_origin(objects: O
     stat = objects.put(
         "größe/1", DATA, content_type="text/csv", metadata={"Run": "7"}, hold=timedelta(days=1), wait_for_origin=True
     )
-    assert stat.metadata == {"run": "7"} and abs(stat.modified - datetime.now(UTC)) < timedelta(hours=1)
+    assert stat.metadata == {"run": "7"}
+    assert abs(stat.modified - datetime.now(UTC)) < timedelta(hours=1)
     assert (stat.key, stat.size, stat.state, stat.content_type) == ("größe/1", len(DATA), "uploaded", "text/csv")
     assert 80_000 < stat.hold <= 86_400
     assert pickle.loads(pickle.dumps(stat)) == stat
