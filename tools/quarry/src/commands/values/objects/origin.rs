@@ -10,7 +10,7 @@ use crate::{
     output::{plural, table},
 };
 use quarry::{span::rounded, stdout::line};
-use quarry_client::{ObjectError, OriginCheck, OriginStep};
+use quarry_client::{CallError, ObjectError, OriginCheck, OriginStep};
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
 
@@ -37,12 +37,18 @@ pub(crate) async fn origin(command: OriginCommand, format: Format) -> Result<(),
     let failed: Vec<_> = checks.iter().filter_map(|check| Some((check.node, failure(check)?))).collect();
     let Some((node, first)) = failed.first() else { return Ok(()) };
     let nodes = format!("{} of {}", failed.len(), plural(checks.len(), "data node"));
-    Err(first.clone().about(|why| printable(&format!("{nodes} cannot use {url}, first {node}: {why}"))))
+    let is_refused = |check: &OriginCheck| matches!(check.error, Some(CallError::Refused(_)));
+    let verdict = if checks.iter().all(is_refused) { "refused to check" } else { "cannot use" };
+    Err(first.clone().about(|why| printable(&format!("{nodes} {verdict} {url}, first {node}: {why}"))))
 }
 
 fn failure(check: &OriginCheck) -> Option<Failure> {
     let of_step = || check.steps.iter().find_map(|step| step.failure.clone()).map(ObjectError::Origin);
     let failure = Failure::from(check.error.clone().map(ObjectError::from).or_else(of_step)?);
+    // The node was not reached, or has refused the caller. That says nothing about its origin.
+    if check.error.is_some() {
+        return Some(failure);
+    }
     Some(
         failure
             .hint("data nodes take credentials and endpoints from their environment, and a folder from origin.folder"),
