@@ -233,7 +233,7 @@ const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm de
 /// Hints for objects.
 const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data node";
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
-const EXISTS_HINT: &str = "an object is created once, unless Quarry wrote it and the namespace has the option overwrite (quarry namespace set NAME --overwrite)";
+const EXISTS_HINT: &str = "an object is created once, unless Quarry wrote it and the namespace has the option overwrite (quarry namespace set NAME --overwrite); quarry rm frees its key, and also deletes it from the origin";
 const ORIGIN_ONLY_HINT: &str = "--include-origin-only also deletes objects that this cluster has no record of";
 const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
 const DELETE_REFUSED_HINT: &str =

@@ -28,7 +28,8 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
         let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
         assert!(
-            ["GiB/s", "us", "1/s", "B", "B/B", "% of a core", "%"].contains(&row["unit"].as_str().unwrap()),
+            ["GiB/s", "us", "1/s", "B", "B/B", "% of a core", "%", "CPU s/GiB"]
+                .contains(&row["unit"].as_str().unwrap()),
             "{row}"
         );
         if let (Some(p50), Some(p99)) = (number("p50_us"), number("p99_us")) {
