@@ -65,7 +65,7 @@ pub enum CallError {
     },
     /// The client's credentials are limited to other namespaces. This one may or may not exist.
     #[error(
-        "the credentials are limited to the namespaces {}: for {name:?}, get others from quarry keys client --namespace {name} and connect again",
+        "the credentials are limited to the namespaces {}: connect with credentials that cover {name:?} (quarry keys client --namespace)",
         allowed.join(", ")
     )]
     NamespaceForbidden {

@@ -91,10 +91,11 @@ async fn every_process_exports_health_and_documented_metrics() {
             assert!(catalogue.contains_key(name), "{member} shows {name}, which is not documented");
         }
     }
-    // Every documented metric must be exported, except client metrics and those whose event did not occur.
+    // Every documented metric must be exported, except those of clients and gateways, and those whose event did not occur.
     let shown: BTreeSet<&str> = after.values().flat_map(Scrape::names).collect();
     let needs = ["quarry_raft_snapshot_bytes", "quarry_raft_snapshot_duration_seconds", "quarry_rpc_refusals_total"];
-    for name in catalogue.keys().filter(|name| !name.starts_with("quarry_client_") && !needs.contains(&name.as_str())) {
+    let is_of_node = |name: &str| !name.starts_with("quarry_client_") && !name.starts_with("quarry_gateway_");
+    for name in catalogue.keys().filter(|name| is_of_node(name) && !needs.contains(&name.as_str())) {
         assert!(shown.contains(name.as_str()), "{name} is documented but not exported");
     }
     client.close().await.unwrap();

@@ -11,7 +11,7 @@ pub(crate) struct GatewayArgs {
     /// Address for S3 clients.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9000")]
     pub(crate) listen: SocketAddr,
-    /// Access keys, as quarry access-key writes them. A change applies to the next request.
+    /// The file of access keys (quarry access-key). A change applies to the next request.
     #[arg(long, value_name = "FILE", required_unless_present = "socket")]
     pub(crate) keys: Option<PathBuf>,
     /// Serve HTTPS with this PEM certificate chain; reloaded when it changes.
