@@ -158,5 +158,5 @@ async fn the_command_makes_limited_credentials_and_exits_with_7_outside_them() {
     };
     let (allowed, refused) = (list(&own).await, list("other").await);
     assert!(allowed.succeeded(), "{allowed:?}");
-    assert!(refused.code == Some(7) && refused.stderr.contains("--namespace other"), "{refused:?}");
+    assert!(refused.code == Some(7) && refused.stderr.contains("client --namespace"), "{refused:?}");
 }

@@ -60,7 +60,7 @@ def test_limited_credentials_open_only_their_namespaces(
     subprocess.run([find_command(), "keys", "client", *options, f"--namespace={namespace.name}"], check=True)
     with cluster.connect(credentials=pem, timeout=60) as limited:
         limited.namespace(namespace.name).put("key", b"value")
-        with pytest.raises(qs.NamespaceForbiddenError, match="other.*quarry keys client --namespace") as refused:
+        with pytest.raises(qs.NamespaceForbiddenError, match=r"other.*quarry keys client --namespace") as refused:
             limited.objects("other")
     assert isinstance(refused.value, PermissionError)
     assert not refused.value.retryable
