@@ -63,7 +63,7 @@ async fn a_limited_client_uses_and_sees_only_its_namespaces() {
     for name in [other.as_str(), "absent"] {
         let error = client.objects(name).await.unwrap_err();
         assert!(matches!(error, ObjectError::Call(CallError::NamespaceForbidden { .. })), "{error}");
-        assert!(error.to_string().contains(&format!("--namespace {name}")) && !error.is_retryable(), "{error}");
+        assert!(error.to_string().contains(&format!("cover {name:?}")) && !error.is_retryable(), "{error}");
     }
 }
 
