@@ -12,6 +12,7 @@ const SOURCES: &[&str] = &[
     "Cargo.lock",
     "wire",
     "crashsafe",
+    "encryption",
     "fabric",
     "raft",
     "meta",

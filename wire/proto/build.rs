@@ -7,8 +7,8 @@ use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors =
-        protox::compile(["proto/quarry.proto", "proto/objects.proto", "proto/namespaces.proto"], ["proto"])?;
+    let files = ["quarry", "objects", "namespaces", "encryption"].map(|name| format!("proto/{name}.proto"));
+    let descriptors = protox::compile(files, ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("calls.rs"), calls(&pool))?;

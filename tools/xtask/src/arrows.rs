@@ -1,7 +1,7 @@
 //! `cargo xtask arrows`: checks the dependencies between workspace crates and the location of unsafe code.
 //!
-//! The allowed dependencies enforce the layering: `raft` uses only `crashsafe`, `meta-state` is pure, and data nodes
-//! and clients do not depend on the meta node. Dev-dependencies are exempt.
+//! The allowed dependencies enforce the layering: `raft` knows no protocol of Quarry, `meta-state` is pure, and data
+//! nodes and clients do not depend on the meta node. Dev-dependencies are exempt.
 
 use serde::Deserialize;
 use std::{
@@ -14,6 +14,7 @@ use std::{
 /// The workspace crates that each crate may depend on. Every crate must be listed.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-crashsafe", &[]),
+    ("quarry-encryption", &["quarry-crashsafe"]),
     ("quarry-wire", &[]),
     ("quarry-proto", &["quarry-wire"]),
     ("quarry-trust", &["quarry-proto", "quarry-wire"]),
@@ -22,17 +23,26 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-fabric", &["libfabric-sys"]),
     ("quarry-origin", &["quarry-wire"]),
     ("quarry-origin-emulators", &[]),
-    ("quarry-raft", &["quarry-crashsafe"]),
+    ("quarry-raft", &["quarry-crashsafe", "quarry-encryption"]),
     ("quarry-meta-state", &["quarry-wire"]),
     (
         "quarry-meta",
-        &["quarry-crashsafe", "quarry-raft", "quarry-meta-state", "quarry-proto", "quarry-trust", "quarry-wire"],
+        &[
+            "quarry-crashsafe",
+            "quarry-encryption",
+            "quarry-raft",
+            "quarry-meta-state",
+            "quarry-proto",
+            "quarry-trust",
+            "quarry-wire",
+        ],
     ),
     (
         "quarry-datanode",
         &[
             "quarry-cluster",
             "quarry-crashsafe",
+            "quarry-encryption",
             "quarry-fabric",
             "quarry-origin",
             "quarry-proto",
@@ -67,6 +77,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 const ALL: &[&str] = &[
     "quarry-crashsafe",
+    "quarry-encryption",
     "quarry-wire",
     "quarry-proto",
     "quarry-trust",

@@ -1,0 +1,292 @@
+//! A node's data keys.
+//!
+//! Keeps *A data key outlives its records*: a key is on disk before anything is encrypted with it, and is destroyed
+//! only when no writer holds it and its owner has no record under it.
+
+use crate::{
+    DataKey, DataKeyId, KeyError, MasterKey, MasterKeyId, MasterKeySource, MasterKeys, WrappedKey,
+    key_file::{self, KEYS_MAX},
+    master_key::wrapped_by,
+};
+use parking_lot::{Mutex, RwLock};
+use std::{fmt, fs, io, path::PathBuf, sync::Arc};
+
+/// Holds a key store's file. `Display` names it in errors.
+pub trait KeyStorage: Send + Sync + fmt::Display {
+    /// The file, if it exists.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    fn read(&self) -> io::Result<Option<Vec<u8>>>;
+
+    /// Replaces the file atomically and durably.
+    ///
+    /// # Errors
+    /// It cannot be written. The old or the new file remains.
+    fn replace(&self, bytes: &[u8]) -> io::Result<()>;
+}
+
+/// A key store's file in the file system.
+#[derive(Debug)]
+pub struct KeyStoreFile(pub PathBuf);
+
+impl fmt::Display for KeyStoreFile {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.display().fmt(formatter)
+    }
+}
+
+impl KeyStorage for KeyStoreFile {
+    fn read(&self) -> io::Result<Option<Vec<u8>>> {
+        match fs::read(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+        quarry_crashsafe::replace(&self.0, 0o600, bytes)
+    }
+}
+
+/// The data keys of one node. Methods that change it block, but never delay [`Self::current`] or [`Self::get`].
+pub struct KeyStore {
+    storage: Box<dyn KeyStorage>,
+    source: Arc<dyn MasterKeySource>,
+    /// Held throughout every change.
+    changing: Mutex<()>,
+    /// Changed only after the file.
+    state: RwLock<State>,
+}
+
+struct State {
+    master: MasterKey,
+    /// Oldest first. The last one is current, so it is never empty.
+    keys: Vec<Arc<DataKey>>,
+}
+
+impl KeyStore {
+    /// Opens the store, or creates it with one key. It is afterwards wrapped in the source's current key.
+    ///
+    /// The caller must refuse a folder that has encrypted records but no file of keys, before it calls this.
+    ///
+    /// # Errors
+    /// The master key is missing or wrong, or the file is unusable. Nothing was changed.
+    pub fn open(storage: Box<dyn KeyStorage>, source: Arc<dyn MasterKeySource>) -> Result<Self, KeyError> {
+        let masters = source.read().map_err(KeyError::Source)?;
+        let master = masters.current().clone();
+        let (keys, is_up_to_date) = match storage.read().map_err(|source| io_error(&*storage, source))? {
+            Some(file) => unwrap_file(&file, &masters, &storage.to_string())?,
+            None => (vec![Arc::new(DataKey::generate())], false),
+        };
+        if !is_up_to_date {
+            save(&*storage, &master, &keys)?;
+        }
+        Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(State { master, keys }) })
+    }
+
+    /// Opens an existing store for inspection, and writes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::open`], or the file is missing.
+    pub fn inspect(storage: Box<dyn KeyStorage>, source: Arc<dyn MasterKeySource>) -> Result<Self, KeyError> {
+        let masters = source.read().map_err(KeyError::Source)?;
+        let file = storage.read().and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
+        let file = file.map_err(|source| io_error(&*storage, source))?;
+        let (keys, _) = unwrap_file(&file, &masters, &storage.to_string())?;
+        let state = State { master: masters.current().clone(), keys };
+        Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(state) })
+    }
+
+    /// The key for new records. Hold it until the record counts as in use for [`Self::destroy_unused`].
+    #[must_use]
+    pub fn current(&self) -> Arc<DataKey> {
+        Arc::clone(self.state.read().keys.last().expect("a store has a key"))
+    }
+
+    /// The key of an existing record, for reading only.
+    ///
+    /// # Errors
+    /// The store lacks it.
+    pub fn get(&self, id: DataKeyId) -> Result<Arc<DataKey>, KeyError> {
+        self.state.read().keys.iter().find(|key| key.id() == id).cloned().ok_or(KeyError::MissingDataKey(id))
+    }
+
+    /// All keys, oldest first. The last one is current.
+    #[must_use]
+    pub fn ids(&self) -> Vec<DataKeyId> {
+        self.state.read().keys.iter().map(|key| key.id()).collect()
+    }
+
+    /// The master key that wraps the store.
+    #[must_use]
+    pub fn master_id(&self) -> MasterKeyId {
+        self.state.read().master.id()
+    }
+
+    /// Wraps a key that is stored elsewhere, such as that of a backup.
+    #[must_use]
+    pub fn wrap(&self, key: &DataKey) -> WrappedKey {
+        self.state.read().master.wrap(key)
+    }
+
+    /// Reads the source again, and wraps all data keys in its current key.
+    ///
+    /// # Errors
+    /// The source or the file failed. The store still works.
+    pub fn rewrap(&self) -> Result<MasterKeyId, KeyError> {
+        let _changing = self.changing.lock();
+        let master = self.source.read().map_err(KeyError::Source)?.current().clone();
+        let keys = self.state.read().keys.clone();
+        self.commit(State { master, keys })?;
+        Ok(self.master_id())
+    }
+
+    /// Makes a new key current. The owner then rewrites the records of the older ones.
+    ///
+    /// # Errors
+    /// The file failed, or too many keys await their retirement.
+    pub fn rotate(&self) -> Result<DataKeyId, KeyError> {
+        let _changing = self.changing.lock();
+        let ids = self.ids();
+        if ids.len() == KEYS_MAX {
+            return Err(KeyError::TooManyKeys(KEYS_MAX));
+        }
+        let key = std::iter::repeat_with(DataKey::generate).find(|key| !ids.contains(&key.id()));
+        let key = Arc::new(key.expect("the iterator is endless"));
+        let mut next = self.filtered(|_| true);
+        next.keys.push(Arc::clone(&key));
+        self.commit(next)?;
+        Ok(key.id())
+    }
+
+    /// Destroys the older keys that no writer holds and `is_in_use` denies, and returns them. `is_in_use` must count
+    /// every record that a start after a power cut could need.
+    ///
+    /// # Errors
+    /// The file failed. The keys remain.
+    pub fn destroy_unused(&self, mut is_in_use: impl FnMut(DataKeyId) -> bool) -> Result<Vec<DataKeyId>, KeyError> {
+        let _changing = self.changing.lock();
+        // The holders are checked first. A writer cannot get an older key again, so it adds no record after that.
+        let mut unused = self.unheld_older_keys();
+        unused.retain(|id| !is_in_use(*id));
+        if !unused.is_empty() {
+            self.commit(self.filtered(|id| !unused.contains(&id)))?;
+        }
+        Ok(unused)
+    }
+
+    fn unheld_older_keys(&self) -> Vec<DataKeyId> {
+        let mut state = self.state.write();
+        let (_, older) = state.keys.split_last_mut().expect("a store has a key");
+        older.iter_mut().filter_map(Arc::get_mut).map(|key| key.id()).collect()
+    }
+
+    fn filtered(&self, keep: impl Fn(DataKeyId) -> bool) -> State {
+        let state = self.state.read();
+        State { master: state.master.clone(), keys: state.keys.iter().filter(|key| keep(key.id())).cloned().collect() }
+    }
+
+    fn commit(&self, next: State) -> Result<(), KeyError> {
+        save(&*self.storage, &next.master, &next.keys)?;
+        *self.state.write() = next;
+        Ok(())
+    }
+}
+
+impl fmt::Debug for KeyStore {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("KeyStore").field("master", &self.master_id()).field("keys", &self.ids()).finish()
+    }
+}
+
+/// The file's keys, and whether the file is whole and wrapped in the current master key.
+fn unwrap_file(file: &[u8], masters: &MasterKeys, place: &str) -> Result<(Vec<Arc<DataKey>>, bool), KeyError> {
+    let wrapped = key_file::decode(file, place)?;
+    let keys = wrapped.iter().map(|key| masters.unwrap_key(key, place).map(Arc::new)).collect::<Result<_, _>>()?;
+    let is_current = wrapped.iter().all(|key| wrapped_by(key) == masters.current().id());
+    Ok((keys, is_current && key_file::has_both_copies(file)))
+}
+
+fn save(storage: &dyn KeyStorage, master: &MasterKey, keys: &[Arc<DataKey>]) -> Result<(), KeyError> {
+    let wrapped: Vec<WrappedKey> = keys.iter().map(|key| master.wrap(key)).collect();
+    storage.replace(&key_file::encode(&wrapped)).map_err(|source| io_error(storage, source))
+}
+
+fn io_error(storage: &dyn KeyStorage, source: io::Error) -> KeyError {
+    KeyError::Io { place: storage.to_string(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Memory(Arc<Mutex<Option<Vec<u8>>>>);
+
+    impl fmt::Display for Memory {
+        fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("memory")
+        }
+    }
+
+    impl KeyStorage for Memory {
+        fn read(&self) -> io::Result<Option<Vec<u8>>> {
+            Ok(self.0.lock().clone())
+        }
+
+        fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+            *self.0.lock() = Some(bytes.to_vec());
+            Ok(())
+        }
+    }
+
+    fn open(file: &Memory, masters: &[&MasterKey]) -> Result<KeyStore, KeyError> {
+        let masters = MasterKeys::new(masters[0].clone(), masters[1..].iter().map(|key| (*key).clone()));
+        KeyStore::open(Box::new(file.clone()), Arc::new(masters))
+    }
+
+    #[test]
+    fn a_wrong_master_key_changes_nothing_and_a_new_one_rewraps_at_startup() {
+        let (file, old, new) = (Memory::default(), MasterKey::generate(), MasterKey::generate());
+        let envelope = open(&file, &[&old]).unwrap().current().encrypt(&[], b"page");
+        let before = file.read().unwrap();
+        assert!(matches!(open(&file, &[&new]), Err(KeyError::WrongMasterKey { .. })));
+        assert_eq!(file.read().unwrap(), before);
+
+        open(&file, &[&new, &old]).unwrap();
+        assert_eq!(open(&file, &[&new]).unwrap().current().decrypt(&[], &envelope).unwrap(), b"page");
+        assert!(matches!(open(&file, &[&old]), Err(KeyError::WrongMasterKey { .. })));
+    }
+
+    #[test]
+    fn a_key_is_destroyed_only_when_it_is_old_unheld_and_unused() {
+        let (file, master) = (Memory::default(), MasterKey::generate());
+        let store = open(&file, &[&master]).unwrap();
+        let old = store.current().id();
+        assert_eq!(store.destroy_unused(|_| false).unwrap(), []);
+
+        let writer = store.current();
+        let new = store.rotate().unwrap();
+        assert_eq!(store.destroy_unused(|_| false).unwrap(), []);
+        drop(writer);
+        assert_eq!(store.destroy_unused(|id| id == old).unwrap(), []);
+        assert_eq!(store.destroy_unused(|_| false).unwrap(), [old]);
+        assert_eq!(open(&file, &[&master]).unwrap().ids(), [new]);
+    }
+
+    #[test]
+    fn damage_in_one_copy_is_mended_and_in_both_is_refused() {
+        let (file, master) = (Memory::default(), MasterKey::generate());
+        let ids = open(&file, &[&master]).unwrap().ids();
+        let flip = |byte: usize| file.0.lock().as_mut().unwrap()[byte] ^= 1;
+        for byte in [0, 5, 40, 4095, 4096, 4200] {
+            flip(byte);
+            assert_eq!(open(&file, &[&master]).unwrap().ids(), ids);
+            assert!(key_file::has_both_copies(&file.read().unwrap().unwrap()));
+        }
+        flip(40);
+        flip(4096 + 40);
+        assert!(matches!(open(&file, &[&master]), Err(KeyError::Damaged(_))));
+    }
+}
