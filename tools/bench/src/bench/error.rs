@@ -68,7 +68,7 @@ pub(crate) enum BenchError {
     #[error("Mooncake: expected {expected}, found {found}")]
     Mooncake { expected: String, found: String },
     #[error("control plane call failed: {0}")]
-    Harness(#[from] super::meta::HarnessError),
+    Harness(#[from] super::suites::meta::HarnessError),
     #[error("{what}: {source}")]
     Io { what: String, source: io::Error },
     #[error("{}: {source}", path.display())]

@@ -4,26 +4,14 @@
 //! workloads alternate within one run, and a failed measurement is reported as an error, never as a number.
 //! `docs/performance.md` explains the results.
 
+mod baselines;
 mod bench_cluster;
-mod calls;
-mod child;
 mod cpu;
-mod durable;
 mod error;
-mod etcd;
-mod fabric;
-mod frozen;
-mod full;
-mod lifecycle;
 mod machine;
 mod measure;
-mod meta;
-mod mooncake;
-mod object;
-mod raw;
-mod redis;
 mod report;
-mod small;
+mod suites;
 pub mod target;
 mod values;
 
@@ -34,7 +22,6 @@ use error::BenchError;
 use futures::future::LocalBoxFuture;
 use machine::Machine;
 use measure::Timing;
-use object::ObjectArgs;
 use quarry_tools_common::{
     exit::{Failure, Format},
     size, stderr,
@@ -42,6 +29,11 @@ use quarry_tools_common::{
 };
 use report::{Report, Row};
 use std::{path::PathBuf, time::Duration};
+use suites::{
+    calls, durable, fabric, frozen, full, lifecycle, meta,
+    object::{self, ObjectArgs},
+    small,
+};
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Suite {

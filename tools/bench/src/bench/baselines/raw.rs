@@ -1,6 +1,6 @@
 //! The raw fabric baseline: single-threaded libfabric operations against a process that serves memory like a data node.
 
-use super::{
+use crate::bench::{
     error::BenchError,
     measure::{Round, Workload},
     target::Target,

@@ -7,11 +7,11 @@ mod flood;
 mod paced;
 mod traces;
 
-use super::{Session, error::BenchError};
+use crate::bench::{Session, error::BenchError};
 use cache::Shape;
 use traces::Trace;
 
-pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let (memory, value_bytes) = if session.tiny { (64 << 20, 64 << 10) } else { (2 << 30, 1 << 20) };
     let plain = Shape { memory, value_bytes, copies: 1, shards: 1, is_quota: false };
     let floods = [

@@ -9,7 +9,7 @@ mod restart;
 mod stream;
 mod writers;
 
-use super::{
+use crate::bench::{
     Session,
     bench_cluster::{BenchCluster, ClusterEnv},
     error::BenchError,

@@ -3,7 +3,7 @@
 //! `cargo xtask peers` compares these rows with other stores. Each value is written once before it is read. As for the
 //! other stores, "cold" means that the client has never requested the key.
 
-use super::{
+use crate::bench::{
     Session,
     bench_cluster::{BenchCluster, delete},
     cpu::CpuMeter,

@@ -1,6 +1,6 @@
 //! The time of a batch of gets when one of its two data nodes freezes in the middle of it.
 
-use super::{
+use crate::bench::{
     Session,
     bench_cluster::BenchCluster,
     error::BenchError,
@@ -27,7 +27,7 @@ const RECOVERY: Duration = Duration::from_millis(70);
 const MISSES_MAX: u32 = 5;
 const CLIENTS_MAX: u32 = 1_000;
 
-pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if !session.wants(ROW) {
         return Ok(());
     }

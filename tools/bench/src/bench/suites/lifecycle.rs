@@ -5,18 +5,18 @@
 //! keys per call; the lease case also reports the CPU time of the leader and the caller. With `--mooncake`, resolves
 //! and existence checks are compared with Mooncake's batched existence check.
 
-use super::{
+use crate::bench::{
     Session,
+    baselines::mooncake::Mooncake,
     error::BenchError,
     measure::{Round, Timing, Workload, alone, alternate},
-    meta::{
+    report::{Row, Unit},
+    suites::meta::{
         BATCH, HarnessError,
         harness::{Harness, Writer},
         populate,
         probe::Usage,
     },
-    mooncake::Mooncake,
-    report::{Row, Unit},
 };
 use bytes::Bytes;
 use quarry_wire::{
@@ -48,7 +48,7 @@ const PROBED: &str = "peer/exists100";
 const BATCHES: usize = 20;
 const PIN_DURATION: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let local_cases: Vec<&str> = [SIGN, CHECK].into_iter().filter(|case| session.wants(case)).collect();
     for case in local_cases {
         let mut workload = Signatures { batch: SignedBatch::new(), checks: case == CHECK };

@@ -2,8 +2,8 @@
 //!
 //! The client implements only SET and MGET, and checks every reply against the expected bytes.
 
-use super::{
-    child::{ServerProcess, free_ports},
+use crate::bench::{
+    baselines::child::{ServerProcess, free_ports},
     error::BenchError,
     measure::{Round, Workload, in_threads},
     values::ValueSource,

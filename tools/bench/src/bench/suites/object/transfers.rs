@@ -3,12 +3,12 @@
 use super::{Bench, COPIES, key, rate, rate_row, read};
 use crate::bench::{
     Session,
+    baselines::raw::Raw,
     cpu::CpuMeter,
-    durable::{MIB, disk::Appends},
     error::BenchError,
     measure::{Measured, Workload as _},
-    raw::Raw,
     report::{Aim, Row, Unit},
+    suites::durable::{MIB, disk::Appends},
     values::ValueSource,
 };
 use quarry_client::ObjectKey;

@@ -4,12 +4,12 @@
 //! `depth1` cases compare single-value calls with one raw operation at a time. The raw target serves memory like a data
 //! node, so the difference is Quarry's overhead.
 
-use super::{
+use crate::bench::{
     Session,
+    baselines::raw::Raw,
     bench_cluster::{BenchCluster, delete},
     error::BenchError,
     measure::{Round, Workload, alternate},
-    raw::Raw,
     report::{Row, Unit},
     values::{ValueSource, check_puts, key},
 };

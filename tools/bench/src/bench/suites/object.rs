@@ -8,12 +8,12 @@ mod memory;
 mod transfers;
 mod upload;
 
-use super::{
+use crate::bench::{
     Session,
-    durable::{MIB, Shape, Store, wait_until},
     error::BenchError,
     measure::{Measured, Round},
     report::{Row, Unit},
+    suites::durable::{MIB, Shape, Store, wait_until},
     values::ValueSource,
 };
 use crate::scratch::unique_name;
@@ -30,7 +30,7 @@ const ROUNDS: usize = 3;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Args, Clone, Default, Debug)]
-pub(super) struct ObjectArgs {
+pub(in crate::bench) struct ObjectArgs {
     /// How much each round of the object benchmark moves.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = object_size)]
     object_size: usize,
@@ -51,7 +51,7 @@ fn object_size(text: &str) -> Result<usize, String> {
 
 impl ObjectArgs {
     /// A new prefix in the origin. Clap does not parse the URL, because its error would repeat a secret in it.
-    pub(super) fn origin(&self) -> Result<OriginUrl, BenchError> {
+    pub(in crate::bench) fn origin(&self) -> Result<OriginUrl, BenchError> {
         let base: OriginUrl = self.origin.as_deref().unwrap_or("folder://bench").parse()?;
         Ok(format!("{base}/{}", unique_name("quarry-bench").map_err(BenchError::Random)?).parse()?)
     }

@@ -5,10 +5,10 @@
 
 mod messages;
 
-use super::{
-    child::{ServerProcess, free_ports},
+use crate::bench::{
+    baselines::child::{ServerProcess, free_ports},
     error::BenchError,
-    meta::{HarnessError, probe::Usage},
+    suites::meta::{HarnessError, probe::Usage},
 };
 use bytes::Bytes;
 use messages::{Operation, Put, PutReply, Status, StatusReply, Txn, TxnReply};
@@ -37,7 +37,7 @@ const MEMBERS: usize = 3;
 
 /// A running etcd cluster, killed on drop.
 #[derive(Debug)]
-pub(super) struct Etcd {
+pub(in crate::bench) struct Etcd {
     members: Vec<ServerProcess>,
     /// The leader's client URL.
     leader: String,
@@ -51,7 +51,7 @@ impl Etcd {
     ///
     /// # Errors
     /// [`BenchError::Etcd`] if etcd is not installed or elects no leader.
-    pub(super) async fn start(dir: &Path) -> Result<Self, BenchError> {
+    pub(in crate::bench) async fn start(dir: &Path) -> Result<Self, BenchError> {
         let dir = dir.join("etcd");
         fs::create_dir_all(&dir).map_err(|source| BenchError::Folder { path: dir.clone(), source })?;
         let ports = free_ports(2 * MEMBERS).map_err(BenchError::io("ports for etcd"))?;
@@ -117,19 +117,19 @@ impl Etcd {
         Ok(())
     }
 
-    pub(super) fn version(&self) -> &str {
+    pub(in crate::bench) fn version(&self) -> &str {
         &self.version
     }
 
     /// Connects a new caller that writes keys and values of the given sizes.
-    pub(super) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Caller, HarnessError> {
+    pub(in crate::bench) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Caller, HarnessError> {
         let channel = connect(&self.leader).await?;
         let number = self.callers.fetch_add(1, Ordering::Relaxed);
         Ok(Caller { grpc: Grpc::new(channel), number, count: 0, key_bytes, value: vec![7; value_bytes].into() })
     }
 
     /// The total resource usage of all members so far.
-    pub(super) fn usage(&self) -> Result<Usage, BenchError> {
+    pub(in crate::bench) fn usage(&self) -> Result<Usage, BenchError> {
         self.members.iter().try_fold(Usage::default(), |sum, member| Ok(sum.plus(Usage::of_process(member.pid())?)))
     }
 }
@@ -162,7 +162,7 @@ where
 }
 
 /// A sequential caller. Every put uses a new key.
-pub(super) struct Caller {
+pub(in crate::bench) struct Caller {
     grpc: Grpc<Channel>,
     number: u32,
     /// The number of keys generated so far.
@@ -179,7 +179,7 @@ impl Caller {
         Put { key: key.into(), value: self.value.clone() }
     }
 
-    pub(super) async fn put(&mut self) -> Result<(), HarnessError> {
+    pub(in crate::bench) async fn put(&mut self) -> Result<(), HarnessError> {
         let put = self.next();
         let reply: PutReply = call(&mut self.grpc, "/etcdserverpb.KV/Put", put).await?;
         let revision = reply.header.map_or(0, |header| header.revision);
@@ -187,7 +187,7 @@ impl Caller {
     }
 
     /// Writes `count` keys in one transaction.
-    pub(super) async fn put_many(&mut self, count: usize) -> Result<(), HarnessError> {
+    pub(in crate::bench) async fn put_many(&mut self, count: usize) -> Result<(), HarnessError> {
         let success = (0..count).map(|_| Operation { put: Some(self.next()) }).collect();
         let reply: TxnReply = call(&mut self.grpc, "/etcdserverpb.KV/Txn", Txn { success }).await?;
         let done = reply.responses.iter().filter(|it| it.put.is_some()).count();
@@ -199,7 +199,7 @@ impl Caller {
 }
 
 /// Fails if etcd is not installed.
-pub(super) fn check_installed() -> Result<(), BenchError> {
+pub(in crate::bench) fn check_installed() -> Result<(), BenchError> {
     match std::process::Command::new("etcd").arg("--version").output() {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(unexpected(

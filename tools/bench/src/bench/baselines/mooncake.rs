@@ -3,7 +3,7 @@
 //! A Python script starts the servers and calls them through Mooncake's client. The script times the calls itself, so
 //! the pipe to this process is not measured.
 
-use super::{
+use crate::bench::{
     error::BenchError,
     measure::{Round, Workload},
 };
@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(20);
 
 /// The running script and its servers, stopped on drop.
-pub(super) struct Mooncake {
+pub(in crate::bench) struct Mooncake {
     /// Exits when its stdin closes.
     _child: Child,
     pipes: Pipes,
@@ -38,7 +38,7 @@ struct Pipes {
 
 impl Mooncake {
     /// Runs the script with `python`. Logs go to `dir`.
-    pub(super) async fn start(python: &Path, dir: &Path) -> Result<Self, BenchError> {
+    pub(in crate::bench) async fn start(python: &Path, dir: &Path) -> Result<Self, BenchError> {
         let script: PathBuf = dir.join("mooncake_existence.py");
         std::fs::write(&script, SCRIPT).map_err(|source| BenchError::Folder { path: script.clone(), source })?;
         let mut command = std::process::Command::new(python);
@@ -53,12 +53,12 @@ impl Mooncake {
         Ok(Self { _child: child, pipes, version })
     }
 
-    pub(super) fn version(&self) -> &str {
+    pub(in crate::bench) fn version(&self) -> &str {
         &self.version
     }
 
     /// The workload that checks 100 existing keys per call.
-    pub(super) fn existence(&mut self) -> Existence<'_> {
+    pub(in crate::bench) fn existence(&mut self) -> Existence<'_> {
         Existence(&mut self.pipes)
     }
 }
@@ -77,7 +77,7 @@ fn unexpected(expected: &str, found: &str) -> BenchError {
 }
 
 /// Rounds of existence checks.
-pub(super) struct Existence<'a>(&'a mut Pipes);
+pub(in crate::bench) struct Existence<'a>(&'a mut Pipes);
 
 impl Workload for Existence<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::bench::{
     Session,
+    baselines::etcd::{self, Etcd},
     error::BenchError,
-    etcd::{self, Etcd},
     measure::{Round, Timing, Workload, alternate},
     report::{Row, Unit},
 };

@@ -10,13 +10,13 @@
 
 mod caller_pool;
 mod commits;
-pub(super) mod harness;
+pub(in crate::bench) mod harness;
 mod outage;
 mod peers;
-pub(super) mod probe;
+pub(in crate::bench) mod probe;
 mod scale;
 
-use super::{
+use crate::bench::{
     Session,
     error::BenchError,
     measure::{Round, Timing, Workload, alternate},
@@ -25,7 +25,7 @@ use super::{
 use bytes::Bytes;
 use caller_pool::CallerPool;
 use commits::Commits;
-pub(super) use commits::populate;
+pub(in crate::bench) use commits::populate;
 pub(crate) use harness::HarnessError;
 use harness::{Harness, Writer, WriterSpec};
 use probe::Usage;
@@ -33,7 +33,7 @@ use quarry_wire::limits::LEASE_MAX;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 /// Entries per commit and keys per resolve.
-pub(super) const BATCH: usize = 100;
+pub(in crate::bench) const BATCH: usize = 100;
 /// The numbers of concurrent callers to measure.
 const CALLERS: [usize; 3] = [1, 16, 64];
 /// Maximum commits per caller and round. They must finish before their grants expire.
@@ -86,7 +86,7 @@ fn cases(tiny: bool) -> Vec<Case> {
 }
 
 /// Runs the selected cases.
-pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if session.peers {
         Box::pin(peers::run(session)).await?;
     }

@@ -4,7 +4,7 @@ use super::{
     HarnessError,
     harness::{Harness, Writer, WriterSpec},
 };
-use crate::bench::{error::BenchError, etcd, measure::Round};
+use crate::bench::{baselines::etcd, error::BenchError, measure::Round};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -3,10 +3,10 @@
 use super::{MIB, Shape, Store, disk::Appends, wait_until, writers::Writers};
 use crate::bench::{
     Session,
+    baselines::redis::{self, Persistence, Redis},
     bench_cluster::{Folder, delete},
     error::BenchError,
     measure::{Measured, Round, Workload, alone, alternate},
-    redis::{self, Persistence, Redis},
     report::{Aim, Row, Unit},
     values::{ValueSource, key},
 };

@@ -1,11 +1,11 @@
 //! `quarry bench small`: compares batches of small values, typical of inference servers, with Redis.
 
-use super::{
+use crate::bench::{
     Session,
+    baselines::redis::{Calls, NOT_INSTALLED, Persistence, Redis},
     bench_cluster::{BenchCluster, delete},
     error::BenchError,
     measure::{Measured, Round, Workload, alone, alternate},
-    redis::{Calls, NOT_INSTALLED, Persistence, Redis},
     report::{Row, Unit},
     values::{ValueSource, check_puts, key},
 };
