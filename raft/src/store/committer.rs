@@ -8,8 +8,8 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
+use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
@@ -22,7 +22,8 @@ use crate::ids::GroupId;
 use crate::metrics;
 use crate::types::Types;
 
-/// Lazy writes (the commit index, a purge) are synced with the next round, or after this delay.
+/// Lazy writes (the commit index, a purge) are synced with the next round, or within this time. They do not wake the
+/// thread, because every commit makes one.
 const LAZY_ROUND: Duration = Duration::from_millis(100);
 
 /// The storage behind the committer.
@@ -55,7 +56,7 @@ pub(crate) struct Committer {
 
 /// The sending end of the job queue.
 enum Queue {
-    Thread(Sender<Job>),
+    Thread(Sender<Job>, Thread),
     /// A task that replaces the thread in a simulation.
     #[cfg(feature = "sim")]
     Task(tokio::sync::mpsc::UnboundedSender<Job>),
@@ -69,7 +70,7 @@ impl Committer {
             let fault = Arc::clone(&fault);
             move || run(&disk, &queue, &fault)
         })?;
-        Ok(Self { jobs: Queue::Thread(jobs), thread: Mutex::new(Some(thread)), fault })
+        Ok(Self { jobs: Queue::Thread(jobs, thread.thread().clone()), thread: Mutex::new(Some(thread)), fault })
     }
 
     /// Creates a committer backed by a simulation task.
@@ -84,7 +85,14 @@ impl Committer {
     /// Returns the job if the thread has stopped.
     fn send(&self, job: Job) -> Result<(), Job> {
         match &self.jobs {
-            Queue::Thread(jobs) => jobs.send(job).map_err(|unsent| unsent.0),
+            Queue::Thread(jobs, thread) => {
+                let is_lazy = matches!(job, Job::Lazy(_));
+                jobs.send(job).map_err(|unsent| unsent.0)?;
+                if !is_lazy {
+                    thread.unpark();
+                }
+                Ok(())
+            }
             #[cfg(feature = "sim")]
             Queue::Task(jobs) => jobs.send(job).map_err(|unsent| unsent.0),
         }
@@ -138,21 +146,11 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
     // The writes of the next round, in arrival order.
     let mut bodies: Vec<Body> = Vec::new();
     let mut purges: Vec<(GroupId, u64)> = Vec::new();
+    let mut lazy_deadline = Instant::now() + LAZY_ROUND;
     loop {
-        // Do not sleep while purges are pending.
-        let first = if !bodies.is_empty() || !purges.is_empty() {
-            match queue.recv_timeout(if purges.is_empty() { LAZY_ROUND } else { Duration::ZERO }) {
-                Ok(job) => Some(job),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => Some(Job::Stop),
-            }
-        } else {
-            Some(queue.recv().unwrap_or(Job::Stop))
-        };
-        let idle = first.is_none();
         let mut waiting = Vec::new();
         let mut stop = false;
-        for job in first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())) {
+        while let Some(job) = next_job(queue, stop) {
             match job {
                 Job::Append(entries, done) => {
                     bodies.extend(entries);
@@ -167,8 +165,15 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
                 Job::Stop => stop = true,
             }
         }
+        let now = Instant::now();
+        if waiting.is_empty() && !stop && purges.is_empty() && now < lazy_deadline {
+            // A job that arrived after the queue was drained has left the token that ends this wait.
+            std::thread::park_timeout(lazy_deadline - now);
+            continue;
+        }
+        lazy_deadline = now + LAZY_ROUND;
         // Journal the purge record before removing entries: otherwise a replay could restore an older record.
-        let due = !waiting.is_empty() || stop || (!bodies.is_empty() && (idle || !purges.is_empty()));
+        let due = !waiting.is_empty() || stop || !bodies.is_empty();
         if fault.borrow().is_none() && due {
             let began = Instant::now();
             let durable = disk.make_durable(&bodies);
@@ -199,6 +204,15 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
                 }
             }
         }
+    }
+}
+
+/// The next queued job. A dropped committer counts as one request to stop.
+fn next_job(queue: &Receiver<Job>, is_stopping: bool) -> Option<Job> {
+    match queue.try_recv() {
+        Ok(job) => Some(job),
+        Err(TryRecvError::Disconnected) if !is_stopping => Some(Job::Stop),
+        Err(_) => None,
     }
 }
 
@@ -290,6 +304,16 @@ mod tests {
             answer.await.unwrap().unwrap();
         }
         assert_eq!(syncs.load(Ordering::SeqCst), 2);
+        permit.send(Ok(())).unwrap();
+        committer.stop();
+    }
+
+    #[tokio::test]
+    async fn a_lazy_write_is_synced_without_another_job() {
+        let (committer, permit, syncs) = gated();
+        permit.send(Ok(())).unwrap();
+        committer.submit(Job::Lazy(Body::default()));
+        until("the sync never started", || syncs.load(Ordering::SeqCst) == 1).await;
         permit.send(Ok(())).unwrap();
         committer.stop();
     }
