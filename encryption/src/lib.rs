@@ -11,8 +11,10 @@ mod key_file;
 mod key_store;
 mod master_key;
 mod secret;
+mod usage;
 
 pub use data_key::{DataKey, DataKeyId, Decryptor, ENVELOPE_BYTES, Encryptor, SALT_BYTES, Salt, TAG_BYTES, Tag};
 pub use error::{Altered, KeyError};
 pub use key_store::{KeyStorage, KeyStore, KeyStoreFile};
 pub use master_key::{MasterKey, MasterKeyId, MasterKeySource, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
+pub use usage::{Usage, describe_metrics};

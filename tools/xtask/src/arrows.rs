@@ -17,7 +17,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-encryption", &["quarry-crashsafe"]),
     ("quarry-wire", &[]),
     ("quarry-proto", &["quarry-wire"]),
-    ("quarry-trust", &["quarry-proto", "quarry-wire"]),
+    ("quarry-trust", &["quarry-encryption", "quarry-proto", "quarry-wire"]),
     ("quarry-cluster", &["quarry-proto", "quarry-trust", "quarry-wire"]),
     ("libfabric-sys", &[]),
     ("quarry-fabric", &["libfabric-sys"]),

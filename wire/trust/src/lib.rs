@@ -15,6 +15,7 @@ mod budget;
 mod connections;
 mod credentials;
 mod dial;
+mod encryption;
 mod guard;
 pub mod identity;
 mod limits;
@@ -32,6 +33,7 @@ pub use anchor::issuer;
 pub use connections::{CONNECTIONS, CONNECTIONS_REFUSED};
 pub use credentials::CredentialsError;
 pub use dial::{Connector, DialError, Expect};
+pub use encryption::{EncryptedFolder, EncryptionService};
 pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
@@ -53,6 +55,7 @@ use tonic::Status;
 pub fn describe_metrics() {
     listener::describe_metrics();
     status::describe_metrics();
+    quarry_encryption::describe_metrics();
 }
 
 /// The TLS credentials and trust root of a process. Clones are cheap and share state.
