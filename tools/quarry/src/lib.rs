@@ -10,6 +10,7 @@ mod failures;
 pub mod identity;
 pub mod key_form;
 pub mod local;
+pub mod master_key;
 pub mod metrics;
 pub mod named;
 

@@ -10,6 +10,7 @@
 //! This module defines names, defaults and units. The daemons interpret the values.
 
 mod durable;
+mod encryption;
 mod layers;
 mod objects;
 mod reads;
@@ -18,6 +19,7 @@ mod units;
 mod validate;
 
 pub use durable::{JournalSection, RepairSection};
+pub use encryption::EncryptionSection;
 pub use layers::{ConfigError, Overrides, load, load_section};
 pub use objects::{ObjectsSection, OriginSection};
 pub use reads::ReadsSection;
@@ -212,7 +214,10 @@ mod tests {
             let journal: JournalSection = load_section(&path, &flags).unwrap();
             assert_eq!((journal.size, journal.scrub_rate), (Some(2 << 40), Some(4096)));
             let error = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
-            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair, objects, reads"), "{error}");
+            assert!(
+                error.starts_with("unknown key journal") && error.ends_with(", repair, objects, reads, encryption"),
+                "{error}"
+            );
             Ok(())
         });
     }
@@ -286,6 +291,28 @@ mod tests {
                     assert!(load(&flags).is_err_and(|it| it.to_string().contains(key)), "{key}={value}");
                 }
             }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn encryption_takes_one_source_of_master_keys_from_the_file_or_the_environment() {
+        in_jail(|jail| {
+            jail.create_file("meta.toml", META)?;
+            let path = jail.directory().join("meta.toml");
+            let read = |flags: &Overrides| load_section::<EncryptionSection>(&path, flags);
+            assert!(read(&Overrides::default()).unwrap().source().is_none());
+            for assignment in ["master_key_file=", "master_key_command=[]", "master_key_command=cat key", "key=x"] {
+                let mut flags = Overrides::default();
+                flags.set(&format!("encryption.{assignment}")).unwrap();
+                assert!(read(&flags).unwrap_err().to_string().contains("encryption."), "{assignment}");
+            }
+            jail.set_env("QUARRY_ENCRYPTION__MASTER_KEY_COMMAND", r#"["bin/fetch", "--key", "a, b"]"#);
+            let program = jail.directory().join("bin/fetch").display().to_string();
+            assert_eq!(read(&Overrides::default()).unwrap().master_key_command.unwrap(), [&program, "--key", "a, b"]);
+            jail.create_file("meta.toml", &format!("{META}[encryption]\nmaster_key_file = 'master.key'"))?;
+            assert!(read(&Overrides::default()).unwrap_err().to_string().contains("found both"));
+            assert!(load::<MetaFile>(&path, &Overrides::default()).is_ok());
             Ok(())
         });
     }

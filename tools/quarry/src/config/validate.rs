@@ -2,6 +2,7 @@
 
 use super::{
     durable::{JournalSection, RepairSection},
+    encryption::EncryptionSection,
     objects::{ObjectsSection, OriginSection},
     reads::ReadsSection,
     schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
@@ -52,7 +53,8 @@ pub trait Section: DeserializeOwned + Default {
 }
 
 impl ConfigFile for MetaFile {
-    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME, ObjectsSection::NAME, ReadsSection::NAME];
+    const SECTIONS: &'static [&'static str] =
+        &[RepairSection::NAME, ObjectsSection::NAME, ReadsSection::NAME, EncryptionSection::NAME];
 
     fn version(&self) -> u32 {
         self.version
@@ -114,7 +116,7 @@ impl ConfigFile for MetaFile {
 }
 
 impl ConfigFile for DataNodeFile {
-    const SECTIONS: &'static [&'static str] = &[JournalSection::NAME, OriginSection::NAME];
+    const SECTIONS: &'static [&'static str] = &[JournalSection::NAME, OriginSection::NAME, EncryptionSection::NAME];
 
     fn version(&self) -> u32 {
         self.version
