@@ -10,6 +10,7 @@ use crate::{
     Access, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Peer, Pieces,
     Pool, Provider, Registration, RemoteSpan, SharedDomains, Span, Wait,
 };
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{collections::HashMap, fmt, ops::Range, sync::Arc};
 
@@ -139,6 +140,34 @@ impl ClientEndpoint {
         endpoint.write(&peer, local, remote, wait).await
     }
 
+    /// Like [`write`](Self::write), for `head` followed by `payload`, which is sent from where it is. That costs a
+    /// registration unless it lies in [kept](Self::keep_registered) memory.
+    ///
+    /// The payload is not read after this future ends. Dropping the future therefore closes the endpoint, and other
+    /// operations on it fail with [`OperationError::Closed`].
+    ///
+    /// # Errors
+    /// As for [`write`](Self::write).
+    pub async fn write_in_place(
+        &self,
+        peer: &FabricAddress,
+        head: impl Into<Pieces<LocalBuffer>>,
+        payload: &Bytes,
+        remote: RemoteSpan,
+        wait: impl Into<Wait>,
+    ) -> Result<(), OperationError> {
+        let kept = self.state.lock().kept.values().find_map(|kept| Some((Arc::clone(kept), kept.range_of(payload)?)));
+        // SAFETY: the memory becomes the local buffer of this write, and of no other operation.
+        let own = || unsafe { Memory::source(payload) }.map(|memory| (memory, 0..payload.len()));
+        let (memory, range) = kept.or_else(own).ok_or(FabricError::Empty { what: "a payload" })?;
+        let local = head.into().and(LocalBuffer { memory, range, span: None })?;
+        let (endpoint, peer, local) = self.prepare(peer, local)?;
+        let loan = Loan { endpoint: &endpoint, payload: Arc::new(payload.clone()) };
+        let local =
+            local.try_map(|piece| Ok::<_, FabricError>(piece.guarded_by(Arc::<Bytes>::clone(&loan.payload))))?;
+        endpoint.write(&peer, local, remote, wait).await
+    }
+
     /// See [`Endpoint::read`]. Connects to the peer if necessary.
     ///
     /// # Errors
@@ -249,6 +278,21 @@ impl ClientEndpoint {
             LocalSpan::held(&registration, range, span)
         })?;
         Ok((live.endpoint.clone(), peer, local))
+    }
+}
+
+/// Ends a write that still holds its payload when its future is dropped.
+struct Loan<'a> {
+    endpoint: &'a Endpoint,
+    /// Only the pieces of the operation hold clones.
+    payload: Arc<Bytes>,
+}
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        if Arc::strong_count(&self.payload) > 1 {
+            self.endpoint.close();
+        }
     }
 }
 

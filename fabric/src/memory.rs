@@ -4,9 +4,11 @@
 //! may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and validate the copy.
 
 use crate::FabricError;
+use bytes::Bytes;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 use std::{
     fmt,
+    ops::Range,
     panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe},
     ptr::NonNull,
     sync::{
@@ -77,9 +79,25 @@ impl Memory {
     }
 
     /// # Safety
-    /// `bytes` is non-empty, and stays mapped and writable until `owner` is dropped.
+    /// `bytes` is non-empty, and stays mapped until `owner` is dropped. It is writable, or the result is never written.
     pub(crate) unsafe fn borrow(bytes: NonNull<[u8]>, owner: impl Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self { start: bytes.cast(), length: bytes.len(), owner: Some(Box::new(AssertUnwindSafe(owner))) })
+    }
+
+    /// Wraps immutable bytes, or returns `None` if they are empty.
+    ///
+    /// # Safety
+    /// The result is used only as the source of writes.
+    pub(crate) unsafe fn source(bytes: &Bytes) -> Option<Arc<Self>> {
+        // SAFETY: a clone keeps the bytes at their address, and the caller never writes to them.
+        (!bytes.is_empty()).then(|| unsafe { Self::borrow(NonNull::from(&**bytes), bytes.clone()) })
+    }
+
+    /// Where `bytes` lie in this memory, if all of them do.
+    pub(crate) fn range_of(&self, bytes: &[u8]) -> Option<Range<usize>> {
+        let start = bytes.as_ptr().addr().checked_sub(self.start.addr().get())?;
+        let end = start + bytes.len();
+        (end <= self.length).then_some(start..end)
     }
 
     /// Like [`allocate`](Self::allocate), but prefaults all pages, which detects a memory shortage immediately.

@@ -144,6 +144,12 @@ impl Pool {
         self.memory.len()
     }
 
+    /// Whether `bytes` lie in the pool's memory.
+    #[must_use]
+    pub fn contains(&self, bytes: &[u8]) -> bool {
+        self.memory.range_of(bytes).is_some()
+    }
+
     /// The number of free bytes, which may not be contiguous.
     #[must_use]
     pub fn free_bytes(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Spans of a pool, and operations with more than one local piece.
 
 use crate::support::{Buffer, KIB, MIB, Target, config, open, pattern, test_deadline, wait_until};
+use bytes::Bytes;
 use quarry_fabric::{
     ClientEndpoint, EndpointConfig, FabricError, LocalBuffer, LocalSpan, OperationError, Pieces, Pool, Span, Wait,
 };
@@ -178,4 +179,21 @@ async fn operations_that_spin_and_operations_that_sleep_all_complete() {
         task.await.unwrap();
     }
     assert_eq!(client.in_flight(), 0);
+}
+
+#[tokio::test]
+async fn a_payload_is_written_in_place_from_any_memory() {
+    let (target, client) = (Target::new(MIB), ClientEndpoint::new(config()));
+    let pool = Pool::new(MIB).unwrap();
+    client.keep_pool(&pool);
+    let head = Buffer::filled(&open(), 64, 7);
+    let mut pooled = pool.take_range(1000..101_000).unwrap();
+    pooled.bytes().copy_from_slice(&pattern(1, 100_000));
+    for payload in [pooled.into_bytes().slice(13..), Bytes::from(pattern(2, 200_000)).slice(13..)] {
+        let remote = target.writable.remote_span(0..64 + payload.len()).unwrap();
+        let head = LocalBuffer::new(&head.memory, 0..64);
+        client.write_in_place(&target.endpoint.address(), head, &payload, remote, test_deadline()).await.unwrap();
+        assert!(target.bytes()[..64 + payload.len()] == [&[7; 64], &payload[..]].concat());
+    }
+    assert_eq!((pool.free_bytes(), client.times_opened()), (MIB, 1));
 }
