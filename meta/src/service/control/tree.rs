@@ -10,6 +10,8 @@ use std::{collections::HashMap, sync::Arc};
 
 /// The cache is cleared when it would exceed this many leaves. A leaf costs about 64 bytes.
 const LEAVES_MAX: usize = 1 << 18;
+/// Smaller trees are hashed for each reply, which costs less than caching them.
+const LEAVES_MIN: usize = 4;
 
 /// All nodes of a tree.
 pub(crate) struct Tree {
@@ -66,23 +68,33 @@ impl Tree {
 
 /// A cache of recently used trees.
 #[derive(Default)]
-pub(crate) struct TreeCache(Mutex<HashMap<BatchRef, Arc<Tree>>>);
+pub(crate) struct TreeCache(Mutex<Cached>);
+
+#[derive(Default)]
+struct Cached {
+    trees: HashMap<BatchRef, Arc<Tree>>,
+    /// The leaves of all trees inserted since the cache was last empty.
+    leaves: usize,
+}
 
 impl TreeCache {
     /// The tree of this batch. A cached tree must also match `root`, because a restored group may reuse batch numbers.
     pub(crate) fn of(&self, batch: BatchRef, leaves: &[Hash], root: &Hash) -> Arc<Tree> {
-        if let Some(cached) = self.0.lock().get(&batch)
+        if leaves.len() < LEAVES_MIN {
+            return Arc::new(Tree::over(leaves));
+        }
+        if let Some(cached) = self.0.lock().trees.get(&batch)
             && cached.root() == Some(root)
         {
             return Arc::clone(cached);
         }
         let tree = Arc::new(Tree::over(leaves));
         let mut cache = self.0.lock();
-        let cached_leaves: usize = cache.values().map(|tree| tree.len() / 2).sum();
-        if cached_leaves + leaves.len() > LEAVES_MAX {
-            cache.clear();
+        if cache.leaves + leaves.len() > LEAVES_MAX {
+            *cache = Cached::default();
         }
-        cache.insert(batch, Arc::clone(&tree));
+        cache.leaves += leaves.len();
+        cache.trees.insert(batch, Arc::clone(&tree));
         tree
     }
 }
@@ -115,10 +127,12 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &trees.of(BatchRef(1), &one, &merkle::root(&one))));
         let second = trees.of(BatchRef(1), &other, &merkle::root(&other));
         assert_eq!(second.root(), Some(&merkle::root(&other)));
+        trees.of(BatchRef(2), &one[..1], &one[0]);
+        assert_eq!(trees.0.lock().trees.len(), 1, "single puts do not fill the cache");
         let large = leaves(3, 4096);
         for number in 2..100 {
             trees.of(BatchRef(number), &large, &merkle::root(&large));
-            assert!(trees.0.lock().len() <= LEAVES_MAX / 4096 + 1);
+            assert!(trees.0.lock().trees.len() <= LEAVES_MAX / 4096 + 1);
         }
     }
 }
