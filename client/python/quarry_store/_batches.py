@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar, cast
 
-from ._buffers import Data, target
+from ._buffers import Data, plain_views, target
 from ._calls import Steps, step
 from ._native import Call
 from .errors import BatchError, BatchUnavailableError, QuarryError, UnavailableError
@@ -64,6 +64,8 @@ def checked(keys: Sequence[Key], results: Sequence[T | QuarryError]) -> list[T]:
 
 
 def read_into(buffers: Sequence[Data], read: Callable[[list[memoryview]], Call[Lengths]]) -> Steps[Lengths]:
+    if views := plain_views(buffers):
+        return (yield from step(read(views)))
     targets = [target(buffer) for buffer in buffers]
     lengths = yield from step(read([view for view, _ in targets]))
     for (_, copy_back), length in zip(targets, lengths, strict=True):

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from ._native import RawMemory
@@ -40,6 +40,23 @@ def source(data: Data) -> memoryview:
         return _tensor_view(data if _is_plain(data) else _host_copy(data))
     view = _view(data)
     return view if view.c_contiguous else memoryview(view.tobytes())
+
+
+def sources(items: Sequence[Data]) -> list[memoryview]:
+    """Returns the `source` of each item."""
+    return plain_views(items) or [source(data) for data in items]
+
+
+def plain_views(items: Sequence[Any]) -> list[memoryview] | None:
+    """Returns views of `items` if all are non-empty, contiguous buffers of data. This is the fast path of batches."""
+    try:
+        views = list(map(memoryview, items))
+    except (TypeError, ValueError):
+        return None
+    for view in views:
+        if not (view.c_contiguous and view.nbytes) or "O" in view.format:
+            return None
+    return views
 
 
 def shared(data: Data) -> memoryview:

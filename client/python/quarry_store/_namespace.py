@@ -7,7 +7,7 @@ from typing import Literal
 
 from . import _native
 from ._batches import Items, Key, checked, key_list, read_into, single, split
-from ._buffers import Data, source
+from ._buffers import Data, source, sources
 from ._calls import Steps, awaitable, blocking, run, step
 from ._link import Handle, Link
 from ._native import Call, Value
@@ -84,7 +84,7 @@ def put_many(
     """Stores a mapping or pairs of key and data, like `put`. Items fail independently, with `BatchError`."""
     keys, values = split(items)
     terms = {"replace": replace, "if_version": None, "copies": copies, "hold": seconds(hold), "bulk": bulk}
-    return checked(keys, (yield from step(self._native.put(keys, list(map(source, values)), terms, timeout))))
+    return checked(keys, (yield from step(self._native.put(keys, sources(values), terms, timeout))))
 
 
 def get(self: _Base, key: Key, *, fresh: bool = False, timeout: float | None = None) -> Steps[Value | None]:

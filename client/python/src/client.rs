@@ -117,7 +117,9 @@ impl Client {
     }
 
     fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
-        self.0.get()?.registry.add(Exported::writable(buffer)?);
+        let Connection { client, registry } = self.0.get()?;
+        registry.add(Exported::writable(buffer)?);
+        registry.register(client);
         Ok(())
     }
 

@@ -17,20 +17,24 @@ const READ_GRACE: Duration = Duration::from_millis(20);
 /// How long an aborted task may take to finish copying a value.
 const COPY_GRACE: Duration = Duration::from_secs(1);
 
-/// Memory that is registered once instead of for each read.
+/// Memory that is registered once instead of for each transfer.
 #[derive(Default)]
 pub(crate) struct Registry(Mutex<Vec<Region>>);
 
 struct Region {
     addresses: Range<usize>,
     pool: Arc<Pool>,
-    /// Set by the first read, because an engine may add memory before its client has connected.
+    /// Set by the first use, because an engine may add memory before its client has connected.
     registration: Option<Buffers>,
 }
 
 impl Region {
     fn contains(&self, addresses: &Range<usize>) -> bool {
         self.addresses.start <= addresses.start && addresses.end <= self.addresses.end
+    }
+
+    fn register(&mut self, client: &Client) {
+        self.registration.get_or_insert_with(|| client.register(Arc::clone(&self.pool)));
     }
 }
 
@@ -47,11 +51,16 @@ impl Registry {
         self.0.lock().clear();
     }
 
+    /// Lets the puts of `client` send from all regions.
+    pub(crate) fn register(&self, client: &Client) {
+        self.0.lock().iter_mut().for_each(|region| region.register(client));
+    }
+
     /// The pool that contains `addresses`, and their offset in it.
     fn find(&self, client: &Client, addresses: &Range<usize>) -> Option<(Arc<Pool>, usize)> {
         let mut regions = self.0.lock();
         let region = regions.iter_mut().find(|region| region.contains(addresses))?;
-        region.registration.get_or_insert_with(|| client.register(Arc::clone(&region.pool)));
+        region.register(client);
         Some((Arc::clone(&region.pool), addresses.start - region.addresses.start))
     }
 }

@@ -3,19 +3,43 @@
 use crate::failure::{Exception, Kind};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
-use std::{mem::ManuallyDrop, process, thread};
+use std::{
+    mem::ManuallyDrop,
+    process,
+    sync::atomic::{AtomicU32, Ordering},
+    thread,
+};
 use tokio::runtime::{Builder, Runtime};
 
 /// Limits the runtime's threads, because a host runs one engine process per GPU.
 const WORKERS_MAX: usize = 4;
+
+/// This process's ID. Every call checks it several times, so it is cached until a fork.
+fn process_id() -> u32 {
+    /// Zero before the first call.
+    static CACHED: AtomicU32 = AtomicU32::new(0);
+    extern "C" fn refresh() {
+        CACHED.store(process::id(), Ordering::Relaxed);
+    }
+    match CACHED.load(Ordering::Relaxed) {
+        0 => {
+            // SAFETY: the handler is async-signal-safe, and Python never unloads this module.
+            if unsafe { libc::pthread_atfork(None, None, Some(refresh)) } == 0 {
+                refresh();
+            }
+            process::id()
+        }
+        cached => cached,
+    }
+}
 
 /// This process's runtime, started at the first call. The GIL keeps a fork from copying the lock while it is held.
 pub(crate) fn runtime(_gil: Python<'_>) -> PyResult<&'static Runtime> {
     static RUNTIME: Mutex<Option<(u32, &Runtime)>> = Mutex::new(None);
     let mut runtime = RUNTIME.lock();
     match *runtime {
-        Some((owner, runtime)) if owner == process::id() => Ok(runtime),
-        _ => Ok(runtime.insert((process::id(), Box::leak(Box::new(start()?)))).1),
+        Some((owner, runtime)) if owner == process_id() => Ok(runtime),
+        _ => Ok(runtime.insert((process_id(), Box::leak(Box::new(start()?)))).1),
     }
 }
 
@@ -34,11 +58,11 @@ pub(crate) struct ProcessLocal<T> {
 
 impl<T> ProcessLocal<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { owner: process::id(), value: ManuallyDrop::new(value) }
+        Self { owner: process_id(), value: ManuallyDrop::new(value) }
     }
 
     pub(crate) fn get(&self) -> Result<&T, Exception> {
-        if self.owner != process::id() {
+        if self.owner != process_id() {
             return Err(Exception::new(
                 Kind::Closed,
                 "the connection belongs to the parent process: connect after a fork",
@@ -55,7 +79,7 @@ impl<T> ProcessLocal<T> {
 
 impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
-        if self.owner == process::id() {
+        if self.owner == process_id() {
             // SAFETY: the value is dropped only here.
             unsafe { ManuallyDrop::drop(&mut self.value) }
         }

@@ -1,6 +1,7 @@
 """The asyncio API."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -49,6 +50,26 @@ def test_a_cancelled_get_never_writes_its_buffer_later(own_cluster: LocalCluster
             # A read that was still in flight would complete before this one.
             assert await space.get("key") == payload(1, MIB)
             assert not any(buffer)
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_put_releases_its_buffer(own_cluster: LocalCluster) -> None:
+    async def main() -> None:
+        async with await qs.connect_async(own_cluster.file, timeout=60) as client:
+            space, buffer = await client.namespace("single"), bytearray(payload(1, MIB))
+            await space.put("{tag}first", buffer)
+            with frozen(nodes(own_cluster, "data")):
+                put = asyncio.create_task(space.put("{tag}second", buffer))
+                assert not (await asyncio.wait([put], timeout=0.1))[0]
+                put.cancel()
+                await asyncio.wait([put])
+                # The traceback of the cancellation holds a view.
+                del put
+                gc.collect()
+                buffer.clear()
+            await space.put("{tag}second", payload(2, MIB))
+            assert await space.get("{tag}second") == payload(2, MIB)
 
     asyncio.run(main())
 

@@ -135,7 +135,9 @@ impl Blocks {
         group: Option<Group>,
     ) -> PyResult<Call> {
         let blocks = blocks(&keys, &buffers, Exported::readable)?;
+        let registry = Arc::clone(&self.0.get()?.registry);
         self.job(Route::Store, blocks.len(), move |it, loans| async move {
+            registry.register(&it.client);
             store::store(&it.guard, &it.namespace, &loans, blocks, group).await
         })
     }
