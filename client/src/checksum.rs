@@ -4,24 +4,24 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// Chunk size for copying, small enough that a chunk stays in the L1 cache between checksum and copy.
+/// Chunk size for copying, small enough that a chunk stays in the L1 cache between copy and checksum.
 const PIECE_BYTES: usize = 16 << 10;
 
 pub(crate) fn of(bytes: &[u8]) -> u32 {
     narrow(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes))
 }
 
-/// Copies `from` to `to`, which must have the same length, and returns the checksum.
+/// Copies `from` to `to`, which must have the same length, and returns the checksum of the copy.
 pub(crate) fn copied(from: &[u8], to: &mut [u8]) -> u32 {
     assert_eq!(from.len(), to.len(), "source and destination must have the same length");
     if from.len() <= PIECE_BYTES {
         to.copy_from_slice(from);
-        return of(from);
+        return of(to);
     }
     let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
     for (from, to) in from.chunks(PIECE_BYTES).zip(to.chunks_mut(PIECE_BYTES)) {
-        sum.update(from);
         to.copy_from_slice(from);
+        sum.update(to);
     }
     narrow(sum.finalize())
 }

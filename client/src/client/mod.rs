@@ -189,7 +189,7 @@ impl Client {
         Ok(self.register(Pool::new(bytes)?))
     }
 
-    /// Keeps an existing pool registered for reads until the result is dropped.
+    /// Keeps an existing pool registered for reads and puts until the result is dropped.
     #[must_use]
     pub fn register(&self, pool: Arc<Pool>) -> Buffers {
         Buffers::new(&self.shared.endpoints, pool)

@@ -1,4 +1,4 @@
-//! Fabric endpoints and node health. Each data node gets one write endpoint and one read endpoint per stripe, opened
+//! Fabric endpoints and node health. Each data node gets a write endpoint and a read endpoint per stripe, opened
 //! on first use.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
@@ -9,6 +9,8 @@ pub(crate) mod peer_settings;
 pub(crate) mod provider;
 
 use crate::{session::Session, stats::Counters};
+use bytes::Bytes;
+use futures::future::Either;
 use parking_lot::Mutex;
 use peer_settings::PeerSettings;
 use provider::{LazyProvider, NotReady};
@@ -26,7 +28,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -47,7 +49,7 @@ pub(crate) struct Endpoints {
     /// The local address to bind. If unset, the route to each peer determines it.
     bind: Option<IpAddr>,
     write_window: Arc<Pool>,
-    /// Pools that reads may target: the client's own and those created by callers.
+    /// Pools that stay registered: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
     counters: Arc<Counters>,
     domains: Arc<SharedDomains>,
@@ -90,6 +92,8 @@ pub(crate) struct Target<'a> {
     /// Remote address of the first byte.
     pub(crate) at: u64,
     pub(crate) key: u64,
+    /// The local endpoint that connects to `address`.
+    pub(crate) stripe: usize,
 }
 
 /// A region to read from.
@@ -140,21 +144,26 @@ impl Endpoints {
         self.provider.is_ready()
     }
 
-    /// Writes `pieces`, `bytes` in total, to `target`. On success the data is visible there.
+    /// Writes `pieces` and then `lent`, `bytes` in total, to `target`. On success the data is visible there.
     ///
     /// A failure does not mark the node as failed: the caller must first rule out a closed lane.
     pub(crate) async fn write(
         &self,
         target: &Target<'_>,
         pieces: &Pieces<LocalBuffer>,
+        lent: Option<&Bytes>,
         bytes: usize,
         wait: Wait,
     ) -> Result<(), OperationError> {
         let bytes = bytes as u64;
         let (local, remote) = (pieces.clone(), RemoteSpan { address: target.at, key: target.key, len: bytes });
-        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, 0) {
+        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, target.stripe)
+        {
             Ok(endpoint) => {
-                let write = pin!(endpoint.write(target.address, local, remote, wait));
+                let write = pin!(match lent {
+                    Some(lent) => Either::Left(endpoint.write_in_place(target.address, local, lent, remote, wait)),
+                    None => Either::Right(endpoint.write(target.address, local, remote, wait)),
+                });
                 self.settings.guard(target.node, &endpoint, write).await
             }
             Err(error) => Err(error.into()),
@@ -167,9 +176,9 @@ impl Endpoints {
         outcome
     }
 
-    /// Over how many stripes this client can read the region of `record`.
-    pub(crate) fn stripes(&self, record: &RegionRecord) -> usize {
-        let own = self.provider.get().ok().filter(|own| is_same_provider(own, &record.provider));
+    /// Over how many stripes this client can reach a node that uses `provider`.
+    pub(crate) fn stripes(&self, provider: &str) -> usize {
+        let own = self.provider.get().ok().filter(|own| is_same_provider(own, provider));
         own.map_or(1, |own| own.stripes())
     }
 
@@ -195,6 +204,12 @@ impl Endpoints {
     pub(crate) fn is_cheap_target(&self, pool: &Arc<Pool>) -> bool {
         let is_kept = self.readers.lock().iter().any(|kept| Arc::ptr_eq(kept, pool));
         is_kept || !has_card()
+    }
+
+    /// Whether a write can send `bytes` from where they are. A card would register them first, unless their pool is kept.
+    pub(crate) fn is_cheap_source(&self, bytes: &[u8]) -> bool {
+        static HAS_CARD: LazyLock<bool> = LazyLock::new(has_card);
+        !*HAS_CARD || self.readers.lock().iter().any(|kept| kept.contains(bytes))
     }
 
     /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
@@ -231,11 +246,11 @@ impl Endpoints {
         outcome
     }
 
-    /// Registers a caller's pool with all current and future read endpoints.
+    /// Registers a caller's pool with all current and future endpoints.
     pub(crate) fn keep_pool(&self, pool: &Arc<Pool>) {
         let mut readers = self.readers.lock();
         readers.push(Arc::clone(pool));
-        for endpoint in self.all_readers() {
+        for endpoint in self.matching(|_, _| true) {
             endpoint.keep_pool(pool);
         }
     }
@@ -244,17 +259,19 @@ impl Endpoints {
     pub(crate) fn forget_pool(&self, pool: &Arc<Pool>) {
         let mut readers = self.readers.lock();
         readers.retain(|kept| !Arc::ptr_eq(kept, pool));
-        for endpoint in self.all_readers() {
+        for endpoint in self.matching(|_, _| true) {
             endpoint.forget_pool(pool);
         }
     }
 
     fn all_readers(&self) -> Vec<Arc<ClientEndpoint>> {
+        self.matching(|_, direction| direction == Direction::Read)
+    }
+
+    fn matching(&self, is_wanted: impl Fn(NodeId, Direction) -> bool) -> Vec<Arc<ClientEndpoint>> {
         let open = self.open.lock();
-        open.iter()
-            .filter(|((_, direction, _), _)| *direction == Direction::Read)
-            .map(|(_, it)| Arc::clone(it))
-            .collect()
+        let wanted = open.iter().filter(|((node, direction, _), _)| is_wanted(*node, *direction));
+        wanted.map(|(_, it)| Arc::clone(it)).collect()
     }
 
     /// Starts or extends the node's avoidance period.
@@ -324,8 +341,7 @@ impl Endpoints {
 
     /// Disconnects from a closed or unused lane.
     pub(crate) fn forget_lane(&self, node: NodeId, lane: &FabricAddress) {
-        let endpoint = self.open.lock().get(&(node, Direction::Write, 0)).cloned();
-        if let Some(endpoint) = endpoint {
+        for endpoint in self.matching(|to, direction| (to, direction) == (node, Direction::Write)) {
             endpoint.disconnect(lane);
         }
     }
@@ -359,10 +375,10 @@ impl Endpoints {
             spin: EndpointConfig::SPIN,
         };
         let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains));
-        match direction {
-            Direction::Write => endpoint.keep_pool(&self.write_window),
-            Direction::Read => readers.iter().for_each(|pool| endpoint.keep_pool(pool)),
+        if direction == Direction::Write {
+            endpoint.keep_pool(&self.write_window);
         }
+        readers.iter().for_each(|pool| endpoint.keep_pool(pool));
         open.insert((node, direction, stripe), Arc::clone(&endpoint));
         Ok(endpoint)
     }

@@ -1,6 +1,7 @@
 //! Caller-owned registered memory for zero-copy reads.
 
 use crate::endpoints::Endpoints;
+use bytes::Bytes;
 use quarry_fabric::{FabricError, Pool, Span};
 use std::{
     fmt,
@@ -85,6 +86,13 @@ impl Buffer {
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.span.len()
+    }
+
+    /// Converts the buffer to a payload, which a put sends without a copy even through an RDMA card. The memory returns
+    /// to its pool with the last clone or slice.
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
+        Arc::into_inner(self.span).expect(EXCLUSIVE).into_bytes()
     }
 
     /// Cuts the buffer after `at` bytes, which are at least one. There is no second part if that is all of it.

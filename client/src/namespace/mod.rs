@@ -29,7 +29,8 @@ use tokio::time::Instant;
 /// - A cancelled put takes effect completely or not at all: a value becomes visible only through its commit, which
 ///   follows the complete write. A cancelled `put_many` may write only some of its items.
 /// - A cancelled get, delete or resolve leaks nothing. The delete may still take effect.
-/// - An in-flight fabric operation keeps its memory until it completes.
+/// - An in-flight fabric operation keeps its memory until it completes. One that sends a large payload from the caller's
+///   memory ends instead, and the other puts to its node repeat their writes.
 ///
 /// # Order
 ///

@@ -1,4 +1,4 @@
-//! Call IDs. Each public call gets a random ID that tags its log lines on the client and on every server.
+//! Call IDs. Each public call gets an ID that tags its log lines on the client and on every server.
 //!
 //! A spawned task inherits the call's [`Scope`]. Work that several calls share uses the ID of the first.
 
@@ -9,7 +9,7 @@ use tracing::{Instrument as _, Span, error_span};
 
 /// Runs the public call `name` under a new call ID.
 pub(crate) async fn call<T>(session: &Session, name: &'static str, work: impl Future<Output = T>) -> T {
-    let id = CallId::new(session.options.entropy.bits());
+    let id = CallId::new(session.next_call_id());
     // The span has error level so that every enabled log line carries the ID.
     let span = error_span!("client", request = %id, call = name);
     let began = Instant::now();

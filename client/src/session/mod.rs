@@ -13,7 +13,10 @@ use crate::{error::CallError, options::Options, stats::Counters};
 use bytes::Bytes;
 use control::Control;
 use quarry_wire::ids::WriterId;
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -29,12 +32,15 @@ pub(crate) struct Session {
     /// Background tasks that [`Self::close`] waits for.
     pub(crate) tasks: TaskTracker,
     closing: CancellationToken,
+    /// The ID of the next public call. It starts at random.
+    call_id: AtomicU64,
 }
 
 impl Session {
     pub(crate) fn new(options: Options, control: Control, counters: Arc<Counters>) -> Self {
         let writer = control.trust().writer(options.entropy.bits().to_le_bytes());
         Self {
+            call_id: AtomicU64::new(options.entropy.bits()),
             options,
             control,
             counters,
@@ -43,6 +49,11 @@ impl Session {
             tasks: TaskTracker::new(),
             closing: CancellationToken::new(),
         }
+    }
+
+    /// A new call ID, without a system call. The odd step makes consecutive IDs look different and never repeats one.
+    pub(crate) fn next_call_id(&self) -> u64 {
+        self.call_id.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
 
     /// The deadline of a public call that starts now. Fails once the session is closing.

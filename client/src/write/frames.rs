@@ -1,6 +1,7 @@
 //! Builds frames in registered memory.
 //!
-//! Payloads in ordinary memory are copied into adjacent frames, so that one operation can write them. Reserved payloads
+//! Small payloads are copied into adjacent frames, so that one operation can write them. A large one is sent from the
+//! caller's memory behind a separate header, unless an RDMA card would have to register it first. Reserved payloads
 //! (`reserve.rs`) get their headers in place. On a retry a reserved payload stays where it is and gets a separate
 //! header, because an abandoned operation may still be reading the first one.
 
@@ -25,17 +26,24 @@ use tokio::time::Instant;
 /// Maximum size of one write, unless a single frame is larger. A part of this size is still in the CPU cache from
 /// checksumming when the provider reads it.
 const PART_BYTES: usize = 2 << 20;
+/// Below this size, copying a payload is cheaper than an operation of its own.
+pub(crate) const LENT_BYTES_MIN: usize = 256 << 10;
 
 /// The source buffers of one write.
 #[derive(Clone, Debug)]
 pub(crate) struct Frames {
     pieces: Pieces<LocalBuffer>,
+    /// A payload in the caller's memory, which follows the pieces.
+    lent: Option<Bytes>,
     bytes: usize,
 }
 
 impl Frames {
     pub(crate) fn pieces(&self) -> &Pieces<LocalBuffer> {
         &self.pieces
+    }
+    pub(crate) fn lent(&self) -> Option<&Bytes> {
+        self.lent.as_ref()
     }
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -45,7 +53,7 @@ impl Frames {
 /// The number of leading `values` that fit in one write.
 pub(crate) fn part_len(values: &[PendingPut], slot_size: u32) -> usize {
     match values[0].payload {
-        Payload::Kept { .. } => 1,
+        Payload::Lent(_) | Payload::Kept { .. } => 1,
         Payload::Given(_) | Payload::Placed => {
             let kind = std::mem::discriminant(&values[0].payload);
             let fitting = (PART_BYTES / slot_size as usize).max(1);
@@ -64,7 +72,7 @@ pub(crate) async fn memory(
     let slots = values.len() * slot_size;
     match values[0].payload {
         Payload::Given(_) => window.take(slots).await,
-        Payload::Kept { .. } => window.take(HEADER_BYTES_MAX).await,
+        Payload::Lent(_) | Payload::Kept { .. } => window.take(HEADER_BYTES_MAX).await,
         Payload::Placed => {
             let rest = placed.take().expect("placed values come with their slots");
             match rest.split(slots) {
@@ -104,7 +112,8 @@ pub(crate) fn build(
                 crc
             }
             (Payload::Placed, None) => checksum::of(&bytes[payload]),
-            (Payload::Placed | Payload::Kept { .. }, Some(crc)) => crc,
+            (Payload::Lent(lent), None) => checksum::of(lent),
+            (Payload::Lent(_) | Payload::Placed | Payload::Kept { .. }, Some(crc)) => crc,
             (Payload::Kept { .. }, None) => unreachable!("the first attempt computed the checksum"),
         };
         value.crc = Some(crc);
@@ -123,12 +132,17 @@ pub(crate) fn build(
     counters.building.add(checked.elapsed());
     let last = values.last().expect("a part has a value");
     let span = Arc::new(memory);
+    if let Payload::Lent(lent) = &last.payload {
+        let head = last.header_bytes();
+        let pieces = LocalBuffer::of_span(&span, 0..head)?.into();
+        return Ok(Frames { pieces, lent: Some(lent.clone()), bytes: head + lent.len() });
+    }
     if let Payload::Kept { span: kept, at } = &last.payload {
         let (head, payload) = (last.header_bytes(), last.payload_range(*at));
         let length = head + payload.len();
         let head = LocalBuffer::of_span(&span, 0..head)?;
         let pieces = if payload.is_empty() { head.into() } else { [head, LocalBuffer::of_span(kept, payload)?].into() };
-        return Ok(Frames { pieces, bytes: length });
+        return Ok(Frames { pieces, lent: None, bytes: length });
     }
     let end = last.payload_range((values.len() - 1) * slot_size).end;
     for (index, value) in values.iter_mut().enumerate() {
@@ -136,7 +150,7 @@ pub(crate) fn build(
             value.payload = Payload::Kept { span: Arc::clone(&span), at: index * slot_size };
         }
     }
-    Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), bytes: end })
+    Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), lent: None, bytes: end })
 }
 
 fn header(namespace: NamespaceId, value: &PendingPut) -> FrameHeader {

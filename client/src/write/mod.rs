@@ -110,7 +110,9 @@ impl Writer {
             match SlabPoolKey::of(namespace, terms, &key, found, shards) {
                 Ok(pool) => {
                     let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
-                    values.push(PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), found, mode));
+                    let is_lent = bytes.len() >= frames::LENT_BYTES_MIN && self.endpoints.is_cheap_source(&bytes);
+                    let payload = if is_lent { Payload::Lent(bytes) } else { Payload::Given(bytes) };
+                    values.push(PendingPut::new(self.versions.next(), index, key, payload, found, mode));
                 }
                 Err(error) => results[index] = Some(Err(error)),
             }

@@ -52,8 +52,10 @@ impl PendingPut {
 /// The location of a payload.
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {
-    /// In the caller's memory.
+    /// In the caller's memory, and copied into the window.
     Given(Bytes),
+    /// In the caller's memory, and sent from there.
+    Lent(Bytes),
     /// Filled in place, in the next unused slot of the group's reserved memory.
     Placed,
     /// Still in reserved memory after an earlier attempt.

@@ -4,6 +4,9 @@
 //! 2 MiB, with one operation per part and copy. The stages overlap: the next part is built (`frames.rs`) while earlier
 //! ones are in flight (`post.rs`), and the next batch is written while the previous one commits. A byte budget limits
 //! the data in flight.
+//!
+//! Over sockets, the parts of a large batch take turns on several connections, its *stripes*. All of them end at the
+//! slab's lane, so closing the lane fences them all (*Fenced writers*).
 
 use crate::{
     endpoints::{Endpoints, transfer_time},
@@ -35,6 +38,8 @@ use tokio::{
 
 /// Maximum bytes in flight per pipeline, unless a single part is larger. More would only queue in the provider.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
+/// A batch of at least this size is written through stripes.
+const STRIPED_BYTES_MIN: usize = 8 << 20;
 /// Bytes per semaphore permit.
 const PERMIT_BYTES: usize = 64;
 /// A Commit leaves `1 / RESOLVE_TIME_DIVISOR` of the remaining time for resolving an unknown outcome.
@@ -199,14 +204,15 @@ impl PutPipeline<'_> {
     ) {
         let mut written: Vec<WrittenPart> = Vec::new();
         let mut parts = FuturesUnordered::new();
-        let mut done = 0;
+        let (mut done, mut turn) = (0, 0);
+        let is_striped = values.len() * self.pool.key.slot_size as usize >= STRIPED_BYTES_MIN;
         while done < values.len() {
             let count = frames::part_len(&values[done..], self.pool.key.slot_size);
             let part = done..done + count;
             let slot = reservation.slots.start + u32::try_from(done).expect("slot indices fit in a u32");
             let built = self.build(budget, &mut values[part.clone()], &mut guard);
             match while_driving(built, &mut parts, |part| written.push(part)).await {
-                Ok((frames, permit)) => parts.push(self.write(&reservation, slot, part, frames, permit)),
+                Ok((frames, permit)) => parts.push(self.write(&reservation, slot, turn, part, frames, permit)),
                 Err(error) => {
                     for value in &mut values[done..] {
                         value.result = Some(Err(error.clone()));
@@ -215,6 +221,7 @@ impl PutPipeline<'_> {
                 }
             }
             done += count;
+            turn += usize::from(is_striped);
         }
         // Let the next batch build while this one is in flight.
         drop(guard);
@@ -245,11 +252,12 @@ impl PutPipeline<'_> {
         Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, permit))
     }
 
-    /// Writes `frames`, starting at `slot`, to every remaining holder.
+    /// Writes `frames`, starting at `slot`, to every remaining holder. Consecutive turns use different stripes.
     async fn write(
         &self,
         reservation: &Reservation,
         slot: u32,
+        turn: usize,
         values: Range<usize>,
         frames: Frames,
         _permit: OwnedSemaphorePermit,
@@ -265,7 +273,8 @@ impl PutPipeline<'_> {
         // A single write may busy-poll, since it delays no other part or copy.
         let alone = holders.len() == 1 && values.len() == reservation.slots.len();
         let write = async |holder: &Armed| {
-            let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder };
+            let stripe = if turn == 0 { 0 } else { turn % self.endpoints.stripes(&holder.provider) };
+            let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder, stripe };
             let outcome = writer.write(slot, &frames, until, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder.node, &holder.lane);

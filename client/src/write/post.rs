@@ -69,6 +69,7 @@ pub(crate) struct HolderWriter<'a> {
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) slab: &'a Slab,
     pub(crate) holder: &'a Armed,
+    pub(crate) stripe: usize,
 }
 
 impl HolderWriter<'_> {
@@ -81,8 +82,8 @@ impl HolderWriter<'_> {
         until: Instant,
         alone: bool,
     ) -> Result<(), WriteFailure> {
-        let Self { session, endpoints, slab, holder } = self;
-        let target = slab.target(holder, slot);
+        let Self { session, endpoints, slab, holder, stripe } = self;
+        let target = slab.target(holder, slot, stripe);
         let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
         let mut repeated = false;
         loop {
@@ -93,7 +94,7 @@ impl HolderWriter<'_> {
                 () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
                 why = watch(session, slab, holder, transfer, until) => Err(why),
                 // Poll the write last: its internal retries can exhaust the task's scheduling budget.
-                written = endpoints.write(&target, frames.pieces(), frames.bytes(), wait) => written.map_err(WriteFailure::from),
+                written = endpoints.write(&target, frames.pieces(), frames.lent(), frames.bytes(), wait) => written.map_err(WriteFailure::from),
             };
             let error = match outcome {
                 Ok(()) => {
@@ -116,6 +117,8 @@ impl HolderWriter<'_> {
                     slab.lane_lost(holder.node, &holder.lane);
                     return Err(WriteFailure::LaneLost(why));
                 }
+                // Another write closed the endpoint: it was cancelled or missed its deadline.
+                (WriteFailure::Operation(OperationError::Closed), Some(ArmStatus::Armed)) if !session.is_closing() => {}
                 // Retry once: another rejected write may have torn down the shared connection.
                 (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
                 (error, _) if error.local_cause().is_some() => return Err(error),

@@ -59,7 +59,7 @@ pub(crate) struct Slab {
     /// No write starts after this, because the claims may expire.
     write_until: Instant,
     state: Mutex<State>,
-    /// Notified when the slab is retired or a reservation ends.
+    /// Notified when the slab is retired, and when its last reservation ends after that.
     changed: Notify,
     pub(crate) queue: CommitQueue<Arc<Reservation>>,
 }
@@ -107,8 +107,14 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.slab.state.lock().outstanding -= 1;
-        self.slab.changed.notify_waiters();
+        let mut state = self.slab.state.lock();
+        state.outstanding -= 1;
+        // Only a seal waits for this. Waking the keeper after every put would cost a thread switch.
+        let is_settled = state.retired && state.outstanding == 0;
+        drop(state);
+        if is_settled {
+            self.slab.changed.notify_waiters();
+        }
     }
 }
 
@@ -246,14 +252,15 @@ impl Slab {
         self.state.lock().last_contact.get(&node).copied()
     }
 
-    /// The remote location of `slot` on `holder`.
-    pub(crate) fn target<'a>(&self, holder: &'a Armed, slot: u32) -> Target<'a> {
+    /// The remote location of `slot` on `holder`, reached through `stripe`.
+    pub(crate) fn target<'a>(&self, holder: &'a Armed, slot: u32, stripe: usize) -> Target<'a> {
         Target {
             node: holder.node,
             address: &holder.lane,
             provider: &holder.provider,
             at: holder.base + u64::from(slot) * u64::from(self.grant().slot_size.0),
             key: holder.key,
+            stripe,
         }
     }
 

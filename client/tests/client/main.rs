@@ -8,6 +8,7 @@ mod durable_reads;
 mod durable_writes;
 mod fake_cluster;
 mod faults;
+mod large_puts;
 mod lifecycle;
 mod pins;
 mod probes;

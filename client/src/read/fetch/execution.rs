@@ -96,7 +96,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
             let record = view.record(region, incarnation);
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
-            let wanted = if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 { endpoints.stripes(record) } else { 1 };
+            let wanted =
+                if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 { endpoints.stripes(&record.provider) } else { 1 };
             let further = if wanted > 1 { stripes.of(record, wanted) } else { Vec::new() };
             endpoints.source(record, further).map_err(|error| {
                 if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
