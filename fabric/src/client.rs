@@ -1,7 +1,7 @@
 //! An endpoint that opens on first use and reopens after a missed deadline has closed it.
 //!
-//! It caches registrations and peers. It does not retry: a failed operation returns its error, and the next one gets a
-//! new endpoint.
+//! It caches registrations and peers. It repeats only a read's handshake: a failed operation returns its error, and the
+//! next one gets a new endpoint.
 //!
 //! One unresponsive peer closes the endpoint for all peers, so callers should keep one per peer. They should also
 //! separate reads from writes, because a refused write tears down its connection.
@@ -12,10 +12,14 @@ use crate::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::{collections::HashMap, fmt, ops::Range, sync::Arc};
+use std::{collections::HashMap, fmt, ops::Range, sync::{Arc, atomic::{AtomicU32, Ordering}}, time::Duration};
+use tokio::time::Instant;
 
 /// Maximum number of cached peers. The least recently used one is evicted.
 const PEERS_MAX: usize = 64;
+/// The time for a read's handshake over sockets. It doubles until a read succeeds, so that a slow peer still connects.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(200);
+const HANDSHAKE_DOUBLINGS_MAX: u32 = 5;
 
 /// The local buffer of an operation on a [`ClientEndpoint`]. Held until the operation completes or its endpoint closes.
 #[derive(Clone)]
@@ -56,6 +60,8 @@ pub struct ClientEndpoint {
     /// Set only on an RDMA card.
     shared: Option<Arc<SharedDomains>>,
     state: Mutex<State>,
+    /// Handshakes given up since the last successful read.
+    abandoned: AtomicU32,
 }
 
 #[derive(Default)]
@@ -85,7 +91,7 @@ impl ClientEndpoint {
     /// Like [`new`](Self::new); see [`Endpoint::open_stripe`].
     #[must_use]
     pub fn of_stripe(config: EndpointConfig, stripe: usize) -> Self {
-        Self { config, stripe, shared: None, state: Mutex::default() }
+        Self { config, stripe, shared: None, state: Mutex::default(), abandoned: AtomicU32::new(0) }
     }
 
     /// On an RDMA card, shares registrations with the other endpoints that use `domains`.
@@ -168,7 +174,11 @@ impl ClientEndpoint {
         endpoint.write(&peer, local, remote, wait).await
     }
 
-    /// See [`Endpoint::read`]. Connects to the peer if necessary.
+    /// See [`Endpoint::read`]. Connects to the peer if necessary, and starts again if the handshake stalls.
+    ///
+    /// A target that closes after it has accepted a socket, but before it has read the connection request, leaves that
+    /// socket open. `net` would wait on it forever, even after the target has reopened at the same address. Only
+    /// endpoints that serve reads reopen at their old port.
     ///
     /// # Errors
     /// See [`OperationError`]. After [`OperationError::Deadline`] the next operation opens another endpoint, and also
@@ -180,18 +190,37 @@ impl ClientEndpoint {
         remote: RemoteSpan,
         wait: impl Into<Wait>,
     ) -> Result<(), OperationError> {
-        let (endpoint, peer, local) = self.prepare(peer, local.into())?;
-        let outcome = endpoint.read(&peer, local, remote, wait).await;
-        if outcome == Err(OperationError::NotStarted) {
-            self.retire_if_idle();
+        let (local, wait): (Pieces<LocalBuffer>, Wait) = (local.into(), wait.into());
+        loop {
+            let (endpoint, known, spans) = self.prepare(peer, local.clone())?;
+            let handshake = self.handshake_timeout();
+            let outcome = endpoint.read(&known, spans, remote, Wait { handshake, ..wait }).await;
+            let has_time = || Instant::now() < wait.deadline;
+            match outcome {
+                Ok(()) => {
+                    self.abandoned.store(0, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Err(OperationError::NotStarted) if handshake.is_some() && has_time() => {
+                    self.abandoned.fetch_add(u32::from(endpoint.abandon()), Ordering::Relaxed);
+                }
+                Err(OperationError::NotStarted) => {
+                    self.retire_if_idle();
+                    return outcome;
+                }
+                Err(OperationError::Closed) if endpoint.is_abandoned() => {}
+                Err(_) => return outcome,
+            }
         }
-        outcome
+    }
+
+    /// `None` on a card, whose connection manager has its own timeouts and whose endpoints are expensive.
+    fn handshake_timeout(&self) -> Option<Duration> {
+        let doublings = self.abandoned.load(Ordering::Relaxed).min(HANDSHAKE_DOUBLINGS_MAX);
+        (!self.config.provider.is_card()).then(|| HANDSHAKE_TIMEOUT * (1 << doublings))
     }
 
     /// Gives up the connection attempts of an idle endpoint. Tasks that still wait to post keep it until they end.
-    ///
-    /// A target that closes during a handshake leaves the socket open, and `net` would wait on it forever, even after
-    /// the target has reopened at the same address. Only endpoints that serve reads reopen at their old port.
     fn retire_if_idle(&self) {
         let retired = self.state.lock().live.take_if(|live| live.endpoint.in_flight() == 0);
         drop(retired);

@@ -1,5 +1,6 @@
 //! Wait strategies for operations.
 
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// An operation's deadline, and whether its task spins before it sleeps.
@@ -7,13 +8,15 @@ use tokio::time::Instant;
 pub struct Wait {
     pub(crate) deadline: Instant,
     pub(crate) spins: bool,
+    /// Ends the operation unstarted once its peer has been connecting for this long and the endpoint is idle.
+    pub(crate) handshake: Option<Duration>,
 }
 
 impl Wait {
     /// Sleeps until the operation ends or `deadline` passes. An [`Instant`] converts to this.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self { deadline, spins: false }
+        Self { deadline, spins: false, handshake: None }
     }
 
     /// Polls for the completion for [`EndpointConfig::spin`](crate::EndpointConfig::spin), then sleeps. This saves two
@@ -24,7 +27,7 @@ impl Wait {
     /// flight, and rarely spins after recent spins failed.
     #[must_use]
     pub fn spinning_until(deadline: Instant) -> Self {
-        Self { deadline, spins: true }
+        Self { deadline, spins: true, handshake: None }
     }
 }
 

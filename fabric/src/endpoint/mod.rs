@@ -30,7 +30,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{Notify, Semaphore};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
 
 /// Maximum operations in flight per endpoint.
 const DEPTH_MAX: usize = 192;
@@ -87,6 +90,8 @@ pub(crate) struct Core {
     /// None once closed.
     gate: RwLock<Option<RawEndpoint>>,
     closed: AtomicBool,
+    /// Whether it was closed to give up a handshake.
+    abandoned: AtomicBool,
     domain: Arc<Domain>,
     address: FabricAddress,
     number: u64,
@@ -130,6 +135,8 @@ pub(crate) struct PeerEntry {
     number: u64,
     address: FabricAddress,
     depth: Arc<Semaphore>,
+    /// Since when no post has been accepted. It outlasts cancelled operations, as the handshake does.
+    connecting_since: Mutex<Option<Instant>>,
 }
 
 impl Endpoint {
@@ -173,6 +180,7 @@ impl Endpoint {
             echo,
             bytes_to_lock: AtomicU64::new(provider.endpoint_locked_bytes()),
             closed: AtomicBool::new(false),
+            abandoned: AtomicBool::new(false),
             address: raw_endpoint.address()?,
             number: poller.number(),
             spin,
@@ -274,7 +282,7 @@ impl Endpoint {
             core.ensure_watched();
         }
         let depth = Arc::new(Semaphore::new(PEER_DEPTH_MAX));
-        let entry = PeerEntry { core: Arc::clone(core), number, address: peer.clone(), depth };
+        let entry = PeerEntry { core: Arc::clone(core), number, address: peer.clone(), depth, connecting_since: Mutex::default() };
         Ok(Peer { entry: Arc::new(entry) })
     }
 
@@ -357,6 +365,17 @@ impl Endpoint {
         self.core().found_by_sweep.load(Ordering::Relaxed)
     }
 
+    /// Closes the endpoint to give up a handshake. Returns false if another task has already done so.
+    pub(crate) fn abandon(&self) -> bool {
+        let is_first = !self.core().abandoned.swap(true, Ordering::SeqCst);
+        self.close();
+        is_first
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.core().abandoned.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn domain(&self) -> &Arc<Domain> {
         &self.core().domain
     }
@@ -398,7 +417,6 @@ impl Drop for PeerEntry {
 mod tests {
     use super::*;
     use std::net::Ipv4Addr;
-    use tokio::time::Instant;
 
     const BYTES: usize = 4096;
 

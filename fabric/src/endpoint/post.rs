@@ -43,7 +43,7 @@ impl Core {
         peer: &Peer,
         local: Pieces<LocalSpan>,
         remote: RemoteSpan,
-        Wait { deadline, spins }: Wait,
+        Wait { deadline, spins, handshake }: Wait,
     ) -> Result<(), OperationError> {
         self.check(peer, &local, &remote)?;
         let request = |op: &Op| PostRequest {
@@ -78,6 +78,10 @@ impl Core {
             if let Some(shortage) = shortage.filter(|_| self.bytes_to_lock.load(Ordering::Relaxed) > 0) {
                 return Err(shortage.into());
             }
+            let connecting = peer.entry.connecting_since.lock().get_or_insert_with(Instant::now).elapsed();
+            if handshake.is_some_and(|limit| connecting >= limit) && self.pending.len() == 0 {
+                return Err(OperationError::NotStarted);
+            }
             self.ensure_watched();
             // Use a timer as well: without a connection, no completion would wake this task.
             let retry = Instant::now() + pause;
@@ -88,6 +92,7 @@ impl Core {
             let _ = timeout_at(retry, progressed).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
+        *peer.entry.connecting_since.lock() = None;
         // From here on, only the operation holds the buffer.
         drop(local);
         if spins && let Some(outcome) = self.spin(&op, remote.len) {

@@ -139,6 +139,25 @@ async fn reads_recover_from_a_handshake_that_the_target_abandoned() {
 }
 
 #[tokio::test]
+async fn reads_do_not_wait_for_their_deadline_behind_an_abandoned_handshake() {
+    let first = PeerProcess::start(KIB, None);
+    let (address, stale) = (first.address.clone(), first.readable(0..KIB));
+    drop(first);
+    let listener = TcpListener::bind((address.ip().unwrap(), address.port().unwrap())).unwrap();
+    let (client, memory) = (ClientEndpoint::new(config()), Memory::allocate(KIB).unwrap());
+    let read = |remote| client.read(&address, LocalBuffer::new(&memory, 0..KIB), remote, test_deadline());
+    // One poll connects. The read is then cancelled, like one that loses to its hedge.
+    assert_eq!(futures::FutureExt::now_or_never(read(stale)), None);
+    let _abandoned = listener.accept().unwrap();
+    drop(listener);
+
+    let next = PeerProcess::start(KIB, address.port());
+    let outcomes = futures::future::join_all((0..8).map(|_| read(next.readable(0..KIB)))).await;
+    assert_eq!(outcomes, vec![Ok(()); 8]);
+    assert!(client.times_opened() > 1);
+}
+
+#[tokio::test]
 async fn a_dropped_future_keeps_its_buffer_until_the_operation_completed() {
     let mut peer = PeerProcess::start(MIB, None);
     let client = open();
