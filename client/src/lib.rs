@@ -64,7 +64,7 @@ pub use objects::{
 };
 pub use objects::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
 pub use options::{Options, with_deadline};
-pub use quarry_fabric::FabricError;
+pub use quarry_fabric::{CongestionControl, FabricError};
 pub use quarry_proto::refusal::Refusal;
 pub use quarry_wire::{
     grant::Class,

@@ -81,6 +81,8 @@ pub struct DataNodeConfig {
     pub fabric_bind: IpAddr,
     /// The libfabric provider. `None` selects the default for the installed library.
     pub provider: Option<String>,
+    /// The algorithm of the fabric's TCP sockets. `None` keeps the default.
+    pub congestion_control: Option<quarry_fabric::CongestionControl>,
     /// Time between two heartbeats to each meta node.
     pub heartbeat: Duration,
     /// Read key rotation interval, with 10% jitter. With `None`, keys rotate only on request.

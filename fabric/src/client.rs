@@ -12,7 +12,16 @@ use crate::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::{collections::HashMap, fmt, ops::Range, sync::{Arc, atomic::{AtomicU32, Ordering}}, time::Duration};
+use std::{
+    collections::HashMap,
+    fmt,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Maximum number of cached peers. The least recently used one is evicted.

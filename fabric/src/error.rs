@@ -53,6 +53,9 @@ pub enum FabricError {
          {variable}={theirs}"
     )]
     SettingDiffers { variable: &'static str, ours: String, theirs: String },
+    /// The kernel refuses the TCP congestion control algorithm.
+    #[error("the TCP congestion control {name:?} cannot be used: {why}; use one of: {allowed}")]
+    CongestionControl { name: String, why: String, allowed: String },
     /// An RDMA card cannot pin more memory for this process.
     #[error(
         "the RDMA card must lock {} MiB for this process, but its limit is {} KiB: raise the limit (ulimit -l, LimitMEMLOCK in a systemd unit)",
@@ -129,6 +132,7 @@ impl FabricError {
             | Self::RegistrationCache { .. }
             | Self::UnsafeSetting { .. }
             | Self::SettingDiffers { .. }
+            | Self::CongestionControl { .. }
             | Self::LockLimit { .. }
             | Self::NotACardAddress { .. }
             | Self::BindUnspecified { .. }

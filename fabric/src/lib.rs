@@ -28,6 +28,7 @@ pub mod baseline;
 mod cards;
 mod child;
 mod client;
+mod congestion;
 mod endpoint;
 mod error;
 #[cfg(feature = "fake")]
@@ -51,6 +52,7 @@ mod wait;
 pub use address::FabricAddress;
 pub use child::without_our_descriptors;
 pub use client::{ClientEndpoint, LocalBuffer};
+pub use congestion::CongestionControl;
 pub use endpoint::{Endpoint, EndpointConfig, Peer};
 pub use error::{FabricError, OperationError};
 #[cfg(feature = "fake")]

@@ -4,7 +4,7 @@
 #[cfg(feature = "fake")]
 use crate::FakeNetwork;
 use crate::{
-    Access, FabricError, Memory,
+    Access, CongestionControl, FabricError, Memory,
     cards::{self, ProviderVersion, Traits, VERBS},
     library::{SHARED_RECEIVE, cache_monitor, library},
     locked,
@@ -32,6 +32,8 @@ pub struct Provider {
     name: String,
     traits: Traits,
     card: Option<Card>,
+    /// `None` keeps the host's default.
+    congestion_control: Option<CongestionControl>,
     /// If set, replaces libfabric.
     #[cfg(feature = "fake")]
     network: Option<FakeNetwork>,
@@ -92,7 +94,8 @@ impl Provider {
     /// # Errors
     /// [`FabricError::NoProvider`] or [`FabricError::NoCard`] if libfabric does not return exactly this provider.
     /// [`FabricError::ProviderUnsupported`], [`FabricError::ProviderTooOld`], [`FabricError::RegistrationCache`] or
-    /// [`FabricError::UnsafeSetting`] if it cannot support fencing.
+    /// [`FabricError::UnsafeSetting`] if it cannot support fencing. [`FabricError::CongestionControl`] for a wrong
+    /// [`CongestionControl::VARIABLE`].
     pub fn named(name: &str) -> Result<Self, FabricError> {
         let name = if name == "verbs" { VERBS } else { name };
         let traits = cards::traits(name)?;
@@ -111,6 +114,7 @@ impl Provider {
             name: name.to_owned(),
             traits,
             card: traits.is_card.then(|| Card::inspect(name, found)).transpose()?,
+            congestion_control: CongestionControl::from_environment()?,
             #[cfg(feature = "fake")]
             network: None,
         })
@@ -120,12 +124,30 @@ impl Provider {
     #[cfg(feature = "fake")]
     #[must_use]
     pub fn fake(network: &FakeNetwork) -> Self {
-        Self { name: "fake".to_owned(), traits: Traits::default(), card: None, network: Some(network.clone()) }
+        Self {
+            name: "fake".to_owned(),
+            traits: Traits::default(),
+            card: None,
+            congestion_control: None,
+            network: Some(network.clone()),
+        }
     }
 
     #[cfg(feature = "fake")]
     pub(crate) fn network(&self) -> Option<&FakeNetwork> {
         self.network.as_ref()
+    }
+
+    /// Makes the sockets of its endpoints use `algorithm`, if there is one. An RDMA card has no sockets.
+    #[must_use]
+    pub fn with_congestion_control(self, algorithm: Option<CongestionControl>) -> Self {
+        Self { congestion_control: algorithm.or(self.congestion_control), ..self }
+    }
+
+    /// The algorithm of its sockets, unless they keep the host's default.
+    #[must_use]
+    pub fn congestion_control(&self) -> Option<&CongestionControl> {
+        self.congestion_control.as_ref().filter(|_| !self.is_card())
     }
 
     /// Queries libfabric for this provider at a local address.

@@ -186,6 +186,7 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         timeout: seconds for each call that has no `timeout` of its own; 10.
         window_bytes: the limit of bytes in flight per direction; 128 MiB.
         provider, fabric_bind: the libfabric provider and the local IP address; detected.
+        congestion_control: the fabric's TCP algorithm; by default `$QUARRY_CONGESTION_CONTROL`, then the host's.
     """
     settings = resolve(cluster, **options)
     return Client(_native.connect(settings).wait(), settings)

@@ -17,6 +17,7 @@ class Options(TypedDict, total=False):
     window_bytes: int
     provider: str | None
     fabric_bind: str | None
+    congestion_control: str | None
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,7 @@ class Settings:
     window_bytes: int = 128 << 20
     provider: str | None = None
     fabric_bind: str | None = None
+    congestion_control: str | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.timeout, str | None) or isinstance(self.window_bytes, str | float | None):

@@ -36,6 +36,7 @@ SETTINGS: Mapping[str, type] = {
     "window_bytes": int,
     "provider": str,
     "fabric_bind": str,
+    "congestion_control": str,
 }
 """The keys and types that `BlockClient.from_config` accepts."""
 

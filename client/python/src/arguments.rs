@@ -6,7 +6,7 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyString},
 };
-use quarry_client::{Cluster, HybridClock, Key, Options, Version, WriterId};
+use quarry_client::{Client, Cluster, CongestionControl, HybridClock, Key, Options, Version, WriterId};
 use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -69,10 +69,28 @@ pub(crate) struct Settings {
     window_bytes: i128,
     provider: Option<String>,
     fabric_bind: Option<String>,
+    congestion_control: Option<String>,
+}
+
+/// Checked [`Settings`].
+pub(crate) struct Connector {
+    cluster: Cluster,
+    pub(crate) options: Options,
+    congestion_control: Option<CongestionControl>,
+}
+
+impl Connector {
+    pub(crate) async fn connect(&self) -> Result<Client, Exception> {
+        let client = Box::pin(Client::connect(self.cluster.clone(), self.options.clone())).await?;
+        if let Some(algorithm) = &self.congestion_control {
+            client.set_congestion_control(algorithm.clone());
+        }
+        Ok(client)
+    }
 }
 
 impl Settings {
-    pub(crate) fn load(self) -> Result<(Cluster, Options), Exception> {
+    pub(crate) fn load(self) -> Result<Connector, Exception> {
         let url = self.cluster.to_str().filter(|text| text.contains("://"));
         let cluster = url.map_or_else(|| Cluster::from_file(&self.cluster), |url| Cluster::parse(url.trim()));
         let mut cluster = cluster.map_err(|error| Exception::new(Kind::Configuration, error))?;
@@ -93,6 +111,8 @@ impl Settings {
         // from inheriting a half-loaded library.
         let provider = options.provider.as_deref().map_or_else(Provider::detect, Provider::named);
         provider.map_err(|error| Exception::new(Kind::Configuration, error))?;
-        Ok((cluster, options))
+        let algorithm = self.congestion_control.as_deref().map(CongestionControl::named).transpose();
+        let congestion_control = algorithm.map_err(|error| Exception::new(Kind::Configuration, error))?;
+        Ok(Connector { cluster, options, congestion_control })
     }
 }

@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 #[pyfunction]
 pub(crate) fn connect(settings: Settings) -> PyResult<Call> {
-    let (cluster, options) = settings.load()?;
+    let connector = settings.load()?;
     Call::new(None, async move {
-        let client = Box::pin(quarry_client::Client::connect(cluster, options)).await?;
+        let client = connector.connect().await?;
         Ok(Client(ProcessLocal::new(Connection { client, registry: Arc::default() })))
     })
 }

@@ -160,7 +160,13 @@ def test_a_failed_clear_raises_an_error(own_cluster: LocalCluster) -> None:
 def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespace: Namespace) -> None:
     config = {"cluster": cluster.file, "namespace": namespace.name, "budget": "0.5", "provider": None}
     BlockClient.from_config(config).close()
-    for wrong, cause in [({"budget": "1s"}, "budget"), ({"budgit": 1}, "budgit"), ({"namespace": "nope"}, "nope")]:
+    BlockClient.from_config(config | {"congestion_control": "reno"}).close()
+    for wrong, cause in [
+        ({"budget": "1s"}, "budget"),
+        ({"budgit": 1}, "budgit"),
+        ({"namespace": "nope"}, "nope"),
+        ({"congestion_control": ""}, "use one of: reno"),
+    ]:
         with pytest.raises(qs.QuarryError, match=cause):
             BlockClient.from_config(config | wrong)
 

@@ -19,7 +19,7 @@ use crate::{
     stats::{Counters, HedgeStats, Stats},
 };
 use cluster::Cluster;
-use quarry_fabric::{FabricError, Pool};
+use quarry_fabric::{CongestionControl, FabricError, Pool};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Class, ids::WriterId};
 use shared::Shared;
@@ -205,6 +205,13 @@ impl Client {
     /// By default they try the node again after 2 s, which costs another timeout if it is still stalled.
     pub fn avoid_failed_nodes_for(&self, period: Duration) {
         self.shared.endpoints.set_read_avoidance(period);
+    }
+
+    /// Chooses the TCP congestion control of the fabric, instead of `$QUARRY_CONGESTION_CONTROL` or the host's default.
+    ///
+    /// Call it before the first transfer. It governs what this client sends, so gets depend on the data nodes' setting.
+    pub fn set_congestion_control(&self, algorithm: CongestionControl) {
+        self.shared.endpoints.set_congestion_control(algorithm);
     }
 
     /// Whether any put of this client has waited for memory, quota or journal space since `start`.

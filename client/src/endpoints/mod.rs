@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use peer_settings::PeerSettings;
 use provider::{LazyProvider, NotReady};
 use quarry_fabric::{
-    ClientEndpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, Pool, Provider,
-    RemoteSpan, SharedDomains, Wait, has_card,
+    ClientEndpoint, CongestionControl, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces,
+    Pool, Provider, RemoteSpan, SharedDomains, Wait, has_card,
 };
 use quarry_proto::v1;
 use quarry_wire::{
@@ -300,6 +300,10 @@ impl Endpoints {
         self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).collect()
     }
 
+    pub(crate) fn set_congestion_control(&self, algorithm: CongestionControl) {
+        *self.provider.congestion_control.lock() = Some(algorithm);
+    }
+
     pub(crate) fn set_read_avoidance(&self, period: Duration) {
         *self.read_avoidance.lock() = period;
     }
@@ -368,8 +372,9 @@ impl Endpoints {
             return Ok(Arc::clone(endpoint));
         }
         let used = open.values().map(|endpoint| endpoint.provider()).find(|used| used.name() == provider);
+        let provider = used.cloned().map_or_else(|| self.provider_for(provider), Ok)?;
         let config = EndpointConfig {
-            provider: used.cloned().map_or_else(|| self.provider_for(provider), Ok)?,
+            provider: provider.with_congestion_control(self.provider.congestion_control.lock().clone()),
             bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
             port: None,
             spin: EndpointConfig::SPIN,

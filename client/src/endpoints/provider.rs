@@ -2,7 +2,8 @@
 //!
 //! Loading libfabric takes up to a third of a second and metadata calls do not need it, so the first transfer loads it.
 
-use quarry_fabric::{FabricError, Provider};
+use parking_lot::Mutex;
+use quarry_fabric::{CongestionControl, FabricError, Provider};
 use tokio::{
     sync::OnceCell,
     time::{Instant, timeout_at},
@@ -25,11 +26,13 @@ pub(crate) struct LazyProvider {
     /// The configured provider name.
     named: Option<String>,
     found: OnceCell<Provider>,
+    /// Overrides the provider's algorithm in new endpoints.
+    pub(crate) congestion_control: Mutex<Option<CongestionControl>>,
 }
 
 impl LazyProvider {
     pub(crate) fn new(named: Option<String>) -> Self {
-        Self { named, found: OnceCell::new() }
+        Self { named, ..Self::default() }
     }
 
     /// Waits until the provider is loaded. An error is not cached: later callers try again.

@@ -340,6 +340,7 @@ impl Prepared {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
         };
+        let provider = provider.with_congestion_control(config.congestion_control.clone());
         let mut staging_bytes = journal.staging_bytes;
         if provider.is_card() {
             staging_bytes = staging_on_card(&config, &provider, staging_bytes);

@@ -512,6 +512,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         region_bytes: vec![REGION_BYTES],
         populate: false,
         fabric_bind: LOCALHOST,
+        congestion_control: None,
         provider: None,
         heartbeat: Duration::from_millis(20),
         rotate_every: None,

@@ -10,8 +10,8 @@ mod post;
 mod progress;
 
 use crate::{
-    Access, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool, PoolRegistration, Provider,
-    Registration, RemoteSpan, SharedDomains, Wait,
+    Access, CongestionControl, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool,
+    PoolRegistration, Provider, Registration, RemoteSpan, SharedDomains, Wait,
     backend::{Domain, RawEndpoint},
     metrics::Meters,
     operation::Pending,
@@ -121,6 +121,7 @@ pub(crate) struct Core {
     echo: Option<Arc<Registration>>,
     /// The buffer bytes that a card has yet to lock for this endpoint's first operation. Zero once one has started.
     bytes_to_lock: AtomicU64,
+    congestion_control: Option<CongestionControl>,
     meters: Meters,
 }
 
@@ -171,6 +172,10 @@ impl Endpoint {
         let source = BindAddress { ip: bind, port };
         let (raw_endpoint, domain) = RawEndpoint::open(&provider, &source, shared)?;
         let descriptor = raw_endpoint.descriptor();
+        let congestion_control = provider.congestion_control().cloned();
+        if congestion_control.as_ref().is_some_and(|algorithm| algorithm.apply(descriptor) == 0) {
+            tracing::warn!("an endpoint keeps the host's congestion control: /proc does not show its sockets");
+        }
         let echo = || {
             let memory = Memory::allocate(ECHO_BYTES)?;
             Registration::new(&domain, &memory, 0..ECHO_BYTES, Access::Local, ECHO_KEY).map(Arc::new)
@@ -178,6 +183,7 @@ impl Endpoint {
         let echo = provider.reads_back().then(echo).transpose()?;
         let core = Arc::new(Core {
             echo,
+            congestion_control,
             bytes_to_lock: AtomicU64::new(provider.endpoint_locked_bytes()),
             closed: AtomicBool::new(false),
             abandoned: AtomicBool::new(false),
@@ -282,7 +288,13 @@ impl Endpoint {
             core.ensure_watched();
         }
         let depth = Arc::new(Semaphore::new(PEER_DEPTH_MAX));
-        let entry = PeerEntry { core: Arc::clone(core), number, address: peer.clone(), depth, connecting_since: Mutex::default() };
+        let entry = PeerEntry {
+            core: Arc::clone(core),
+            number,
+            address: peer.clone(),
+            depth,
+            connecting_since: Mutex::default(),
+        };
         Ok(Peer { entry: Arc::new(entry) })
     }
 
@@ -437,6 +449,22 @@ mod tests {
         let peer = writer.connect(&target.address()).unwrap();
         let outcome = writer.write(&peer, local, remote, Instant::now() + Duration::from_secs(60)).await;
         (outcome, memory.copy_to_vec(0, BYTES).unwrap())
+    }
+
+    #[tokio::test]
+    async fn listening_accepted_and_connected_sockets_use_the_chosen_congestion_control() {
+        let reno = Provider::detect().unwrap().with_congestion_control(Some(CongestionControl::named("reno").unwrap()));
+        let (target, reader) = (open(reno.clone()), open(reno));
+        let memory = Memory::allocate(2).unwrap();
+        let readable = target.register(&memory, 0..1, Access::RemoteRead, Some(77)).unwrap();
+        let ours = Arc::new(reader.register(&memory, 1..2, Access::Local, None).unwrap());
+        let (local, remote) = (LocalSpan::new(&ours, 0..1).unwrap(), readable.remote_span(0..1).unwrap());
+        let peer = reader.connect(&target.address()).unwrap();
+        reader.read(&peer, local, remote, Instant::now() + Duration::from_secs(60)).await.unwrap();
+        for endpoint in [target, reader] {
+            let queue = endpoint.core().gate.read().as_ref().unwrap().descriptor();
+            assert_eq!(crate::congestion::in_use(queue), ["reno", "reno"]);
+        }
     }
 
     #[tokio::test]

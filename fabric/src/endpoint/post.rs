@@ -201,6 +201,10 @@ impl Core {
         // Insert first, because the completion may arrive before the post returns.
         self.pending.insert(op);
         let rc = raw_endpoint.post(request, local.iter().map(LocalSpan::piece));
+        // A post that opens a connection is refused until the handshake ends.
+        if let Some(algorithm) = self.congestion_control.as_ref().filter(|_| rc == -libc::EAGAIN) {
+            algorithm.apply(raw_endpoint.descriptor());
+        }
         drop(gate);
         if rc == 0 {
             op.set_posted();

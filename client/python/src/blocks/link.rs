@@ -2,11 +2,12 @@
 
 use super::{guard::Guard, lookup::Finder};
 use crate::{
+    arguments::Connector,
     connection,
     failure::{Exception, Kind},
 };
 use parking_lot::Mutex;
-use quarry_client::{Class, Client, Cluster, Namespace, Options};
+use quarry_client::{Class, Client, Namespace};
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -16,8 +17,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
 const AVOID_PERIOD: Duration = Duration::from_secs(30);
 
 pub(super) struct Config {
-    pub(super) cluster: Cluster,
-    pub(super) options: Options,
+    pub(super) connector: Connector,
     pub(super) namespace: String,
     pub(super) budget: Duration,
     pub(super) lock_ttl: Duration,
@@ -76,7 +76,7 @@ async fn reconnect(config: Config, state: Arc<Mutex<State>>) {
 }
 
 async fn connect(config: &Config) -> State {
-    let client = Box::pin(Client::connect(config.cluster.clone(), config.options.clone())).await?;
+    let client = config.connector.connect().await?;
     client.avoid_failed_nodes_for(AVOID_PERIOD);
     let namespace = client.namespace(&config.namespace).await?;
     if namespace.info().class != Class::Cache {

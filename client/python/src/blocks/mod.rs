@@ -37,11 +37,11 @@ const JOBS_MAX: usize = 1024;
 
 #[pyfunction]
 pub(crate) fn open_blocks(settings: Settings, namespace: String, budget: f64, lock_ttl: f64) -> PyResult<Call> {
-    let (cluster, options) = settings.load()?;
+    let connector = settings.load()?;
     let budget = seconds("budget", budget)?;
     let lock_ttl = seconds("lock_ttl", lock_ttl)?;
     Call::new(None, async move {
-        let link = Link::open(Config { cluster, options, namespace, budget, lock_ttl }).await?;
+        let link = Link::open(Config { connector, namespace, budget, lock_ttl }).await?;
         let room = std::array::from_fn(|_| Semaphore::new(JOBS_MAX));
         Ok(Blocks(ProcessLocal::new(Arc::new(Shared {
             link,

@@ -28,6 +28,7 @@ impl Machine {
     /// Describes this machine. `dir` is where the clusters are created.
     pub(crate) fn detect(dir: &Path, build: &'static str) -> Result<Self, BenchError> {
         let provider = Provider::detect().map_err(BenchError::Fabric)?;
+        let chosen = provider.congestion_control().map(|it| it.name().to_owned());
         let (major, minor) = library_version();
         Ok(Self {
             processor: value_of("/proc/cpuinfo", "model name").unwrap_or_else(unknown),
@@ -38,7 +39,7 @@ impl Machine {
             disk: file_system(dir)?,
             libfabric: format!("{major}.{minor}"),
             provider: provider.name().to_owned(),
-            congestion: machine::congestion_control().unwrap_or_else(unknown),
+            congestion: chosen.or_else(machine::congestion_control).unwrap_or_else(unknown),
             profile: if cfg!(debug_assertions) { "debug" } else { "release" },
             build,
         })

@@ -36,13 +36,14 @@ use std::{ffi::OsString, path::PathBuf};
 /// The last section of `--help`, after the exit codes.
 const ENVIRONMENT: &str = "\
 Environment:
-  QUARRY_CLUSTER         cluster file or quarry:// URL of the client commands
-  QUARRY_CREDENTIALS     credentials of the client commands, instead of those that the cluster file names
-  QUARRY_NAMESPACE       namespace of put, get, cat, stat, exists, ls, rm and persist
-  QUARRY_LOG             what is logged to stderr, for example info or quarry_meta=debug; without it
-                         daemons log info and commands nothing
-  QUARRY_LOG_FORMAT      text or json
-  QUARRY_SECTION__KEY    sets section.key of the configuration of meta and datanode";
+  QUARRY_CLUSTER             cluster file or quarry:// URL of the client commands
+  QUARRY_CREDENTIALS         credentials of the client commands, instead of those that the cluster file names
+  QUARRY_NAMESPACE           namespace of put, get, cat, stat, exists, ls, rm and persist
+  QUARRY_CONGESTION_CONTROL  TCP congestion control of the fabric, for example reno; by default the host's
+  QUARRY_LOG                 what is logged to stderr, for example info or quarry_meta=debug; without it
+                             daemons log info and commands nothing
+  QUARRY_LOG_FORMAT          text or json
+  QUARRY_SECTION__KEY        sets section.key of the configuration of meta and datanode";
 
 fn after_help() -> String {
     format!("{CODES_HELP}\n\n{ENVIRONMENT}")

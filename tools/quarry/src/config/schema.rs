@@ -231,6 +231,9 @@ pub struct FabricSection {
     /// The libfabric provider; detected by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
+    /// TCP congestion control of its sockets, such as "reno". By default `QUARRY_CONGESTION_CONTROL`, or else the host's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub congestion_control: Option<String>,
     /// Maximum number of open lanes. Further writers share lanes.
     pub lanes_max: usize,
     /// Rotation interval of each region's read key, such as "24h", with 10% jitter. By default keys change only with
@@ -241,7 +244,13 @@ pub struct FabricSection {
 
 impl Default for FabricSection {
     fn default() -> Self {
-        Self { bind: IpAddr::V4(Ipv4Addr::LOCALHOST), provider: None, lanes_max: LANES_MAX, rotate_every: None }
+        Self {
+            bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            provider: None,
+            congestion_control: None,
+            lanes_max: LANES_MAX,
+            rotate_every: None,
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use quarry::{
 };
 use quarry_client::Cluster;
 use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels};
-use quarry_fabric::Provider;
+use quarry_fabric::{CongestionControl, Provider};
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{
@@ -132,6 +132,10 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::DataNode, &cluster)?;
+    let congestion_control = match &file.fabric.congestion_control {
+        Some(name) => CongestionControl::named(name).map(Some).map_err(|it| format!("fabric.congestion_control: {it}")),
+        None => CongestionControl::from_environment().map_err(|it| format!("{}: {it}", CongestionControl::VARIABLE)),
+    };
     let mut config = DataNodeConfig {
         node,
         trust: trust.clone(),
@@ -150,6 +154,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         populate: file.memory.populate,
         fabric_bind: file.fabric.bind,
         provider: file.fabric.provider,
+        congestion_control: congestion_control.map_err(Failure::error)?,
         heartbeat: ms(file.membership.heartbeat_ms),
         rotate_every: file.fabric.rotate_every,
         lanes_max: file.fabric.lanes_max,

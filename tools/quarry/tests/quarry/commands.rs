@@ -167,11 +167,17 @@ fn check_config_accepts_what_up_wrote_and_names_an_unknown_key() {
         let other = if daemon == "meta" { "datanode" } else { "meta" };
         assert_eq!(check(other, &config).0, 1, "a {daemon} is no {other}");
         if daemon == "datanode" {
-            let mut command = quarry();
-            command.args(["datanode", "--check-config", "--set", "fabric.provider=nonesuch", "--config"]).arg(&config);
-            let output = command.output().unwrap();
-            assert_eq!(code(&output), 1);
-            assert!(text(&output.stderr).contains("nonesuch"), "{}", text(&output.stderr));
+            for (setting, variable, cause) in [
+                ("fabric.provider=nonesuch", "", "nonesuch"),
+                ("fabric.congestion_control=no-such-algorithm", "", "use one of: reno"),
+                ("fabric.lanes_max=9", "no-such-algorithm", "QUARRY_CONGESTION_CONTROL: the TCP congestion control"),
+            ] {
+                let mut command = quarry();
+                command.args(["datanode", "--check-config", "--set", setting, "--config"]).arg(&config);
+                let output = command.env("QUARRY_CONGESTION_CONTROL", variable).output().unwrap();
+                assert_eq!(code(&output), 1);
+                assert!(text(&output.stderr).contains(cause), "{}", text(&output.stderr));
+            }
         }
         fs::write(&config, fs::read_to_string(&config).unwrap() + "\n[nodes]\nid = 1\n").unwrap();
         let (code, stderr) = check(daemon, &config);

@@ -77,6 +77,7 @@ fn remedy(error: &FabricError) -> &'static str {
             "install a newer libfabric (Debian 13 and conda-forge have one), and name its folder in LD_LIBRARY_PATH"
         }
         FabricError::NoCard { .. } => WITHOUT_CARD,
+        FabricError::CongestionControl { .. } => "change or unset QUARRY_CONGESTION_CONTROL",
         FabricError::RegistrationCache { .. } | FabricError::UnsafeSetting { .. } => {
             "unset the variable; Quarry then sets it"
         }

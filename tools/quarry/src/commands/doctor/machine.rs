@@ -2,7 +2,7 @@
 
 use super::finding::Finding;
 use quarry::machine::size;
-use quarry_fabric::{Memory, lock_limit};
+use quarry_fabric::{CongestionControl, Memory, lock_limit};
 use rustix::process::{Resource, getrlimit};
 use std::{
     fs,
@@ -24,7 +24,9 @@ pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     findings.push(kernel(release.trim(), Memory::populates_at_once()));
     if software {
-        findings.push(congestion(quarry::machine::congestion_control().as_deref()));
+        // The provider's check reports an unusable choice.
+        let chosen = CongestionControl::from_environment().ok().flatten().map(|it| it.name().to_owned());
+        findings.push(congestion(chosen.or_else(quarry::machine::congestion_control).as_deref()));
     }
 }
 
@@ -34,8 +36,8 @@ fn congestion(control: Option<&str>) -> Finding {
     match control {
         Some(paced @ ("bbr" | "bbr2" | "bbr3")) => Finding::warn(
             CHECK,
-            format!("{paced}: pacing halves the throughput of loopback and fast networks"),
-            "sysctl -w net.ipv4.tcp_congestion_control=cubic",
+            format!("{paced}: pacing slows transfers on loopback and fast networks"),
+            "export QUARRY_CONGESTION_CONTROL=reno for clients, and set fabric.congestion_control on data nodes",
         ),
         Some(other) => Finding::ok(CHECK, other),
         None => Finding::ok(CHECK, "unknown"),
@@ -135,6 +137,7 @@ mod tests {
             [Some("bbr"), Some("cubic"), None].map(|it| congestion(it).state),
             [State::Warn, State::Ok, State::Ok]
         );
+        assert!(congestion(Some("bbr")).remedy.unwrap().contains(CongestionControl::VARIABLE));
     }
 
     #[test]
