@@ -1,4 +1,4 @@
-//! Bounds the memory that requests buffer together, and the small puts that are open in the cluster.
+//! Bounds the memory that requests buffer together.
 
 use crate::rules::errors::refuse;
 use s3s::S3Result;
@@ -13,26 +13,15 @@ const REQUEST_BYTES_MAX: u64 = 16 << 20;
 const UNIT_BYTES: u64 = 64 << 10;
 /// Shorter than the read timeouts of common clients, so that they see the refusal.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Every open put reports to its shard periodically. Hundreds of them keep a slow shard from finishing any.
-const SMALL_PUTS_MAX: usize = 32;
-const TURN_WAIT_MAX: Duration = Duration::from_secs(45);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     buffers: Arc<Semaphore>,
-    small_puts: Arc<Semaphore>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Self {
-        let buffers = Arc::new(Semaphore::new(units(bytes.max(REQUEST_BYTES_MAX)) as usize));
-        Self { buffers, small_puts: Arc::new(Semaphore::new(SMALL_PUTS_MAX)) }
-    }
-
-    /// Waits for the turn of a small put. Its body has arrived, so that a slow client holds no turn.
-    pub(crate) async fn take_turn(&self) -> S3Result<OwnedSemaphorePermit> {
-        let permit = timeout(TURN_WAIT_MAX, Arc::clone(&self.small_puts).acquire_owned()).await;
-        permit.ok().and_then(Result::ok).ok_or_else(|| refuse(503, "SlowDown", "too many puts are waiting: try again"))
+        Self { buffers: Arc::new(Semaphore::new(units(bytes.max(REQUEST_BYTES_MAX)) as usize)) }
     }
 
     /// Reserves the buffers of a request that moves `bytes`. A request reserves only once, so none waits in a cycle.

@@ -7,7 +7,7 @@ use crate::{
     store::Backend,
 };
 use futures::future::join_all;
-use quarry_client::{Deletion, ObjectError, ObjectKey, ObjectOptions, UploadMode};
+use quarry_client::{Deletion, ObjectError, ObjectKey, ObjectOptions, Options, UploadMode};
 
 #[tokio::test]
 async fn the_items_of_batches_fail_independently_and_keep_their_order() {
@@ -67,4 +67,19 @@ async fn small_objects_are_uploaded_without_parts_and_under_the_origins_etags() 
         }
     };
     join_all(Backend::ALL.map(check)).await;
+}
+
+#[tokio::test]
+async fn hundreds_of_single_puts_queue_in_the_client_and_report_no_progress() {
+    let rig = Rig::shared().await;
+    let site = rig.site(Backend::Folder).await;
+    let client = rig.cluster.client_with(Options::default()).await;
+    let objects = client.objects(&site.objects.info().name).await.unwrap();
+    let objects = objects.with_options(ObjectOptions::new().upload(UploadMode::Manual).timeout(PATIENCE / 3));
+    let idle = objects.create("idle").await.unwrap();
+    for stored in join_all((0..400).map(|number| objects.put(format!("{number}"), "bytes"))).await {
+        stored.unwrap();
+    }
+    idle.finish().await.unwrap();
+    assert_eq!(client.stats().control_calls.get("ReserveRoom"), None);
 }

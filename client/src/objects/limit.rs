@@ -30,6 +30,11 @@ impl Limit {
         self.after(self.step)
     }
 
+    /// `deadline` moved by `period`, but not beyond the end of the call.
+    pub(crate) fn extend(self, deadline: Instant, period: Duration) -> Instant {
+        self.end.map_or(deadline + period, |end| end.min(deadline + period))
+    }
+
     /// The instant `period` from now, or the end of the call if that is earlier.
     pub(crate) fn after(self, period: Duration) -> Instant {
         let own = Instant::now() + period.min(TIMEOUT_MAX);

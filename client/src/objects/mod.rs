@@ -9,6 +9,7 @@
 //! | `overwrite` | the conditions of a put |
 //! | `markers`, `run` | objects that are uploaded after others; the checkpoints of a training run |
 //! | `batch` | sharing requests among concurrent calls |
+//! | `turns` | limiting the commands in flight to what the shards answer in time |
 //! | `shards` | requests to the shards, which hold the manifests |
 //! | `origin` | requests to the origin, through the data nodes |
 
@@ -29,6 +30,7 @@ mod put;
 pub(crate) mod resources;
 mod run;
 mod shards;
+mod turns;
 mod types;
 
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
@@ -59,6 +61,7 @@ use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
 use shards::{Lookup, Shards};
 use std::{fs::File, ops::Range, sync::Arc, time::Duration};
 use tokio::{io::AsyncRead, task::JoinError, time::Instant};
+use turns::Queues;
 use types::Record;
 
 /// A handle to a namespace of objects. Cloning is cheap; clones share all state with their [`Client`](crate::Client).
@@ -103,11 +106,13 @@ struct ObjectNamespace {
     overwrites: bool,
     bookmarks: Bookmarks,
     outage: Outage,
+    queues: Arc<Queues>,
 }
 
 impl Objects {
     fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy, overwrites: bool) -> Self {
         let namespace = Arc::new(ObjectNamespace {
+            queues: shared.objects.queues(info.id, shared.session.options.attempt_timeout),
             info,
             policy,
             overwrites,
@@ -364,7 +369,7 @@ impl Objects {
     }
 
     fn shards(&self) -> Shards {
-        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id, batches: self.batches.clone() }
+        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id, batches: self.batches.clone(), queues: Arc::clone(&self.namespace.queues) }
     }
 
     fn origin(&self) -> Origin<'_> {

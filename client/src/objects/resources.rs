@@ -1,6 +1,6 @@
 //! What all object handles of one client share. The budgets bound its memory however many transfers run.
 
-use super::limit::Limit;
+use super::{limit::Limit, turns::Queues};
 use crate::error::PutError;
 use parking_lot::Mutex;
 use quarry_wire::{
@@ -11,9 +11,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -32,6 +33,8 @@ pub(crate) struct Resources {
     /// Counts stored pages, so that a put that waits for permits can tell progress from a stall.
     stored_pages: AtomicU64,
     read_ahead: Arc<Semaphore>,
+    /// The queues of the namespaces that have a handle.
+    queues: Mutex<BTreeMap<NamespaceId, Weak<Queues>>>,
     /// The policy of each durable namespace, with its revision in the view. `None` for a namespace of values.
     pub(crate) policies: Mutex<BTreeMap<NamespaceId, (u64, Option<ObjectPolicy>)>>,
     /// Those of them with the option overwrite.
@@ -46,10 +49,22 @@ impl Resources {
             put_bytes: Arc::new(Semaphore::new(PUT_BYTES_MAX.min(window_bytes / 2))),
             stored_pages: AtomicU64::new(0),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_PAGES)),
+            queues: Mutex::default(),
             policies: Mutex::default(),
             overwriting: Mutex::default(),
             silent_nodes: Mutex::default(),
         }
+    }
+
+    /// The queues that all handles of `namespace` share.
+    pub(crate) fn queues(&self, namespace: NamespaceId, attempt_timeout: Duration) -> Arc<Queues> {
+        let mut all = self.queues.lock();
+        all.get(&namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let queues = Arc::new(Queues::new(attempt_timeout));
+            all.retain(|_, it| it.strong_count() > 0);
+            all.insert(namespace, Arc::downgrade(&queues));
+            queues
+        })
     }
 
     /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored meanwhile.

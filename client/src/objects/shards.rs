@@ -1,6 +1,6 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
-use super::{batch::Batches, error::OriginFailure, types::Record};
+use super::{batch::Batches, error::OriginFailure, turns::Queues, types::Record};
 use crate::{
     error::{CallError, untrusted},
     session::{
@@ -24,6 +24,7 @@ pub(crate) struct Shards {
     pub(crate) session: Arc<Session>,
     pub(crate) namespace: NamespaceId,
     pub(crate) batches: Option<Arc<Batches>>,
+    pub(crate) queues: Arc<Queues>,
 }
 
 /// What a shard keeps under a key.

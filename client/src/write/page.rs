@@ -59,7 +59,8 @@ impl Writer {
         Ok(PageFrame { key, memory, payload: start..start + payload_bytes })
     }
 
-    /// Creates the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's number.
+    /// Makes one attempt to create the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's
+    /// number.
     pub(crate) async fn put_page(
         self: &Arc<Self>,
         namespace: NamespaceId,

@@ -116,7 +116,6 @@ struct Put<'a> {
     options: ObjectOptions,
     /// Whether the request has neither a condition nor an option.
     is_plain: bool,
-    waits_for_origin: bool,
 }
 
 impl<'a> Put<'a> {
@@ -124,8 +123,7 @@ impl<'a> Put<'a> {
         let expected = Expected::of(headers)?;
         let options = with_condition(&objects, key, &expected, attributes.apply(options::of_put(headers)?)).await?;
         let is_plain = expected == Expected::Anything && !options::has_any(headers);
-        let waits_for_origin = options::wait(headers)?.is_some();
-        Ok(Self { objects, key, attributes, expected, options, is_plain, waits_for_origin })
+        Ok(Self { objects, key, attributes, expected, options, is_plain })
     }
 
     async fn host_write(self, exchange: Option<&Exchange>, range: Range<u64>) -> S3Result<ObjectStat> {
@@ -138,13 +136,10 @@ impl<'a> Put<'a> {
 
     async fn store(&self, store: &Store, input: &mut Input) -> S3Result<ObjectStat> {
         let _buffers = store.budget.reserve(input.length.map_or(u64::MAX, |length| 2 * length)).await?;
-        // A wait for the origin could hold its turn for hours.
-        let _turn = if input.length.is_some_and(|length| length <= SMALL_BYTES_MAX) && !self.waits_for_origin {
+        // A slow or damaged body then opens no session, and a refusal leaves the connection usable.
+        if input.length.is_some_and(|length| length <= SMALL_BYTES_MAX) {
             input.gather().await?;
-            Some(store.budget.take_turn().await?)
-        } else {
-            None
-        };
+        }
         let explain = |error| self.expected.explain(error);
         let mut writer = match self.objects.with_options(input.announce(self.options.clone())).create(self.key).await {
             Err(error @ ObjectError::Exists { .. }) if self.is_plain => {

@@ -95,7 +95,7 @@ impl Objects {
             let mut options = (*self.options).clone();
             options.multipart = true;
             options.check(self.policy())?;
-            upload.session.open(&options, &self.namespace.outage, self.limit()?.step()).await?;
+            upload.session.open(&options, &self.namespace.outage, self.limit()?).await?;
             Ok(upload)
         })
         .await
@@ -191,9 +191,8 @@ impl Multipart {
             check_order(parts)?;
             self.objects.check_origin_only(self.key(), self.version()).await?;
             let limit = self.objects.limit()?;
-            let deadline = limit.step();
-            let send = || self.send_complete(parts, deadline);
-            let published = self.session.await_publish(Checksum::default(), deadline, send).await;
+            let send = |deadline| self.send_complete(parts, deadline);
+            let published = self.session.await_publish(Checksum::default(), limit, send).await;
             let stat = published.map_err(|error| self.rename(error))?;
             match self.objects.options.wait_for_origin {
                 Some(timeout) => persist::await_upload(&self.objects, stat, timeout, limit).await,

@@ -42,13 +42,15 @@ impl PartWriter {
         let pages = u32::try_from(length.unwrap_or(0).div_ceil(PAGE_PAYLOAD_BYTES)).expect("the length is limited");
         let pages = pages.max(PAGES_MIN);
         let Multipart { objects, session } = upload;
-        let deadline = objects.limit()?.step();
+        let limit = objects.limit()?;
+        let mut deadline = limit.step();
+        let turn = session.shards.queues.opens.take(limit, &mut deadline).await?;
         let call = |shard: ShardId| async move {
             let request = v1::BeginPartRequest { session: Some(session.message(shard)), pages };
             let send = |link, request| async move { control::objects(link).begin_part(request).await };
             session.shards.control().call_leader_over(shard.0, "BeginPart", &request, deadline, send).await
         };
-        let reply = session.shards.routed(&session.key, call).await?;
+        let reply = turn.end(session.shards.routed(&session.key, call).await)?;
         let first_page = reply.first_page.ok_or_else(|| upload.ended())?;
         first_page.checked_add(pages).ok_or_else(|| untrusted("the part's page numbers are out of range"))?;
         let mut options = (*objects.options).clone();
@@ -105,8 +107,11 @@ impl PartWriter {
         self.check_room()?;
         let (length, checksum) = self.writer.drain().await.map_err(|error| self.upload.rename(error))?;
         let part = v1::PartInfo { number: self.number, length, checksum: checksum.0, recorded_ms: 0 };
-        let deadline = self.upload.objects.limit()?.step();
-        match send_end(&self.upload.session, self.first_page, Some(part), deadline).await {
+        let limit = self.upload.objects.limit()?;
+        let mut deadline = limit.step();
+        let turn = self.upload.session.shards.queues.changes.take(limit, &mut deadline).await?;
+        let outcome = turn.end(send_end(&self.upload.session, self.first_page, Some(part), deadline).await);
+        match outcome {
             Ok(Outcome::Recorded(part)) => {
                 self.is_open = false;
                 Ok(Part::decode(part))

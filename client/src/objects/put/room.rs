@@ -47,15 +47,23 @@ pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: Limit) -> Re
 }
 
 /// Reports the put's progress until it must give way, and then ends it. `length` is 0 without a reservation.
+///
+/// A put that is only slow must not add to the load. It is stalled only while the client waits for space, and it
+/// reports nothing while it neither holds nor lacks room.
 pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
     let session = &pages.session;
-    let deadline = || Instant::now() + session.shards.session.options.attempt_timeout;
+    let client = &session.shards.session;
+    let deadline = || Instant::now() + client.options.attempt_timeout;
     let resource = loop {
         let (stored_bytes, was_busy) = (pages.stored_bytes(), pages.is_busy());
         if pages.halt.guard(sleep(REPORT_PERIOD)).await.is_err() {
             return;
         }
-        let is_stalled = was_busy && pages.stored_bytes() == stored_bytes;
+        let lacks_space = client.counters.has_waited_for_space(REPORT_PERIOD + client.options.attempt_timeout);
+        let is_stalled = lacks_space && was_busy && pages.stored_bytes() == stored_bytes;
+        if !is_stalled && length == 0 && pages.stored_bytes() == 0 {
+            continue;
+        }
         match send(&pages, length, if is_stalled { Phase::Stalled } else { Phase::Writing }, deadline()).await {
             Ok(Outcome::GiveWay(resource)) => break resource,
             Ok(Outcome::Wait(wait)) if wait.advancing => pages.extend_deadlines(),

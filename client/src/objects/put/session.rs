@@ -7,7 +7,7 @@ use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
-        limit::poll_pause,
+        limit::{Limit, poll_pause},
         markers,
         options::ObjectOptions,
         overwrite::mismatch,
@@ -54,38 +54,24 @@ impl Keeper {
 }
 
 impl PutSession {
-    /// Opens the session. Waits until `deadline` for a pending delete of the key, and for an unavailable origin as long
+    /// Opens the session. Waits until the timeout for a pending delete of the key, and for an unavailable origin as long
     /// as `outage` says.
-    pub(crate) async fn open(
-        &self,
-        options: &ObjectOptions,
-        outage: &Outage,
-        deadline: Instant,
-    ) -> Result<(), ObjectError> {
-        let began = Instant::now();
-        let wait_end = outage.wait_end(began, deadline, self.shards.session.options.attempt_timeout);
-        let attempt = || async {
-            let reply = self.send_open(options, Instant::now() < wait_end, deadline).await?;
-            // A session that has opened without its options has no pages, and expires.
-            if options.needs_version_9() && !reply.knows_options {
-                return Ok(Err(ObjectError::ClusterTooOld));
-            }
-            match reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))? {
-                open_object_reply::Outcome::TtlMs(_) => {
-                    outage.record_open(Instant::now(), reply.unchecked);
-                    Ok(Ok(()))
-                }
-                open_object_reply::Outcome::Exists(info) => Ok(Err(self.taken(Record::decode(info)?))),
-                open_object_reply::Outcome::InOrigin(_) => {
-                    Ok(Err(ObjectError::Exists { key: self.key.clone(), version: None }))
-                }
-                open_object_reply::Outcome::Mismatch(it) => Ok(Err(mismatch(&self.key, it)?)),
-                open_object_reply::Outcome::OriginFailure(it) => Ok(Err(OriginFailure::from_message(it).into())),
-            }
-        };
-        let mut last = None;
+    pub(crate) async fn open(&self, options: &ObjectOptions, outage: &Outage, limit: Limit) -> Result<(), ObjectError> {
+        let (began, mut deadline) = (Instant::now(), limit.step());
+        let attempt_timeout = self.shards.session.options.attempt_timeout;
+        let (mut wait_end, mut last) = (None, None);
         loop {
-            let error: ObjectError = match attempt().await {
+            let attempt = async {
+                let mut turn = self.shards.queues.opens.take(limit, &mut deadline).await?;
+                let now = Instant::now();
+                let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline, attempt_timeout));
+                let reply = self.send_open(options, now < wait_end, deadline).await;
+                if reply.as_ref().is_ok_and(has_waited_for_origin) {
+                    turn.excuse();
+                }
+                self.judge_open(turn.end(reply)?, options, outage)
+            };
+            let error = match attempt.await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
                 // At the deadline, report the previous reply: it names the cause, and the timeout does not.
@@ -97,6 +83,29 @@ impl PutSession {
             }
             last = Some(error);
         }
+    }
+
+    fn judge_open(
+        &self,
+        reply: v1::OpenObjectReply,
+        options: &ObjectOptions,
+        outage: &Outage,
+    ) -> Result<Result<(), ObjectError>, CallError> {
+        use open_object_reply::Outcome;
+        // A session that has opened without its options has no pages, and expires.
+        if options.needs_version_9() && !reply.knows_options {
+            return Ok(Err(ObjectError::ClusterTooOld));
+        }
+        Ok(match reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))? {
+            Outcome::TtlMs(_) => {
+                outage.record_open(Instant::now(), reply.unchecked);
+                Ok(())
+            }
+            Outcome::Exists(info) => Err(self.taken(Record::decode(info)?)),
+            Outcome::InOrigin(_) => Err(ObjectError::Exists { key: self.key.clone(), version: None }),
+            Outcome::Mismatch(it) => Err(mismatch(&self.key, it)?),
+            Outcome::OriginFailure(it) => Err(OriginFailure::from_message(it).into()),
+        })
     }
 
     async fn send_open(
@@ -182,28 +191,29 @@ impl PutSession {
         self.shards.routed(&self.key, call).await.map(drop)
     }
 
-    /// Makes the stored pages an object. Waits until `deadline` for restarted holders to confirm their pages.
+    /// Makes the stored pages an object. Waits until the timeout for restarted holders to confirm their pages.
     pub(crate) async fn publish(
         &self,
         length: u64,
         checksum: Checksum,
-        deadline: Instant,
+        limit: Limit,
     ) -> Result<ObjectStat, ObjectError> {
-        self.await_publish(checksum, deadline, || self.send_publish(length, checksum, deadline)).await
+        self.await_publish(checksum, limit, |deadline| self.send_publish(length, checksum, deadline)).await
     }
 
     /// Like [`Self::publish`], by the request that `send` makes.
     pub(crate) async fn await_publish<F: Future<Output = Result<publish_object_reply::Outcome, CallError>>>(
         &self,
         checksum: Checksum,
-        deadline: Instant,
-        send: impl Fn() -> F,
+        limit: Limit,
+        send: impl Fn(Instant) -> F,
     ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;
-        let began = Instant::now();
+        let (began, mut deadline) = (Instant::now(), limit.step());
         let key = self.key.clone();
         loop {
-            let outcome = match send().await {
+            let turn = self.shards.queues.changes.take(limit, &mut deadline).await?;
+            let outcome = match turn.end(send(deadline).await) {
                 Ok(outcome) => outcome,
                 Err(error) if is_transient(&error) => {
                     return Err(ObjectError::Indeterminate { key, why: error.to_string() });
@@ -283,6 +293,10 @@ impl PutSession {
         let version = Some(self.version.into());
         v1::ObjectSession { shard: shard.0, namespace, key: key_bytes(&self.key), version }
     }
+}
+
+const fn has_waited_for_origin(reply: &v1::OpenObjectReply) -> bool {
+    reply.unchecked || matches!(reply.outcome, Some(open_object_reply::Outcome::OriginFailure(_)))
 }
 
 /// A session that may have opened has no pages and expires, so the put has definitely failed.

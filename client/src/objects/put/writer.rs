@@ -58,7 +58,7 @@ impl ObjectWriter {
         options.check(objects.policy())?;
         length.map(check_length).transpose()?;
         let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
-        session.open(options, &objects.namespace.outage, objects.limit()?.step()).await?;
+        session.open(options, &objects.namespace.outage, objects.limit()?).await?;
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
         let keeper = pages.session.keep(move |error| halt.fail(error));
@@ -215,7 +215,7 @@ impl ObjectWriter {
         let limit = self.usable()?;
         let (length, checksum) = self.drain().await?;
         drop(self.reporter.take());
-        let result = self.pages.session.publish(length, checksum, limit.step()).await;
+        let result = self.pages.session.publish(length, checksum, limit).await;
         let result = result.map_err(|error| self.objects.after_publish(error));
         // A publish that is still on its way may succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {

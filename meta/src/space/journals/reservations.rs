@@ -64,6 +64,8 @@ pub(crate) enum Verdict {
 #[derive(Default)]
 pub(crate) struct Reservations {
     puts: BTreeMap<ObjectId, Entry>,
+    /// When the puts that have ended were last removed.
+    swept_at: Option<Instant>,
     uploads: u64,
     uploaded_at: Option<Instant>,
 }
@@ -87,7 +89,9 @@ impl Reservations {
         is_open: impl Fn(ShardId, &ObjectId) -> bool,
     ) -> Option<Verdict> {
         let old = self.puts.remove(id);
-        if old.is_none() || put.phase != Phase::Writing {
+        // A sweep visits every put. Only a decision needs one each time.
+        if put.phase != Phase::Writing || old.is_none() && self.swept_at.is_none_or(|at| now >= at + RECENT) {
+            self.swept_at = Some(now);
             self.puts.retain(|id, entry| is_open(entry.put.shard, id) && entry.is_alive(now));
         }
         if put.phase == Phase::Waiting && old.as_ref().is_some_and(|old| old.put.phase != Phase::Waiting) {
