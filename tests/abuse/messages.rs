@@ -513,7 +513,8 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     send_with_mutants(shard, "/quarry.v1.Objects/PersistObjects", &keys("k"), seed).await;
     let list = v1::ListRequest { shard: SHARD, namespace, prefix: "k".into(), after: "a".into(), limit: 9, seen };
     send_with_mutants(shard, "/quarry.v1.Objects/ListObjects", &list, seed).await;
-    let delete = v1::DeleteObjectsRequest { keys: Some(keys("absent")), request: request(SHARD), found: None };
+    let delete =
+        v1::DeleteObjectsRequest { keys: Some(keys("absent")), request: request(SHARD), found: None, only: None };
     send_with_mutants(shard, "/quarry.v1.Objects/DeleteObjects", &delete, seed).await;
 
     let version = Some(v1::Version { writer: fixture.writer(), ..stat.version.unwrap().into() });

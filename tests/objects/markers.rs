@@ -111,7 +111,8 @@ async fn a_long_list_is_stored_whole_and_its_last_name_counts() {
     list.push((ObjectKey::new("last").unwrap(), part.1));
     site.put_with("marker", SMALL, ObjectOptions::new().after(list.clone())).await;
     assert!(site.objects.named_by("marker").await.unwrap() == Some(list));
-    assert!(site.wait_for("marker", UploadState::Failed).await.detail.ends_with("is missing: last"));
+    let failed = site.wait_for("marker", UploadState::Failed).await;
+    assert!(failed.is_marker && failed.detail.ends_with("is missing: last"));
     assert_eq!(site.objects.named_by("part").await.unwrap(), Some(Vec::new()));
     assert_eq!(site.objects.named_by("last").await.unwrap(), None);
     let too_many = site.objects.with_options(ObjectOptions::new().after(vec![part; NAMED_MAX as usize + 1]));

@@ -3,11 +3,13 @@
 use crate::{
     proxy::Step,
     rig::Rig,
-    site::{SMALL, Site, content},
+    site::{PATIENCE, SMALL, Site, assert_fails, content},
     store::Backend,
 };
-use futures::future::join_all;
-use quarry_client::{NamespaceChange, ObjectError, ObjectOptions, Objects, UploadState};
+use futures::{StreamExt as _, future::join_all, stream};
+use quarry_client::{Deletion, NamespaceChange, ObjectError, ObjectOptions, ObjectStat, Objects, UploadState};
+use quarry_tests::eventually;
+use std::time::Duration;
 
 async fn site(rig: &Rig, backend: Backend) -> Site {
     rig.site_with(backend, |spec| spec.overwrite(true)).await
@@ -70,7 +72,7 @@ async fn conditions_hold_also_for_an_object_that_only_the_origin_has() {
         let stale = put(objects, ObjectOptions::new().if_version(first)).await;
         assert!(matches!(stale, Err(ObjectError::VersionMismatch { found, .. }) if found == Some(second)), "{stale:?}");
     }
-    let options = ObjectOptions::new().if_version(second).wait_for_origin(crate::site::PATIENCE);
+    let options = ObjectOptions::new().if_version(second).wait_for_origin(PATIENCE);
     assert_eq!(put(&mirror, options).await.unwrap().state, Some(UploadState::Uploaded));
     assert_eq!(site.store.get("key").await.unwrap(), "new");
 }
@@ -112,4 +114,49 @@ async fn a_multipart_upload_overwrites_on_the_condition_of_its_completion() {
     assert!(matches!(complete(ObjectOptions::new().if_version(first)).await, Err(ObjectError::VersionMismatch { .. })));
     complete(ObjectOptions::new().if_version(second)).await.unwrap();
     site.assert_uploads("key", 3).await;
+}
+
+#[tokio::test]
+async fn a_conditional_delete_spares_every_other_object() {
+    let rig = Rig::shared().await;
+    let site = site(&rig, Backend::Folder).await;
+    let delete = async |objects: &Objects, stat: &ObjectStat| {
+        objects.with_options(ObjectOptions::new().if_unchanged(stat).include_origin_only(true)).delete(&stat.key).await
+    };
+    let (old, new) = (site.put("key", 1).await, site.put("key", 2).await);
+    site.assert_uploads("key", 2).await;
+    let mirror = site.mirror().await;
+    for objects in [&site.objects, &mirror] {
+        assert_fails!(delete(objects, &old).await, ObjectError::VersionMismatch { found, .. } if found == new.version);
+    }
+    site.assert_reads("key", 2).await;
+    assert_eq!(delete(&mirror, &new).await.unwrap(), Deletion::Done);
+    assert_eq!(site.store.get("key").await, None);
+    assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::Done);
+    assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::NotFound);
+
+    site.store.put("theirs", "first").await;
+    let first = site.stat("theirs").await;
+    site.store.put("theirs", "the second").await;
+    assert_fails!(delete(&site.objects, &first).await, ObjectError::VersionMismatch { found: None, .. });
+    let blind = site.objects.with_options(ObjectOptions::new().cluster_only(true));
+    assert_eq!(blind.delete("theirs").await.unwrap(), Deletion::NotFound);
+    let second = site.wait_until("theirs", "has changed", |stat| stat.etag != first.etag).await;
+    assert_eq!(delete(&site.objects, &second).await.unwrap(), Deletion::Done);
+    assert_eq!(site.store.get("theirs").await, None);
+}
+
+#[tokio::test]
+async fn a_key_that_is_overwritten_faster_than_the_origin_answers_is_uploaded() {
+    let rig = Rig::shared().await;
+    let site = site(&rig, Backend::Azure).await;
+    site.store.add_latency();
+    let ticks = stream::unfold(tokio::time::interval(Duration::from_millis(40)), async |mut interval| {
+        Some((interval.tick().await, interval))
+    });
+    let write = ticks.for_each_concurrent(16, async |_| drop(site.put("latest", 9).await));
+    tokio::select! {
+        () = Box::pin(write) => unreachable!("the writer never pauses"),
+        _ = eventually(PATIENCE, "the origin has a version", async || site.store.get("latest").await) => {}
+    }
 }

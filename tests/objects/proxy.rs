@@ -23,6 +23,8 @@ use tokio::{
     time::timeout,
 };
 
+const LATENCY: Duration = Duration::from_millis(100);
+
 type Fault = Box<dyn Error + Send + Sync>;
 
 /// The kind of a request, on Azure or S3.
@@ -72,6 +74,8 @@ struct Rules {
     down: BTreeSet<String>,
     /// The containers whose requests lose their `If-None-Match`.
     unconditional: BTreeSet<String>,
+    /// The containers whose requests take [`LATENCY`] longer.
+    distant: BTreeSet<String>,
     traps: Vec<(Step, String, oneshot::Sender<Held>)>,
     /// The kind and path of every request so far.
     seen: Vec<(Step, String)>,
@@ -98,6 +102,10 @@ impl Proxy {
         } else {
             down.remove(container);
         }
+    }
+
+    pub(crate) fn add_latency(&self, container: &str) {
+        self.rules.lock().unwrap().distant.insert(container.to_owned());
     }
 
     pub(crate) fn ignore_conditions(&self, container: &str) {
@@ -188,6 +196,10 @@ async fn handle(
     let (head, body) = request.into_parts();
     let mut request = Request::from_parts(head, body.collect().await?.to_bytes());
     let (step, path) = (Step::of(&request), request.uri().path().to_owned());
+    let is_distant = path.split('/').any(|segment| rules.lock().unwrap().distant.contains(segment));
+    if is_distant {
+        tokio::time::sleep(LATENCY).await;
+    }
     let trap = {
         let mut rules = rules.lock().unwrap();
         rules.seen.push((step, path.clone()));

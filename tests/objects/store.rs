@@ -152,6 +152,11 @@ impl Store {
         self.cloud().proxy.set_down(&self.container, is_down);
     }
 
+    /// Delays every request, like a distant cloud.
+    pub(crate) fn add_latency(&self) {
+        self.cloud().proxy.add_latency(&self.container);
+    }
+
     /// Makes every later commit replace an existing object.
     pub(crate) fn ignore_conditions(&self) {
         self.cloud().proxy.ignore_conditions(&self.container);

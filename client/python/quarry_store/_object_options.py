@@ -93,6 +93,7 @@ class Terms:
     include_origin_only: bool = False
     if_absent: bool = False
     if_version: str | None = None
+    if_etag: str | None = None
 
     def __post_init__(self) -> None:
         self.metadata = dict(self.metadata or {})

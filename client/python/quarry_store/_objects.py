@@ -205,17 +205,26 @@ def persist(self: _Base, keys: Key | Iterable[Key], timeout: float = UPLOAD_TIME
 
 
 def delete(
-    self: _Base, key: Key, *, include_origin_only: bool = False, timeout: float | None = None
+    self: _Base,
+    key: Key,
+    *,
+    if_version: str | None = None,
+    if_etag: str | None = None,
+    include_origin_only: bool = False,
+    cluster_only: bool = False,
+    timeout: float | None = None,
 ) -> Steps[Literal["done", "pending"] | None]:
     """Deletes the object here and in the origin. Returns `None` if the key does not exist.
 
     After "pending" the cluster is still removing it from the origin, and refuses puts of the key until then.
     If the origin refuses the delete, this raises `OriginError`, and the cluster keeps trying.
-    An object that only the origin has raises `RefusedError`, unless `include_origin_only` is set.
+    An object that only the origin has raises `RefusedError`, unless `include_origin_only` or `cluster_only` is set.
+    With `if_version`, or `if_etag` for an object without a version, any other object raises `ConflictError`.
     """
+    terms = Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only)
+    terms.if_version, terms.if_etag = if_version, if_etag
     with about(key):
-        native = self._native.with_options(Terms(timeout=timeout, include_origin_only=include_origin_only))
-        return (yield from step(native.delete(key)))
+        return (yield from step(self._native.with_options(terms).delete(key)))
 
 
 def put_many(self: _Base, items: Items, **options: Unpack[PutOptions]) -> Steps[list[ObjectStat]]:

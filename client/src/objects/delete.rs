@@ -4,12 +4,32 @@ use super::{
     Objects,
     error::ObjectError,
     limit::poll_pause,
-    types::{Deletion, PrefixDeletion, Record},
+    options::ObjectOptions,
+    overwrite::mismatch,
+    shards::Target,
+    types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
 use crate::error::CallError;
 use quarry_proto::v1;
-use quarry_wire::object::ObjectKey;
+use quarry_wire::object::{ObjectKey, UploadState};
 use tokio::time::{Instant, sleep};
+
+impl ObjectOptions {
+    /// Makes a delete fail with [`ObjectError::VersionMismatch`] unless the key has the object that only the origin
+    /// knows under this ETag. Puts ignore it.
+    pub fn if_etag(mut self, etag: impl Into<String>) -> Self {
+        (self.if_version, self.if_etag) = (None, Some(etag.into()));
+        self
+    }
+
+    /// Makes a delete remove only the object that `stat` describes, by its version or else by its ETag.
+    pub fn if_unchanged(self, stat: &ObjectStat) -> Self {
+        match stat.version {
+            Some(version) => self.if_version(version),
+            None => self.if_etag(stat.etag.clone().unwrap_or_default()),
+        }
+    }
+}
 
 pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<PrefixDeletion, ObjectError> {
     if prefix.is_empty() {
@@ -30,11 +50,13 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
 }
 
 pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
-    let own = delete_once(objects, key.clone(), None).await?;
-    let includes = objects.options.include_origin_only;
+    if objects.options.if_version.is_some() || objects.options.if_etag.is_some() {
+        return Box::pin(delete_if(objects, key)).await;
+    }
+    let own = delete_once(objects, key.clone(), Target::Any).await?;
     // Reads would still return the origin's object, also one that the deleted object has hidden.
-    let asks_origin = own == Deletion::NotFound || own == Deletion::Done && includes;
-    if !asks_origin || objects.policy().origin.is_none() {
+    let is_open = own == Deletion::NotFound || own == Deletion::Done && objects.options.include_origin_only;
+    if !is_open || !asks_origin(objects) {
         return Ok(own);
     }
     let deadline = objects.limit()?.step();
@@ -43,29 +65,74 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
         return Ok(own);
     }
     let Some(stat) = objects.origin().stat_fresh(&key, lookup.mark, deadline).await? else { return Ok(own) };
-    if !includes {
-        return Err(ObjectError::OnlyInOrigin { key });
-    }
-    let (etag, version) = (stat.etag.unwrap_or_default(), stat.version.map(Into::into));
-    match delete_once(objects, key, Some(&v1::OriginObject { etag, version, ..Default::default() })).await? {
+    let found = admit_found(objects, stat)?;
+    match delete_once(objects, key, Target::AnyOr(&found)).await? {
         // An older meta node has ignored the origin's object.
         Deletion::NotFound => Err(ObjectError::ClusterTooOld),
         deletion => Ok(deletion),
     }
 }
 
-/// Deletes the shard's object, or else the one that was `found` in the origin.
-async fn delete_once(
-    objects: &Objects,
-    key: ObjectKey,
-    found: Option<&v1::OriginObject>,
-) -> Result<Deletion, ObjectError> {
-    let shards = objects.shards();
-    let began = Instant::now();
+/// Deletes the object that the options name. Each command names a version, so no step can remove a later object.
+async fn delete_if(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
+    let ObjectOptions { if_version, if_etag, .. } = &*objects.options;
+    if let Some(version) = *if_version {
+        match delete_once(objects, key.clone(), Target::Version(version)).await {
+            Ok(Deletion::NotFound) | Err(ObjectError::VersionMismatch { .. }) => {}
+            result => return result,
+        }
+    }
     let deadline = objects.limit()?.step();
-    let deleted = match shards.delete(&key, found, deadline).await {
-        Ok(Some(version)) => version,
-        Ok(None) => return Ok(Deletion::NotFound),
+    let lookup = objects.shards().stat(&key, deadline).await?;
+    let own = match lookup.record {
+        Some(Record::Tombstone { .. }) => return Ok(Deletion::NotFound),
+        // Reads of an uploaded object without pages return whatever has replaced it in the origin.
+        Some(Record::Object(own)) if own.cached || own.state != Some(UploadState::Uploaded) => {
+            return Err(ObjectError::VersionMismatch { key, found: own.version });
+        }
+        Some(Record::Object(own)) => own.version,
+        None => None,
+    };
+    let stat =
+        if asks_origin(objects) { objects.origin().stat_fresh(&key, lookup.mark, deadline).await? } else { None };
+    let found = match stat {
+        Some(stat) if stat.version == *if_version && (if_version.is_some() || stat.etag == *if_etag) => {
+            admit_found(objects, stat)?
+        }
+        Some(stat) => return Err(ObjectError::VersionMismatch { key, found: stat.version }),
+        None if own.is_some() => return Err(ObjectError::VersionMismatch { key, found: own }),
+        None => return Ok(Deletion::NotFound),
+    };
+    if let Some(own) = own {
+        delete_once(objects, key.clone(), Target::Version(own)).await?;
+    }
+    delete_once(objects, key, Target::Found(&found)).await
+}
+
+fn asks_origin(objects: &Objects) -> bool {
+    objects.policy().origin.is_some() && !objects.options.cluster_only
+}
+
+/// Checks that the options allow the delete of an object that only the origin has.
+fn admit_found(objects: &Objects, stat: ObjectStat) -> Result<v1::OriginObject, ObjectError> {
+    if !objects.options.include_origin_only {
+        return Err(ObjectError::OnlyInOrigin { key: stat.key });
+    }
+    let (etag, version) = (stat.etag.unwrap_or_default(), stat.version.map(Into::into));
+    Ok(v1::OriginObject { etag, version, ..Default::default() })
+}
+
+/// Sends one delete, and waits for its tombstone to end.
+async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> Result<Deletion, ObjectError> {
+    let (shards, limit) = (objects.shards(), objects.limit()?);
+    let mut deadline = limit.step();
+    let turn = shards.queues.changes.take(limit, &mut deadline).await?;
+    let began = Instant::now();
+    let result = turn.end(shards.delete(&key, target, deadline).await);
+    let deleted = match result {
+        Ok(Ok(Some(version))) => version,
+        Ok(Ok(None)) => return Ok(Deletion::NotFound),
+        Ok(Err(other)) => return Err(mismatch(&key, other)?),
         Err(CallError::Indeterminate { why }) => return Err(ObjectError::Indeterminate { key, why }),
         Err(error) => return Err(error.into()),
     };

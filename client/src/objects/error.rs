@@ -216,12 +216,12 @@ pub enum ObjectError {
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(CallError),
-    /// The key does not have the version that a put expects, or that a persist has waited for.
-    #[error("{key} does not have the expected version, but {}", found.map_or_else(|| "no object".to_owned(), |it| it.to_string()))]
+    /// The key does not have the version that a put or delete expects, or that a persist has waited for.
+    #[error("{key} does not have the expected version, but {}", found.map_or_else(|| "no object of Quarry".to_owned(), |it| it.to_string()))]
     VersionMismatch {
         /// The key.
         key: ObjectKey,
-        /// Its version; `None` if it has no object.
+        /// Its version; `None` if it has no object, or one that another program wrote.
         found: Option<Version>,
     },
 }
@@ -283,7 +283,11 @@ pub(crate) fn refuse_unimplemented(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
-    Refusal::malformed(UNKNOWN_METHOD, "one that the node's release has", "a method for objects").into()
+    unimplemented().into()
+}
+
+pub(crate) fn unimplemented() -> Refusal {
+    Refusal::malformed(UNKNOWN_METHOD, "one that the node's release has", "a method for objects")
 }
 
 pub(crate) fn is_unimplemented(refusal: &Refusal) -> bool {

@@ -288,6 +288,7 @@ impl Objects {
     ///
     /// # Errors
     /// [`ObjectError::OnlyInOrigin`] if only the origin has it, without [`ObjectOptions::include_origin_only`];
+    /// [`ObjectError::VersionMismatch`] if it does not meet [`ObjectOptions::if_unchanged`];
     /// [`ObjectError::DeleteRefused`] if the origin refuses to remove it;
     /// [`ObjectError::Indeterminate`] if the shard's reply was lost.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deletion, ObjectError> {
@@ -369,7 +370,12 @@ impl Objects {
     }
 
     fn shards(&self) -> Shards {
-        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id, batches: self.batches.clone(), queues: Arc::clone(&self.namespace.queues) }
+        Shards {
+            session: Arc::clone(&self.shared.session),
+            namespace: self.info().id,
+            batches: self.batches.clone(),
+            queues: Arc::clone(&self.namespace.queues),
+        }
     }
 
     fn origin(&self) -> Origin<'_> {

@@ -121,6 +121,7 @@ pub struct ObjectOptions {
     pub(crate) multipart: bool,
     pub(crate) if_absent: bool,
     pub(crate) if_version: Option<Version>,
+    pub(crate) if_etag: Option<String>,
     pub(crate) copies: Option<u8>,
     pub(crate) wait_for_origin: Option<Duration>,
     pub(crate) upload: Option<UploadMode>,
@@ -219,8 +220,8 @@ impl ObjectOptions {
         self
     }
 
-    /// Makes lists, stats and reads ignore the objects that only the origin knows, so that they work while it is down.
-    /// An uploaded object without pages is still read from the origin.
+    /// Makes lists, stats, reads and deletes ignore the objects that only the origin knows, so that they work while it
+    /// is down. An uploaded object without pages is still read from the origin.
     pub const fn cluster_only(mut self, cluster_only: bool) -> Self {
         self.cluster_only = cluster_only;
         self

@@ -17,6 +17,8 @@ impl ObjectOptions {
 
     /// Makes a put fail with [`ObjectError::VersionMismatch`] unless it replaces this version. Needs a namespace with
     /// the option overwrite. Replaces [`if_absent`](Self::if_absent).
+    ///
+    /// A delete, in any namespace, fails in the same way if the key has another object.
     pub const fn if_version(mut self, version: Version) -> Self {
         (self.if_absent, self.if_version) = (false, Some(version));
         self

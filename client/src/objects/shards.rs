@@ -1,6 +1,11 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
-use super::{batch::Batches, error::OriginFailure, turns::Queues, types::Record};
+use super::{
+    batch::Batches,
+    error::{OriginFailure, unimplemented},
+    turns::Queues,
+    types::Record,
+};
 use crate::{
     error::{CallError, untrusted},
     session::{
@@ -47,6 +52,19 @@ pub(crate) enum Query {
     Persist,
     /// Also starts those of uploaded objects that the origin no longer has.
     Recheck,
+}
+
+/// What a delete removes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Target<'a> {
+    /// The shard's object.
+    Any,
+    /// The shard's object, if it has this version.
+    Version(Version),
+    /// The shard's object, or else this one of the origin.
+    AnyOr(&'a v1::OriginObject),
+    /// This object of the origin, unless the shard has another.
+    Found(&'a v1::OriginObject),
 }
 
 impl Shards {
@@ -144,21 +162,38 @@ impl Shards {
         Ok((reply.entries.into_iter().map(Record::decode).collect::<Result<_, _>>()?, reply.more))
     }
 
-    /// Deletes an object. Returns its version, or `None` if the shard does not know the key. `found` is the
-    /// origin's object to delete in that case.
+    /// Deletes an object. Returns its version, or `None` if the shard does not know the key.
     pub(crate) async fn delete(
         &self,
         key: &ObjectKey,
-        found: Option<&v1::OriginObject>,
+        target: Target<'_>,
         deadline: Instant,
-    ) -> Result<Option<Version>, CallError> {
-        if found.is_none()
+    ) -> Result<Result<Option<Version>, v1::VersionMismatch>, CallError> {
+        if matches!(target, Target::Any)
             && let Some(result) = Box::pin(self.delete_in_batch(key, deadline)).await
         {
-            return result;
+            return result.map(Ok);
         }
-        let call = |shard| async move { self.delete_keys(shard, &[key], found, deadline).await };
-        Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
+        let only =
+            |version: Option<Version>| Some(v1::NamedObject { key: key_bytes(key), version: version.map(Into::into) });
+        let (found, only) = &match target {
+            Target::Any => (None, None),
+            Target::Version(version) => (None, only(Some(version))),
+            Target::AnyOr(found) => (Some(found.clone()), None),
+            Target::Found(found) => (Some(found.clone()), only(None)),
+        };
+        let call = |shard| async move {
+            let keys = if only.is_some() { self.keys(shard, &[]) } else { self.keys(shard, &[key]) };
+            let request =
+                v1::DeleteObjectsRequest { keys: Some(keys), request: None, found: found.clone(), only: only.clone() };
+            self.send_delete(shard, request, deadline).await
+        };
+        let reply = self.routed(key, call).await?;
+        match reply.mismatch {
+            Some(mismatch) => Ok(Err(mismatch)),
+            None if only.is_some() && reply.items.is_empty() => Err(CallError::Refused(Box::new(unimplemented()))),
+            None => Ok(Ok(deleted_versions(reply.items, 1)?.remove(0))),
+        }
     }
 
     /// Deletes `keys`, which fit one call to `shard`.
@@ -166,24 +201,24 @@ impl Shards {
         &self,
         shard: ShardId,
         keys: &[&ObjectKey],
-        found: Option<&v1::OriginObject>,
         deadline: Instant,
     ) -> Result<Vec<Option<Version>>, CallError> {
-        let message = self.keys(shard, keys);
-        let make = |request| v1::DeleteObjectsRequest {
-            keys: Some(message.clone()),
-            request: Some(request),
-            found: found.cloned(),
-        };
+        let request = v1::DeleteObjectsRequest { keys: Some(self.keys(shard, keys)), ..Default::default() };
+        deleted_versions(self.send_delete(shard, request, deadline).await?.items, keys.len())
+    }
+
+    async fn send_delete(
+        &self,
+        shard: ShardId,
+        message: v1::DeleteObjectsRequest,
+        deadline: Instant,
+    ) -> Result<v1::DeleteObjectsReply, CallError> {
+        let make = |request| v1::DeleteObjectsRequest { request: Some(request), ..message.clone() };
         let send = |link, request| async move { control::objects(link).delete_objects(request).await };
         let control = self.control();
         let reply = control.command_over(shard.0, "DeleteObjects", Duplicate::Harmful, make, deadline, send).await?;
         control.record_reply(shard.0, reply.applied_ms, None);
-        if reply.items.len() != keys.len() {
-            return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
-        }
-        let versions = reply.items.into_iter().map(|item| item.version.map(Version::try_from).transpose());
-        versions.collect::<Result<_, _>>().map_err(|error| untrusted(&error.to_string()))
+        Ok(reply)
     }
 
     pub(crate) fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
@@ -197,6 +232,17 @@ impl Shards {
             awaited: false,
         }
     }
+}
+
+fn deleted_versions(
+    items: Vec<v1::delete_objects_reply::Item>,
+    keys: usize,
+) -> Result<Vec<Option<Version>>, CallError> {
+    if items.len() != keys {
+        return Err(untrusted(&format!("expected {keys} results, found {}", items.len())));
+    }
+    let versions = items.into_iter().map(|item| item.version.map(Version::try_from).transpose());
+    versions.collect::<Result<_, _>>().map_err(|error| untrusted(&error.to_string()))
 }
 
 pub(crate) fn key_bytes(key: &ObjectKey) -> Bytes {

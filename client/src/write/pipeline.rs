@@ -352,7 +352,8 @@ impl PutPipeline<'_> {
         value.slots += 1;
         loop {
             // A page gets no time for a retry here, because its put repeats it.
-            let left = if pool.terms.pages { Duration::ZERO } else { self.deadline.saturating_duration_since(Instant::now()) };
+            let left =
+                if pool.terms.pages { Duration::ZERO } else { self.deadline.saturating_duration_since(Instant::now()) };
             let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };
             match retry::after_put(&attempt, &progress) {
                 PutStep::Done => return Next::Done(value.index, Ok(value.version)),

@@ -1,10 +1,11 @@
-//! Deletes. As in S3, a missing key is no error.
+//! Deletes. As in S3, a missing key is an error only with a condition.
 
-use super::{Reply, Store, require};
+use super::{Reply, Store, get, require};
 use crate::{
     keys::Role,
     rules::{
-        errors::{failed, refuse, unsupported},
+        errors::{failed, precondition_failed, refuse, unsupported},
+        etag,
         headers::set,
         listing::NAMES_MAX,
     },
@@ -16,9 +17,9 @@ use s3s::{S3Request, S3Response, S3Result, dto};
 const DELETES_AT_ONCE: usize = 64;
 
 pub(super) async fn one(store: &Store, request: S3Request<dto::DeleteObjectInput>) -> Reply<dto::DeleteObjectOutput> {
-    let dto::DeleteObjectInput { bucket, key, .. } = &request.input;
+    let dto::DeleteObjectInput { bucket, key, if_match, .. } = &request.input;
     let is_admin = require(&request, Role::Admin, bucket).is_ok();
-    let outcome = match delete(&store.bucket(bucket).await?, key, is_admin).await? {
+    let outcome = match delete(&store.bucket(bucket).await?, key, if_match.as_ref(), is_admin).await? {
         Deletion::Done => "done",
         Deletion::Pending => "pending",
         Deletion::NotFound => "not-found",
@@ -39,11 +40,13 @@ pub(super) async fn many(
     }
     let objects = &store.bucket(&request.input.bucket).await?;
     let attempt = |it: dto::ObjectIdentifier| async move {
-        let is_plain = it == dto::ObjectIdentifier { key: it.key.clone(), ..Default::default() };
+        let is_plain =
+            it == dto::ObjectIdentifier { key: it.key.clone(), e_tag: it.e_tag.clone(), ..Default::default() };
         let result = if is_plain {
-            Box::pin(delete(objects, &it.key, is_admin)).await
+            let condition = it.e_tag.clone().map(dto::ETagCondition::ETag);
+            Box::pin(delete(objects, &it.key, condition.as_ref(), is_admin)).await
         } else {
-            Err(unsupported("a delete with a version or condition"))
+            Err(unsupported("a delete with a version, size or time"))
         };
         (Some(it.key), result)
     };
@@ -68,7 +71,23 @@ pub(super) async fn many(
 
 /// The gateway's own credentials may allow more than the caller's, so it repeats the cluster's rule: only an admin
 /// deletes an object that Quarry did not upload.
-async fn delete(objects: &Objects, key: &str, is_admin: bool) -> S3Result<Deletion> {
+async fn delete(
+    objects: &Objects,
+    key: &str,
+    condition: Option<&dto::ETagCondition>,
+    is_admin: bool,
+) -> S3Result<Deletion> {
+    if let Some(condition) = condition {
+        let stat = get::stat(objects, key).await?;
+        if condition.as_etag().is_some_and(|wanted| !wanted.strong_cmp(&etag::of(&stat))) {
+            return Err(precondition_failed());
+        }
+        let options = ObjectOptions::new().if_unchanged(&stat).include_origin_only(is_admin || stat.version.is_some());
+        return objects.with_options(options).delete(key).await.map_err(|error| match error {
+            ObjectError::VersionMismatch { .. } => precondition_failed(),
+            other => failed(other),
+        });
+    }
     if ObjectKey::for_reading(key).is_err() {
         return Ok(Deletion::NotFound);
     }

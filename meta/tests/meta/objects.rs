@@ -155,7 +155,7 @@ impl Fixture {
 
     async fn delete(&self, key: &str) {
         let (keys, request) = (Some(self.keys(key).await), Some(self.cluster.request(1).await));
-        let request = v1::DeleteObjectsRequest { keys, request, found: None };
+        let request = v1::DeleteObjectsRequest { keys, request, found: None, only: None };
         let reply = self.cluster.call_leader(async |node: &Node| node.objects().delete_objects(request.clone()).await);
         reply.await.unwrap();
     }

@@ -232,6 +232,8 @@ const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm de
 
 /// Hints for objects.
 const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data node";
+const MARKER_HINT: &str = "a marker is uploaded only after the versions that it names: if one is missing or replaced, put the marker again; otherwise mend the cause and repeat quarry persist";
+const LOST_PAGE_HINT: &str = "no data node has all of the object: delete it with quarry rm, and copy it again";
 const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
 const EXISTS_HINT: &str = "an object is created once, unless Quarry wrote it and the namespace has the option overwrite (quarry namespace set NAME --overwrite); quarry rm frees its key, and also deletes it from the origin";
 const ORIGIN_ONLY_HINT: &str = "--include-origin-only also deletes objects that this cluster has no record of";
@@ -409,6 +411,8 @@ impl From<ObjectError> for Failure {
             ObjectError::VersionMismatch { .. } | ObjectError::Changed { .. } => (Code::Conflict, None),
             ObjectError::NotUploaded { stat } => match stat.state {
                 Some(UploadState::Conflict) => (Code::Conflict, None),
+                Some(UploadState::Failed) if stat.lost_page.is_some() => (Code::Error, Some(LOST_PAGE_HINT)),
+                Some(UploadState::Failed) if stat.is_marker => (Code::Error, Some(MARKER_HINT)),
                 Some(UploadState::Failed) => (Code::Error, Some(ORIGIN_HINT)),
                 _ => (Code::Error, None),
             },

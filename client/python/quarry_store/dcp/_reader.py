@@ -6,7 +6,6 @@ import uuid
 from dataclasses import replace
 from typing import Any
 
-import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
@@ -19,9 +18,10 @@ from ._folder import METADATA, TIMEOUT, Folder
 from ._load import Load
 from ._ranks import Ranks
 from ._scatter import Scatter
+from ._storage import FolderStorage, finished
 
 
-class QuarryReader(StorageReader):
+class QuarryReader(FolderStorage, StorageReader):
     """Loads a step or a `Checkpoint` of a `Run`, or a folder of `Objects`, from the cluster or else from the origin.
 
     `timeout` bounds each step of a transfer, in seconds. As with torch's own reader, a checkpoint can run any code.
@@ -31,14 +31,6 @@ class QuarryReader(StorageReader):
         self._folder = Folder.of(store, name, timeout)
         self._infos: dict[Any, Any] = {}
         self._save_id: str | None = None
-
-    @property
-    def checkpoint_id(self) -> str:
-        return self._folder.url
-
-    @classmethod
-    def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
-        return os.fspath(checkpoint_id).startswith("quarry://")
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         if checkpoint_id:
@@ -69,9 +61,7 @@ class QuarryReader(StorageReader):
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Any:
         with Scatter(self._folder) as scatter:
             Load(scatter, self._infos, planner).run(plan.items)
-        future = torch.futures.Future()
-        future.set_result(None)
-        return future
+        return finished(None)
 
 
 def load_latest(

@@ -20,13 +20,14 @@ from ..errors import InvalidArgumentError
 from . import _format
 from ._folder import TIMEOUT, Folder, put_options, unique_name
 from ._shard import Shard
+from ._storage import FolderStorage, finished
 
 _FORMAT_VERSION = "1.0.0"
 _ARCHIVE_BYTES = 2 << 10
 """Roughly what an archive adds to a tensor's elements."""
 
 
-class QuarryWriter(StorageWriter):
+class QuarryWriter(FolderStorage, StorageWriter):
     """Saves a step of a `Run`, or a folder of `Objects`. A folder that has a checkpoint is refused.
 
     The save returns when the cluster has fsynced it. The upload follows, with `.metadata` last.
@@ -62,14 +63,6 @@ class QuarryWriter(StorageWriter):
         """
         self._folder.wait_for_origin(timeout)
 
-    @property
-    def checkpoint_id(self) -> str:
-        return self._folder.url
-
-    @classmethod
-    def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
-        return os.fspath(checkpoint_id).startswith("quarry://")
-
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         folder = self._folder.moved(checkpoint_id) if checkpoint_id else self._folder
         if folder != self._folder and "upload" in self._options:
@@ -96,9 +89,7 @@ class QuarryWriter(StorageWriter):
         return plans
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Any:
-        future = torch.futures.Future()
-        future.set_result(self._write_shard(plan.items, planner) if plan.items else [])
-        return future
+        return finished(self._write_shard(plan.items, planner) if plan.items else [])
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         metadata.version = _FORMAT_VERSION

@@ -123,12 +123,20 @@ class Entry:
         with self.errors():
             return (yield from self.objects._open(self.key, None, read_once=self.key.endswith(".distcp")))
 
-    def delete(self) -> Steps[Literal["done", "pending"] | None]:
-        """Deletes what `stat` finds, and so also an object that only the origin has."""
+    def delete(self, only: ObjectStat | None = None) -> Steps[Literal["done", "pending"] | None]:
+        """Deletes what `stat` finds, and so also an object that only the origin has. `only` spares any other."""
         if not self.key:
             return None
+        deletion = _objects.delete(
+            self.objects,
+            self.key,
+            if_version=only.version if only else None,
+            if_etag=only.etag if only and not only.version else None,
+            include_origin_only=not self.cluster_only,
+            cluster_only=self.cluster_only,
+        )
         with self.errors():
-            return (yield from _objects.delete(self.objects, self.key, include_origin_only=not self.cluster_only))
+            return (yield from deletion)
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from fsspec.core import get_compression
 from .. import _objects
 from .._calls import Steps, complete, complete_async
 from .._object_options import PutOptions
+from .._object_stat import ObjectStat
 from .._settings import Location, Options, Settings, resolve
 from ..errors import ConflictError, InvalidArgumentError
 from . import _checkpoints, _ranges, _writing
@@ -368,14 +369,14 @@ class QuarryFileSystem(AsyncFileSystem):
 
         await self._markers_last(upload, planner.pairs)
 
-    async def _cp_file(self, path1: str, path2: str, **options: Any) -> bool:
-        """Reads and puts, also during a transaction. Returns False for a folder."""
+    async def _cp_file(self, path1: str, path2: str, **options: Any) -> ObjectStat | None:
+        """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder."""
         source, target = await self._entry(path1), await self._entry(path2)
         try:
             opened = await complete_async(source.open())
         except (FileNotFoundError, IsADirectoryError):
             if await complete_async(source.is_folder()):
-                return False
+                return None
             raise
         kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
         put_options = self._put_options(kept | options, False)
@@ -387,7 +388,7 @@ class QuarryFileSystem(AsyncFileSystem):
             await complete_async(draft.publish())
         finally:
             draft.abort()
-        return True
+        return opened.stat
 
     async def _copy(
         self,
@@ -413,20 +414,20 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> None:
-        """Copies, and then deletes exactly what it has copied."""
+        """Copies, and then deletes exactly what it has copied. A source that has changed raises `ConflictError`."""
         if self._strip_protocol(path1) == self._strip_protocol(path2):
             return
         pairs = await self._pairs(path1, path2, recursive, maxdepth)
         if not pairs:
             raise IsADirectoryError(errno.EISDIR, "moving a folder needs recursive=True", path1)
-        copied: list[str] = []
+        copied: dict[str, ObjectStat] = {}
 
         async def copy(pair: Pair) -> None:
-            if await self._cp_file(*pair, **options):
-                copied.append(pair[0])
+            if stat := await self._cp_file(*pair, **options):
+                copied[pair[0]] = stat
 
         await self._markers_last(copy, pairs)
-        await self._delete(copied)
+        await self._delete([*copied], copied)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
         sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
@@ -472,12 +473,12 @@ class QuarryFileSystem(AsyncFileSystem):
                 raise IsADirectoryError(errno.EISDIR, "removing a folder needs recursive=True", path)
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
 
-    async def _delete(self, paths: list[str]) -> list[str]:
+    async def _delete(self, paths: list[str], only: dict[str, ObjectStat] | None = None) -> list[str]:
         """Deletes markers before their shards, and returns the paths that name no object."""
         missing: list[str] = []
 
         async def delete(path: str) -> None:
-            if not await complete_async((await self._entry(path)).delete()):
+            if not await complete_async((await self._entry(path)).delete(only.get(path) if only else None)):
                 missing.append(path)
 
         async def release(shard: str) -> None:

@@ -68,6 +68,7 @@ pub(super) struct Terms {
     metadata: Option<BTreeMap<String, String>>,
     if_absent: bool,
     if_version: Option<String>,
+    if_etag: Option<String>,
     after: Vec<(String, String)>,
     wait_for_origin: Option<f64>,
     expected_length: Option<i128>,
@@ -105,6 +106,12 @@ impl TryFrom<Terms> for ObjectOptions {
         }
         if let Some(timeout) = terms.timeout {
             options = options.timeout(seconds("timeout", timeout)?);
+        }
+        if let Some(etag) = terms.if_etag {
+            if terms.if_version.is_some() {
+                return Err(Exception::invalid("if_etag and if_version exclude each other"));
+            }
+            options = options.if_etag(etag);
         }
         match (terms.if_absent, terms.if_version) {
             (true, Some(_)) => Err(Exception::invalid("if_absent and if_version exclude each other")),

@@ -207,3 +207,20 @@ def test_a_forked_child_uses_the_file_system_and_open_files(fs: AbstractFileSyst
 def test_the_examples_of_the_page_run_twice(fs: AbstractFileSystem) -> None:
     examples = "\n".join(code_blocks("docs/use/fsspec.md", "python"))
     assert run_python(f"{examples}\n{examples}\nprint('end')") == "end\n"
+
+
+def test_a_move_keeps_a_source_that_is_overwritten_after_its_copy(
+    fs: Any, mutable: Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mutable.put("source", b"old")
+    copy = fs._cp_file
+
+    async def copy_and_overwrite(source: str, target: str) -> Any:
+        copied = await copy(source, target)
+        await fs._pipe_file(source, b"new")
+        return copied
+
+    monkeypatch.setattr(fs, "_cp_file", copy_and_overwrite)
+    with pytest.raises(ConflictError):
+        fs.mv(f"{mutable.name}/source", f"{mutable.name}/target")
+    assert (mutable.get("source"), mutable.get("target")) == (b"new", b"old")

@@ -148,6 +148,11 @@ def test_a_put_overwrites_if_its_condition_holds(s3: Any, bucket: str) -> None:
             s3.put_object(**where, Body=b"3", **condition)
     reply = s3.get_object(**where, PartNumber=1)
     assert (reply["Body"].read(), reply["ContentRange"], reply["PartsCount"]) == (b"2", "bytes 0-0/1", 1)
+    with refused("PreconditionFailed"):
+        s3.delete_object(**where, IfMatch=first)
+    s3.delete_object(**where, IfMatch=reply["ETag"])
+    with refused("NoSuchKey"):
+        s3.delete_object(**where, IfMatch="*")
 
 
 def test_a_create_once_bucket_accepts_only_a_repeat(s3: Any, gateway: LocalGateway) -> None:

@@ -113,7 +113,7 @@ impl Shards {
         let (batcher, this, shard) = (&self.batches.as_ref()?.deletes, self.clone(), self.shard_of(key));
         let send = move |keys: Vec<ObjectKey>, deadline| async move {
             let keys: Vec<&ObjectKey> = keys.iter().collect();
-            match this.delete_keys(shard, &keys, None, deadline).await {
+            match this.delete_keys(shard, &keys, deadline).await {
                 Ok(versions) => versions.into_iter().map(Ok).collect(),
                 // Nothing was deleted, and the cause may be one key.
                 Err(CallError::Refused(_)) => Vec::new(),

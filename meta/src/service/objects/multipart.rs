@@ -101,6 +101,7 @@ impl ObjectsService {
             None => Condition::Any,
         };
         let (shard, id) = self.upload(required("session", request.session)?, deadline).await?;
+        super::overwrite::yield_to_upload(shard, &id, deadline).await;
         let done = propose(shard, &id, MultipartStep::Complete(completion), deadline).await?;
         let number = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,

@@ -13,8 +13,14 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, open_object_reply::Outcome as Opened},
 };
-use quarry_wire::version::Version;
+use quarry_wire::{object::SINGLE_REQUEST_BYTES_MAX, units::LogTime, version::Version};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// Each period of log time begins with a pause, in which small objects are uploaded before they are replaced.
+const PAUSE_PERIOD_MS: u64 = 5_000;
+/// Enough for a few requests to the origin, and well below a client's timeout of one attempt.
+const PAUSE_MS: u64 = 1_000;
 
 /// The terms that a put asks for, in a namespace that `overwrites` or not. `None` creates the object once.
 pub(super) fn requested(request: &v1::OpenObjectRequest, overwrites: bool) -> Result<Option<Overwrite>, Refusal> {
@@ -78,6 +84,28 @@ pub(super) const fn unchecked(terms: Overwrite, version: Version) -> Option<Over
 
 pub(super) fn mismatch(found: Option<Version>) -> v1::VersionMismatch {
     v1::VersionMismatch { found: found.map(Into::into) }
+}
+
+/// The rest of the pause at `now`.
+const fn pause_left(now: LogTime) -> Duration {
+    Duration::from_millis(PAUSE_MS.saturating_sub(now.0 % PAUSE_PERIOD_MS))
+}
+
+/// During a pause, delays the publish of `object` until the object that it replaces is uploaded. An overwrite cancels
+/// the upload, so the origin would otherwise get no version of a key that is overwritten all the time.
+pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, deadline: Instant) {
+    let may_finish = |record: &ObjectRecord| {
+        let is_small = record.manifest.as_ref().is_some_and(|it| it.length <= SINGLE_REQUEST_BYTES_MAX);
+        is_small && record.wants_upload() && record.failures == 0
+    };
+    let may_publish = |state: &Shard| {
+        state.session_overwrite(object).is_none()
+            || !state.object(object.namespace, &object.key).is_some_and(|record| may_finish(record))
+    };
+    let (now, left) = (Instant::now(), shard.hosted.log_now().map_or(Duration::ZERO, pause_left));
+    if !left.is_zero() {
+        shard.hosted.wait_for(now + left.min(deadline.saturating_duration_since(now) / 2), may_publish).await;
+    }
 }
 
 impl ObjectsService {

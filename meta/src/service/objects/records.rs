@@ -1,6 +1,6 @@
 //! The calls about manifests and tombstones. The reads share read-index rounds with `Resolve`.
 
-use super::{ObjectsService, mark::miss_mark, refused};
+use super::{ObjectsService, mark::miss_mark, overwrite, refused};
 use crate::{
     service::{
         messages,
@@ -12,7 +12,9 @@ use crate::{
 use futures::future::try_join_all;
 use quarry_meta_state::{
     Shard,
-    shard::objects::{ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, foreign_version},
+    shard::objects::{
+        ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
+    },
 };
 use quarry_proto::{
     convert::required,
@@ -110,19 +112,30 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::DeleteObjectsReply, Refusal> {
         let request_id = request_id(request.request, 0)?;
-        let Keys { shard, namespace, keys, .. } = self.keys(required("keys", request.keys)?, deadline).await?;
-        let command = match (request.found, &keys[..]) {
-            (None, _) => ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() },
-            (Some(found), [key]) => {
-                let object = ObjectId { namespace, key: key.clone(), version: admit_found(shard, found, &caller)? };
-                ObjectCommand::DeleteFound { request: request_id, object }
+        let mut keys = required("keys", request.keys)?;
+        keys.keys.extend(request.only.as_ref().map(|only| only.key.clone()));
+        let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
+        let found = request.found.map(|found| admit_found(shard, found, &caller)).transpose()?;
+        let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
+        let command = match (found, request.only, &keys[..]) {
+            (None, None, _) => ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() },
+            (Some(found), None, [key]) => ObjectCommand::DeleteFound { request: request_id, object: id(key, found) },
+            (Some(found), Some(_), [key]) => {
+                ObjectCommand::DeleteIf { request: request_id, object: id(key, found), is_found: true }
             }
-            (Some(_), _) => return Err(Refusal::malformed("keys", "one key with `found`", keys.len())),
+            (None, Some(only), [key]) => {
+                let version = Version::try_from(required("version", only.version)?)?;
+                check_version_9(shard, "delete an object on a condition")?;
+                ObjectCommand::DeleteIf { request: request_id, object: id(key, version), is_found: false }
+            }
+            _ => return Err(Refusal::malformed("keys", "one key with `found` or `only`", keys.len())),
         };
         let done = shard.propose_object(command, deadline).await?;
-        let versions = match done.outcome.map_err(|refusal| refused(refusal, done.at))? {
-            ObjectOutcome::Deleted(versions) => versions,
-            other => return Err(unexpected_outcome(&other)),
+        let (versions, mismatch) = match done.outcome {
+            Ok(ObjectOutcome::Deleted(versions)) => (versions, None),
+            Ok(other) => return Err(unexpected_outcome(&other)),
+            Err(ObjectRefusal::VersionMismatch(found)) => (Vec::new(), Some(overwrite::mismatch(found))),
+            Err(refusal) => return Err(refused(refusal, done.at)),
         };
         let deleted = |(key, version): (ObjectKey, &Option<_>)| Some(ObjectId { namespace, key, version: (*version)? });
         let deleted: Vec<ObjectId> = keys.into_iter().zip(&versions).filter_map(deleted).collect();
@@ -132,7 +145,7 @@ impl ObjectsService {
         }
         shard.objects.request(deleted);
         let items = versions.into_iter().map(|version| delete_objects_reply::Item { version: version.map(Into::into) });
-        Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0 })
+        Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0, mismatch })
     }
 
     pub(crate) async fn list(
@@ -228,6 +241,7 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
         state: v1::UploadState::from(manifest.state).into(),
         copies: manifest.copies.into(),
         has_pages: manifest.has_pages,
+        is_marker: record.is_marker(),
         has_part_table: record.extras.parts.is_some(),
         etag: manifest.etag.clone(),
         hold_left_ms: manifest.hold_end.map(|end| millis(end.since(now))),

@@ -217,6 +217,7 @@ impl ObjectsService {
     ) -> Result<v1::PublishObjectReply, Refusal> {
         let (shard, object) = self.session(required("session", session)?, &caller, "PublishObject")?;
         objects::layout(length)?;
+        overwrite::yield_to_upload(shard, &object, deadline).await;
         let namespace = object.namespace;
         let command = ObjectCommand::Publish { object, length, checksum };
         let done = propose_for_session(shard, namespace, command, deadline).await?;

@@ -487,4 +487,9 @@ async fn markers_make_checkpoints_that_are_listed_and_pruned() {
     assert_eq!(column(&format!("{prune} --dry-run"), "action"), serde_json::json!(["dry_run", "kept"]));
     assert_eq!(column(prune, "action"), serde_json::json!(["deleted", "kept"]));
     saved.run("stat run/1/a", 3);
+
+    saved.run("put part file", 0);
+    saved.run("put marker file --after part", 0);
+    saved.run("rm part", 0);
+    saved.refuses("persist marker", 1, "put the marker again");
 }

@@ -184,6 +184,16 @@ pub enum ObjectCommand {
         /// The names.
         names: Vec<Named>,
     },
+    /// Like `Delete` of one key, but refused with `VersionMismatch` if the key has an object of another version. This is
+    /// a command of state version 9, and raises the shard to it.
+    DeleteIf {
+        /// Request ID, for deduplication.
+        request: RequestId,
+        /// The version to delete.
+        object: ObjectId,
+        /// Whether a key without a record gets a tombstone, as in `DeleteFound`.
+        is_found: bool,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {
@@ -348,7 +358,7 @@ pub enum ObjectRefusal {
     /// The shard has [`super::MULTIPARTS_MAX`] open multipart uploads.
     #[error("too many multipart uploads are open")]
     TooManyMultiparts,
-    /// The key does not have the version that the put expects, but this one or none.
+    /// The key does not have the version that the put or delete expects, but this one or none.
     #[error("the key does not have the expected version")]
     VersionMismatch(Option<Version>),
     /// A `Name` leaves a gap or exceeds the announced number, or a `Publish` comes before the last one.

@@ -122,7 +122,9 @@ impl Shard {
                 objects.iter().for_each(|object| self.persist(object));
                 Ok(ObjectOutcome::Done)
             }
-            ObjectCommand::Delete { request, namespace, keys } => self.delete_objects(request, namespace, &keys, None),
+            ObjectCommand::Delete { request, namespace, keys } => {
+                self.delete_objects(request, namespace, &keys, None, None)
+            }
             ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
             ObjectCommand::EndUpload { object, end } => {
                 self.end_upload(&object, end).map(|()| self.end_if_released(&object)).map(done)
@@ -147,7 +149,11 @@ impl Shard {
             }
             ObjectCommand::DeleteFound { request, object } => {
                 self.cold.since.get_or_insert(self.now);
-                self.delete_objects(request, object.namespace, &[object.key], Some(object.version))
+                self.delete_objects(request, object.namespace, &[object.key], Some(object.version), None)
+            }
+            ObjectCommand::DeleteIf { request, object: ObjectId { namespace, key, version }, is_found } => {
+                self.cold.since.get_or_insert(self.now);
+                self.delete_objects(request, namespace, &[key], is_found.then_some(version), Some(version))
             }
             ObjectCommand::OpenWith { request, object, terms, extra } => {
                 self.cold.since.get_or_insert(self.now);

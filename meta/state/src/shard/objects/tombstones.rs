@@ -18,13 +18,15 @@ use std::time::Duration;
 pub const TOMBSTONE_QUOTA_BYTES: u64 = 1024;
 
 impl Shard {
-    /// A key without a record gets a tombstone for the version `found`, if there is one.
+    /// A key without a record gets a tombstone for the version `found`, if there is one. With `only`, a key that has
+    /// a record of another version stays as it is.
     pub(super) fn delete_objects(
         &mut self,
         request: RequestId,
         namespace: NamespaceId,
         keys: &[ObjectKey],
         found: Option<Version>,
+        only: Option<Version>,
     ) -> ObjectResult {
         match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome.clone()),
@@ -35,6 +37,10 @@ impl Shard {
         // The directory may have seen this shard empty, so a deleted namespace must gain no tombstone.
         if self.is_deleted(namespace) {
             return Err(ObjectRefusal::UnknownNamespace(namespace));
+        }
+        let mut records = keys.iter().filter_map(|key| self.object(namespace, key));
+        if let Some(other) = only.and_then(|version| records.find(|record| record.id.version != version)) {
+            return Err(ObjectRefusal::VersionMismatch(other.manifest.as_ref().map(|_| other.id.version)));
         }
         let delete = |key: &ObjectKey| {
             let unknown = |version| ObjectId { namespace, key: key.clone(), version };

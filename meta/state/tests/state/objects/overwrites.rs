@@ -66,6 +66,25 @@ fn one_publish_swaps_the_version_and_frees_the_old_pages() {
 }
 
 #[test]
+fn a_conditional_delete_is_refused_while_the_key_has_a_record_of_another_version() {
+    let mut store = Store::new();
+    let delete = |store: &mut Store, object: &ObjectId, is_found| {
+        let request = store.request();
+        store.run(ObjectCommand::DeleteIf { request, object: object.clone(), is_found }).map(drop)
+    };
+    let (old, new) = (store.put("latest", 1, Auto, None), store.overwrite(2, Auto, None));
+    for is_found in [false, true] {
+        assert_eq!(delete(&mut store, &old, is_found), Err(ObjectRefusal::VersionMismatch(Some(new.version))));
+    }
+    assert!(store.exists(&new) && store.pages() == 1);
+    delete(&mut store, &new, false).unwrap();
+    delete(&mut store, &old, false).unwrap();
+    assert!(!store.exists(&new) && !store.exists(&old));
+    delete(&mut store, &old, true).unwrap();
+    assert_eq!(delete(&mut store, &new, true), Err(ObjectRefusal::VersionMismatch(None)), "a tombstone has the key");
+}
+
+#[test]
 fn a_condition_must_hold_at_the_open_and_at_the_publish() {
     let mut store = Store::new();
     let first = id("latest", 1).version;

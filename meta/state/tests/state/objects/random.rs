@@ -88,7 +88,13 @@ impl History {
             7 => _ = self.store.run(ObjectCommand::Abort(id)),
             8 => self.store.persist(&id),
             9 => self.store.evict(&id),
-            10 | 11 => _ = self.store.remove(&id),
+            10 => _ = self.store.remove(&id),
+            11 => {
+                let other = self.store.shard.object(SPACE, &id.key).filter(|record| record.id != id).cloned();
+                let request = self.store.request();
+                let _ = self.store.run(ObjectCommand::DeleteIf { request, object: id, is_found: false });
+                assert!(other.is_none_or(|it| self.store.shard.object(SPACE, &it.id.key) == Some(&it)));
+            }
             12..=14 => {
                 let upload_id = self.pick(&["u1", "u1", "u2"]);
                 let _ = self.store.begin(&id, upload_id);

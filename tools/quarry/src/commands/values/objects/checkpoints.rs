@@ -5,6 +5,7 @@ use super::{
         DeadlineScope, close, connect,
         tally::{Tally, error_field},
     },
+    listing::{wants_notice, with_notice},
     location::{Location, url},
     printable,
 };
@@ -28,10 +29,13 @@ pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Re
         return Err(Failure::usage("expected the folder of a run as quarry://NAMESPACE/PREFIX"));
     };
     let client = connect(connection, DeadlineScope::Series).await?;
-    let run = Run::new(client.objects(&namespace).await?.with_options(options), &path)?;
+    let objects = client.objects(&namespace).await?.with_options(options);
+    let run = Run::new(objects.clone(), &path)?;
     let report = Report { run, root: url(&namespace, path.as_bytes()), namespace, format };
     let result = match &command {
-        CheckpointCommand::Ls(args) => Box::pin(report.ls(args)).await,
+        CheckpointCommand::Ls(args) => {
+            Box::pin(report.ls(args, wants_notice(&objects, args.cluster_only, format))).await
+        }
         CheckpointCommand::Prune(args) => report.prune(args).await,
     };
     close(client).await;
@@ -47,12 +51,14 @@ struct Report {
 }
 
 impl Report {
-    async fn ls(&self, args: &CheckpointLsArgs) -> Result<(), Failure> {
+    async fn ls(&self, args: &CheckpointLsArgs, notifies: bool) -> Result<(), Failure> {
         if args.latest {
-            let latest = self.run.latest().await?.ok_or_else(|| self.empty("complete checkpoint"))?;
+            let latest = with_notice(notifies, Box::pin(self.run.latest()))
+                .await?
+                .ok_or_else(|| self.empty("complete checkpoint"))?;
             return self.print(&latest, json!({}), &self.url(&latest));
         }
-        let steps = self.run.steps().await?;
+        let steps = with_notice(notifies, Box::pin(self.run.steps())).await?;
         for checkpoint in &steps.checkpoints {
             let Checkpoint { step, state, bytes, detail, .. } = checkpoint;
             let places = match (checkpoint.in_cluster, checkpoint.in_origin) {

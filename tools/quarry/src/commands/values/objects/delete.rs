@@ -24,11 +24,21 @@ const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Deleter {
     pub(super) dry_run: bool,
     pub(super) include_origin_only: bool,
+    pub(super) cluster_only: bool,
 }
 
 impl Deleter {
     /// Deletes an object that a listing or a stat has found. One that is gone by now counts as deleted.
     pub(super) async fn delete_found(self, objects: &Objects, stat: &ObjectStat) -> Row {
+        self.delete_with(objects, stat, self.options()).await
+    }
+
+    /// Like [`Self::delete_found`], but fails if the key has another object by now.
+    pub(super) async fn delete_unchanged(self, objects: &Objects, stat: &ObjectStat) -> Row {
+        self.delete_with(objects, stat, self.options().if_unchanged(stat)).await
+    }
+
+    async fn delete_with(self, objects: &Objects, stat: &ObjectStat, options: ObjectOptions) -> Row {
         if stat.state.is_none() && !self.include_origin_only {
             return Err(ObjectError::OnlyInOrigin { key: stat.key.clone() }.into());
         }
@@ -38,7 +48,7 @@ impl Deleter {
         if self.dry_run {
             return Ok((json!({ "deletion": "dry_run", "bytes": stat.length }), "would be deleted".to_owned()));
         }
-        let deletion = self.handle(objects).delete(&key).await?;
+        let deletion = objects.with_options(options).delete(&key).await?;
         if deletion == Deletion::Done && is_foreign(objects, key.as_ref()).await {
             return Err(ObjectError::OnlyInOrigin { key }.into());
         }
@@ -51,7 +61,7 @@ impl Deleter {
                 .delete_found(objects, &objects.stat(key.as_bytes()).await?.ok_or_else(|| missing(name))?)
                 .await;
         }
-        match self.handle(objects).delete(key.as_bytes()).await? {
+        match objects.with_options(self.options()).delete(key.as_bytes()).await? {
             Deletion::NotFound => Err(missing(name)),
             Deletion::Done if is_foreign(objects, key.as_bytes()).await => {
                 let text = "deleted; another program's object of this name stays in the origin";
@@ -61,8 +71,8 @@ impl Deleter {
         }
     }
 
-    fn handle(self, objects: &Objects) -> Objects {
-        objects.with_options(ObjectOptions::new().include_origin_only(self.include_origin_only))
+    fn options(self) -> ObjectOptions {
+        ObjectOptions::new().include_origin_only(self.include_origin_only).cluster_only(self.cluster_only)
     }
 }
 
@@ -88,7 +98,11 @@ pub(in crate::commands::values) async fn rm(
     format: Format,
 ) -> Result<(), Failure> {
     let objects = objects.batched().with_options(ObjectOptions::new().cluster_only(args.cluster_only));
-    let deleter = Deleter { dry_run: args.dry_run, include_origin_only: args.include_origin_only };
+    let deleter = Deleter {
+        dry_run: args.dry_run,
+        include_origin_only: args.include_origin_only,
+        cluster_only: args.cluster_only,
+    };
     let mut found = Found::new();
     for scope in scopes {
         let listed = list(&objects, scope, args.cluster_only).await;

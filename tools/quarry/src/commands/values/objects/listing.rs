@@ -1,9 +1,14 @@
 //! The listing of the commands on folders. If the origin fails, it goes on with the cluster's objects and keeps the failure.
 
 use super::{LIST_PAGE, printable};
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, Failure, Format};
+use quarry::stderr;
 use quarry_client::{FolderPage, LeftOut, ObjectError, ObjectKey, ObjectOptions, Objects, OriginFailureKind};
+use std::{pin::pin, sync::Once, time::Duration};
+use tokio::time::timeout;
 
+const NOTICE_AFTER: Duration = Duration::from_secs(2);
+const NOTICE: &str = "quarry: still waiting; the origin may be slow or down, and --cluster-only does not ask it";
 const OUTAGE_HINT: &str = "--cluster-only does without the origin; quarry origin check tries it from every data node";
 
 pub(super) struct Listing<'a> {
@@ -56,6 +61,24 @@ impl<'a> Listing<'a> {
         (flat.entries, flat.after, flat.left_out) = (page.entries, page.after, page.left_out);
         Ok(flat)
     }
+}
+
+/// Whether a person waits for a command that asks the origin.
+pub(super) fn wants_notice(objects: &Objects, cluster_only: bool, format: Format) -> bool {
+    format == Format::Text && !cluster_only && objects.policy().origin.is_some()
+}
+
+/// Runs `call`. If it is slow and the notice `is_wanted`, says so once, because an outage shows only at the timeout.
+pub(super) async fn with_notice<T>(is_wanted: bool, call: impl Future<Output = T>) -> T {
+    static PRINTED: Once = Once::new();
+    let mut call = pin!(call);
+    if let Ok(output) = timeout(NOTICE_AFTER, &mut call).await {
+        return output;
+    }
+    if is_wanted {
+        PRINTED.call_once(|| stderr::line(NOTICE));
+    }
+    call.await
 }
 
 /// The failure of an object that Quarry cannot read.

@@ -7,7 +7,7 @@ use super::{
         tally::{Tally, error_field, missing},
     },
     list_all,
-    listing::{Listing, left_out_failure},
+    listing::{Listing, left_out_failure, wants_notice, with_notice},
     modified_text, parse_readable_key, printable, stat_json, state_name,
 };
 use crate::{
@@ -152,10 +152,11 @@ pub(in crate::commands::values) async fn ls(
     let after = after.map(|key| parse_readable_key(key.as_bytes())).transpose();
     let after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
     let mut printer = Printer::new(args, format);
+    let notifies = wants_notice(&objects, args.cluster_only, format);
     let mut listing = Listing::new(&objects, prefix, after, args.cluster_only);
     listing.is_by_folder = printer.is_by_folder();
     let mut left_out = 0_usize;
-    while let Some(page) = listing.next(printer.left).await? {
+    while let Some(page) = with_notice(notifies, Box::pin(listing.next(printer.left))).await? {
         let row = |stat: &ObjectStat| folder::Row::Key {
             key: stat.key.clone().into(),
             bytes: stat.length,

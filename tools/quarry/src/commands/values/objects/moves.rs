@@ -53,7 +53,7 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     };
     transfers(&args.transfer).copy_all(&client, jobs, progress, &mut Tally::default(), keep).await?;
 
-    let deleter = Deleter { dry_run: false, include_origin_only };
+    let deleter = Deleter { dry_run: false, include_origin_only, cluster_only: false };
     let timeout = args.transfer.upload.origin_timeout.unwrap_or(ORIGIN_TIMEOUT);
     let finish = async |(result, ends): (Result<Copied, Failure>, &Option<(End, End)>)| {
         let (mut copied, (source, target)) = (result?, ends.as_ref().expect("a job that ran has its ends"));
@@ -180,26 +180,19 @@ fn sync_with_folders(path: &Path) -> io::Result<()> {
 }
 
 async fn remove(source: &End, copied: &Copied, deleter: Deleter) -> Result<(), Failure> {
-    let changed = || Failure::new(Code::Conflict, "it has changed meanwhile");
     match source {
         End::File(path, before) => {
             let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
             let now = path.metadata().map_err(|error| Failure::of_file(path, &error))?;
             if before.as_deref().map(identity) != Some(identity(&now)) {
-                return Err(changed());
+                return Err(Failure::new(Code::Conflict, "it has changed meanwhile"));
             }
             fs::remove_file(path).map_err(|error| Failure::of_file(path, &error))
         }
-        End::Object(objects, key) => match objects.stat(key).await? {
-            None => Ok(()),
-            Some(now) if copied.source.as_ref().is_some_and(|read| is_same(read, &now)) => {
-                // In a conflict, the origin has another object of this name, which was not copied.
-                let is_own = now.state.is_some();
-                let deleter = Deleter { include_origin_only: deleter.include_origin_only && !is_own, ..deleter };
-                deleter.delete_found(objects, &now).await.map(drop)
-            }
-            Some(_) => Err(changed()),
-        },
+        End::Object(objects, _) => {
+            let read = copied.source.as_ref().expect("the copy of an object has its source");
+            deleter.delete_unchanged(objects, read).await.map(drop)
+        }
     }
 }
 

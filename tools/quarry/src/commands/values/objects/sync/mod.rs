@@ -157,7 +157,9 @@ impl Run<'_> {
         let SyncArgs { dry_run, include_origin_only, .. } = *self.args;
         match (self.destination, &entry.stat) {
             (Location::Remote { namespace, .. }, Some(stat)) => {
-                Deleter { dry_run, include_origin_only }.delete_found(&self.namespaces[namespace], stat).await
+                Deleter { dry_run, include_origin_only, cluster_only: false }
+                    .delete_found(&self.namespaces[namespace], stat)
+                    .await
             }
             _ if dry_run => Ok((json!({ "deletion": "dry_run" }), "would be deleted".to_owned())),
             (Location::Local(root), _) => {
