@@ -48,7 +48,13 @@ impl Forger {
         let own = listener.local_addr().unwrap().to_string();
         let forger = Self { metas, own, change: Arc::default() };
         let service = ControlServer::new(forger.clone());
-        let server = Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener));
+        let services =
+            quarry_proto::multiplex::Services { control: Some(Arc::new(forger.clone())), ..Default::default() };
+        let multiplexer = quarry_trust::Multiplexer::for_fake(Arc::new(services));
+        let server = Server::builder()
+            .add_service(service)
+            .add_service(multiplexer)
+            .serve_with_incoming(TcpIncoming::from(listener));
         let running = Running(tokio::spawn(async move { server.await.unwrap() }));
         (forger, running)
     }

@@ -2,11 +2,14 @@
 //!
 //! A client that uses [`Relays::cluster_file`] reaches only the relays: they replace each process address in a reply
 //! with the relay's address, which has the same length. To drop a reply, a relay waits for it and then closes all its
-//! inbound connections.
+//! inbound connections. It forwards each call of a multiplexed stream as a unary call.
 
 use crate::{bare, calls::CALL_TIMEOUT};
 use bytes::Bytes;
 use quarry::local::{LocalCluster, Member};
+use quarry_proto::{multiplex::Dispatch, protocol};
+use quarry_trust::Multiplexer;
+use quarry_wire::limits::PROTOCOL_MAX;
 use std::{
     convert::Infallible,
     marker::PhantomData,
@@ -180,6 +183,7 @@ async fn serve(shared: Arc<RelayState>, real: String, listener: TcpListener) {
         }
     };
     let server = Server::builder()
+        .add_service(Multiplexer::for_fake(Arc::new(relay.clone())))
         .add_service(RelayService::<Control>(relay.clone(), PhantomData))
         .add_service(RelayService::<Registry>(relay.clone(), PhantomData))
         .add_service(RelayService::<Admin>(relay.clone(), PhantomData))
@@ -231,6 +235,14 @@ impl Relay {
                 Err(Status::unavailable("the reply was lost"))
             }
         }
+    }
+}
+
+#[tonic::async_trait]
+impl Dispatch for Relay {
+    async fn dispatch(&self, path: &'static str, mut request: Request<Bytes>) -> Result<Bytes, Status> {
+        request.metadata_mut().insert(protocol::HEADER, PROTOCOL_MAX.into());
+        Ok(self.clone().forward(http::uri::PathAndQuery::from_static(path), request).await?.into_inner())
     }
 }
 

@@ -7,7 +7,8 @@ use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = ["quarry", "objects", "namespaces", "encryption"].map(|name| format!("proto/{name}.proto"));
+    let files =
+        ["quarry", "objects", "namespaces", "encryption", "multiplex"].map(|name| format!("proto/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
@@ -19,7 +20,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// One invocation of the `fake!` macro per service.
 fn fakes(descriptors: &FileDescriptorSet) -> String {
     let mut code = String::new();
-    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+    // `Multiplex` has no fake: it carries the calls of other services.
+    for service in descriptors.file.iter().flat_map(|file| &file.service).filter(|it| it.name() != "Multiplex") {
         code += &format!("fake! {{ {}_server::{};\n", snake_case(service.name()), service.name());
         for method in &service.method {
             let name = snake_case(method.name());

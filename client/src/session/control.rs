@@ -21,7 +21,8 @@ use crate::{
 };
 use parking_lot::{Mutex, RwLock};
 use quarry_cluster::{
-    AttemptError, AttemptFailure, AttemptLimit, Caller, Channels, LeaderSearch, Leaders, Link, with_timeout,
+    AttemptError, AttemptFailure, AttemptLimit, Caller, Channels, LeaderSearch, Leaders, Link, Multiplexed,
+    with_timeout,
 };
 use quarry_proto::{
     confirmation::demand_majority,
@@ -52,27 +53,27 @@ pub(crate) use quarry_cluster::DIRECTORY;
 /// Timeout of the first `Describe` attempt. It doubles with each retry.
 const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
 
-pub(crate) type Meta = ControlClient<Link>;
-pub(crate) type Node = DataNodeClient<Link>;
+pub(crate) type Meta = Multiplexed<ControlClient<Link>>;
+pub(crate) type Node = Multiplexed<DataNodeClient<Link>>;
 
 fn meta(link: Link) -> Meta {
-    ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    Multiplexed::new(link, |link| ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 fn data_node(link: Link) -> Node {
-    DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    Multiplexed::new(link, |link| DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-pub(crate) fn durability(link: Link) -> DurabilityClient<Link> {
-    DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+pub(crate) fn durability(link: Link) -> Multiplexed<DurabilityClient<Link>> {
+    Multiplexed::new(link, |link| DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 pub(crate) fn journal(link: Link) -> JournalClient<Link> {
     JournalClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-pub(crate) fn objects(link: Link) -> ObjectsClient<Link> {
-    ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+pub(crate) fn objects(link: Link) -> Multiplexed<ObjectsClient<Link>> {
+    Multiplexed::new(link, |link| ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 pub(crate) fn origins(link: Link) -> OriginsClient<Link> {

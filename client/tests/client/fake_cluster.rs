@@ -12,6 +12,7 @@ use quarry_proto::{
     confirmation::Confirmation,
     convert,
     fakes::{Control, DataNode, Reply},
+    multiplex::Services,
     protocol::Check,
     refusal::Refusal,
     v1::{
@@ -19,6 +20,7 @@ use quarry_proto::{
         durability_server::DurabilityServer, journal_server::JournalServer,
     },
 };
+use quarry_trust::Multiplexer;
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     certificate::{Certificate, Revocations, Role},
@@ -252,8 +254,12 @@ impl FakeCluster {
         for (index, listener) in meta_listeners.into_iter().enumerate() {
             let durable = DurabilityServer::new(MetaServer { index, cluster: Arc::clone(&cluster) });
             let service = ControlServer::with_interceptor(MetaServer { index, cluster: Arc::clone(&cluster) }, Check);
+            let meta = Arc::new(MetaServer { index, cluster: Arc::clone(&cluster) });
+            let services =
+                Services { control: Some(Arc::clone(&meta) as _), durability: Some(meta), ..Services::default() };
             servers.push(tokio::spawn(async move {
                 Server::builder()
+                    .add_service(Multiplexer::for_fake(Arc::new(services)))
                     .add_service(service)
                     .add_service(durable)
                     .serve_with_incoming(TcpListenerStream::new(listener))
@@ -264,8 +270,11 @@ impl FakeCluster {
         for (index, listener) in listeners.into_iter().enumerate() {
             let durable = JournalServer::new(NodeServer { index, cluster: Arc::clone(&cluster) });
             let service = DataNodeServer::with_interceptor(NodeServer { index, cluster: Arc::clone(&cluster) }, Check);
+            let node = Arc::new(NodeServer { index, cluster: Arc::clone(&cluster) });
+            let services = Services { data_node: Some(node), ..Services::default() };
             servers.push(tokio::spawn(async move {
                 Server::builder()
+                    .add_service(Multiplexer::for_fake(Arc::new(services)))
                     .add_service(service)
                     .add_service(durable)
                     .serve_with_incoming(TcpListenerStream::new(listener))

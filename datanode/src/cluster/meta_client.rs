@@ -4,7 +4,9 @@
 
 use crate::commit::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
-use quarry_cluster::{AttemptError, AttemptFailure, AttemptLimit, Caller, LeaderSearch, Leaders, Link, MetaMembers};
+use quarry_cluster::{
+    AttemptError, AttemptFailure, AttemptLimit, Caller, LeaderSearch, Leaders, Link, MetaMembers, Multiplexed,
+};
 use quarry_proto::{
     refusal::Refusal,
     v1::{
@@ -162,9 +164,12 @@ impl MetaClient {
         });
     }
 
-    pub(crate) fn control(&self, address: &str) -> Result<ControlClient<Link>, Status> {
-        let client = ControlClient::new(self.channels.to(address, Expect::META)?);
-        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    pub(crate) fn control(&self, address: &str) -> Result<Multiplexed<ControlClient<Link>>, Status> {
+        Ok(Multiplexed::new(self.channels.to(address, Expect::META)?, |link| {
+            ControlClient::new(link)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX)
+        }))
     }
 
     pub(crate) fn registry(&self, address: &str) -> Result<RegistryClient<Link>, Status> {
@@ -246,9 +251,16 @@ impl PublishTransport for MetaClient {
 }
 
 /// A client of another data node.
-pub(crate) fn data_node(channels: &Channels, node: NodeId, address: &str) -> Result<DataNodeClient<Link>, Status> {
-    let client = DataNodeClient::new(channels.to(address, Expect::data_node(node))?);
-    Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+pub(crate) fn data_node(
+    channels: &Channels,
+    node: NodeId,
+    address: &str,
+) -> Result<Multiplexed<DataNodeClient<Link>>, Status> {
+    Ok(Multiplexed::new(channels.to(address, Expect::data_node(node))?, |link| {
+        DataNodeClient::new(link)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }))
 }
 
 /// A client of another data node's journal.

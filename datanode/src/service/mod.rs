@@ -26,6 +26,7 @@ use quarry_fabric::Provider;
 use quarry_proto::{
     convert,
     counters::Counters,
+    multiplex::Services,
     protocol::Check,
     refusal::Refusal,
     telemetry::Telemetry,
@@ -98,18 +99,22 @@ pub(crate) async fn serve(
     let origins = OriginsServer::new(origins)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let services = Services { data_node: Some(Arc::clone(&service) as _), ..Services::default() };
     let service = DataNodeServer::from_arc(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let policy = trust.listener_policy(limits);
+    let telemetry = Telemetry::new(entropy::key());
+    let multiplexer = policy.multiplexer(services, telemetry.clone(), counters.clone(), scope.clone(), drain.clone());
     let server = policy
         .server()
-        .layer(Telemetry::new(entropy::key()))
+        .layer(telemetry)
         .layer(counters)
         .layer(policy.guard())
         .layer(policy.admission())
         .layer(scope)
         .add_service(health_server)
+        .add_service(InterceptedService::new(multiplexer, Check))
         .add_service(InterceptedService::new(service, Check))
         .add_service(InterceptedService::new(journal, Check))
         .add_service(InterceptedService::new(replenish, Check))

@@ -5,7 +5,7 @@ use crate::support::{FakeMeta, NAMESPACE, config, refusal, test_deadline, writer
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use metrics_exporter_prometheus::PrometheusRecorder;
-use quarry_cluster::{Link, with_timeout};
+use quarry_cluster::with_timeout;
 use quarry_datanode::{
     DataNode, JournalConfig, OriginConfig,
     journal::{self, Journal},
@@ -29,7 +29,7 @@ use std::{
 };
 use tempfile::TempDir;
 use tokio::time::Instant;
-use tonic::{Request, transport::Channel};
+use tonic::{Request, service::interceptor::InterceptedService, transport::Channel};
 
 #[expect(clippy::cast_possible_truncation, reason = "a page has 4 MiB")]
 pub(crate) const PAGE: usize = PAGE_PAYLOAD_BYTES as usize;
@@ -172,11 +172,11 @@ fn journal_config() -> JournalConfig {
 /// A data node and a client of its `Origins` service.
 pub(crate) struct Node {
     pub(crate) node: DataNode,
-    client: OriginsClient<Link>,
+    client: OriginsClient<InterceptedService<Channel, Announce>>,
 }
 
 impl Node {
-    pub(crate) fn client(&self) -> OriginsClient<Link> {
+    pub(crate) fn client(&self) -> OriginsClient<InterceptedService<Channel, Announce>> {
         self.client.clone()
     }
 

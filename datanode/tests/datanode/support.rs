@@ -10,6 +10,7 @@ use quarry_fabric::{
 use quarry_proto::{
     convert,
     fakes::{Control, Registry, Reply},
+    multiplex::{Dispatch, Services},
     protocol::{Announce, Check},
     refusal::Refusal,
     v1::{
@@ -17,6 +18,7 @@ use quarry_proto::{
         durability_server::DurabilityServer, objects_server::ObjectsServer, registry_server::RegistryServer,
     },
 };
+use quarry_trust::Multiplexer;
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     certificate::{Certificate, Role},
@@ -191,7 +193,10 @@ impl FakeMeta {
         let check = move |request: Request<()>| {
             if reached.lock().partitioned { Err(Status::unavailable("cut off")) } else { Check.call(request) }
         };
+        let services = Services { control: Some(Arc::new(service.clone())), ..Services::default() };
+        let multiplexer = Multiplexer::for_fake(Arc::new(Partitionable { services, state: Arc::clone(&state) }));
         let server = Server::builder()
+            .add_service(InterceptedService::new(multiplexer, check.clone()))
             .add_service(InterceptedService::new(DurabilityServer::new(FakeShards(Arc::clone(&state))), check.clone()))
             .add_service(InterceptedService::new(ObjectsServer::new(FakeObjects(Arc::clone(&state))), check.clone()))
             .add_service(InterceptedService::new(ControlServer::new(service.clone()), check.clone()))
@@ -316,6 +321,20 @@ impl FakeMetaState {
         let outcomes = request.entries.iter().map(outcome).collect();
         self.published.push(request);
         Ok(v1::PublishReply { outcomes, applied_ms: 77, ..Default::default() })
+    }
+}
+
+/// Applies a partition to the calls of a stream that is already open.
+struct Partitionable {
+    services: Services,
+    state: Arc<Mutex<FakeMetaState>>,
+}
+
+#[tonic::async_trait]
+impl Dispatch for Partitionable {
+    async fn dispatch(&self, path: &'static str, request: Request<Bytes>) -> Result<Bytes, Status> {
+        let is_partitioned = self.state.lock().partitioned;
+        if is_partitioned { Err(Status::unavailable("cut off")) } else { self.services.dispatch(path, request).await }
     }
 }
 

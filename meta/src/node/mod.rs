@@ -47,6 +47,7 @@ use probe::MetaProbe;
 use quarry_meta_state::{Directory, Shard, shard::Settings};
 use quarry_proto::{
     counters::Counters,
+    multiplex::Services,
     protocol::Check,
     telemetry::Telemetry,
     v1::{
@@ -296,25 +297,37 @@ impl MetaNode {
 
         let stop = CancellationToken::new();
         let policy = config.trust.listener_policy(config.limits);
+        let telemetry = Telemetry::new(config.wall.now_ms() << 20);
+        let scope = quarry_trust::Scope::new(Arc::clone(&groups) as _);
+        let (control, durability, objects) = (Arc::new(control), Arc::new(durability), Arc::new(objects));
+        let services = Services {
+            control: Some(Arc::clone(&control) as _),
+            durability: Some(Arc::clone(&durability) as _),
+            objects: Some(Arc::clone(&objects) as _),
+            data_node: None,
+        };
+        let multiplexer =
+            policy.multiplexer(services, telemetry.clone(), counters.clone(), scope.clone(), stop.clone());
         let router = policy
             .server()
-            .layer(Telemetry::new(config.wall.now_ms() << 20))
+            .layer(telemetry)
             .layer(counters.clone())
             .layer(policy.guard())
             .layer(policy.admission())
-            .layer(quarry_trust::Scope::new(Arc::clone(&groups) as _))
+            .layer(scope)
             .add_service(health_service)
+            .add_service(InterceptedService::new(multiplexer, Check))
             .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(
-                ControlServer::new(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                ControlServer::from_arc(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
-                DurabilityServer::new(durability).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                DurabilityServer::from_arc(durability).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
-                ObjectsServer::new(objects).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                ObjectsServer::from_arc(objects).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
@@ -331,7 +344,13 @@ impl MetaNode {
             ));
         let incoming = policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         let mut server = JoinSet::new();
-        server.spawn(router.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned()));
+        let serving = router.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+        // The streams of a dropped node must end too, because they keep its groups alive.
+        let end_streams = stop.clone().drop_guard();
+        server.spawn(async move {
+            let _end_streams = end_streams;
+            serving.await
+        });
         tracing::info!(node = %config.node, %address, "serving");
         Ok(Self {
             config,

@@ -1,15 +1,23 @@
 //! gRPC channels by address.
 
+use crate::multiplex::Peer;
 use parking_lot::Mutex;
 use quarry_proto::protocol::Announce;
 use quarry_trust::{Expect, Trust};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 use tokio::time::Instant;
 use tonic::{
     Request, Status,
+    body::Body,
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
+use tower::Service;
 
 /// The largest HTTP/2 frame that a server may send. Each frame of a page stream costs it a system call.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
@@ -20,7 +28,28 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANNELS_MAX: usize = 1024;
 
 /// A channel whose calls carry the protocol version.
-pub type Link = InterceptedService<Channel, Announce>;
+pub(crate) type Unary = InterceptedService<Channel, Announce>;
+
+/// The transport of a generated client: the channel to one node, and the multiplexed stream on it.
+#[derive(Clone, Debug)]
+pub struct Link {
+    channel: Unary,
+    pub(crate) peer: Arc<Peer>,
+}
+
+impl Service<http::Request<Body>> for Link {
+    type Response = <Unary as Service<http::Request<Body>>>::Response;
+    type Error = tonic::transport::Error;
+    type Future = <Unary as Service<http::Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.channel.call(request)
+    }
+}
 
 /// One channel per address.
 #[derive(Debug)]
@@ -28,7 +57,7 @@ pub struct Channels {
     trust: Trust,
     connect_timeout: Duration,
     keepalive: bool,
-    open: Mutex<BTreeMap<String, (Expect, Channel)>>,
+    open: Mutex<BTreeMap<String, (Expect, Link)>>,
 }
 
 impl Channels {
@@ -48,8 +77,8 @@ impl Channels {
     /// `InvalidArgument` if the address is not `host:port`.
     pub fn to(&self, address: &str, expect: Expect) -> Result<Link, Status> {
         let mut open = self.open.lock();
-        if let Some((_, channel)) = open.get(address).filter(|(expected, _)| *expected == expect) {
-            return Ok(InterceptedService::new(channel.clone(), Announce));
+        if let Some((_, link)) = open.get(address).filter(|(expected, _)| *expected == expect) {
+            return Ok(link.clone());
         }
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::invalid_argument(format!("{address:?} is not host:port: {error}")))?
@@ -60,11 +89,13 @@ impl Channels {
             endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_TIMEOUT);
         }
         let channel = endpoint.connect_with_connector_lazy(self.trust.connector(expect));
+        let channel = InterceptedService::new(channel, Announce);
+        let link = Link { peer: Arc::new(Peer::new(channel.clone())), channel };
         if open.len() >= CHANNELS_MAX {
             open.clear();
         }
-        open.insert(address.to_owned(), (expect, channel.clone()));
-        Ok(InterceptedService::new(channel, Announce))
+        open.insert(address.to_owned(), (expect, link.clone()));
+        Ok(link)
     }
 }
 

@@ -1,7 +1,7 @@
 //! How clients, data nodes and tools reach a cluster.
 //!
 //! - [`ClusterView`] and [`MetaMembers`] hold the keyring and the known nodes of the current generation.
-//! - [`Channels`] keeps one gRPC channel per address.
+//! - [`Channels`] keeps one gRPC channel per address, and [`Multiplexed`] sends small calls over one stream on it.
 //! - [`LeaderSearch`] decides which meta node to try next, and when. It does no I/O and reads no clock.
 //! - [`Leaders`] caches the leader of each group and drives the search.
 //!
@@ -13,6 +13,7 @@ mod channels;
 mod failure;
 mod leaders;
 mod members;
+mod multiplex;
 mod search;
 mod view;
 
@@ -20,6 +21,7 @@ pub use channels::{Channels, Link, with_timeout};
 pub use failure::{AttemptError, AttemptFailure};
 pub use leaders::{CallFailed, Caller, Leaders};
 pub use members::MetaMembers;
+pub use multiplex::Multiplexed;
 pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};
 pub use view::ClusterView;
 

@@ -2,7 +2,7 @@
 //!
 //! The counters cover HTTP/2 data frames: messages and their five-byte prefixes, but not headers.
 
-use crate::v1;
+use crate::{multiplex, v1};
 use bytes::Buf;
 use http_body::{Body, Frame, SizeHint};
 use std::{
@@ -19,11 +19,24 @@ use tower::{Layer, Service};
 /// Maximum number of paths counted separately. Further paths share one counter.
 const METHODS_MAX: usize = 256;
 
+/// The counts of one method.
 #[derive(Debug, Default)]
-struct Counter {
+pub struct Counter {
     calls: AtomicU64,
     received: AtomicU64,
     sent: AtomicU64,
+}
+
+impl Counter {
+    /// Counts bytes of a request.
+    pub fn add_received(&self, bytes: usize) {
+        self.received.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Counts bytes of a reply.
+    pub fn add_sent(&self, bytes: usize) {
+        self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
 }
 
 /// The counters of one server. Cloning shares them.
@@ -42,6 +55,15 @@ impl Counters {
             sent_bytes: counter.sent.load(Ordering::Relaxed),
         };
         counters.iter().map(read).collect()
+    }
+
+    /// Counts a call, and returns the counter for its bytes.
+    #[must_use]
+    pub fn begin(&self, path: &str) -> Arc<Counter> {
+        let counter = self.of(path);
+        counter.calls.fetch_add(1, Ordering::Relaxed);
+        // The bytes of a multiplexed stream count for the methods of its calls.
+        if path == multiplex::PATH { Arc::default() } else { counter }
     }
 
     fn of(&self, path: &str) -> Arc<Counter> {
@@ -82,8 +104,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
-        let counter = self.counters.of(request.uri().path());
-        counter.calls.fetch_add(1, Ordering::Relaxed);
+        let counter = self.counters.begin(request.uri().path());
         let received = Arc::clone(&counter);
         let response = self.inner.call(request.map(|body| CountedBody {
             body,
@@ -128,11 +149,10 @@ impl<B: Body + Unpin> Body for CountedBody<B> {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref()
         {
-            let to = match self.direction {
-                Direction::Received => &self.counter.received,
-                Direction::Sent => &self.counter.sent,
-            };
-            to.fetch_add(data.remaining() as u64, Ordering::Relaxed);
+            match self.direction {
+                Direction::Received => self.counter.add_received(data.remaining()),
+                Direction::Sent => self.counter.add_sent(data.remaining()),
+            }
         }
         polled
     }

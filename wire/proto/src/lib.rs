@@ -10,6 +10,7 @@ pub mod convert;
 pub mod counters;
 pub mod deadline;
 pub mod fakes;
+pub mod multiplex;
 pub mod objects;
 pub mod protocol;
 pub mod refusal;

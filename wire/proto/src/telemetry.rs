@@ -21,14 +21,14 @@ use std::{
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
-use tracing::{Instrument as _, error_span, field::Empty};
+use tracing::{Instrument as _, Span, error_span, field::Empty};
 
 const REQUESTS: &str = "quarry_rpc_requests_total";
 const DURATION: &str = "quarry_rpc_request_duration_seconds";
 const REFUSALS: &str = "quarry_rpc_refusals_total";
 
 /// Maximum number of distinct method labels. Exceeds the number of methods of any server.
-const METHODS_MAX: usize = 64;
+const METHODS_MAX: usize = 128;
 /// The method label for unknown methods.
 const OTHER: &str = "other";
 
@@ -88,12 +88,20 @@ impl Telemetry {
         method
     }
 
-    fn record_reply(&self, path: &str, headers: &http::HeaderMap, began: Instant) {
-        // A successful reply has its status in the trailers; a failed one has it in the headers.
-        let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
-        let code = status.as_ref().map_or(Code::Ok, Status::code);
+    /// The id and the log span of a call. A missing or malformed `id` is replaced.
+    #[must_use]
+    pub fn begin(&self, path: &str, id: &[u8]) -> (CallId, Span) {
+        let id = CallId::parse(id).unwrap_or_else(|| CallId::new(self.0.next.fetch_add(1, Ordering::Relaxed)));
+        // Error level keeps the span, and thus the id, enabled under every log filter.
+        let span = error_span!("call", request = %id, method = path, shard = Empty);
+        (id, span)
+    }
+
+    /// Logs and counts the end of a call. `status` is `None` if it succeeded.
+    pub fn record(&self, path: &str, status: Option<&Status>, began: Instant) {
+        let code = status.map_or(Code::Ok, Status::code);
         let elapsed = began.elapsed();
-        tracing::debug!(code = code_name(code), why = status.as_ref().map(Status::message), ?elapsed, "answered");
+        tracing::debug!(code = code_name(code), why = status.map(Status::message), ?elapsed, "answered");
         let Some(status) = status else {
             let method = self.method(path);
             method.succeeded.increment(1);
@@ -109,7 +117,7 @@ impl Telemetry {
             method.name.clone()
         };
         counter!(REQUESTS, "method" => name, "code" => code_name(code)).increment(1);
-        if let Some(refusal) = Refusal::from_status(&status) {
+        if let Some(refusal) = Refusal::from_status(status) {
             refused(&refusal);
         }
     }
@@ -151,15 +159,15 @@ where
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         let began = Instant::now();
         let path = request.uri().path().to_owned();
-        let id = request.headers().get(call_id::HEADER).and_then(|value| CallId::parse(value.as_bytes()));
-        let id = id.unwrap_or_else(|| CallId::new(self.telemetry.0.next.fetch_add(1, Ordering::Relaxed)));
-        // Error level keeps the span, and thus the id, enabled under every log filter.
-        let span = error_span!("call", request = %id, method = path, shard = Empty);
+        let id = request.headers().get(call_id::HEADER).map(http::HeaderValue::as_bytes);
+        let (id, span) = self.telemetry.begin(&path, id.unwrap_or_default());
         let response = span.in_scope(|| self.inner.call(request));
         let telemetry = self.telemetry.clone();
         let recorded = async move {
             let response = response.await?;
-            telemetry.record_reply(&path, response.headers(), began);
+            // A successful reply has its status in the trailers; a failed one has it in the headers.
+            let status = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+            telemetry.record(&path, status.as_ref(), began);
             Ok(response)
         };
         Box::pin(id.scope(recorded).instrument(span))

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use metrics::gauge;
 use parking_lot::Mutex;
-use quarry_proto::{deadline, refusal::Refusal, v1};
+use quarry_proto::{deadline, multiplex::PREFIX_BYTES, refusal::Refusal, v1};
 use quarry_wire::{limits::MESSAGE_BYTES_MAX, units::millis};
 use std::{
     error::Error,
@@ -36,8 +36,6 @@ use tower::{Layer, Service};
 
 pub(crate) const CALLS: &str = "quarry_rpc_calls_in_flight";
 pub(crate) const BYTES: &str = "quarry_rpc_held_bytes";
-/// Size of the gRPC message prefix: a compression flag and a four-byte length.
-const PREFIX_BYTES: usize = 5;
 
 /// A layer that enforces the call limits of one server. Clones share the budgets.
 #[derive(Clone)]
@@ -72,6 +70,16 @@ impl Admission {
             limits,
         }))
     }
+
+    /// The state of a call's connection.
+    pub(crate) fn state_of(&self, connection: Option<&Connection<TcpConnectInfo>>) -> Arc<ConnectionState> {
+        self.0.state_of(connection)
+    }
+
+    /// Admits one call of a multiplexed stream.
+    pub(crate) fn admit(&self, path: &str, state: &ConnectionState) -> Result<CallPermit, Refusal> {
+        self.0.admit(kind(path), state)
+    }
 }
 
 #[cfg(test)]
@@ -83,6 +91,10 @@ impl Admission {
 }
 
 impl Budgets {
+    fn state_of(&self, connection: Option<&Connection<TcpConnectInfo>>) -> Arc<ConnectionState> {
+        connection.and_then(|it| it.state.clone()).unwrap_or_else(|| ConnectionState::detached(&self.limits))
+    }
+
     /// Charges a new call to the budgets for its kind.
     fn admit(&self, kind: CallKind, state: &ConnectionState) -> Result<CallPermit, Refusal> {
         let all =
@@ -92,6 +104,7 @@ impl Budgets {
             CallKind::Node => (all(&self.nodes, "calls of nodes in flight")?, None),
             CallKind::Admin => (all(&self.admins, "calls of administrators in flight")?, None),
             CallKind::Health => (all(&self.health, "questions about health in flight")?, None),
+            CallKind::Multiplex => (all(&state.multiplexed_streams, "streams of one connection")?, None),
             CallKind::Client => {
                 let bytes = |resource| move |over| too_many(resource, over, BYTES_RETRY_AFTER);
                 state.account.bytes.check().map_err(bytes(CLIENT_BYTES))?;
@@ -108,11 +121,16 @@ impl Budgets {
     }
 }
 
+/// The refusal of a call that has run for [`CALL_MAX`].
+pub(crate) fn call_timed_out() -> Refusal {
+    Refusal::Indeterminate(v1::Indeterminate { why: format!("the call timed out after {CALL_MAX:?}") })
+}
+
 const CLIENT_BYTES: &str = "bytes of one client in flight";
 const TOTAL_BYTES: &str = "bytes in flight";
 
 /// The budget held by one call, including its request and reply bytes.
-struct CallPermit {
+pub(crate) struct CallPermit {
     _shared: BudgetPermit,
     _per_client: Option<BudgetPermit>,
     /// Permits of the per-client and the shared byte budget, in that order.
@@ -123,7 +141,7 @@ struct CallPermit {
 
 impl CallPermit {
     /// Reserves the announced length of a request before its body arrives.
-    fn reserve_request(&self, length: usize) -> Result<(), Refusal> {
+    pub(crate) fn reserve_request(&self, length: usize) -> Result<(), Refusal> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
         let mut bytes = bytes.lock();
         let over = |resource| move |over: OverLimit| too_many(resource, over, BYTES_RETRY_AFTER);
@@ -133,7 +151,7 @@ impl CallPermit {
 
     /// Reserves the length of a reply. Small replies always succeed: discarding one would free little memory and leave
     /// the caller with an unknown outcome.
-    fn reserve_reply(&self, length: usize) -> Result<(), Refusal> {
+    pub(crate) fn reserve_reply(&self, length: usize) -> Result<(), Refusal> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
         let mut bytes = bytes.lock();
         if length <= SMALL_REPLY_BYTES {
@@ -150,6 +168,12 @@ impl CallPermit {
         };
         bytes[0].grow(length).map_err(discarded(CLIENT_BYTES))?;
         bytes[1].grow(length).map_err(discarded(TOTAL_BYTES))
+    }
+
+    /// Starts to time how long the reply stays unread.
+    pub(crate) fn begin_reply(&self, state: Arc<ConnectionState>) {
+        let reply_id = state.reply_begins();
+        *self.reply.lock() = Some((state, reply_id));
     }
 }
 
@@ -197,8 +221,7 @@ where
 
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         let kind = kind(request.uri().path());
-        let connection = request.extensions().get::<Connection<TcpConnectInfo>>().and_then(|it| it.state.clone());
-        let state = connection.unwrap_or_else(|| ConnectionState::detached(&self.budgets.limits));
+        let state = self.budgets.state_of(request.extensions().get());
         let call = match self.budgets.admit(kind, &state) {
             Ok(call) => Arc::new(call),
             Err(refusal) => {
@@ -207,8 +230,8 @@ where
             }
         };
         let requested = deadline::of(request.headers());
-        // Raft links and health watches stay open, so no call of these two kinds has a time limit.
-        let long_lived = matches!(kind, CallKind::Raft | CallKind::Health);
+        // Raft links, health watches and multiplexed streams stay open, so no call of these kinds has a time limit.
+        let long_lived = matches!(kind, CallKind::Raft | CallKind::Health | CallKind::Multiplex);
         let limits = (!long_lived).then(|| {
             let limit = requested.map_or(REQUEST_MAX, |requested| requested.min(REQUEST_MAX));
             RequestLimits {
@@ -225,8 +248,7 @@ where
                 return Ok(response.await?.map(|body| ReplyBody { body, first: None, call: Some(call) }));
             }
             let Ok(reply) = timeout(CALL_MAX, response).await else {
-                let why = format!("the call timed out after {CALL_MAX:?}");
-                return Ok(Refusal::Indeterminate(v1::Indeterminate { why }).into_status().into_http());
+                return Ok(call_timed_out().into_status().into_http());
             };
             let (head, mut body) = reply?.into_parts();
             // HTTP/2 polls the body only when the client's flow-control window is open, which may be never. Poll the
@@ -242,8 +264,7 @@ where
             {
                 return Ok(refusal.into_status().into_http());
             }
-            let reply_id = state.reply_begins();
-            *call.reply.lock() = Some((state, reply_id));
+            call.begin_reply(state);
             Ok(http::Response::from_parts(head, ReplyBody { body, first, call: Some(call) }))
         })
     }

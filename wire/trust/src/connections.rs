@@ -8,7 +8,8 @@ use crate::{
     budget::{Budget, BudgetPermit, OverLimit},
     identity::Identity,
     limits::{
-        ADMIN_CONNECTIONS_MAX, CONNECTION_RETRY_AFTER, DATA_NODE_CONNECTIONS_MAX, Limits, REFUSED_CONNECTIONS_MAX,
+        ADMIN_CONNECTIONS_MAX, CONNECTION_RETRY_AFTER, DATA_NODE_CONNECTIONS_MAX, Limits, MULTIPLEXED_STREAMS_MAX,
+        REFUSED_CONNECTIONS_MAX,
     },
 };
 use metrics::{Gauge, counter, gauge};
@@ -61,6 +62,7 @@ pub(crate) struct ConnectionState {
     pub(crate) account: Arc<Account>,
     /// Set for an over-limit connection. Every call on it receives this refusal.
     pub(crate) refusal: Option<Refusal>,
+    pub(crate) multiplexed_streams: Arc<Budget>,
     replies: Mutex<Replies>,
 }
 
@@ -106,7 +108,8 @@ impl Account {
 
 impl ConnectionState {
     fn new(account: Arc<Account>, refusal: Option<Refusal>) -> Arc<Self> {
-        Arc::new(Self { account, refusal, replies: Mutex::default() })
+        let multiplexed_streams = Budget::new(MULTIPLEXED_STREAMS_MAX, Gauge::noop());
+        Arc::new(Self { account, refusal, multiplexed_streams, replies: Mutex::default() })
     }
 
     /// State for a call that did not arrive through a listener.

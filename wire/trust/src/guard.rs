@@ -41,6 +41,13 @@ impl Caller {
         }
     }
 
+    /// Checks that the caller has a role that may call `path`. Always passes without TLS.
+    pub(crate) fn may_call(&self, path: &str) -> Result<(), Status> {
+        let Self::Known(peer) = self else { return Ok(()) };
+        let roles = allowed_roles(path)?;
+        if roles.iter().any(|role| peer.is(*role)) { Ok(()) } else { Err(forbidden(path, peer, names(roles)).into()) }
+    }
+
     /// Checks that the caller is `node`. Always passes without TLS.
     ///
     /// # Errors
@@ -79,6 +86,14 @@ impl Caller {
             Self::Known(_) | Self::Unchecked => Ok(()),
         }
     }
+}
+
+fn allowed_roles(path: &str) -> Result<&'static [Role], Status> {
+    callers(path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))
+}
+
+fn names(roles: &[Role]) -> Vec<String> {
+    roles.iter().map(ToString::to_string).collect()
 }
 
 pub(crate) fn forbidden(method: &str, found: &Identity, expected: Vec<String>) -> Refusal {
@@ -146,20 +161,14 @@ impl<S> Guarded<S> {
             return Ok(Caller::Unchecked);
         }
         let path = request.uri().path();
-        let Some(roles) = callers(path) else {
-            return Err(Status::unimplemented(format!("unknown method {path}")));
-        };
-        let expected = || roles.iter().map(ToString::to_string).collect();
         let Some(peer) = connection.and_then(|it| it.peer.clone()) else {
+            let expected = names(allowed_roles(path)?);
             let found = "unauthenticated: the connection has no certificate".to_owned();
-            return Err(
-                Refusal::Forbidden(v1::Forbidden { method: path.to_owned(), found, expected: expected() }).into()
-            );
+            return Err(Refusal::Forbidden(v1::Forbidden { method: path.to_owned(), found, expected }).into());
         };
-        if roles.iter().any(|role| peer.is(*role)) {
-            return Ok(Caller::Known(peer));
-        }
-        Err(forbidden(path, &peer, expected()).into())
+        let caller = Caller::Known(peer);
+        caller.may_call(path)?;
+        Ok(caller)
     }
 }
 

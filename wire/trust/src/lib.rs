@@ -20,6 +20,7 @@ mod guard;
 pub mod identity;
 mod limits;
 mod listener;
+mod multiplex;
 pub mod permissions;
 mod scope;
 pub mod secret;
@@ -38,6 +39,7 @@ pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
 pub use listener::{ListenerPolicy, listen};
+pub use multiplex::Multiplexer;
 pub use scope::{NamespaceNames, Scope, Scoped};
 pub use stream::{Connection, Stream};
 

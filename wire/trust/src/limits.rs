@@ -30,6 +30,10 @@ pub(crate) const REFUSED_LINGER: Duration = Duration::from_millis(900);
 
 /// Maximum concurrent calls per connection. Further calls queue at the client.
 pub(crate) const STREAMS_MAX: u32 = 1024;
+/// Maximum multiplexed streams per connection: one in use, and one that is ending.
+pub(crate) const MULTIPLEXED_STREAMS_MAX: usize = 2;
+/// A multiplexed stream ends after one to two such periods without a whole request or an open call.
+pub(crate) const STREAM_IDLE: Duration = REQUEST_MAX;
 /// Maximum in-flight calls between nodes, excluding Raft.
 pub(crate) const NODE_CALLS_MAX: usize = 4096;
 /// Maximum in-flight calls from administrators.

@@ -7,10 +7,14 @@ use crate::{
     credentials::Credentials,
     guard::Guard,
     limits::{BACKLOG, HEADER_BYTES_MAX, KEEPALIVE, Limits, STREAMS_MAX},
+    multiplex::Multiplexer,
+    scope::Scope,
 };
 use metrics::{Unit, describe_counter, describe_gauge};
+use quarry_proto::{counters::Counters, multiplex::Services, telemetry::Telemetry};
 use std::{io, net::SocketAddr, sync::Arc};
 use tokio::net::{TcpListener, TcpSocket};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
 /// The access policy and limits of one listener. Created by [`crate::Trust::listener_policy`].
@@ -53,6 +57,21 @@ impl ListenerPolicy {
     #[must_use]
     pub fn admission(&self) -> Admission {
         self.admission.clone()
+    }
+
+    /// The service that carries multiplexed calls to `services`. It takes clones of the server's layers. Once `stop` is
+    /// cancelled, each stream ends after its last reply.
+    #[must_use]
+    pub fn multiplexer(
+        &self,
+        services: Services,
+        telemetry: Telemetry,
+        counters: Counters,
+        scope: Scope,
+        stop: CancellationToken,
+    ) -> Multiplexer {
+        let (services, admission) = (Arc::new(services), self.admission());
+        Multiplexer { services, telemetry, counters, admission, scope: Some(scope), stop }
     }
 }
 

@@ -116,6 +116,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Encryption/EncryptionStatus", &[Admin, Meta]),
     ("/quarry.v1.Encryption/RotateMasterKey", &[Admin]),
     ("/quarry.v1.Encryption/RotateDataKey", &[Admin]),
+    // Each call on the stream needs its own roles.
+    ("/quarry.v1.Multiplex/Calls", ALL_ROLES),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),
@@ -141,6 +143,8 @@ pub(crate) enum CallKind {
     Admin,
     /// Health checks.
     Health,
+    /// Opens a multiplexed stream, whose calls are admitted one by one.
+    Multiplex,
     /// All other calls.
     Client,
 }
@@ -153,6 +157,7 @@ pub(crate) fn kind(path: &str) -> CallKind {
         Some([Meta] | [DataNode]) => CallKind::Node,
         Some([Admin, ..]) => CallKind::Admin,
         Some(_) if path.starts_with("/grpc.health.") => CallKind::Health,
+        Some(_) if path == quarry_proto::multiplex::PATH => CallKind::Multiplex,
         Some(_) | None => CallKind::Client,
     }
 }
@@ -184,6 +189,7 @@ mod tests {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
         served.append(&mut calls_in(include_str!("../../proto/proto/objects.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/namespaces.proto")));
+        served.append(&mut calls_in(include_str!("../../proto/proto/multiplex.proto")));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
         assert!(served.len() > 20, "{served:?}");
         let listed: Vec<String> = CALLS.iter().map(|(path, _)| (*path).to_owned()).collect();
@@ -219,7 +225,7 @@ mod tests {
                 .iter()
                 .filter(|(_, roles)| roles.contains(&role))
                 .map(|(path, _)| *path)
-                .filter(|path| path.starts_with("/quarry"))
+                .filter(|path| path.starts_with("/quarry") && *path != quarry_proto::multiplex::PATH)
                 .collect()
         };
         let reads = ["Describe", "Resolve", "Pin", "RenewPin", "ReleasePin", "Exists", "List"]

@@ -14,8 +14,10 @@ pub(super) enum Access {
     Cluster,
     /// Like `Cluster`, but the reply lists the policies of namespaces.
     Policies,
+    /// The call opens a multiplexed stream, whose calls are checked one by one.
+    Multiplex,
 }
-use Access::{Cluster, Named, Owned, Policies, Ticket};
+use Access::{Cluster, Multiplex, Named, Owned, Policies, Ticket};
 
 const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Control/Describe", Cluster),
@@ -65,6 +67,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Origins/StatOrigin", Named),
     ("/quarry.v1.Origins/ReadOrigin", Named),
     ("/quarry.v1.Origins/ListOrigin", Named),
+    ("/quarry.v1.Multiplex/Calls", Multiplex),
 ];
 
 /// The class of the call at `path`, or `None` if a limited client may not make it.

@@ -14,14 +14,14 @@ use access::{Access, access};
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use prost::{DecodeError, Message as _};
-use quarry_proto::{calls::Call, refusal::Refusal, v1};
+use quarry_proto::{calls::Call, multiplex::Dispatch, refusal::Refusal, v1};
 use quarry_wire::ids::NamespaceId;
 use std::{
     error::Error,
     sync::Arc,
     task::{Context, Poll},
 };
-use tonic::{Status, body::Body};
+use tonic::{Request, Status, body::Body};
 use tower::{Layer, Service};
 use unary::Unary;
 
@@ -48,12 +48,22 @@ impl Scope {
     pub fn new(names: Arc<dyn NamespaceNames>) -> Self {
         Self(names)
     }
+
+    /// The checks for `caller`, if it is limited.
+    pub(crate) fn limited(&self, caller: &Caller) -> Option<Limited> {
+        match caller {
+            Caller::Known(it) if it.is_limited() => {
+                Some(Limited { identity: Arc::clone(it), names: Arc::clone(&self.0) })
+            }
+            Caller::Known(_) | Caller::Unchecked => None,
+        }
+    }
 }
 
 impl<S> Layer<S> for Scope {
     type Service = Scoped<S>;
     fn layer(&self, inner: S) -> Scoped<S> {
-        Scoped { inner, names: Arc::clone(&self.0) }
+        Scoped { inner, scope: self.clone() }
     }
 }
 
@@ -61,7 +71,7 @@ impl<S> Layer<S> for Scope {
 #[derive(Clone)]
 pub struct Scoped<S> {
     inner: S,
-    names: Arc<dyn NamespaceNames>,
+    scope: Scope,
 }
 
 impl<S, In> Service<http::Request<In>> for Scoped<S>
@@ -82,11 +92,9 @@ where
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         // The router would box the body anyway, and does not box it twice.
         let request = request.map(Body::new);
-        let client = match request.extensions().get::<Caller>() {
-            Some(Caller::Known(it)) if it.is_limited() && !request.uri().path().starts_with("/grpc.health.") => {
-                Limited { identity: Arc::clone(it), names: Arc::clone(&self.names) }
-            }
-            _ => return Either::Left(self.inner.call(request)),
+        let client = request.extensions().get::<Caller>().and_then(|caller| self.scope.limited(caller));
+        let Some(client) = client.filter(|_| !request.uri().path().starts_with("/grpc.health.")) else {
+            return Either::Left(self.inner.call(request));
         };
         // Only the instance that was polled is ready.
         let fresh = self.inner.clone();
@@ -103,42 +111,68 @@ where
 }
 
 /// The caller of one call.
-struct Limited {
+pub(crate) struct Limited {
     identity: Arc<Identity>,
     names: Arc<dyn NamespaceNames>,
 }
 
 impl Limited {
+    /// Checks, runs and filters one call of a multiplexed stream.
+    pub(crate) async fn dispatch(
+        &self,
+        services: &dyn Dispatch,
+        path: &'static str,
+        request: Request<Bytes>,
+    ) -> Result<Bytes, Status> {
+        let (call, access) = self.classify(path)?;
+        if access == Access::Named {
+            self.check_namespaces(call, request.get_ref()).await?;
+        }
+        let reply = services.dispatch(path, request).await?;
+        if call.reply.is_empty() { Ok(reply) } else { self.filter_message(call, access, &reply).map(Bytes::from) }
+    }
+
     async fn admit(
         &self,
         request: http::Request<Body>,
     ) -> Result<(&'static Call, Access, http::Request<Body>), Status> {
         let (head, mut body) = request.into_parts();
-        let path = head.uri.path();
-        let refuse = |expected: String| Status::from(forbidden(path, &self.identity, vec![expected]));
-        let Some((call, access)) = Call::at(path).zip(access(path)) else {
-            return Err(refuse("a client that is not limited to namespaces".to_owned()));
-        };
+        let (call, access) = self.classify(head.uri.path())?;
         if access == Access::Named {
             let unary = Unary::read(body).await?;
-            let ids = call.namespaces(unary.message().unwrap_or_default());
-            let ids = ids.map_err(|error| Refusal::malformed("the request", "a valid message", error))?;
-            if ids.is_empty() {
-                return Err(Refusal::malformed("namespace", "the ID of a namespace", "none").into());
-            }
-            for id in ids {
-                let name = match self.names.name(id) {
-                    Some(name) => name,
-                    None => self.names.discover(id).await?,
-                };
-                if !self.identity.may_use(&name) {
-                    // With the name, a caller could list all namespaces by trying their IDs.
-                    return Err(refuse(format!("a client with credentials for {id} (quarry keys client --namespace)")));
-                }
-            }
+            self.check_namespaces(call, unary.message().unwrap_or_default()).await?;
             body = Body::new(unary);
         }
         Ok((call, access, http::Request::from_parts(head, body)))
+    }
+
+    fn classify(&self, path: &str) -> Result<(&'static Call, Access), Status> {
+        let refuse = || self.refuse(path, "a client that is not limited to namespaces".to_owned());
+        Call::at(path).zip(access(path)).ok_or_else(refuse)
+    }
+
+    async fn check_namespaces(&self, call: &Call, request: &[u8]) -> Result<(), Status> {
+        let ids = call.namespaces(request);
+        let ids = ids.map_err(|error| Refusal::malformed("the request", "a valid message", error))?;
+        if ids.is_empty() {
+            return Err(Refusal::malformed("namespace", "the ID of a namespace", "none").into());
+        }
+        for id in ids {
+            let name = match self.names.name(id) {
+                Some(name) => name,
+                None => self.names.discover(id).await?,
+            };
+            if !self.identity.may_use(&name) {
+                // With the name, a caller could list all namespaces by trying their IDs.
+                let expected = format!("a client with credentials for {id} (quarry keys client --namespace)");
+                return Err(self.refuse(call.path, expected));
+            }
+        }
+        Ok(())
+    }
+
+    fn refuse(&self, path: &str, expected: String) -> Status {
+        forbidden(path, &self.identity, vec![expected]).into()
     }
 
     async fn filter(
@@ -153,13 +187,18 @@ impl Limited {
         let (head, body) = reply.into_parts();
         let mut unary = Unary::read(body).await?;
         if let Some(message) = unary.message() {
-            let filtered = match access {
-                Access::Policies => self.own_policies(message),
-                _ => call.edit_changes(message.to_vec(), &|changes| self.keep_own(changes)),
-            };
-            unary.set_message(&filtered.map_err(|error| Status::internal(format!("invalid reply: {error}")))?);
+            let filtered = self.filter_message(call, access, message)?;
+            unary.set_message(&filtered);
         }
         Ok(http::Response::from_parts(head, Body::new(unary)))
+    }
+
+    fn filter_message(&self, call: &Call, access: Access, reply: &[u8]) -> Result<Vec<u8>, Status> {
+        let filtered = match access {
+            Access::Policies => self.own_policies(reply),
+            _ => call.edit_changes(reply.to_vec(), &|changes| self.keep_own(changes)),
+        };
+        filtered.map_err(|error| Status::internal(format!("invalid reply: {error}")))
     }
 
     fn keep_own(&self, changes: &mut v1::Changes) {
