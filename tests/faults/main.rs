@@ -12,6 +12,7 @@ mod forgotten;
 mod hedges;
 mod nodes;
 mod rolling;
+mod silence;
 mod writers;
 
 /// The first data node of a cluster.

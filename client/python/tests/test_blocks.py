@@ -197,19 +197,32 @@ def test_an_engine_starts_while_the_cluster_is_down(own_cluster: LocalCluster) -
         store(blocks, {"key": 1})
 
 
-@pytest.mark.parametrize("name", ["kv", "single"])
-def test_a_stalled_node_costs_at_most_the_budget_once(own_cluster: LocalCluster, name: str) -> None:
-    # Each size has its own slab, so both nodes serve reads. Without a hedge, a failover exceeds this budget.
+def test_a_stalled_node_costs_no_block_that_has_another_copy(own_cluster: LocalCluster) -> None:
     sizes = {str(number): int(1000 * 1.3**number) for number in range(24)}
-    with BlockClient(own_cluster.file, name, budget=0.7) as blocks:
+    with BlockClient(own_cluster.file, budget=6) as blocks:
         store(blocks, sizes)
-        eventually(lambda: blocks.lookup(sizes).wait() == hits(24))
-        outcomes, end = [], time.monotonic() + 7
+        assert blocks.lookup(sizes).wait() == hits(24)
         with frozen(nodes(own_cluster, "data")[:1]):
-            eventually(lambda: outcomes.append(load(blocks, sizes)) or time.monotonic() > end)
-        timeouts = len([it for it in outcomes if it.error and SKIPPED not in str(it.error)])
-        assert timeouts == 1 or (name == "kv" and timeouts == 0)
-        assert all(outcomes[-1].ok) == (name == "kv")
+            assert [load(blocks, sizes) for _ in range(3)] == [hits(24)] * 3
+
+
+def test_with_one_copy_a_stalled_node_costs_only_its_own_blocks(own_cluster: LocalCluster) -> None:
+    # Each size has its own slab, so both nodes hold blocks. The last ones have a manifest and two parts.
+    sizes = {str(number): int(1000 * 1.3**number) for number in range(32)}
+    with BlockClient(own_cluster.file, "single", budget=6) as blocks:
+        store(blocks, sizes)
+        assert blocks.lookup(sizes).wait() == hits(32)
+        with frozen(nodes(own_cluster, "data")[:1]):
+            alive = load(blocks, sizes).ok
+            assert any(alive) and not all(alive)
+            assert load(blocks, sizes).ok == alive
+            blocks.unlock(sizes)
+            found = blocks.lookup(sizes).wait()
+            # A block whose parts are alive may have lost its manifest.
+            assert (found.ok[:30], found.error, blocks.outage) == (alive[:30], None, None)
+            blocks.unlock(sizes)
+            assert blocks.store(sizes, [payload(key, size) for key, size in sizes.items()]).wait() == hits(32)
+            assert load(blocks, sizes) == hits(32)
 
 
 def test_a_hit_is_a_hit_despite_eviction_deletes_and_stalled_meta_nodes(own_cluster: LocalCluster) -> None:

@@ -21,9 +21,12 @@ use crate::{
 use cluster::Cluster;
 use quarry_fabric::{CongestionControl, FabricError, Pool};
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_wire::{grant::Class, ids::WriterId};
+use quarry_wire::{
+    grant::Class,
+    ids::{NodeId, WriterId},
+};
 use shared::Shared;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// A connection to a cluster. Cloning is cheap; clones share everything.
@@ -205,6 +208,21 @@ impl Client {
     /// By default they try the node again after 2 s, which costs another timeout if it is still stalled.
     pub fn avoid_failed_nodes_for(&self, period: Duration) {
         self.shared.endpoints.set_read_avoidance(period);
+    }
+
+    /// Limits every wait for a frozen or dead data node to `limit`. Only the first call has an effect.
+    ///
+    /// The client then pings a node that keeps it waiting. If the node does not answer, it is *silent* until it does:
+    /// reads of its copies fail at once, and puts go to other nodes. A put that it was committing is indeterminate.
+    /// This suits a cache, whose caller prefers a miss to a wait.
+    pub fn skip_silent_nodes(&self, limit: Duration) {
+        self.session().control.silence.enable(&self.shared.session, limit);
+    }
+
+    /// The data nodes that are [silent](Self::skip_silent_nodes) now, and since when.
+    #[must_use]
+    pub fn silent_nodes(&self) -> BTreeMap<NodeId, Instant> {
+        self.session().control.silence.nodes()
     }
 
     /// Chooses the TCP congestion control of the fabric, instead of `$QUARRY_CONGESTION_CONTROL` or the host's default.

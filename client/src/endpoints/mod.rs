@@ -26,16 +26,20 @@ use quarry_wire::{
 };
 use std::{
     collections::{BTreeSet, HashMap},
+    convert::Infallible,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
-    pin::pin,
+    pin::{Pin, pin},
     sync::{Arc, LazyLock},
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// How long a failed node is avoided if an alternative exists. The period grows only for reads, which can use other
 /// copies.
 const AVOIDANCE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
+
+/// How soon a transfer to a silent node is aborted again if it has reopened its endpoint.
+const ABORT_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Direction {
@@ -51,6 +55,7 @@ pub(crate) struct Endpoints {
     write_window: Arc<Pool>,
     /// Pools that stay registered: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
+    session: Arc<Session>,
     counters: Arc<Counters>,
     domains: Arc<SharedDomains>,
     settings: PeerSettings,
@@ -123,6 +128,7 @@ impl Endpoints {
             bind,
             write_window,
             readers,
+            session: Arc::clone(session),
             counters: Arc::clone(&session.counters),
             domains: Arc::default(),
             settings: PeerSettings::new(Arc::clone(session)),
@@ -164,7 +170,7 @@ impl Endpoints {
                     Some(lent) => Either::Left(endpoint.write_in_place(target.address, local, lent, remote, wait)),
                     None => Either::Right(endpoint.write(target.address, local, remote, wait)),
                 });
-                self.settings.guard(target.node, &endpoint, write).await
+                self.guard(target.node, &endpoint, write).await
             }
             Err(error) => Err(error.into()),
         };
@@ -228,7 +234,7 @@ impl Endpoints {
         let outcome = loop {
             let aborts = *self.aborts.lock();
             let read = pin!(endpoint.read(address, local.clone(), remote, wait));
-            let outcome = self.settings.guard(source.node, endpoint, read).await;
+            let outcome = self.guard(source.node, endpoint, read).await;
             if outcome.is_ok() || *self.aborts.lock() == aborts {
                 break outcome;
             }
@@ -244,6 +250,34 @@ impl Endpoints {
             }
         }
         outcome
+    }
+
+    /// Awaits a `transfer` of `endpoint`, and ends it early if `node` is silent or would never accept the connection.
+    async fn guard(
+        &self,
+        node: NodeId,
+        endpoint: &ClientEndpoint,
+        transfer: Pin<&mut impl Future<Output = Result<(), OperationError>>>,
+    ) -> Result<(), OperationError> {
+        let silence = &self.session.control.silence;
+        if silence.is_silent(node) {
+            return Err(OperationError::NotStarted);
+        }
+        let abort = async { Box::pin(self.abort_when_silent(node, endpoint)).await };
+        tokio::select! {
+            biased;
+            outcome = self.settings.guard(node, endpoint, transfer) => outcome,
+            never = abort, if silence.is_enabled() => match never {},
+        }
+    }
+
+    /// Dropping a transfer would not do: only closing its endpoint releases its buffer.
+    async fn abort_when_silent(&self, node: NodeId, endpoint: &ClientEndpoint) -> Infallible {
+        loop {
+            self.session.control.silence.until_silent(node).await;
+            endpoint.abort();
+            sleep(ABORT_PAUSE).await;
+        }
     }
 
     /// Registers a caller's pool with all current and future endpoints.
@@ -297,7 +331,8 @@ impl Endpoints {
         let now = Instant::now();
         let least = if direction == Direction::Read { *self.read_avoidance.lock() } else { Duration::ZERO };
         let is_avoided = |it: &NodeFailures| now < it.avoided_until(direction) || now - it.last < least;
-        self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).collect()
+        let silent = self.session.control.silence.nodes().into_keys();
+        self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).chain(silent).collect()
     }
 
     pub(crate) fn set_congestion_control(&self, algorithm: CongestionControl) {

@@ -214,6 +214,13 @@ impl Pin {
         self.location(key).map(|found| found.payload_bytes)
     }
 
+    /// Whether the pinned value of `key` has a copy on a node that is not [silent](crate::Client::skip_silent_nodes).
+    #[must_use]
+    pub fn is_reachable(&self, key: &Key) -> bool {
+        let silence = &self.session().control.silence;
+        self.location(key).is_some_and(|found| found.copies.iter().any(|copy| !silence.is_silent(copy.region.node)))
+    }
+
     /// The time until the first part of the pin expires.
     #[must_use]
     pub fn remaining(&self) -> Duration {

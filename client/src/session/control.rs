@@ -15,6 +15,7 @@ use crate::{
         contacted::ContactedNodes,
         request_ids::{self, Attempts, Duplicate, IdStep},
         retry::{self, Fault},
+        silence::Silence,
         view::View,
     },
     stats::Counters,
@@ -60,7 +61,7 @@ fn meta(link: Link) -> Meta {
     Multiplexed::new(link, |link| ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-fn data_node(link: Link) -> Node {
+pub(crate) fn data_node(link: Link) -> Node {
     Multiplexed::new(link, |link| DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
@@ -106,6 +107,7 @@ pub(crate) struct Control {
     applied_ms: Mutex<HashMap<u32, u64>>,
     view: RwLock<View>,
     next_meta: AtomicUsize,
+    pub(crate) silence: Silence,
 }
 
 impl Control {
@@ -134,6 +136,7 @@ impl Control {
             applied_ms: Mutex::default(),
             view: RwLock::new(View::new(keyring)),
             next_meta,
+            silence: Silence::default(),
         })
     }
 
@@ -273,6 +276,29 @@ impl Control {
 
     /// Like [`Control::try_node`], for any service of the node.
     pub(crate) async fn try_node_over<Q, R, F>(
+        &self,
+        node: NodeId,
+        method: &'static str,
+        message: Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
+    ) -> Result<R, Fault>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let result = tokio::select! {
+            biased;
+            () = self.silence.until_silent(node) => return Err(Fault::Transport(format!("{node} is silent"))),
+            result = self.call_node(node, method, message, deadline, send) => result,
+        };
+        if matches!(result, Err(Fault::Transport(_))) {
+            self.silence.suspect(node);
+        }
+        result
+    }
+
+    /// Like [`Control::try_node_over`], even if the node is silent.
+    pub(crate) async fn call_node<Q, R, F>(
         &self,
         node: NodeId,
         method: &'static str,

@@ -7,6 +7,7 @@ pub(crate) mod contacted;
 pub(crate) mod control;
 pub(crate) mod request_ids;
 pub(crate) mod retry;
+pub(crate) mod silence;
 pub(crate) mod view;
 
 use crate::{error::CallError, options::Options, stats::Counters};

@@ -35,8 +35,13 @@ pub(super) async fn accepts(
     let Some(group) = group else { return Ok(vec![true; blocks.len()]) };
     let mut accepted: Vec<bool> = blocks.iter().map(|it| it.is_some_and(|manifest| manifest.is_in(group))).collect();
     // Reading the marker keeps it from eviction while it hides blocks.
-    if accepted.contains(&false) && namespace.fresh().get(group.marker_key()).await?.is_none() {
-        accepted.fill(true);
+    if accepted.contains(&false) {
+        match namespace.fresh().get(group.marker_key()).await {
+            Ok(None) => accepted.fill(true),
+            // Only a marker that exists has a holder.
+            Ok(Some(_)) | Err(GetError::Unreachable { .. }) => {}
+            Err(error) => return Err(error),
+        }
     }
     Ok(accepted)
 }

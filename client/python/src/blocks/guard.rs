@@ -1,14 +1,15 @@
 //! Limits how long a slow or failed cluster can delay an engine.
 //!
 //! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
-//! A circuit breaker for each [`Route`] fails calls at once during an outage.
+//! A circuit breaker for each [`Route`] fails calls at once during an outage. A silent data node is no outage: the
+//! client skips it, so only its own blocks miss.
 
 use super::{
     breaker::{Breaker, is_outage},
     layout::head_key,
 };
 use crate::failure::{Exception, Kind};
-use quarry_client::{Client, GetError, Key, Namespace, PutError, PutMode, Version, with_deadline};
+use quarry_client::{Client, GetError, Key, Namespace, PutError, PutMode, Stat, Version, with_deadline};
 use std::{slice, time::Duration};
 use tokio::{
     sync::Semaphore,
@@ -25,9 +26,10 @@ const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
 const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
+/// Below the time in which a transfer fails by itself, which would count as an outage.
+const SILENCE_LIMIT_MAX: Duration = Duration::from_secs(3);
 const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
-/// By default, shards stop granting on a node that is silent for 5 s, and the failed store has waited 1 s. An earlier
-/// probe could succeed on a healthy node and close the breaker while puts still go to the silent one.
+/// A probe may succeed on a healthy node while other puts still go to a slow one. The pause makes that cost rare.
 const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
 /// What a step needs from the cluster.
@@ -45,6 +47,8 @@ pub(super) struct Guard {
     client: Client,
     namespace: Namespace,
     budget: Duration,
+    /// The time in which the client finds a node silent. The rest of the budget is for the other nodes.
+    silence_limit: Duration,
     lookups: Breaker,
     loads: Breaker,
     stores: Breaker,
@@ -54,10 +58,13 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
+        let silence_limit = SILENCE_LIMIT_MAX.min(budget / 2);
+        client.skip_silent_nodes(silence_limit);
         Self {
             client,
             namespace,
             budget,
+            silence_limit,
             lookups: Breaker::new(budget, READ_PROBE_PAUSE),
             loads: Breaker::new(budget, READ_PROBE_PAUSE),
             // A store probe may take any time: in a full cache, a healthy put may wait seconds for eviction.
@@ -86,15 +93,36 @@ impl Guard {
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
-    /// Reports a failed read of a manifest. An unreachable holder counts against loads. Any other error counts against
-    /// lookups, so that pinned blocks can still be loaded.
-    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
-        let route = if matches!(error, GetError::Unreachable { .. }) { Route::Load } else { Route::Lookup };
-        self.report(route, slice::from_ref(head), error)
+    /// Whether a value has a copy on a node that is not silent.
+    pub(super) fn is_reachable(&self, stat: &Stat) -> bool {
+        let silent = self.client.silent_nodes();
+        stat.copies.iter().any(|copy| !silent.contains_key(&copy.node))
     }
 
-    /// Reports a failed put that started at `began`.
+    /// Reports a failed read that started at `began`. A holder that is skipped, or that fails fast like a restarted
+    /// one, delays no later job.
+    pub(super) fn report_read(&self, key: &Key, began: Instant, error: GetError) -> Exception {
+        let is_fast = matches!(error, GetError::Unreachable { .. }) && began.elapsed() < self.silence_limit;
+        if is_fast || is_skipped(&self.client, &error) {
+            return error.into();
+        }
+        self.report(Route::Load, slice::from_ref(key), error)
+    }
+
+    /// Reports a failed read of a manifest. An unreachable holder counts against loads. Any other error counts against
+    /// lookups, so that pinned blocks can still be loaded.
+    pub(super) fn report_manifest(&self, head: &Key, began: Instant, error: GetError) -> Exception {
+        match error {
+            GetError::Unreachable { .. } => self.report_read(head, began, error),
+            _ => self.report(Route::Lookup, slice::from_ref(head), error),
+        }
+    }
+
+    /// Reports a failed put that started at `began`. If a node has fallen silent since, later puts avoid it.
     pub(super) fn report_put(&self, began: Instant, error: PutError) -> Exception {
+        if self.client.silent_nodes().values().any(|since| *since >= began) {
+            return error.into();
+        }
         self.report(Route::Store, &[], put_failure(&self.client, began, error))
     }
 
@@ -120,6 +148,10 @@ impl Guard {
     }
 }
 
+fn is_skipped(client: &Client, error: &GetError) -> bool {
+    matches!(error, GetError::Unreachable { node, .. } if client.silent_nodes().contains_key(node))
+}
+
 /// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
 fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
     let failure = Exception::from(error);
@@ -133,7 +165,12 @@ fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
 async fn probe(route: Route, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
     match route {
         Route::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
-        Route::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,
+        Route::Load => {
+            let mut errors = namespace.fresh().get_many(&keys).await.into_iter().filter_map(Result::err);
+            if let Some(error) = errors.find(|error| !is_skipped(&client, error)) {
+                return Err(error.into());
+            }
+        }
         Route::Store => {
             let began = Instant::now();
             let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;

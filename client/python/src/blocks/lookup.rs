@@ -1,4 +1,4 @@
-//! Finds complete blocks, pins them and keeps them locked.
+//! Finds complete blocks, pins them and keeps them locked. A block that needs a silent node counts as missing.
 
 use super::{
     clear::accepts,
@@ -103,15 +103,16 @@ impl Finder {
         let mut blocks = Vec::new();
         let mut manifests = Vec::new();
         for (index, head) in heads.iter().enumerate() {
-            match pin.payload_bytes(head) {
+            match pin.payload_bytes(head).filter(|_| pin.is_reachable(head)) {
                 None => {}
                 Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
                 Some(_) => blocks.push((index, None)),
             }
         }
         let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
+        let began = Instant::now();
         for ((index, head), read) in manifests.into_iter().zip(pin.get_many(&keys).await) {
-            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, error))).flatten();
+            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, began, error))).flatten();
             blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
         }
         let manifests: Vec<_> = blocks.iter().map(|(_, manifest)| *manifest).collect();
@@ -126,7 +127,7 @@ impl Finder {
         let keys: Vec<Key> = split.iter().flat_map(|(_, parts)| parts.clone()).collect();
         let pin = RenewedPin::new(&self.namespace, &keys, PIN_TTL).await?;
         for (index, parts) in split {
-            if parts.iter().all(|part| pin.version(part).is_some()) {
+            if parts.iter().all(|part| pin.is_reachable(part)) {
                 found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: parts.into() });
             }
         }

@@ -95,7 +95,8 @@ pub(super) async fn store(
     outcome
 }
 
-/// Finds the state of each head. A manifest is unusable if it has outlived a part, or if its group was cleared.
+/// Finds the state of each head. A block is unusable if it has lost a part or needs a silent node, or if its group was
+/// cleared.
 async fn inspect(
     guard: &Guard,
     namespace: &Namespace,
@@ -110,12 +111,14 @@ async fn inspect(
     for (index, stat) in stats(guard, namespace, keys).await?.into_iter().enumerate() {
         match stat {
             None => {}
-            Some(stat) if stat.payload_bytes == MANIFEST_BYTES => unread.push(index),
+            Some(stat) if !guard.is_reachable(&stat) => heads[index] = vacant(stat.version, Vec::new()),
+            Some(stat) if stat.payload_bytes == MANIFEST_BYTES => unread.push((index, stat)),
             Some(stat) => found.push((index, stat.version, None)),
         }
     }
-    let manifest_keys: Vec<Key> = unread.iter().map(|index| keys[*index].clone()).collect();
-    for (index, read) in unread.into_iter().zip(namespace.fresh().get_many(&manifest_keys).await) {
+    let manifest_keys: Vec<Key> = unread.iter().map(|(index, _)| keys[*index].clone()).collect();
+    let began = Instant::now();
+    for ((index, stat), read) in unread.into_iter().zip(namespace.fresh().get_many(&manifest_keys).await) {
         match read {
             Ok(None) => {}
             Ok(Some(value)) => match Manifest::decode(&value.bytes) {
@@ -126,7 +129,8 @@ async fn inspect(
             Err(GetError::Corrupt { .. }) => {
                 heads[index] = Head::Vacant { mode: PutMode::Replace, remains: Vec::new() };
             }
-            Err(error) => return Err(guard.report_manifest(&keys[index], error)),
+            Err(_) if !guard.is_reachable(&stat) => heads[index] = vacant(stat.version, Vec::new()),
+            Err(error) => return Err(guard.report_manifest(&keys[index], began, error)),
         }
     }
     let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
@@ -134,7 +138,8 @@ async fn inspect(
     let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
     let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
     for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
-        let missing = stats.by_ref().take(parts.len()).filter(Option::is_none).count();
+        let is_missing = |stat: &Option<Stat>| !stat.as_ref().is_some_and(|stat| guard.is_reachable(stat));
+        let missing = stats.by_ref().take(parts.len()).filter(is_missing).count();
         heads[index] = if is_accepted && missing == 0 { Head::Complete } else { vacant(version, parts) };
     }
     Ok(heads)
