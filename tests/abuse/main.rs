@@ -20,3 +20,4 @@ mod restarts;
 mod rotations;
 mod slow_readers;
 mod stopped;
+mod streams;

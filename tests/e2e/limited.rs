@@ -2,7 +2,7 @@
 
 use crate::trust::{Authority, DAY, forbidden, raw_writer_as, server_addresses};
 use quarry_client::{CallError, Client, Cluster, NamespaceError, NamespaceSpec, ObjectError, ObjectsSpec, Options};
-use quarry_proto::{calls::CALLS, refusal::Refusal, v1};
+use quarry_proto::{calls::CALLS, multiplex::Route, refusal::Refusal, v1};
 use quarry_tests::{
     TestCluster, bare,
     calls::{self, CallFailure},
@@ -100,7 +100,14 @@ async fn meta_and_data_nodes_refuse_every_call_that_names_another_namespace() {
                         .filter(|it| !matches!(it, Err(CallFailure::Refused(Refusal::NotReady(_)))))
                 })
                 .await;
-                assert!(forbidden(result).expected[0].contains(&format!("{other} ")), "{}", call.path);
+                let refusal = forbidden(result);
+                assert!(refusal.expected[0].contains(&format!("{other} ")), "{}", call.path);
+                if Route::at(call.path).is_some() {
+                    let channel = calls::channel_as(&trust, &address).await.unwrap();
+                    let mut stream = bare::BareStream::open(channel).await.unwrap();
+                    let result = stream.call(1, call.path, field.message_with(other).into()).await;
+                    assert_eq!(forbidden(result.map_err(CallFailure::from)), refusal, "on a stream");
+                }
             }
         }
     }

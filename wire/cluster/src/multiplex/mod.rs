@@ -4,6 +4,8 @@
 //! untrusted or older therefore causes exactly the errors of unary calls. `stream` has the state of one stream.
 
 mod stream;
+#[cfg(test)]
+mod tests;
 
 use crate::channels::{Link, Unary};
 use parking_lot::Mutex;

@@ -280,3 +280,29 @@ impl http_body::Body for Outbox {
         Poll::Ready(Some(Ok(Frame::data(mem::take(&mut state.outbox).into()))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+
+    /// The outcomes of a call that has left the outbox and of one that has not, after the stream has ended.
+    async fn outcomes(failure: Option<&str>) -> [Outcome; 2] {
+        let (stream, mut cx) = (Arc::new(Stream::new()), Context::from_waker(Waker::noop()));
+        let call = || stream.exchange(v1::MultiplexRequest::default(), None);
+        let (mut sent, mut unsent) = (pin!(call()), pin!(call()));
+        assert!(sent.as_mut().poll(&mut cx).is_pending());
+        assert!(Pin::new(&mut Outbox(Arc::clone(&stream))).poll_frame(&mut cx).is_ready());
+        assert!(unsent.as_mut().poll(&mut cx).is_pending());
+        stream.close(failure);
+        assert!(call().await.is_none());
+        [sent.await, unsent.await]
+    }
+
+    #[tokio::test]
+    async fn a_call_is_repeated_only_if_it_cannot_have_run() {
+        let [Some(Err(unknown)), None] = outcomes(Some("reset")).await else { panic!("only the sent call fails") };
+        assert!(unknown.code() == Code::Unavailable && unknown.details().is_empty());
+        assert!(matches!(outcomes(None).await, [None, None]));
+    }
+}

@@ -4,6 +4,8 @@
 //! the same order and with the same functions. `session` reads and writes one stream.
 
 mod session;
+#[cfg(test)]
+mod tests;
 
 use crate::{
     admission::{Admission, CallPermit, call_timed_out},
