@@ -4,17 +4,17 @@
 adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 """
 
-from ._client import AsyncClient, Client, connect, connect_async
-from ._local import LocalCluster, LocalGateway, up
-from ._multipart import AsyncMultipart, Multipart, MultipartStat, Part
+from ._cluster.client import AsyncClient, Client, connect, connect_async
+from ._cluster.local import LocalCluster, LocalGateway, up
 from ._namespace import AsyncNamespace, Namespace, Stat
 from ._native import Value
 from ._object_stat import ObjectStat
-from ._objects import AsyncObjects, Objects
+from ._objects.handles import AsyncObjects, Objects
+from ._objects.multipart import AsyncMultipart, Multipart, MultipartStat, Part
+from ._objects.reader import AsyncObjectReader, ObjectReader
+from ._objects.run import AsyncRun, Checkpoint, Run
+from ._objects.writer import AsyncObjectWriter, ObjectWriter
 from ._pin import AsyncPin, Pin
-from ._reader import AsyncObjectReader, ObjectReader
-from ._run import AsyncRun, Checkpoint, Run
-from ._writer import AsyncObjectWriter, ObjectWriter
 from .errors import (
     AlreadyExistsError,
     BatchError,

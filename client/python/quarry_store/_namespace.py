@@ -6,12 +6,12 @@ from datetime import timedelta
 from typing import Literal
 
 from . import _native
-from ._batches import Items, Key, checked, key_list, read_into, single, split
-from ._buffers import Data, source, sources
-from ._calls import Steps, awaitable, blocking, run, step
-from ._link import Handle, Link
+from ._core.batches import Items, Key, checked, key_list, read_into, single, split
+from ._core.buffers import Data, source, sources
+from ._core.calls import Steps, awaitable, blocking, run, step
+from ._core.link import Handle, Link
 from ._native import Call, Value
-from ._object_options import seconds
+from ._objects.options import seconds
 from ._pin import AsyncPin, Pin
 
 

@@ -1,8 +1,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, Generic, Literal, Self, TypeAlias, TypeVar, final
 
-from ._object_options import Spec, Terms
-from ._settings import Settings
+from ._core.settings import Settings
+from ._objects.options import Spec, Terms
 from .errors import QuarryError
 
 __all__ = [

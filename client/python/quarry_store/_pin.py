@@ -4,9 +4,9 @@ from collections.abc import Iterable
 from typing import Self
 
 from . import _native
-from ._batches import Items, Key, checked, key_list, read_into, single, split
-from ._buffers import Data
-from ._calls import Steps, awaitable, blocking, step
+from ._core.batches import Items, Key, checked, key_list, read_into, single, split
+from ._core.buffers import Data
+from ._core.calls import Steps, awaitable, blocking, step
 from ._native import Value
 
 

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack
 
 from . import _native
-from ._batches import Key, key_list
-from ._buffers import Data, memory_at, shared
-from ._settings import Location, Options, resolve
+from ._core.batches import Key, key_list
+from ._core.buffers import Data, memory_at, shared
+from ._core.settings import Location, Options, resolve
 from .errors import ConfigurationError, QuarryError
 
 __all__ = ["SETTINGS", "Block", "BlockClient", "Job", "Outcome", "Queue", "memory_at"]

@@ -11,9 +11,9 @@ from typing import Any
 from transformers import TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from ._object_options import PutOptions, Seconds
 from ._object_stat import ObjectStat
-from ._run import Run
+from ._objects.options import PutOptions, Seconds
+from ._objects.run import Run
 from .dcp._folder import METADATA, TIMEOUT, Folder, put_options, unique_name
 from .dcp._ranks import Ranks
 from .errors import InvalidArgumentError, ObjectNotFoundError, QuarryError

@@ -14,8 +14,8 @@ from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, M
 from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
 from torch import Tensor
 
-from ._intercept import Method, intercept
-from ._sglang_keys import Keys, Scope
+from ._engines.intercept import Method, intercept
+from ._engines.sglang_keys import Keys, Scope
 from .blocks import SETTINGS, BlockClient, memory_at
 from .errors import ConfigurationError
 

@@ -24,7 +24,7 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.tiering.backpressure import BackpressureDetector
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
-from ._vllm_keys import Keys
+from ._engines.vllm_keys import Keys
 from .blocks import BlockClient, Job, Outcome, Queue
 
 __all__ = ["QuarryTier"]

@@ -59,7 +59,7 @@ pub(crate) fn version(text: &str) -> Result<Version, Exception> {
         .ok_or_else(|| Exception::invalid(format!("{text:?} is not a version: use one that put, get or stat returned")))
 }
 
-/// The attributes of `quarry_store._settings.Settings`.
+/// The attributes of `quarry_store._core.settings.Settings`.
 #[derive(FromPyObject)]
 pub(crate) struct Settings {
     /// A path or a URL.

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quarry_store._fingerprint import fingerprint, is_snapshot
+from quarry_store._engines.fingerprint import fingerprint, is_snapshot
 from support import MIB, payload
 
 
@@ -42,7 +42,7 @@ def test_one_bit_makes_another_model(model: Path, name: str, offset: int) -> Non
 
 
 def test_a_large_model_is_sampled_throughout(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._fingerprint._READ_BYTES_MAX", MIB)
+    monkeypatch.setattr("quarry_store._engines.fingerprint._READ_BYTES_MAX", MIB)
     before = fingerprint(str(model))
     flip(model / "model-1.safetensors", 7 * MIB)
     assert fingerprint(str(model)) == before

@@ -10,7 +10,7 @@ import pytest
 
 import quarry_store as qs
 from quarry_store import Client, LocalCluster, Namespace
-from quarry_store._local import find_command
+from quarry_store._cluster.local import find_command
 from support import MIB
 
 

@@ -90,7 +90,7 @@ def test_an_object_is_uploaded_created_once_and_deleted_in_the_origin(objects: O
 
 
 def test_every_kind_of_read_returns_its_range(objects: Objects, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._reader.CHUNK_PAGES", 1)
+    monkeypatch.setattr("quarry_store._objects.reader.CHUNK_PAGES", 1)
     objects.put("key", DATA, upload="never")
     size = len(DATA)
     for start, end in [(0, None), (7, 8), (PAGE - 1, PAGE + 1), (5, 5), (size - 3, 1 << 70), (size + 1, None)]:

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
-from .._object_options import PutOptions, Seconds
 from .._object_stat import ObjectStat
-from .._objects import Objects
-from .._run import Checkpoint, Run
+from .._objects.handles import Objects
+from .._objects.options import PutOptions, Seconds
+from .._objects.run import Checkpoint, Run
 from ..errors import AlreadyExistsError, BatchError, InvalidArgumentError, QuarryError
 
 METADATA = ".metadata"

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlanner, ReadItem
 
-from .._buffers import shared
+from .._core.buffers import shared
 from .._native import PAGE_BYTES
 from ..errors import IntegrityError, InvalidArgumentError
 from . import _format

@@ -11,8 +11,8 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 from torch.distributed.checkpoint.storage import StorageReader
 
-from .._objects import Objects
-from .._run import Checkpoint, Run
+from .._objects.handles import Objects
+from .._objects.run import Checkpoint, Run
 from ..errors import ConflictError, ObjectNotFoundError
 from ._folder import METADATA, TIMEOUT, Folder
 from ._load import Load

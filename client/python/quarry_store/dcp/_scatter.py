@@ -5,9 +5,9 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, Self
 
-from .._calls import complete
+from .._core.calls import complete
 from .._native import PAGE_BYTES
-from .._reader import Opened
+from .._objects.reader import Opened
 from ..errors import IntegrityError
 from ._folder import Folder
 

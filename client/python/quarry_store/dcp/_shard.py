@@ -6,11 +6,11 @@ from typing import Any, Self
 
 import torch
 
-from .._buffers import shared
-from .._calls import complete
+from .._core.buffers import shared
+from .._core.calls import complete
 from .._native import PAGE_BYTES
-from .._object_options import PutOptions
 from .._object_stat import ObjectStat
+from .._objects.options import PutOptions
 from . import _format
 from ._folder import Folder
 

@@ -13,9 +13,9 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
-from .._object_options import UPLOAD_TIMEOUT, Seconds
-from .._objects import Objects
-from .._run import Run
+from .._objects.handles import Objects
+from .._objects.options import UPLOAD_TIMEOUT, Seconds
+from .._objects.run import Run
 from ..errors import InvalidArgumentError
 from . import _format
 from ._folder import TIMEOUT, Folder, put_options, unique_name

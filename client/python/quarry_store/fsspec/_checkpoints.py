@@ -8,10 +8,10 @@ import errno
 import re
 from dataclasses import replace
 
-from .. import _objects
-from .._calls import Steps
-from .._object_options import PutOptions
+from .._core.calls import Steps
 from .._object_stat import ObjectStat
+from .._objects import handles
+from .._objects.options import PutOptions
 from ._entry import Entry
 
 _MARKER = re.compile(r"(__\d+)?\.metadata")
@@ -58,7 +58,7 @@ def parts(marker: Entry, content: bytes) -> Steps[list[ObjectStat]]:
     # Searching the pickle avoids running it. A failed save with more ranks may have left shards that it does not name.
     named = {match[0].decode() for match in re.finditer(_STOCK_SHARD.pattern.encode(), content)}
     prefix = marker.parent.prefix
-    _, stats = yield from _objects.list_folder(marker.objects, prefix, cluster_only=True)
+    _, stats = yield from handles.list_folder(marker.objects, prefix, cluster_only=True)
     found = {stat.key.removeprefix(prefix): stat for stat in stats if is_shard(stat.key)}
     others = [name for name in found if not _STOCK_SHARD.fullmatch(name) and name.encode() in content]
     # The pattern also matches the end of a longer name.

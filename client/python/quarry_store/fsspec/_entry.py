@@ -7,15 +7,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Literal, Self, TypeAlias
 
-from .. import _objects
-from .._calls import Blocking, Steps, step
-from .._link import Link
+from .._core.calls import Blocking, Steps, step
+from .._core.link import Link
+from .._core.settings import Settings
 from .._native import Client
-from .._object_options import Terms
 from .._object_stat import ObjectStat
-from .._objects import AsyncObjects
-from .._reader import Opened
-from .._settings import Settings
+from .._objects import handles
+from .._objects.handles import AsyncObjects
+from .._objects.options import Terms
+from .._objects.reader import Opened
 from ..errors import AlreadyExistsError, NamespaceNotFoundError, ObjectNotFoundError, RefusedError
 
 Details: TypeAlias = dict[str, Any]
@@ -127,7 +127,7 @@ class Entry:
         """Deletes what `stat` finds, and so also an object that only the origin has. `only` spares any other."""
         if not self.key:
             return None
-        deletion = _objects.delete(
+        deletion = handles.delete(
             self.objects,
             self.key,
             if_version=only.version if only else None,

@@ -16,11 +16,11 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
-from .. import _objects
-from .._calls import Steps, complete, complete_async
-from .._object_options import PutOptions
+from .._core.calls import Steps, complete, complete_async
+from .._core.settings import Location, Options, Settings, resolve
 from .._object_stat import ObjectStat
-from .._settings import Location, Options, Settings, resolve
+from .._objects import handles
+from .._objects.options import PutOptions
 from ..errors import ConflictError, InvalidArgumentError
 from . import _checkpoints, _ranges, _writing
 from ._entry import Details, Entry, folder_details, namespace_names
@@ -243,7 +243,7 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _read(self, path: str, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
         """Starts over if the object changes meanwhile."""
         entry = await self._entry(path)
-        for _ in range(_objects._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
+        for _ in range(handles._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
             with suppress(ConflictError):
                 return await self._read_version(entry, bounds, slots)
         return await self._read_version(entry, bounds, slots)
@@ -346,7 +346,7 @@ class QuarryFileSystem(AsyncFileSystem):
         entry = await self._entry(rpath)
         prepared = await complete_async(_writing.prepare(entry, self._put_options(options, mode == "create")))
         with entry.errors():
-            stat = await complete_async(_objects.host_write(entry.objects, entry.key, lpath, **prepared))
+            stat = await complete_async(handles.host_write(entry.objects, entry.key, lpath, **prepared))
         callback.relative_update(stat.size)
 
     async def _put(

@@ -5,8 +5,8 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile
 
-from .._calls import complete
-from .._reader import Cursor
+from .._core.calls import complete
+from .._objects.reader import Cursor
 from ..errors import ConflictError
 from ._entry import Entry
 

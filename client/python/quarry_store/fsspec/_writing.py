@@ -7,11 +7,11 @@ import sys
 import warnings
 from typing import Any, Literal, Self
 
-from .. import _objects
-from .._buffers import Data, source
-from .._calls import Steps, complete
-from .._object_options import PutOptions
-from .._writer import Put
+from .._core.buffers import Data, source
+from .._core.calls import Steps, complete
+from .._objects import handles
+from .._objects.options import PutOptions
+from .._objects.writer import Put
 from . import _checkpoints
 from ._entry import Entry
 
@@ -30,7 +30,7 @@ def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
     with entry.errors():
         if _checkpoints.is_marker(entry.key) and (parts := (yield from _checkpoints.parts(entry, bytes(source(data))))):
             options = options | {"after": parts}
-        yield from _objects.put(entry.objects, entry.key, data, **options)
+        yield from handles.put(entry.objects, entry.key, data, **options)
 
 
 class Draft:

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use quarry_client::{Metadata, ObjectKey, ObjectOptions, ObjectsSpec, UploadMode, Version};
 use std::collections::BTreeMap;
 
-/// The attributes of `quarry_store._object_options.Spec`.
+/// The attributes of `quarry_store._objects.options.Spec`.
 #[derive(FromPyObject)]
 pub(crate) struct Spec {
     name: String,
@@ -58,7 +58,7 @@ impl TryFrom<Spec> for ObjectsSpec {
     }
 }
 
-/// The attributes of `quarry_store._object_options.Terms`.
+/// The attributes of `quarry_store._objects.options.Terms`.
 #[derive(FromPyObject)]
 pub(super) struct Terms {
     copies: Option<i128>,

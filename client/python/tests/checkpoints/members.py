@@ -8,7 +8,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from quarry_store import LocalCluster
-from quarry_store._local import find_command
+from quarry_store._cluster.local import find_command
 from stores import start
 from support import eventually
 

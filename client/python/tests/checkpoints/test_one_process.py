@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 import quarry_store as qs
 from quarry_store import Client, LocalCluster, Run
 from quarry_store._native import PAGE_BYTES as PAGE
-from quarry_store._reader import Opened
+from quarry_store._objects.reader import Opened
 from quarry_store.dcp import QuarryReader, QuarryWriter, _format, _load
 from quarry_store.dcp._scatter import Range, plan_reads
 from ranks import Group

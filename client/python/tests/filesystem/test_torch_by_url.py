@@ -9,7 +9,7 @@ import torch.distributed.checkpoint as dcp
 from fsspec import AbstractFileSystem
 
 from quarry_store import LocalCluster, Objects
-from quarry_store._calls import Steps
+from quarry_store._core.calls import Steps
 from quarry_store.fsspec._entry import Entry
 from support import eventually
 

@@ -22,7 +22,7 @@ from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
 from quarry_store import LocalCluster, LocalGateway
-from quarry_store._local import find_command
+from quarry_store._cluster.local import find_command
 
 TIMEOUT = 120
 REGION = "us-east-1"

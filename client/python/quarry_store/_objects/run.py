@@ -5,13 +5,13 @@ import warnings
 from dataclasses import dataclass
 from typing import Literal
 
-from . import _native
-from ._batches import checked
-from ._calls import Steps, awaitable, blocking
-from ._calls import step as call
-from ._object_options import Seconds, Terms, seconds
-from ._objects import AsyncObjects, Objects
-from .errors import InvalidArgumentError
+from .. import _native
+from .._core.batches import checked
+from .._core.calls import Steps, awaitable, blocking
+from .._core.calls import step as call
+from ..errors import InvalidArgumentError
+from .handles import AsyncObjects, Objects
+from .options import Seconds, Terms, seconds
 
 
 @dataclass(frozen=True)

@@ -11,9 +11,9 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.runtime_context import get_context, get_lora, get_model, get_serving, get_spec
 
-from ._fingerprint import fingerprint, is_snapshot
-from ._intercept import Method, intercept
-from ._weights import UNVERSIONED, Weights
+from .fingerprint import fingerprint, is_snapshot
+from .intercept import Method, intercept
+from .weights import UNVERSIONED, Weights
 
 _UPDATER = "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater"
 # Rare options that change the KV. They enter a key only if they are set.

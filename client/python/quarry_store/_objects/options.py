@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypedDict
 
-from ._object_stat import ObjectStat
-from .errors import InvalidArgumentError
+from .._object_stat import ObjectStat
+from ..errors import InvalidArgumentError
 
 Seconds: TypeAlias = float | timedelta
 Upload: TypeAlias = Literal["auto", "manual", "never"]

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from ._native import RawMemory
-from .errors import InvalidArgumentError
+from .._native import RawMemory
+from ..errors import InvalidArgumentError
 
 
 class _Buffer(Protocol):

@@ -11,19 +11,19 @@ from contextlib import ExitStack, suppress
 from stat import S_ISREG
 from typing import Literal, Protocol, TypeVar, Unpack
 
-from . import _native
-from ._batches import Items, Key, about, checked, key_list, split
-from ._buffers import Data, source
-from ._calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
-from ._link import Handle, Link
-from ._multipart import AsyncMultipart, Multipart, begin, list_multiparts
-from ._native import PAGE_BYTES
-from ._object_options import UPLOAD_TIMEOUT, ObjectsOptions, PutOptions, Spec, Terms
-from ._object_stat import ObjectStat
-from ._reader import AsyncObjectReader, ObjectReader, Opened
-from ._settings import Location
-from ._writer import AsyncObjectWriter, ObjectWriter, Put
-from .errors import AlreadyExistsError, ConflictError, InvalidArgumentError, ObjectNotFoundError, RefusedError
+from .. import _native
+from .._core.batches import Items, Key, about, checked, key_list, split
+from .._core.buffers import Data, source
+from .._core.calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
+from .._core.link import Handle, Link
+from .._core.settings import Location
+from .._native import PAGE_BYTES
+from .._object_stat import ObjectStat
+from ..errors import AlreadyExistsError, ConflictError, InvalidArgumentError, ObjectNotFoundError, RefusedError
+from .multipart import AsyncMultipart, Multipart, begin, list_multiparts
+from .options import UPLOAD_TIMEOUT, ObjectsOptions, PutOptions, Spec, Terms
+from .reader import AsyncObjectReader, ObjectReader, Opened
+from .writer import AsyncObjectWriter, ObjectWriter, Put
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, get_args
 from weakref import WeakKeyDictionary
 
-from ._native import Call, Queue
+from .._native import Call, Queue
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from weakref import WeakSet
 from vllm.v1.kv_offload.base import OffloadingSpec
 from vllm.v1.kv_offload.file_mapper import FileMapper
 
-from ._fingerprint import fingerprint, is_snapshot
-from ._intercept import Method, intercept
-from ._weights import UNVERSIONED, Weights
+from .fingerprint import fingerprint, is_snapshot
+from .intercept import Method, intercept
+from .weights import UNVERSIONED, Weights
 
 _CORE = "vllm.v1.engine.core:EngineCore"
 # The methods of a worker that change its weights.

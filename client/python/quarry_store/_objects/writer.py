@@ -3,12 +3,12 @@
 import io
 from typing import Any, Literal, Self
 
-from . import _native
-from ._batches import Key, about
-from ._buffers import Data, source
-from ._calls import Steps, complete, complete_async, step
-from ._object_stat import ObjectStat
-from .errors import ClosedError
+from .. import _native
+from .._core.batches import Key, about
+from .._core.buffers import Data, source
+from .._core.calls import Steps, complete, complete_async, step
+from .._object_stat import ObjectStat
+from ..errors import ClosedError
 
 
 class Put:

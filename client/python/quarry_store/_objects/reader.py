@@ -6,13 +6,13 @@ import os
 from collections.abc import Iterator
 from typing import Any, Self
 
-from . import _native
-from ._batches import Key, about
-from ._buffers import Data, target
-from ._calls import Steps, complete, complete_async, step
-from ._native import PAGE_BYTES
-from ._object_stat import ObjectStat
-from .errors import InvalidArgumentError
+from .. import _native
+from .._core.batches import Key, about
+from .._core.buffers import Data, target
+from .._core.calls import Steps, complete, complete_async, step
+from .._native import PAGE_BYTES
+from .._object_stat import ObjectStat
+from ..errors import InvalidArgumentError
 
 CHUNK_PAGES = 8
 """The pages of a stream's chunk, and of the longest read-ahead. They are fetched in parallel."""

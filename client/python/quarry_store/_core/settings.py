@@ -4,7 +4,7 @@ import os
 from dataclasses import dataclass
 from typing import TypeAlias, TypedDict, Unpack
 
-from .errors import ConfigurationError
+from ..errors import ConfigurationError
 
 Location: TypeAlias = str | os.PathLike[str]
 

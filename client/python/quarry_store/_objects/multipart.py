@@ -4,13 +4,13 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple, Unpack
 
-from . import _native
-from ._batches import Key, about
-from ._buffers import Data, source
-from ._calls import Steps, awaitable, blocking, step
-from ._link import Handle
-from ._object_options import PutOptions, Seconds, Terms
-from ._object_stat import ObjectStat
+from .. import _native
+from .._core.batches import Key, about
+from .._core.buffers import Data, source
+from .._core.calls import Steps, awaitable, blocking, step
+from .._core.link import Handle
+from .._object_stat import ObjectStat
+from .options import PutOptions, Seconds, Terms
 
 
 class Part(NamedTuple):

@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar, cast
 
-from ._buffers import Data, plain_views, target
-from ._calls import Steps, step
-from ._native import Call
-from .errors import BatchError, BatchUnavailableError, QuarryError, UnavailableError
+from .._native import Call
+from ..errors import BatchError, BatchUnavailableError, QuarryError, UnavailableError
+from .buffers import Data, plain_views, target
+from .calls import Steps, step
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes

@@ -2,14 +2,14 @@
 
 from typing import Self, Unpack
 
-from . import _native
-from ._buffers import Data, shared
-from ._calls import complete, complete_async, run
-from ._link import Link
-from ._namespace import AsyncNamespace, Namespace
-from ._object_options import NamespaceChange, ObjectsOptions, in_seconds
-from ._objects import AsyncObjects, Objects, create_objects
-from ._settings import Location, Options, Settings, resolve
+from .. import _native
+from .._core.buffers import Data, shared
+from .._core.calls import complete, complete_async, run
+from .._core.link import Link
+from .._core.settings import Location, Options, Settings, resolve
+from .._namespace import AsyncNamespace, Namespace
+from .._objects.handles import AsyncObjects, Objects, create_objects
+from .._objects.options import NamespaceChange, ObjectsOptions, in_seconds
 
 
 class _Base:

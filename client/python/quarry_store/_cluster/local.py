@@ -13,10 +13,10 @@ from shutil import rmtree, which
 from tempfile import TemporaryFile, mkdtemp
 from typing import IO, Any, Self, Unpack
 
-from . import _native
-from ._client import Client
-from ._settings import Location, Options, Settings
-from .errors import ConfigurationError, DeadlineError
+from .. import _native
+from .._core.settings import Location, Options, Settings
+from ..errors import ConfigurationError, DeadlineError
+from .client import Client
 
 _STOP_TIMEOUT = 30.0
 

@@ -5,9 +5,9 @@ import threading
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
-from ._native import Call, Client, connect
-from ._settings import Settings
-from .errors import ClosedError
+from .._native import Call, Client, connect
+from ..errors import ClosedError
+from .settings import Settings
 
 N = TypeVar("N")
 

@@ -1,0 +1,1 @@
+"""Connecting to a cluster, and starting one on this machine."""

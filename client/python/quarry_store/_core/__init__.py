@@ -1,0 +1,1 @@
+"""What all handles share: settings, connections, calls and their buffers."""

@@ -1,0 +1,1 @@
+"""How the adapters for SGLang and vLLM derive their keys."""
