@@ -214,7 +214,7 @@ def test_with_one_copy_a_stalled_node_costs_only_its_own_blocks(own_cluster: Loc
         assert blocks.lookup(sizes).wait() == hits(32)
         with frozen(nodes(own_cluster, "data")[:1]):
             alive = load(blocks, sizes).ok
-            assert any(alive) and not all(alive)
+            assert set(alive) == {True, False}
             assert load(blocks, sizes).ok == alive
             blocks.unlock(sizes)
             found = blocks.lookup(sizes).wait()
