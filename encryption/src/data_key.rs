@@ -82,6 +82,18 @@ impl DataKey {
         self.id
     }
 
+    /// The key in plain, for an authenticated peer that encrypts a backup.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [&self.id.get().to_le_bytes()[..], self.secret.expose()].concat()
+    }
+
+    /// Reverses [`Self::to_bytes`].
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        Some(Self::new(DataKeyId::of_envelope(bytes)?, Secret::from_slice(bytes.get(ID_BYTES..)?)?))
+    }
+
     pub(crate) fn secret(&self) -> &Secret {
         &self.secret
     }

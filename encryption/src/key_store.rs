@@ -98,6 +98,30 @@ impl KeyStore {
         Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(state) })
     }
 
+    /// The master key that an existing store needs. Reading this needs no key.
+    ///
+    /// # Errors
+    /// The file is missing or unusable.
+    pub fn master_of(storage: &dyn KeyStorage) -> Result<MasterKeyId, KeyError> {
+        let file = storage.read().and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
+        let file = file.map_err(|source| io_error(storage, source))?;
+        Ok(wrapped_by(&key_file::decode(&file, &storage.to_string())?[0]))
+    }
+
+    /// Completes [`Self::inspect`] to [`Self::open`], once the owner knows that these are its folder's keys.
+    ///
+    /// # Errors
+    /// The file failed. The store still works.
+    pub fn update_file(&self) -> Result<(), KeyError> {
+        let _changing = self.changing.lock();
+        let file = self.storage.read().map_err(|source| io_error(&*self.storage, source))?.unwrap_or_default();
+        let is_current = |keys: Vec<WrappedKey>| keys.iter().all(|key| wrapped_by(key) == self.master_id());
+        if key_file::has_both_copies(&file) && key_file::decode(&file, "").is_ok_and(is_current) {
+            return Ok(());
+        }
+        self.commit(self.filtered(|_| true))
+    }
+
     /// The key for new records. Hold it until the record counts as in use for [`Self::destroy_unused`].
     #[must_use]
     pub fn current(&self) -> Arc<DataKey> {
@@ -176,7 +200,9 @@ impl KeyStore {
         Ok(unused)
     }
 
-    fn unheld_older_keys(&self) -> Vec<DataKeyId> {
+    /// The older keys that nothing outside this store holds. No new record can appear under them.
+    #[must_use]
+    pub fn unheld_older_keys(&self) -> Vec<DataKeyId> {
         let mut state = self.state.write();
         let (_, older) = state.keys.split_last_mut().expect("a store has a key");
         older.iter_mut().filter_map(Arc::get_mut).map(|key| key.id()).collect()

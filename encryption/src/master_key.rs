@@ -127,7 +127,9 @@ impl MasterKeys {
     }
 }
 
-pub(crate) fn wrapped_by(wrapped: &WrappedKey) -> MasterKeyId {
+/// The master key that wrapped a data key.
+#[must_use]
+pub fn wrapped_by(wrapped: &WrappedKey) -> MasterKeyId {
     MasterKeyId(*wrapped.first_chunk().expect("a wrapped key is longer than an id"))
 }
 

@@ -1,6 +1,7 @@
 //! Configuration of a meta node.
 
 use crate::{error::MetaError, node::clock::WallClock};
+use quarry_encryption::MasterKeySource;
 pub use quarry_meta_state::shard::Watermarks;
 pub use quarry_raft::Timing;
 use quarry_trust::{Limits, Trust};
@@ -10,7 +11,7 @@ use quarry_wire::{
     keyring::Keyring,
     signed::{PublicKey, SecretKey, Signed},
 };
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 /// Maximum number of shards. Each shard is a Raft group on every meta node.
 pub const SHARDS_MAX: u32 = 256;
@@ -64,6 +65,8 @@ pub struct MetaConfig {
     pub wall: WallClock,
     /// The `host:port` of this process's metrics endpoint, if any. `Status` reports it.
     pub admin_address: Option<String>,
+    /// Where the master keys come from. With a source, the data folder becomes encrypted for good.
+    pub master_keys: Option<Arc<dyn MasterKeySource>>,
 }
 
 impl MetaConfig {
@@ -102,6 +105,7 @@ impl MetaConfig {
             drain: Duration::from_secs(10),
             wall: WallClock::system(),
             admin_address: None,
+            master_keys: None,
         }
     }
 

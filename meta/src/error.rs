@@ -1,5 +1,6 @@
 //! Fatal errors of a meta node. Refusals of calls are in `quarry_proto::refusal`.
 
+use quarry_encryption::{KeyError, MasterKeyId};
 use quarry_raft::RaftError;
 use quarry_wire::keyring::TrustError;
 use std::{io, path::PathBuf};
@@ -66,6 +67,29 @@ pub enum MetaError {
         /// The generation of the directory replica.
         directory: u32,
     },
+    /// The data folder is encrypted, and no source of master keys was given.
+    #[error(
+        "{} is encrypted and needs master key {needed}: name its file or command in the setting [encryption], or for raft-admin with --master-key-file or --master-key-command",
+        dir.display()
+    )]
+    NoMasterKey {
+        /// The folder.
+        dir: PathBuf,
+        /// The master key that wraps its data keys.
+        needed: MasterKeyId,
+    },
+    /// The data folder is encrypted, and lacks the file of its data keys.
+    #[error(
+        "{} is missing, and the folder is encrypted with its data keys: put it back, or replace this node (raft-admin member replace)",
+        file.display()
+    )]
+    NoDataKeys {
+        /// The file.
+        file: PathBuf,
+    },
+    /// A key is missing or unusable. The folder is unchanged.
+    #[error(transparent)]
+    Keys(#[from] KeyError),
     /// Binding the listen address failed.
     #[error("cannot listen on {address}: {source}")]
     Listen {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use quarry_encryption::KeyStore;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::error::RaftError;
@@ -83,6 +84,8 @@ pub struct HostConfig {
     pub disk: Arc<dyn DiskSync>,
     /// How other nodes are reached.
     pub connect: Connect,
+    /// The data keys that encrypt the folder. A plain folder becomes encrypted for good.
+    pub keys: Option<Arc<KeyStore>>,
 }
 
 impl HostConfig {
@@ -99,6 +102,7 @@ impl HostConfig {
             state_versions: StateVersions::only(1),
             disk: Arc::new(Fdatasync),
             connect: Arc::new(|_, endpoint| Box::pin(async move { endpoint.connect().await })),
+            keys: None,
         }
     }
 

@@ -48,6 +48,15 @@ pub enum RaftError {
         /// The format that was found.
         found: String,
     },
+    /// The folder is encrypted, and the configuration has no keys.
+    #[error("{} is encrypted, but no master key was given", dir.display())]
+    Encrypted {
+        /// The folder.
+        dir: PathBuf,
+    },
+    /// A key is missing or unusable. This is not damage.
+    #[error(transparent)]
+    Keys(#[from] quarry_encryption::KeyError),
     /// The settings are invalid.
     #[error("raft settings: {why}")]
     Settings {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
+use quarry_encryption::{DataKeyId, KeyStore};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
@@ -65,7 +66,7 @@ impl Host {
     ///
     /// # Errors
     /// [`RaftError::Locked`], [`RaftError::WrongNode`], [`RaftError::WrongVersion`], [`RaftError::Settings`],
-    /// [`RaftError::Storage`].
+    /// [`RaftError::Encrypted`], [`RaftError::Keys`], [`RaftError::Storage`].
     pub async fn open(config: HostConfig) -> Result<Self, RaftError> {
         config.check()?;
         let opening = config.clone();
@@ -190,9 +191,10 @@ impl Host {
         if inner.registry.contains(id) {
             return Err(RaftError::AlreadyStarted { group: id });
         }
-        let dir = inner.store.snapshot_dir(id);
-        let snapshots =
-            blocking(move || Snapshots::open(dir, id)).await.context(|| format!("open the snapshots of group {id}"))?;
+        let (dir, keys) = (inner.store.snapshot_dir(id), inner.store.data_keys());
+        let snapshots = blocking(move || Snapshots::open(dir, id, keys))
+            .await
+            .context(|| format!("open the snapshots of group {id}"))?;
         let log = GroupLog::open(&inner.store, id).context(|| format!("open the log of group {id}"))?;
         let (_, purged, last) = log.summary();
         snapshots
@@ -234,6 +236,29 @@ impl Host {
         }
         let store = Arc::clone(&inner.store);
         Ok(Group::new(id, &inner.config, raft, cell, store, (leader_contact, may_campaign)))
+    }
+
+    /// The data keys; `None` without encryption.
+    pub fn keys(&self) -> Option<&Arc<KeyStore>> {
+        self.inner.config.keys.as_ref()
+    }
+
+    /// Rewrites what is plain or under older data keys, and destroys those keys unless they are in `kept`. A key that
+    /// is still in use stays until a later call. Call it after all groups have started.
+    ///
+    /// # Errors
+    /// [`RaftError::Storage`], [`RaftError::Keys`]. No needed key is lost, and a later call continues.
+    pub async fn retire_keys(&self, kept: Vec<DataKeyId>) -> Result<(), RaftError> {
+        let inner = Arc::clone(&self.inner);
+        let retire = move || {
+            let running = |group| match inner.registry.get(group) {
+                // A group that is stopping may still write a snapshot.
+                None if *inner.registry.closed().borrow() => Err(std::io::Error::other("the groups have stopped")),
+                handler => Ok(handler.map(|handler| handler.snapshots())),
+            };
+            Ok(inner.store.retire_keys(&running, &kept))
+        };
+        blocking(retire).await.context(|| "rewrite the folder".to_owned())?
     }
 
     /// The peer handler of a group.

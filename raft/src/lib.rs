@@ -42,5 +42,6 @@ pub use host::Host;
 pub use ids::{GroupId, LogIndex, RaftNodeId, Term};
 pub use machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
 pub use metrics::describe_metrics;
+pub use store::encryption::{folder_usage, needed_keys};
 pub use transport::service::{ProvedPeer, RaftService};
 pub use versions::{Span, StateVersions};

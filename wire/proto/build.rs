@@ -13,7 +13,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("calls.rs"), calls(&pool))?;
-    tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(descriptors)?;
+    let secrets = [".quarry.v1.NewBackupKeyReply"];
+    tonic_prost_build::configure().bytes(".").btree_map(".").skip_debug(secrets).compile_fds(descriptors)?;
     Ok(())
 }
 

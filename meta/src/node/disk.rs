@@ -26,6 +26,8 @@ const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
+/// How the name of a Raft folder that a recovery replaced begins. Its generation follows.
+pub(crate) const KEPT: &str = "raft.generation-";
 
 /// Claims the data folder for this node, or verifies an earlier claim. Returns the Raft folder.
 pub(crate) fn claim(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<PathBuf, MetaError> {
@@ -84,6 +86,24 @@ pub(crate) fn raft(dir: &Path) -> PathBuf {
 /// The path of the staged Raft folder.
 pub(crate) fn staged(dir: &Path) -> PathBuf {
     dir.join(STAGED)
+}
+
+/// The path of the wrapped data keys, which all Raft folders of the node share.
+pub(crate) fn keys(dir: &Path) -> PathBuf {
+    dir.join("keys")
+}
+
+/// The Raft folders that recoveries have replaced.
+pub(crate) fn kept(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for item in fs::read_dir(dir)? {
+        let item = item?;
+        if item.file_name().to_string_lossy().starts_with(KEPT) && item.path().is_dir() {
+            found.push(item.path());
+        }
+    }
+    found.sort();
+    Ok(found)
 }
 
 /// Moves the staged folder, which must be complete and synced, into place. The current folder is renamed to `kept`;

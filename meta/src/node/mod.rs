@@ -6,6 +6,7 @@
 //! | `clock` | the wall clock |
 //! | `credentials` | draining while the TLS certificate is invalid |
 //! | `dial` | channels to other nodes |
+//! | `encryption` | the keys of the data folder, and its rewriting |
 //! | `health` | the periodic health check |
 //! | `status` | the reply to `Status` |
 //! | `probe` | readiness, status and metrics for the enclosing process |
@@ -14,6 +15,7 @@ pub(crate) mod clock;
 pub(crate) mod credentials;
 pub(crate) mod dial;
 pub(crate) mod disk;
+pub(crate) mod encryption;
 pub(crate) mod health;
 pub(crate) mod probe;
 pub(crate) mod status;
@@ -41,6 +43,7 @@ use crate::{
     shard::HostedShard,
     space::{eviction::Evictor, journals::Journals, lending, purger, reclaimer},
 };
+use encryption::Encryption;
 use futures::future::{BoxFuture, select_all};
 use health::Health;
 use probe::MetaProbe;
@@ -52,11 +55,12 @@ use quarry_proto::{
     telemetry::Telemetry,
     v1::{
         admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
-        namespaces_server::NamespacesServer, objects_server::ObjectsServer, registry_server::RegistryServer,
+        encryption_server::EncryptionServer, namespaces_server::NamespacesServer, objects_server::ObjectsServer,
+        registry_server::RegistryServer,
     },
 };
 use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
-use quarry_trust::{Caller, Expect};
+use quarry_trust::{Caller, EncryptionService, Expect};
 use quarry_wire::{
     certificate,
     ids::{Generation, NodeId, ShardId},
@@ -86,6 +90,7 @@ pub struct MetaNode {
     leaderships: Arc<Leaderships>,
     health: Arc<Health>,
     status: Arc<StatusReporter>,
+    encryption: Arc<Encryption>,
     gate: Arc<Gate>,
     address: SocketAddr,
     advertised: String,
@@ -157,7 +162,11 @@ impl MetaNode {
         let dir = config.data_dir.clone();
         let cluster = config.cluster;
         let node = config.node;
-        let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
+        let master_keys = config.master_keys.clone();
+        let claim = move || -> Result<_, MetaError> {
+            Ok((disk::claim(&dir, cluster, node)?, encryption::keys_at_start(&dir, master_keys.as_ref())?))
+        };
+        let (raft_dir, keys) = tokio::task::spawn_blocking(claim)
             .await
             .map_err(|error| MetaError::Disk { operation: "claim the folder".to_owned(), source: error.into() })??;
         let listening = |source| MetaError::Listen { address: config.listen.to_string(), source };
@@ -176,9 +185,11 @@ impl MetaNode {
             entries_kept: config.entries_kept,
             propose_deadline: config.call_deadline,
             state_versions: INITIAL_VERSIONS,
+            keys,
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
         .await?;
+        let encryption = Encryption::start(config.data_dir.clone(), &host).await?;
         #[expect(clippy::disallowed_methods, reason = "a seeded id would repeat after the folder is lost")]
         let new_folder = FolderId(rand::random());
         host.require_mark(new_folder).await?;
@@ -200,6 +211,7 @@ impl MetaNode {
             tasks.spawn(crate::datanodes::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
             shards.push(HostedShard::new(id, hosted));
         }
+        tasks.spawn(Arc::clone(&encryption).run(host.clone()));
         let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));
         tasks.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
 
@@ -316,6 +328,10 @@ impl MetaNode {
             .layer(policy.admission())
             .layer(scope)
             .add_service(health_service)
+            .add_service(InterceptedService::new(
+                EncryptionServer::new(EncryptionService::new(Arc::clone(&encryption) as _)),
+                Check,
+            ))
             .add_service(InterceptedService::new(multiplexer, Check))
             .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(
@@ -359,6 +375,7 @@ impl MetaNode {
             leaderships,
             health,
             status,
+            encryption,
             gate,
             address,
             advertised,
@@ -391,6 +408,7 @@ impl MetaNode {
             Arc::clone(&self.groups),
             Arc::clone(&self.health),
             Arc::clone(&self.status),
+            Arc::clone(&self.encryption),
         )
     }
 

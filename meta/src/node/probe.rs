@@ -5,7 +5,7 @@ use crate::{
     groups::Groups,
     members::leadership,
     metrics,
-    node::{health::Health, status::StatusReporter},
+    node::{encryption::Encryption, health::Health, status::StatusReporter},
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -14,6 +14,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::v1;
 use quarry_raft::Host;
+use quarry_trust::EncryptedFolder as _;
 use quarry_wire::ids::{NodeId, RegionId};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -30,6 +31,7 @@ pub struct MetaProbe {
     groups: Arc<Groups>,
     health: Arc<Health>,
     status: Arc<StatusReporter>,
+    encryption: Arc<Encryption>,
     last_scan: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -46,8 +48,9 @@ impl MetaProbe {
         groups: Arc<Groups>,
         health: Arc<Health>,
         status: Arc<StatusReporter>,
+        encryption: Arc<Encryption>,
     ) -> Self {
-        Self { config, host, groups, health, status, last_scan: Arc::default() }
+        Self { config, host, groups, health, status, encryption, last_scan: Arc::default() }
     }
 
     /// Checks that the TLS certificate is valid and that every group is initialized, recovered and has a confirmed
@@ -128,6 +131,7 @@ impl MetaProbe {
             (nodes().filter(|node| up(node.id)).count(), nodes().count())
         });
         metrics::data_nodes(alive, all - alive);
+        self.encryption.usage().record(self.encryption.keys());
         *last_scan = Some(Instant::now());
     }
 }

@@ -9,6 +9,10 @@
 //! +4      4   CRC-32C of the manifest, u32 LE
 //! +4     32   SHA-256 of all before
 //! ```
+//! An encrypted backup has version 2. Its own data key follows the version, wrapped in a master key. Each part is an
+//! encrypted stream, and an empty envelope before the manifest authenticates it. Offsets, lengths and digests describe
+//! the stored bytes, so they are verified without a key.
+//!
 //! The writer syncs a temporary file before linking it to its final name, so a backup is complete or absent. The reader
 //! verifies all checksums before it returns any data.
 //!
@@ -17,6 +21,10 @@
 //! be consistent about it. Each shard lists its durable values as of its own capture; their payloads stay in the data
 //! nodes' journals.
 
+use quarry_encryption::{
+    DataKey, ENVELOPE_BYTES, KeyError, MasterKeyId, MasterKeys, Stream, StreamWriter, WRAPPED_KEY_BYTES, WrappedKey,
+    wrapped_by,
+};
 use quarry_wire::ids::FeedNumber;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -25,11 +33,13 @@ use std::{
     io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 const MAGIC: &[u8; 8] = b"QRYBACK\n";
-/// Version of the layout that this build writes and reads.
+/// The versions of the layout that this build writes and reads.
 const VERSION: u32 = 1;
+const VERSION_ENCRYPTED: u32 = 2;
 const HEAD_LEN: usize = 8 + 4;
 const TRAILER_LEN: usize = 4 + 4 + 32;
 const HEAD_BYTES: u64 = HEAD_LEN as u64;
@@ -53,7 +63,7 @@ pub enum BackupError {
         file: PathBuf,
     },
     /// The format version is not supported by this build.
-    #[error("{} is a backup of version {found}, this build reads version {VERSION}", file.display())]
+    #[error("{} is a backup of version {found}, this build reads versions {VERSION} and {VERSION_ENCRYPTED}", file.display())]
     Version {
         /// The file.
         file: PathBuf,
@@ -70,6 +80,20 @@ pub enum BackupError {
         /// The check that failed.
         why: String,
     },
+    /// The backup is encrypted, and was not unlocked.
+    #[error(
+        "{} is encrypted and needs master key {needed}: pass --master-key-file or --master-key-command",
+        file.display()
+    )]
+    Locked {
+        /// The file.
+        file: PathBuf,
+        /// The master key that wraps its data key.
+        needed: MasterKeyId,
+    },
+    /// The master keys do not unlock the backup.
+    #[error(transparent)]
+    Keys(#[from] KeyError),
     /// The group states are inconsistent with each other.
     #[error("the group states are inconsistent: {why}")]
     Mixed {
@@ -99,6 +123,9 @@ pub struct Manifest {
     pub shards: u32,
     /// The version of the build that saved the backup.
     pub build: String,
+    /// The fingerprint of the master key that an encrypted backup needs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub master_key: Option<String>,
     /// The groups, in the order in which they were saved.
     pub groups: Vec<Part>,
 }
@@ -120,9 +147,9 @@ pub struct Part {
     pub feed: u64,
     /// The offset of the state in the file.
     pub offset: u64,
-    /// The length of the state in bytes.
+    /// The length of the stored state in bytes.
     pub length: u64,
-    /// The SHA-256 of the state, in hex.
+    /// The SHA-256 of the stored state, in hex.
     pub sha256: String,
 }
 
@@ -181,6 +208,8 @@ pub struct BackupWriter {
     file_digest: Sha256,
     parts: Vec<Part>,
     current: Option<OpenPart>,
+    /// The data key of an encrypted backup, and the master key that wraps it.
+    key: Option<(Arc<DataKey>, MasterKeyId)>,
 }
 
 /// The state that is being written.
@@ -191,6 +220,8 @@ struct OpenPart {
     digest: Sha256,
     /// The file digest before this part, for rollback.
     before: Sha256,
+    /// Encrypts into a buffer, and digests the plain bytes.
+    encrypted: Option<(StreamWriter<Vec<u8>>, Sha256)>,
 }
 
 impl Drop for BackupWriter {
@@ -218,10 +249,25 @@ impl BackupWriter {
             file_digest: Sha256::new(),
             parts: Vec::new(),
             current: None,
+            key: None,
         };
         writer.put(MAGIC)?;
         writer.put(&VERSION.to_le_bytes())?;
         Ok(writer)
+    }
+
+    /// Makes the backup an encrypted one. `wrapped` is `key` under a master key.
+    ///
+    /// # Errors
+    /// [`BackupError::Disk`].
+    ///
+    /// # Panics
+    /// If a part has begun.
+    pub fn encrypt(&mut self, key: DataKey, wrapped: &WrappedKey) -> Result<(), BackupError> {
+        assert!(self.parts.is_empty() && self.current.is_none(), "the key precedes all parts");
+        self.cut(0, Sha256::new())?;
+        self.key = Some((Arc::new(key), wrapped_by(wrapped)));
+        self.put(&[&MAGIC[..], &VERSION_ENCRYPTED.to_le_bytes(), wrapped].concat())
     }
 
     /// Creates a temporary file next to `path`, unique even among concurrent writers to the same path.
@@ -252,8 +298,11 @@ impl BackupWriter {
     /// If the previous part has not ended.
     pub fn begin(&mut self, head: PartHead) {
         assert!(self.current.is_none(), "a part ends before the next one begins");
-        self.current =
-            Some(OpenPart { head, offset: self.at, digest: Sha256::new(), before: self.file_digest.clone() });
+        let encrypted = self.key.as_ref().map(|(key, _)| {
+            (StreamWriter::new(Arc::clone(key), Vec::new()).expect("a buffer takes every write"), Sha256::new())
+        });
+        let before = self.file_digest.clone();
+        self.current = Some(OpenPart { head, offset: self.at, digest: Sha256::new(), before, encrypted });
     }
 
     /// Appends bytes to the current part.
@@ -264,6 +313,16 @@ impl BackupWriter {
     /// # Panics
     /// If no part is open.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
+        let Some((stream, plain_digest)) = &mut self.current.as_mut().expect("a part is open").encrypted else {
+            return self.put_in_part(bytes);
+        };
+        plain_digest.update(bytes);
+        stream.write_all(bytes).expect("a buffer takes every write");
+        let stored = std::mem::take(stream.output());
+        self.put_in_part(&stored)
+    }
+
+    fn put_in_part(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.put(bytes)?;
         self.current.as_mut().expect("a part is open").digest.update(bytes);
         Ok(())
@@ -275,6 +334,11 @@ impl BackupWriter {
     /// [`BackupError::Disk`].
     pub fn abort_part(&mut self) -> Result<(), BackupError> {
         let Some(OpenPart { offset, before, .. }) = self.current.take() else { return Ok(()) };
+        self.cut(offset, before)
+    }
+
+    /// Truncates the file to `offset`, where it had the digest `before`.
+    fn cut(&mut self, offset: u64, before: Sha256) -> Result<(), BackupError> {
         let mut cut = || -> io::Result<()> {
             self.out.seek(SeekFrom::Start(offset))?;
             self.out.get_ref().set_len(offset)
@@ -284,13 +348,22 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Ends the current part and returns its SHA-256 in hex.
+    /// Ends the current part and returns the SHA-256 of its plain bytes in hex.
+    ///
+    /// # Errors
+    /// [`BackupError::Disk`].
     ///
     /// # Panics
     /// If no part is open.
-    pub fn end(&mut self) -> String {
+    pub fn end(&mut self) -> Result<String, BackupError> {
+        let mut encrypted = self.current.as_mut().expect("a part is open").encrypted.take();
+        if let Some((stream, _)) = &mut encrypted {
+            stream.finish().expect("a buffer takes every write");
+            self.put_in_part(stream.output())?;
+        }
         let current = self.current.take().expect("a part is open");
         let OpenPart { head, offset, digest, .. } = current;
+        let plain_digest = encrypted.map_or_else(|| digest.clone(), |(_, plain_digest)| plain_digest);
         self.parts.push(Part {
             group: head.group,
             term: head.term,
@@ -302,7 +375,7 @@ impl BackupWriter {
             length: self.at - offset,
             sha256: hex::encode(digest.finalize()),
         });
-        self.parts.last().map(|part| part.sha256.clone()).unwrap_or_default()
+        Ok(hex::encode(plain_digest.finalize()))
     }
 
     /// Writes the manifest, syncs the file and links it to its final name.
@@ -311,9 +384,14 @@ impl BackupWriter {
     /// [`BackupError::Mixed`] if the states are inconsistent or the directory is not last; [`BackupError::Disk`].
     pub fn finish(mut self, origin: Origin) -> Result<Manifest, BackupError> {
         let Origin { cluster, root, generation, shards, build } = origin;
-        let manifest = Manifest { cluster, root, generation, shards, build, groups: std::mem::take(&mut self.parts) };
+        let master_key = self.key.as_ref().map(|(_, master)| master.to_string());
+        let groups = std::mem::take(&mut self.parts);
+        let manifest = Manifest { cluster, root, generation, shards, build, master_key, groups };
         manifest.check().map_err(|why| BackupError::Mixed { why })?;
         let text = serde_json::to_vec(&manifest).expect("numbers and strings are always JSON");
+        if let Some((key, _)) = self.key.take() {
+            self.put(&key.encrypt(&text, &[]))?;
+        }
         self.put(&text)?;
         self.put(&u32::try_from(text.len()).expect("a manifest is short").to_le_bytes())?;
         self.put(&crc32c::crc32c(&text).to_le_bytes())?;
@@ -358,12 +436,25 @@ impl Manifest {
 /// A backup whose checksums have been verified.
 #[derive(Debug)]
 pub struct Backup {
-    file: File,
+    path: PathBuf,
+    file: Arc<File>,
     manifest: Manifest,
+    /// `None` for a plain backup.
+    lock: Option<Lock>,
+}
+
+/// What an encrypted backup adds.
+#[derive(Debug)]
+struct Lock {
+    wrapped: WrappedKey,
+    manifest_text: Vec<u8>,
+    manifest_envelope: [u8; ENVELOPE_BYTES],
+    /// Set by [`Backup::unlock`].
+    key: Option<Arc<DataKey>>,
 }
 
 impl Backup {
-    /// Opens a backup and verifies the whole file.
+    /// Opens a backup and verifies the whole file. This needs no key.
     ///
     /// # Errors
     /// [`BackupError`]: `Damaged` names the part.
@@ -382,7 +473,7 @@ impl Backup {
             return Err(BackupError::NoBackup { file: owned() });
         }
         let version = u32::from_le_bytes(head[8..].try_into().expect("the range has 4 bytes"));
-        if version != VERSION {
+        if version != VERSION && version != VERSION_ENCRYPTED {
             return Err(BackupError::Version { file: owned(), found: version });
         }
         if length < HEAD_BYTES + TRAILER_BYTES {
@@ -404,8 +495,17 @@ impl Backup {
         let manifest: Manifest =
             serde_json::from_slice(&text).map_err(|error| damaged("the manifest", error.to_string()))?;
         manifest.check().map_err(|why| damaged("the manifest", why))?;
-        let mut next = HEAD_BYTES;
-        let backup = Self { file, manifest };
+        let (mut next, mut at, mut lock) = (HEAD_BYTES, at, None);
+        if version == VERSION_ENCRYPTED {
+            next += WRAPPED_KEY_BYTES as u64;
+            let envelope_at = at.checked_sub(ENVELOPE_BYTES as u64).filter(|at| *at >= next);
+            at = envelope_at.ok_or_else(|| damaged("the key", "it does not fit".to_owned()))?;
+            let (mut wrapped, mut manifest_envelope) = ([0; WRAPPED_KEY_BYTES], [0; ENVELOPE_BYTES]);
+            file.read_exact_at(&mut wrapped, HEAD_BYTES).map_err(&io)?;
+            file.read_exact_at(&mut manifest_envelope, at).map_err(&io)?;
+            lock = Some(Lock { wrapped, manifest_text: text, manifest_envelope, key: None });
+        }
+        let backup = Self { path: owned(), file: Arc::new(file), manifest, lock };
         for part in &backup.manifest.groups {
             let name = Part::name(part.group);
             if part.offset != next || part.length > at - next {
@@ -427,8 +527,24 @@ impl Backup {
         Ok(backup)
     }
 
+    /// Unwraps the data key of an encrypted backup, and authenticates its manifest. A plain backup needs no unlocking.
+    ///
+    /// # Errors
+    /// [`BackupError::Keys`] names the needed master key; [`BackupError::Damaged`].
+    pub fn unlock(&mut self, masters: &MasterKeys) -> Result<(), BackupError> {
+        let Some(lock) = &mut self.lock else { return Ok(()) };
+        let key = masters.unwrap_key(&lock.wrapped, &self.path.display().to_string())?;
+        key.decrypt(&lock.manifest_text, &lock.manifest_envelope).map_err(|error| BackupError::Damaged {
+            file: self.path.clone(),
+            part: "the manifest".to_owned(),
+            why: error.to_string(),
+        })?;
+        lock.key = Some(Arc::new(key));
+        Ok(())
+    }
+
     fn digest(&self, offset: u64, length: u64, mut digest: Sha256) -> io::Result<String> {
-        let mut file = &self.file;
+        let mut file = &*self.file;
         file.seek(SeekFrom::Start(offset))?;
         let mut left = length;
         let mut buffer = vec![0; 1 << 20];
@@ -447,31 +563,26 @@ impl Backup {
         &self.manifest
     }
 
-    /// The bytes of a group's state.
-    pub(crate) fn state(&self, part: &Part) -> impl io::Read {
-        Section { file: &self.file, at: part.offset, end: part.offset + part.length }
-    }
-}
-
-/// A reader over a byte range of a file.
-struct Section<'a> {
-    file: &'a File,
-    at: u64,
-    end: u64,
-}
-
-impl io::Read for Section<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(out.len());
-        let read = self.file.read_at(&mut out[..count], self.at)?;
-        self.at += read as u64;
-        Ok(read)
+    /// The plain bytes of a group's state.
+    pub(crate) fn state(&self, part: &Part) -> Result<impl io::Read + use<>, BackupError> {
+        let (file, range) = (Arc::clone(&self.file), part.offset..part.offset + part.length);
+        let stream = match &self.lock {
+            None => Stream::plain(file, range),
+            Some(Lock { key: Some(key), .. }) => {
+                Stream::encrypted(file, range, Arc::clone(key)).map_err(disk("decrypt", &self.path))?
+            }
+            Some(Lock { wrapped, .. }) => {
+                return Err(BackupError::Locked { file: self.path.clone(), needed: wrapped_by(wrapped) });
+            }
+        };
+        Ok(stream.reader(0..stream.length()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_encryption::MasterKey;
     use quarry_wire::ids::Generation;
 
     fn origin() -> Origin {
@@ -484,7 +595,10 @@ mod tests {
     }
 
     fn write(path: &Path, parts: &[(u32, u64)]) -> Result<Manifest, BackupError> {
-        let mut writer = BackupWriter::create(path)?;
+        fill(BackupWriter::create(path)?, parts)
+    }
+
+    fn fill(mut writer: BackupWriter, parts: &[(u32, u64)]) -> Result<Manifest, BackupError> {
         for (group, feed) in parts {
             // An aborted part must leave no trace.
             writer.begin(head(7, 7));
@@ -493,14 +607,14 @@ mod tests {
             writer.begin(head(*group, *feed));
             writer.write(format!("state of {group}, ").as_bytes())?;
             writer.write(b"in two pieces")?;
-            writer.end();
+            writer.end()?;
         }
         writer.finish(origin())
     }
 
     fn read(backup: &Backup, part: &Part) -> Vec<u8> {
         let mut bytes = Vec::new();
-        backup.state(part).read_to_end(&mut bytes).unwrap();
+        backup.state(part).unwrap().read_to_end(&mut bytes).unwrap();
         bytes
     }
 
@@ -525,10 +639,10 @@ mod tests {
         slow.write(&[9; 3_000_000]).unwrap();
         let manifest = write(&path, &[(1, 4), (2, 3), (0, 4)]).unwrap();
         slow.write(&[9; 3_000_000]).unwrap();
-        slow.end();
+        slow.end().unwrap();
         for group in [2, 0] {
             slow.begin(head(group, 4));
-            slow.end();
+            slow.end().unwrap();
         }
         assert!(matches!(slow.finish(origin()), Err(BackupError::Exists { .. })));
         let backup = Backup::open(&path).unwrap();
@@ -546,6 +660,43 @@ mod tests {
             assert!(matches!(error, BackupError::Mixed { .. }), "{error}");
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left behind");
+    }
+
+    #[test]
+    fn an_encrypted_backup_is_verified_without_its_master_key_and_read_only_with_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, key) = (dir.path().join("b"), DataKey::generate());
+        let (master, later) = (MasterKey::generate(), MasterKey::generate());
+        let (mut writer, wrapped) = (BackupWriter::create(&path).unwrap(), master.wrap(&key));
+        writer.encrypt(key, &wrapped).unwrap();
+        let manifest = fill(writer, &[(1, 4), (2, 3), (0, 4)]).unwrap();
+        let (original, needed) = (fs::read(&path).unwrap(), master.id().to_string());
+        assert!(!original.windows(8).any(|it| it == b"state of"));
+        assert_eq!(manifest.master_key.as_ref(), Some(&needed));
+
+        let mut backup = Backup::open(&path).unwrap();
+        let locked = backup.state(&manifest.groups[1]).map(drop).unwrap_err();
+        let wrong = backup.unlock(&MasterKeys::new(later.clone(), [])).unwrap_err();
+        assert!(locked.to_string().contains(&needed) && wrong.to_string().contains(&needed), "{locked}; {wrong}");
+        let masters = MasterKeys::new(later, [master]);
+        backup.unlock(&masters).unwrap();
+        assert_eq!(read(&backup, &manifest.groups[1]), b"state of 2, in two pieces");
+
+        let file = File::options().write(true).open(&path).unwrap();
+        for (at, byte) in (0_u64..).zip(&original).step_by(3) {
+            file.write_all_at(&[byte ^ 1], at).unwrap();
+            assert!(Backup::open(&path).is_err(), "byte {at}");
+            file.write_all_at(&[*byte], at).unwrap();
+        }
+        // A changed manifest with matching checksums fails only its authentication.
+        let text = serde_json::to_string(&manifest).unwrap().replace("\"applied\":70", "\"applied\":71");
+        let mut changed = original[..original.len() - TRAILER_LEN - text.len()].to_vec();
+        changed.extend(text.as_bytes());
+        changed.extend(u32::try_from(text.len()).unwrap().to_le_bytes());
+        changed.extend(crc32c::crc32c(text.as_bytes()).to_le_bytes());
+        changed.extend(Sha256::digest(&changed));
+        fs::write(&path, changed).unwrap();
+        assert!(matches!(Backup::open(&path).unwrap().unlock(&masters), Err(BackupError::Damaged { .. })));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{error::RecoveryError, state::ClusterState};
 use crate::node::disk;
+use quarry_encryption::KeyStore;
 use quarry_meta_state::Directory;
 use quarry_raft::RaftNodeId;
 use quarry_wire::ids::{ClusterUuid, Generation, NodeId};
@@ -9,6 +10,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// A summary of the cluster after a restore or a recovery.
@@ -62,11 +64,12 @@ pub(super) fn install(
     metas: BTreeMap<NodeId, String>,
     state: ClusterState,
     kept: Option<PathBuf>,
+    keys: Option<&Arc<KeyStore>>,
 ) -> Result<RecoveryReport, RecoveryError> {
     let members = metas.iter().map(|(id, address)| (RaftNodeId(id.0), address.clone())).collect();
     let cluster = state.directory.0.cluster().ok_or(RecoveryError::NoCluster)?.uuid;
     let (directory, seeds) = state.seeds();
-    quarry_raft::create_folder(&disk::staged(dir), RaftNodeId(node.0), generation.0, &members, seeds)?;
+    quarry_raft::create_folder(&disk::staged(dir), RaftNodeId(node.0), generation.0, &members, seeds, keys)?;
     // The staged folder prevents a node from starting here until it is moved into place.
     disk::ensure_owner(dir, cluster, node)?;
     disk::install_staged(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {

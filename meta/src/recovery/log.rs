@@ -1,13 +1,18 @@
 //! Lists the Raft log entries of a stopped meta node.
 
 use super::{error::RecoveryError, folder::check_exists};
-use crate::{groups::machine::Replicated, node::disk};
+use crate::{
+    groups::machine::Replicated,
+    node::{disk, encryption},
+};
+use quarry_encryption::MasterKeySource;
 use quarry_meta_state::{Directory, Entry, Shard};
 use quarry_raft::{FoundEntry, FoundKind, GroupId, LogIndex, LogPosition, Member, Offline, RaftNodeId};
 use std::{
     collections::BTreeMap,
     fmt::{self, Write as _},
-    path::{Path, PathBuf},
+    path::Path,
+    sync::Arc,
 };
 
 /// A summary of one log entry.
@@ -33,12 +38,13 @@ pub struct LogLine {
 /// decode is not an error; its summary says so.
 pub fn dump(
     dir: &Path,
+    masters: Option<&Arc<dyn MasterKeySource>>,
     group: u32,
     from: LogIndex,
     to: LogIndex,
     mut visit: impl FnMut(LogLine) -> Result<(), RecoveryError>,
 ) -> Result<Option<LogIndex>, RecoveryError> {
-    let offline = Offline::open(&logs_of(dir))?;
+    let offline = open(dir, masters)?;
     let held = offline.group(GroupId(group))?;
     let cut = held.purged.map(|place| place.index).filter(|purged| from <= *purged);
     let mut walk = GapFinder { next: cut.map_or(from, |purged| LogIndex(purged.0 + 1)), gap: None };
@@ -79,23 +85,28 @@ impl GapFinder {
 ///
 /// # Errors
 /// [`RecoveryError::Raft`]; [`RecoveryError::Disk`] if there is no such folder.
-pub fn groups(dir: &Path) -> Result<Vec<u32>, RecoveryError> {
+pub fn groups(dir: &Path, masters: Option<&Arc<dyn MasterKeySource>>) -> Result<Vec<u32>, RecoveryError> {
     check_exists(dir)?;
-    Ok(Offline::open(&logs_of(dir))?.groups()?.into_iter().map(|group| group.0).collect())
+    Ok(open(dir, masters)?.groups()?.into_iter().map(|group| group.0).collect())
 }
 
 /// Empty for an intact folder. Otherwise sentences that name the damaged file and what [`dump`] omits. Blocks.
 ///
 /// # Errors
 /// [`RecoveryError::Raft`]; [`RecoveryError::Disk`] if there is no such folder.
-pub fn damage(dir: &Path) -> Result<Vec<String>, RecoveryError> {
+pub fn damage(dir: &Path, masters: Option<&Arc<dyn MasterKeySource>>) -> Result<Vec<String>, RecoveryError> {
     check_exists(dir)?;
-    Ok(Offline::open(&logs_of(dir))?.damage().to_vec())
+    Ok(open(dir, masters)?.damage().to_vec())
 }
 
-/// The Raft folder within `dir`, or `dir` itself if it is a Raft folder, such as one that a recovery kept.
-fn logs_of(dir: &Path) -> PathBuf {
-    if dir.join("FORMAT").exists() { dir.to_owned() } else { disk::raft(dir) }
+/// Opens the Raft folder within `dir`, or `dir` itself if it is a Raft folder, such as one that a recovery kept.
+fn open(dir: &Path, masters: Option<&Arc<dyn MasterKeySource>>) -> Result<Offline, RecoveryError> {
+    let (data, raft) = match (dir.join("FORMAT").exists(), dir.file_name()) {
+        (false, _) => (dir.to_owned(), disk::raft(dir)),
+        (true, Some(_)) => (quarry_crashsafe::parent_dir(dir).to_owned(), dir.to_owned()),
+        (true, None) => (dir.join(".."), dir.to_owned()),
+    };
+    Ok(Offline::open(&raft, encryption::existing_keys(&data, &raft, masters)?.as_ref())?)
 }
 
 fn line<S: Replicated>(entry: &FoundEntry) -> LogLine

@@ -5,13 +5,17 @@ use super::{
     folder::{RecoveryReport, install, is_vacant},
     state::{ClusterState, NewMeta, next_generation},
 };
-use crate::recovery::backup::{Backup, Manifest};
+use crate::{
+    node::encryption,
+    recovery::backup::{Backup, Manifest},
+};
+use quarry_encryption::MasterKeySource;
 use quarry_wire::{
     certificate::Revocations,
     ids::{ClusterUuid, Generation, NodeId},
     signed::{PublicKey, Signed},
 };
-use std::{collections::BTreeSet, fmt, path::Path};
+use std::{collections::BTreeSet, fmt, path::Path, sync::Arc};
 
 /// The configuration of the restored cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,14 +34,21 @@ pub struct RestorePlan {
     pub revocations: Option<Signed<Revocations>>,
 }
 
-/// Creates the data folder of one meta node from a backup. All nodes must use the same backup and plan. Blocks.
+/// Creates the data folder of one meta node from a backup. All nodes must use the same backup and plan. With
+/// `masters`, the folder is encrypted. Blocks.
 ///
 /// # Errors
 /// [`RecoveryError`]; on an error the folder holds no node.
-pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) -> Result<RecoveryReport, RecoveryError> {
+pub fn restore(
+    backup: &Backup,
+    plan: &RestorePlan,
+    dir: &Path,
+    node: NodeId,
+    masters: Option<&Arc<dyn MasterKeySource>>,
+) -> Result<RecoveryReport, RecoveryError> {
     check_plan(backup.manifest(), plan, node)?;
     check_same("the number of shards", plan.shards, backup.manifest().shards)?;
-    create_folder(backup, plan, dir, node)
+    create_folder(backup, plan, dir, node, masters)
 }
 
 /// Like [`restore`], but the plan's number of shards may differ from the backup's. Each durable value then moves to its
@@ -50,9 +61,10 @@ pub fn restore_resharded(
     plan: &RestorePlan,
     dir: &Path,
     node: NodeId,
+    masters: Option<&Arc<dyn MasterKeySource>>,
 ) -> Result<RecoveryReport, RecoveryError> {
     check_plan(backup.manifest(), plan, node)?;
-    create_folder(backup, plan, dir, node)
+    create_folder(backup, plan, dir, node, masters)
 }
 
 fn check_plan(manifest: &Manifest, plan: &RestorePlan, node: NodeId) -> Result<(), RecoveryError> {
@@ -70,6 +82,7 @@ fn create_folder(
     plan: &RestorePlan,
     dir: &Path,
     node: NodeId,
+    masters: Option<&Arc<dyn MasterKeySource>>,
 ) -> Result<RecoveryReport, RecoveryError> {
     if !is_vacant(dir).map_err(|source| RecoveryError::Disk { operation: format!("read {}", dir.display()), source })? {
         return Err(RecoveryError::NotEmpty { dir: dir.to_owned() });
@@ -85,7 +98,8 @@ fn create_folder(
         state.reshard(plan.shards)?;
     }
     let metas = plan.metas.iter().map(|meta| (meta.node, meta.address.clone())).collect();
-    install(dir, node, generation, metas, state, None)
+    let keys = masters.map(|source| encryption::new_keys(dir, source)).transpose()?;
+    install(dir, node, generation, metas, state, None, keys.as_ref())
 }
 
 /// Checks that node ids and addresses are unique.

@@ -40,7 +40,7 @@ pub(super) struct ClusterState {
 impl ClusterState {
     pub(super) fn from_backup(backup: &Backup) -> Result<Self, RecoveryError> {
         fn read<S: Replicated>(backup: &Backup, part: &Part) -> Result<(S, LogPosition), RecoveryError> {
-            let state = S::decode_from(&mut backup.state(part)).map_err(|error| state_error(part.group)(&error))?;
+            let state = S::decode_from(&mut backup.state(part)?).map_err(|error| state_error(part.group)(&error))?;
             Ok((state, LogPosition { term: Term(part.term), index: LogIndex(part.applied) }))
         }
         let part = |group: u32| {

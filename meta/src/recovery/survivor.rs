@@ -5,13 +5,15 @@ use super::{
     folder::{RecoveryReport, check_exists, install, report},
     state::{ClusterState, next_generation},
 };
-use crate::node::disk;
+use crate::node::{disk, encryption};
+use quarry_encryption::{KeyStore, MasterKeySource};
 use quarry_raft::{FoundGroup, GroupId, Offline, RaftNodeId};
 use quarry_wire::ids::{ClusterUuid, Generation, NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// The exclusively locked data folder of a stopped meta node.
@@ -22,22 +24,28 @@ pub struct Survivor {
     node: NodeId,
     /// `None` if an interrupted recovery has already staged the new folder and moved the old one away.
     offline: Option<Offline>,
+    /// `None` for a plain folder.
+    keys: Option<Arc<KeyStore>>,
+    masters: Option<Arc<dyn MasterKeySource>>,
 }
 
 impl Survivor {
-    /// Opens the folder of a stopped node. Blocks.
+    /// Opens the folder of a stopped node. An encrypted one needs `masters`; with them, the recovered folder is
+    /// encrypted in any case. Blocks.
     ///
     /// # Errors
     /// [`RecoveryError::OtherNode`]; [`quarry_raft::RaftError::Locked`] while the node runs; [`RecoveryError::Folder`].
-    pub fn open(dir: &Path, node: NodeId) -> Result<Self, RecoveryError> {
+    pub fn open(dir: &Path, node: NodeId, masters: Option<&Arc<dyn MasterKeySource>>) -> Result<Self, RecoveryError> {
         check_exists(dir)?;
         let (cluster, found) = disk::owner(dir)?;
         if found != node {
             return Err(RecoveryError::OtherNode { dir: dir.to_owned(), expected: node, found });
         }
         let interrupted = disk::staged(dir).exists() && !disk::raft(dir).exists();
-        let offline = if interrupted { None } else { Some(Offline::open(&disk::raft(dir))?) };
-        Ok(Self { dir: dir.to_owned(), cluster, node, offline })
+        let raft = if interrupted { disk::staged(dir) } else { disk::raft(dir) };
+        let keys = encryption::existing_keys(dir, &raft, masters)?;
+        let offline = if interrupted { None } else { Some(Offline::open(&raft, keys.as_ref())?) };
+        Ok(Self { dir: dir.to_owned(), cluster, node, offline, keys, masters: masters.cloned() })
     }
 
     /// The cluster.
@@ -79,11 +87,11 @@ impl Survivor {
     /// # Errors
     /// [`RecoveryError`]. A failure may leave a staged folder, which blocks startup until a recovery completes.
     pub fn recover(self, generation: Option<Generation>) -> Result<RecoveryReport, RecoveryError> {
-        let Self { dir, cluster, node, offline } = self;
+        let Self { dir, cluster, node, offline, keys, masters } = self;
         let to_error = |operation: String| move |source| RecoveryError::Disk { operation, source };
         let Some(offline) = offline else {
             disk::install_staged(&dir, None).map_err(to_error(format!("finish {}", dir.display())))?;
-            let offline = Offline::open(&disk::raft(&dir))?;
+            let offline = Offline::open(&disk::raft(&dir), keys.as_ref())?;
             let state = ClusterState::from_folder(&offline)?;
             let members = offline.group(GroupId(0))?.members;
             let metas = members.into_iter().map(|(id, member)| (NodeId(id.0), member.addr)).collect();
@@ -109,9 +117,13 @@ impl Survivor {
             // An interrupted recovery left this incomplete folder. The old one is still in place.
             fs::remove_dir_all(&left).map_err(to_error(format!("remove {}", left.display())))?;
         }
-        let kept = dir.join(format!("raft.generation-{known}", known = known.0));
+        let kept = dir.join(format!("{}{}", disk::KEPT, known.0));
+        let keys = match (keys, masters) {
+            (None, Some(source)) => Some(encryption::new_keys(&dir, &source)?),
+            (keys, _) => keys,
+        };
         // Close the folder before moving it.
         drop(offline);
-        install(&dir, node, next, BTreeMap::from([(node, own.addr)]), state, Some(kept))
+        install(&dir, node, next, BTreeMap::from([(node, own.addr)]), state, Some(kept), keys.as_ref())
     }
 }

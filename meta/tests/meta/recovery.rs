@@ -60,7 +60,7 @@ async fn save(cluster: &Cluster, path: &Path) {
     let mut writer = BackupWriter::create(path).unwrap();
     let mut origin = None;
     for group in [1, 2, 0] {
-        let request = v1::SaveGroupRequest { group, stale: false };
+        let request = v1::SaveGroupRequest { group, ..Default::default() };
         let mut parts = cluster.call_leader(async |node: &Node| node.admin().save_group(request).await).await.unwrap();
         let mut bytes = 0;
         while let Some(part) = parts.next().await.map(Result::unwrap) {
@@ -81,7 +81,7 @@ async fn save(cluster: &Cluster, path: &Path) {
             writer.write(&part.chunk).unwrap();
         }
         assert_eq!(bytes, 0);
-        writer.end();
+        writer.end().unwrap();
     }
     writer.finish(origin.unwrap()).unwrap();
 }
@@ -106,7 +106,7 @@ fn plan(cluster: &Cluster, metas: &[u64]) -> RestorePlan {
 async fn survivor(dir: &Path, node: NodeId) -> Survivor {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match Survivor::open(dir, node) {
+        match Survivor::open(dir, node, None) {
             Ok(survivor) => return survivor,
             Err(RecoveryError::Raft(RaftError::Locked { .. })) if Instant::now() < deadline => {}
             Err(error) => panic!("{error}"),
@@ -162,26 +162,26 @@ async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
     // Node 3 keeps its old folder and membership. A list newer than the backup revokes its certificate.
     let list = Revocations { number: 4, serials: [CertificateSerial(3)].into() };
     let planned = RestorePlan { revocations: Some(root().sign_as_root(UUID, list.clone())), ..plan(&cluster, &[1, 2]) };
-    let unplanned = recovery::restore(&backup, &planned, &files.path().join("other"), NodeId(9)).unwrap_err();
+    let unplanned = recovery::restore(&backup, &planned, &files.path().join("other"), NodeId(9), None).unwrap_err();
     assert_eq!(unplanned.to_string(), "the plan has no node-9, it has node-1, node-2");
     for id in [1, 2] {
         let dir = cluster.node(NodeId(id)).dir.path().to_owned();
         drop(survivor(&dir, NodeId(id)).await);
-        let refused = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap_err();
+        let refused = recovery::restore(&backup, &planned, &dir, NodeId(id), None).unwrap_err();
         assert!(matches!(refused, RecoveryError::NotEmpty { .. }), "{refused}");
         fs::remove_dir_all(&dir).unwrap();
         let other = RestorePlan { shards: 3, ..planned.clone() };
-        let refused = recovery::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
+        let refused = recovery::restore(&backup, &other, &dir, NodeId(id), None).unwrap_err();
         assert!(matches!(refused, RecoveryError::OtherCluster { what: "the number of shards", .. }), "{refused}");
         for (twice, found) in [(planned.metas[0].node, "127.0.0.1:9"), (NodeId(9), &*planned.metas[0].address)] {
             let again = NewMeta { node: twice, address: found.to_owned(), ..planned.metas[1].clone() };
             let other = RestorePlan { metas: [&planned.metas[..], &[again]].concat(), ..planned.clone() };
-            let refused = recovery::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
+            let refused = recovery::restore(&backup, &other, &dir, NodeId(id), None).unwrap_err();
             assert!(matches!(refused, RecoveryError::PlannedTwice { .. }), "{refused}");
         }
         // A newly formatted disk has this folder.
         fs::create_dir_all(dir.join("lost+found")).unwrap();
-        let report = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap();
+        let report = recovery::restore(&backup, &planned, &dir, NodeId(id), None).unwrap();
         assert_eq!((report.generation, report.shards, report.namespaces, report.metas.len()), (SECOND, 2, 1, 2));
     }
     for id in [3, 1, 2] {
@@ -205,7 +205,7 @@ async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
     let later = files.path().join("later");
     save(&cluster, &later).await;
     let again = RestorePlan { metas: [&planned.metas[..], &plan_of(&third)].concat(), ..planned.clone() };
-    let used = recovery::restore(&Backup::open(&later).unwrap(), &again, &files.path().join("other"), NodeId(1));
+    let used = recovery::restore(&Backup::open(&later).unwrap(), &again, &files.path().join("other"), NodeId(1), None);
     assert!(matches!(used, Err(RecoveryError::PlannedRetired { node: NodeId(3) })), "{used:?}");
 
     for (index, node) in nodes.iter_mut().enumerate() {
@@ -227,7 +227,7 @@ async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
 async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     let (mut cluster, _, mut nodes, writer) = with_a_value().await;
     let dir = cluster.node(NodeId(1)).dir.path().to_owned();
-    let running = Survivor::open(&dir, NodeId(1)).unwrap_err();
+    let running = Survivor::open(&dir, NodeId(1), None).unwrap_err();
     assert!(matches!(running, RecoveryError::Raft(RaftError::Locked { .. })), "{running}");
     // Wait for full replication, so that any node can be the survivor.
     for group in 0..=2 {
@@ -243,16 +243,16 @@ async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     assert_eq!(groups.len(), 3);
     assert!(groups.iter().all(|group| group.members.len() == 3 && group.last.is_some() && group.vote.is_some()));
     drop(left);
-    let other = Survivor::open(&dir, NodeId(2)).unwrap_err();
+    let other = Survivor::open(&dir, NodeId(2), None).unwrap_err();
     assert!(matches!(other, RecoveryError::OtherNode { found: NodeId(1), .. }), "{other}");
     let mut kinds = Vec::new();
-    recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), |line| {
+    recovery::dump(&dir, None, 0, LogIndex(0), LogIndex(u64::MAX), |line| {
         kinds.push((line.kind, line.summary));
         Ok(())
     })
     .unwrap();
     let none = |_| Ok(());
-    assert_eq!(recovery::dump(&dir, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "the log is not purged");
+    assert_eq!(recovery::dump(&dir, None, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "the log is not purged");
     assert_eq!(kinds[0].0, "members");
     assert!(kinds.iter().any(|(_, summary)| summary.contains("CreateNamespace x1")), "{kinds:?}");
 
@@ -271,7 +271,7 @@ async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     let halfway = survivor(&dir, NodeId(1)).await;
     assert_eq!((halfway.generation(), halfway.groups().unwrap().len()), (None, 0));
     assert_eq!(halfway.recover(None).unwrap().generation, SECOND);
-    let cut = recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
+    let cut = recovery::dump(&dir, None, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
     assert!(cut.is_some_and(|cut| cut.0 + 1 > kinds.len() as u64), "the old entries are purged: {cut:?}");
 
     cluster.restart(NodeId(1)).await;

@@ -40,7 +40,7 @@ fn backup(path: &Path) -> Backup {
     {
         writer.begin(PartHead { group, term: 1, applied: 1, log_time_ms: HOURS_MS, feed });
         writer.write(&state).unwrap();
-        writer.end();
+        writer.end().unwrap();
     }
     let (cluster, root, build) = (UUID.to_string(), root().public().to_string(), String::new());
     writer.finish(Origin { cluster, root, generation: 1, shards: 1, build }).unwrap();
@@ -58,7 +58,7 @@ async fn aged() -> Cluster {
     let metas = vec![NewMeta { node: id, address, certificate: identity(id, Role::Meta).1 }];
     let (generation, revocations) = (None, None);
     let plan = RestorePlan { cluster: UUID, root: root().public(), shards: 1, metas, generation, revocations };
-    recovery::restore(&backup(&files.path().join("backup")), &plan, dir, id).unwrap();
+    recovery::restore(&backup(&files.path().join("backup")), &plan, dir, id, None).unwrap();
     cluster.restart(NodeId(1)).await;
     cluster
 }

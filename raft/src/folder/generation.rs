@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::error::RaftError;
 use crate::ids::RaftNodeId;
-use crate::store::write_format;
+use crate::store::encryption::KeyList;
+use crate::store::{read_format, write_format};
 
 /// The generation of a newly bootstrapped cluster.
 pub(crate) const FIRST: u32 = 1;
@@ -37,6 +39,12 @@ impl Generation {
         *self.current.lock()
     }
 
+    /// Replaces the key list in the FORMAT file. The generation's lock orders all writers of that file.
+    pub(crate) fn write_key_list(&self, list: &KeyList) -> Result<(), RaftError> {
+        let current = self.current.lock();
+        self.folder.as_ref().map_or(Ok(()), |(dir, node)| write_format(dir, *node, *current, Some(list)))
+    }
+
     /// Whether this node accepts a peer of generation `found`. A blank node adopts a higher generation and persists it
     /// before replying. That blocks for one small file write, once per node.
     pub(crate) fn accepts(&self, found: u32, is_blank: impl FnOnce() -> bool) -> bool {
@@ -45,7 +53,8 @@ impl Generation {
             return found == *current;
         }
         if let Some((dir, node)) = &self.folder
-            && let Err(error) = write_format(dir, *node, found)
+            && let Err(error) = read_format(dir)
+                .and_then(|format| write_format(dir, *node, found, format.and_then(|it| it.key_list).as_ref()))
         {
             tracing::error!(%error, found, "cannot persist the caller's generation");
             return false;
@@ -59,7 +68,6 @@ impl Generation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::read_format;
 
     #[test]
     fn only_a_blank_node_adopts_a_higher_generation() {

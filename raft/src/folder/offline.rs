@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::{BasicNode, EntryPayload, Membership};
+use quarry_encryption::KeyStore;
 
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
@@ -23,6 +24,7 @@ use crate::group::status::Member;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::SnapshotWriter;
 use crate::store::committer::Job;
+use crate::store::encryption::KeyList;
 use crate::store::journal::{Body, Kind};
 use crate::store::keys::{self, MetaKind, PositionRecord, VoteRecord};
 use crate::store::log::GroupLog;
@@ -118,17 +120,20 @@ impl Drop for Offline {
 }
 
 impl Offline {
-    /// Opens the folder of a node that is stopped, also if it is [damaged](Self::damage). Blocks.
+    /// Opens the folder of a node that is stopped, also if it is [damaged](Self::damage). A plain folder ignores
+    /// `keys`, and stays plain. Blocks.
     ///
     /// # Errors
-    /// [`RaftError::Locked`] if it is in use; [`RaftError::WrongVersion`], also if it is empty; [`RaftError::Storage`].
-    pub fn open(dir: &Path) -> Result<Self, RaftError> {
+    /// [`RaftError::Locked`] if it is in use; [`RaftError::WrongVersion`], also if it is empty; [`RaftError::Encrypted`];
+    /// [`RaftError::Keys`]; [`RaftError::Storage`].
+    pub fn open(dir: &Path, keys: Option<&Arc<KeyStore>>) -> Result<Self, RaftError> {
         let record = read_format(dir)?.ok_or_else(|| RaftError::WrongVersion {
             dir: dir.to_owned(),
             expected: "the folder of a node".to_owned(),
             found: "no FORMAT file".to_owned(),
         })?;
-        let config = HostConfig::new(record.node, dir);
+        let keys = keys.filter(|_| record.key_list.is_some()).cloned();
+        let config = HostConfig { keys, ..HostConfig::new(record.node, dir) };
         let intact = Store::open(&config).and_then(|store| {
             let offline = Self { store: Arc::new(store), node: record.node, damage: Vec::new() };
             offline.check_snapshots(dir).context(|| "check the snapshots".to_owned())?;
@@ -144,7 +149,7 @@ impl Offline {
     fn check_snapshots(&self, dir: &Path) -> io::Result<()> {
         snapshot_dirs(dir)?.into_iter().try_for_each(|(group, dir)| {
             let (_, purged, last) = GroupLog::open(&self.store, group)?.summary();
-            Snapshots::open(dir, group)?.check_covers(purged.as_ref(), last.as_ref())
+            Snapshots::open(dir, group, self.store.data_keys())?.check_covers(purged.as_ref(), last.as_ref())
         })
     }
 
@@ -225,10 +230,8 @@ impl Offline {
     /// # Errors
     /// [`RaftError::Storage`].
     pub fn state(&self, group: GroupId) -> Result<Option<(Option<LogPosition>, impl Read + use<>)>, RaftError> {
-        let read = self.snapshot(group).and_then(|file| {
-            file.map(|file| Ok((file.meta().last_log_id.as_ref().map(LogPosition::of), file.state()?))).transpose()
-        });
-        read.context(|| format!("read the snapshot of group {group}"))
+        let file = self.snapshot(group).context(|| format!("read the snapshot of group {group}"))?;
+        Ok(file.map(|file| (file.meta().last_log_id.as_ref().map(LogPosition::of), file.state())))
     }
 
     /// Passes the stored entries in `from..=to` to `visit`, in order.
@@ -268,7 +271,7 @@ impl Offline {
         if !dir.is_dir() {
             return Ok(None);
         }
-        Snapshots::open(dir, group)?.current()
+        Snapshots::open(dir, group, self.store.data_keys())?.current()
     }
 }
 
@@ -312,7 +315,7 @@ impl std::fmt::Debug for Seed {
 /// Creates and syncs the folder of one member of restored groups. Blocks.
 ///
 /// All members must be created from the same seeds. Each group gets a snapshot at the index and term after `last`, with
-/// `members` as voters.
+/// `members` as voters. With `keys`, the folder is encrypted from its first byte.
 ///
 /// # Errors
 /// [`RaftError::Settings`] when the folder exists; [`RaftError::NotAMember`]; [`RaftError::Storage`].
@@ -322,6 +325,7 @@ pub fn create_folder(
     generation: u32,
     members: &BTreeMap<RaftNodeId, String>,
     seeds: Vec<Seed>,
+    keys: Option<&Arc<KeyStore>>,
 ) -> Result<(), RaftError> {
     if dir.exists() {
         return Err(RaftError::Settings { why: format!("{} already exists: choose a new path", dir.display()) });
@@ -330,8 +334,8 @@ pub fn create_folder(
         return Err(RaftError::NotAMember { node, members: members.keys().copied().collect() });
     };
     disk::create_dir_all(dir).context(|| format!("make {}", dir.display()))?;
-    write_format(dir, node, generation)?;
-    let store = Store::open(&HostConfig::new(node, dir))?;
+    write_format(dir, node, generation, keys.map(|keys| KeyList::new(keys, false)).as_ref())?;
+    let store = Store::open(&HostConfig { keys: keys.cloned(), ..HostConfig::new(node, dir) })?;
     for seed in seeds {
         let group = seed.group;
         write_seed(&store, *first, members, seed).context(|| format!("write group {group}"))?;
@@ -351,7 +355,7 @@ fn write_seed(store: &Store, first: RaftNodeId, members: &BTreeMap<RaftNodeId, S
     let members = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
     let place = log_id(term, index);
     // Write the snapshot first: a crash then only leaves a log older than it, as an interrupted install does.
-    let snapshots = Snapshots::open(store.snapshot_dir(seed.group), seed.group)?;
+    let snapshots = Snapshots::open(store.snapshot_dir(seed.group), seed.group, store.data_keys())?;
     snapshots.write(Some(&place), &StoredMembership::new(Some(place), members), seed.state)?;
     // As if the first member had been elected in that term, so that the next election is in a later one.
     let vote = keys::encode_meta(&VoteRecord::from(&Vote::new_committed(term, first.0)))?;
@@ -391,13 +395,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let members = BTreeMap::from([1, 2].map(|id| (RaftNodeId(id), format!("host-{id}:1"))));
         let place = dir.path().join("raft");
-        let outsider = create_folder(&place, RaftNodeId(3), 2, &members, seeds()).unwrap_err();
+        let outsider = create_folder(&place, RaftNodeId(3), 2, &members, seeds(), None).unwrap_err();
         assert!(matches!(outsider, RaftError::NotAMember { .. }), "{outsider}");
-        create_folder(&place, RaftNodeId(2), 2, &members, seeds()).unwrap();
-        assert!(matches!(create_folder(&place, RaftNodeId(2), 2, &members, seeds()), Err(RaftError::Settings { .. })));
+        create_folder(&place, RaftNodeId(2), 2, &members, seeds(), None).unwrap();
+        assert!(matches!(
+            create_folder(&place, RaftNodeId(2), 2, &members, seeds(), None),
+            Err(RaftError::Settings { .. })
+        ));
 
-        let offline = Offline::open(&place).unwrap();
-        assert!(matches!(Offline::open(&place), Err(RaftError::Locked { .. })));
+        let offline = Offline::open(&place, None).unwrap();
+        assert!(matches!(Offline::open(&place, None), Err(RaftError::Locked { .. })));
         assert_eq!((offline.node(), offline.generation()), (RaftNodeId(2), 2));
         assert_eq!(offline.groups().unwrap(), [GroupId(0), GroupId(4)]);
         let zero = offline.group(GroupId(0)).unwrap();

@@ -327,7 +327,7 @@ mod tests {
 
         /// Installs a snapshot of `state` that ends at index `last`.
         fn install(&self, last: u64, state: &[u8]) -> Boxed<Result<Bytes, pb::Reason>> {
-            let elsewhere = Snapshots::open(self.dir.path().join("leader"), GROUP).unwrap();
+            let elsewhere = Snapshots::open(self.dir.path().join("leader"), GROUP, None).unwrap();
             let members = StoredMembership::new(Some(log_id(1, 0)), self.members.clone());
             let snapshot = elsewhere.write(Some(&log_id(1, last)), &members, Box::new(State(state.to_vec()))).unwrap();
             self.handler.install(self.vote, snapshot)

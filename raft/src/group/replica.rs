@@ -187,7 +187,7 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
             let snapshot = snapshots.adopt(snapshot)?;
             // Restore into a clone, so that the old state stays readable. No entry is applied meanwhile.
             let mut machine = cell.state.read().machine.clone();
-            let mut state = snapshot.state()?;
+            let mut state = snapshot.state();
             let operation = || "restore a snapshot".to_owned();
             let restored = cell.faults.record_panics(operation, || machine.restore(&mut state));
             if let Err(error) = &restored

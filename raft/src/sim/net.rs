@@ -124,7 +124,8 @@ impl Net {
         let handler = self.callee(own, to).and_then(|registry| registry.get(group));
         let handler = handler.ok_or_else(|| LinkError::Unreachable("no such host".to_owned()))?;
         let temp_path = handler.snapshots().temp_path();
-        let copied = std::fs::copy(snapshot.path(), &temp_path).and_then(|_| SnapshotFile::open(&temp_path, group));
+        let copied =
+            std::fs::copy(snapshot.path(), &temp_path).and_then(|_| SnapshotFile::open(&temp_path, group, None));
         let snapshot = copied.map_err(|error| LinkError::Broken(error.to_string()))?;
         note(format_args!("{from}>{to} snapshot of group {group}, {} bytes", snapshot.length()));
         let answer = handler.install(vote, snapshot).await;

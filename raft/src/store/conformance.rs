@@ -162,7 +162,7 @@ impl StoreBuilder<Types, Reopened, Replica<Counter>, tempfile::TempDir> for Buil
     async fn build(&self) -> Result<(tempfile::TempDir, Reopened, Replica<Counter>), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let config = HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join("node")) };
-        let snapshots = Snapshots::open(dir.path().join("snapshots"), GROUP).unwrap();
+        let snapshots = Snapshots::open(dir.path().join("snapshots"), GROUP, None).unwrap();
         let log = Reopened::new(config, Arc::clone(&self.0));
         Ok((dir, log, Replica::new(Cell::new(Counter::default()), snapshots)))
     }

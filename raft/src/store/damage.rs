@@ -62,7 +62,7 @@ impl Folder {
         let mut folder = Self { root, model: Model::default() };
         let (vote, truncate) = (Step::Vote(Vote::new_committed(2, 3)), Step::Truncate(Some(log_id(1, 5))));
         folder.run(vec![append(1, 0..=7), vote, truncate, append(2, 6..=8)]).await;
-        let snapshots = Snapshots::open(folder.path("whole/snapshots/group-2"), GROUP).unwrap();
+        let snapshots = Snapshots::open(folder.path("whole/snapshots/group-2"), GROUP, None).unwrap();
         for index in [1, 3] {
             snapshots.write(Some(&log_id(1, index)), &StoredMembership::default(), Box::new(State)).unwrap();
         }
@@ -110,14 +110,14 @@ impl Folder {
         let (vote, purged, last) = log.summary();
         assert_eq!((vote, purged, last), (self.model.vote, self.model.purged, self.model.last()), "{case}");
         assert!(log.read(0, u64::MAX, usize::MAX).unwrap().iter().eq(self.model.entries.values()), "{case}");
-        let snapshots = Snapshots::open(store.snapshot_dir(GROUP), GROUP).unwrap();
+        let snapshots = Snapshots::open(store.snapshot_dir(GROUP), GROUP, None).unwrap();
         store.close();
         snapshots.check_covers(purged.as_ref(), last.as_ref()).context(String::new)
     }
 
     /// Checks that the offline tools see a prefix of the log and report any loss. Returns its end and the report.
     fn salvage(&self, dir: &Path, case: &str) -> (u64, Vec<String>) {
-        let offline = retry_locked(|| Offline::open(dir)).unwrap_or_else(|error| panic!("{case}: {error}"));
+        let offline = retry_locked(|| Offline::open(dir, None)).unwrap_or_else(|error| panic!("{case}: {error}"));
         let found = offline.group(GROUP).unwrap();
         let (mut next, last) = (found.snapshot.unwrap().index.0 + 1, found.last.unwrap().index.0);
         let visited = offline.entries(GROUP, LogIndex(next), LogIndex(last), |entry| -> Result<(), RaftError> {

@@ -7,12 +7,14 @@
 //! Each group keeps only the latest partial file. It is removed when a different transfer starts, when this node writes
 //! its own snapshot, or when it fails verification.
 //!
+//! A node with encryption stores the bytes under its own key, and starts over if that key has changed.
+//!
 //! Only chunks with a valid checksum are written, so the file is a prefix of the snapshot. A power loss can break that,
 //! which the final digest check detects (*Whole or absent*).
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +22,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
+use super::encryption::DataKeys;
+use super::file::Output;
 use super::snapshot::SnapshotFile;
 use crate::ids::GroupId;
 
@@ -50,19 +54,20 @@ impl SnapshotId {
 pub(crate) struct IncomingSnapshots {
     group: GroupId,
     dir: PathBuf,
+    keys: Option<Arc<DataKeys>>,
     /// Held from the start of a transfer until the snapshot is installed.
     transfer_lock: Arc<Mutex<()>>,
 }
 
 impl IncomingSnapshots {
-    pub(crate) fn new(group: GroupId, dir: PathBuf) -> Self {
-        Self { group, dir, transfer_lock: Arc::default() }
+    pub(crate) fn new(group: GroupId, dir: PathBuf, keys: Option<Arc<DataKeys>>) -> Self {
+        Self { group, dir, keys, transfer_lock: Arc::default() }
     }
 
     /// The number of bytes of this snapshot already received.
     pub(crate) fn received_bytes(&self, snapshot_id: SnapshotId) -> io::Result<u64> {
-        match fs::metadata(self.dir.join(snapshot_id.name())) {
-            Ok(found) => Ok(found.len().min(snapshot_id.length)),
+        match File::open(self.dir.join(snapshot_id.name())) {
+            Ok(file) => Ok(Output::resumable_bytes(&file, self.keys.as_deref())?.min(snapshot_id.length)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
         }
@@ -85,19 +90,30 @@ impl IncomingSnapshots {
         for other in parts(&self.dir)?.into_iter().filter(|other| *other != path) {
             fs::remove_file(other)?;
         }
-        let mut file = File::options().create(true).truncate(false).read(true).write(true).open(&path)?;
-        if file.metadata()?.len() < offset || offset > snapshot_id.length {
+        let file = File::options().create(true).truncate(false).read(true).write(true).open(&path)?;
+        if offset > snapshot_id.length {
             return Ok(None);
         }
-        file.set_len(offset)?;
-        file.seek(SeekFrom::End(0))?;
-        Ok(Some(IncomingSnapshot { group: self.group, snapshot_id, path, file, received: offset, _guard: guard }))
+        let Some(file) = Output::resume(file, self.keys.as_deref(), offset)? else { return Ok(None) };
+        let (group, keys) = (self.group, self.keys.clone());
+        Ok(Some(IncomingSnapshot { group, keys, snapshot_id, path, file, received: offset, _guard: guard }))
     }
 
     /// Removes partial files unless a transfer is active. Called after this node wrote a newer snapshot. Blocks.
     pub(crate) fn remove_partial(&self) -> io::Result<()> {
         let Ok(_guard) = self.transfer_lock.try_lock() else { return Ok(()) };
         parts(&self.dir)?.into_iter().try_for_each(fs::remove_file)
+    }
+
+    /// Removes the partial files that are plain or under an older key, unless a transfer is active. Blocks.
+    pub(super) fn remove_unresumable(&self) -> io::Result<()> {
+        let Ok(_guard) = self.transfer_lock.try_lock() else { return Ok(()) };
+        for path in parts(&self.dir)? {
+            if Output::resumable_bytes(&File::open(&path)?, self.keys.as_deref())? == 0 {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -117,7 +133,8 @@ pub(crate) struct IncomingSnapshot {
     group: GroupId,
     snapshot_id: SnapshotId,
     path: PathBuf,
-    file: File,
+    keys: Option<Arc<DataKeys>>,
+    file: Output,
     received: u64,
     _guard: OwnedMutexGuard<()>,
 }
@@ -135,12 +152,12 @@ impl IncomingSnapshot {
 
     /// Syncs and verifies the complete file. An invalid file is removed, so that the next attempt starts over. Keep
     /// `self` until the snapshot is installed. Blocks.
-    pub(crate) fn check(&self) -> io::Result<Option<SnapshotFile>> {
+    pub(crate) fn check(&mut self) -> io::Result<Option<SnapshotFile>> {
         if self.received < self.snapshot_id.length {
             return Ok(None);
         }
-        self.file.sync_all()?;
-        let opened = SnapshotFile::open(&self.path, self.group);
+        self.file.finish()?;
+        let opened = SnapshotFile::open(&self.path, self.group, self.keys.as_deref());
         match opened {
             Ok(file) if file.identity() == self.snapshot_id => Ok(Some(file)),
             Ok(_) => self.refuse("its digest differs from the announced one"),
@@ -177,11 +194,11 @@ mod tests {
     /// Builds a snapshot on the sender's side.
     fn sent(index: u64) -> (SnapshotId, Vec<u8>) {
         let dir = tempfile::tempdir().unwrap();
-        let sender = Snapshots::open(dir.path().to_owned(), GROUP).unwrap();
+        let sender = Snapshots::open(dir.path().to_owned(), GROUP, None).unwrap();
         let state = Box::new(Bytes(vec![u8::try_from(index).unwrap(); 5_000]));
         let file = sender.write(Some(&log_id(1, index)), &StoredMembership::default(), state).unwrap();
         let mut bytes = Vec::new();
-        file.bytes(0).unwrap().read_to_end(&mut bytes).unwrap();
+        file.bytes(0).read_to_end(&mut bytes).unwrap();
         (file.identity(), bytes)
     }
 
@@ -197,13 +214,13 @@ mod tests {
     async fn a_transfer_resumes_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (snapshot_id, bytes) = sent(9);
-        let receiver = Snapshots::open(dir.path().to_owned(), GROUP).unwrap();
+        let receiver = Snapshots::open(dir.path().to_owned(), GROUP, None).unwrap();
         let mut transfer = begin(receiver.incoming(), snapshot_id, 0).await.unwrap();
         assert!(transfer.append(&bytes[..3_000]).unwrap());
         assert!(transfer.check().unwrap().is_none(), "still incomplete");
         drop((transfer, receiver));
 
-        let receiver = Snapshots::open(dir.path().to_owned(), GROUP).unwrap();
+        let receiver = Snapshots::open(dir.path().to_owned(), GROUP, None).unwrap();
         assert_eq!(receiver.incoming().received_bytes(snapshot_id).unwrap(), 3_000);
         assert!(
             begin(receiver.incoming(), snapshot_id, 3_001).await.is_none(),
@@ -223,7 +240,7 @@ mod tests {
     #[tokio::test]
     async fn obsolete_partial_snapshots_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let receiver = Snapshots::open(dir.path().to_owned(), GROUP).unwrap();
+        let receiver = Snapshots::open(dir.path().to_owned(), GROUP, None).unwrap();
         let ((first, bytes), (second, _)) = (sent(3), sent(4));
         begin(receiver.incoming(), first, 0).await.unwrap().append(&bytes[..100]).unwrap();
         let transfer = begin(receiver.incoming(), second, 0).await.unwrap();
@@ -242,7 +259,7 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_fails_verification_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let receiver = Snapshots::open(dir.path().to_owned(), GROUP).unwrap();
+        let receiver = Snapshots::open(dir.path().to_owned(), GROUP, None).unwrap();
         let (snapshot_id, mut bytes) = sent(3);
         bytes[1_000] ^= 1;
         let mut transfer = begin(receiver.incoming(), snapshot_id, 0).await.unwrap();

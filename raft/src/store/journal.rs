@@ -386,6 +386,12 @@ impl Journal {
         self.put(&out)
     }
 
+    /// Makes the next frame begin the other file. The active file must hold a frame.
+    pub(super) fn end_file(&mut self) {
+        assert!(self.at > FRAMES_AT, "the next write would replace the only frames");
+        self.at = SPAN;
+    }
+
     fn put(&mut self, out: &[u8]) -> io::Result<()> {
         let file = &self.files[self.current];
         file.write_all_at(out, self.at as u64)?;

@@ -4,12 +4,16 @@
 //! tree "log"   key    group u32 BE | index u64 BE | part u8          an entry is cut into parts of at most 4 KiB
 //!              value  part 0: version u8 = 1 | parts u8 | bytes...   the bytes of all parts in order are
 //!                     others: bytes...                               postcard(LogRecord)
+//!                                                                    or, in version 2, postcard(term) and an
+//!                                                                    envelope of postcard(PayloadRecord)
 //! tree "meta"  key    group u32 BE | kind u8
 //!              value  version u8 = 1 | postcard(record of the kind)
 //!                     kind 1 vote       VoteRecord
 //!                     kind 2 committed  PositionRecord
 //!                     kind 3 purged     PositionRecord
 //! ```
+//!
+//! The associated data of an envelope are the entry's first key and its term.
 //!
 //! Keys are big-endian because the database sorts bytes. The records are ours and not openraft's, so that a new
 //! openraft does not change what is on disk.
@@ -19,15 +23,19 @@ use std::io;
 
 use bytes::Bytes;
 use openraft::{BasicNode, EntryPayload, Membership};
+use quarry_encryption::{DataKey, DataKeyId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::encryption::DataKeys;
 use crate::ids::GroupId;
 use crate::machine::MAX_COMMAND_BYTES;
 use crate::types::{Command, Entry, LogId, StoredMembership, Vote, log_id, term_of};
 
 /// The version byte in front of every value.
 const VALUE_VERSION: u8 = 1;
+/// The version byte of an encrypted entry.
+const ENCRYPTED_VERSION: u8 = 2;
 
 /// The longest value. The database moves pages of more than 128 KiB to files of their own, which it never syncs, and
 /// a page holds up to 16 values before it is split.
@@ -211,13 +219,33 @@ pub(crate) fn decode_meta<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 
 /// The values of an entry's parts, in order.
 pub(crate) fn encode_entry(entry: &Entry) -> io::Result<Vec<Vec<u8>>> {
-    let payload = match &entry.payload {
+    let record = LogRecord { term: term_of(&entry.log_id), payload: payload_record(entry) };
+    into_parts(&postcard::to_extend(&record, vec![VALUE_VERSION, 0]).map_err(io::Error::other)?)
+}
+
+/// Like [`encode_entry`], with the payload under `key`.
+pub(crate) fn encrypt_entry(group: GroupId, entry: &Entry, key: &DataKey) -> io::Result<Vec<Vec<u8>>> {
+    let term = term_of(&entry.log_id);
+    let payload = postcard::to_stdvec(&payload_record(entry)).map_err(io::Error::other)?;
+    let mut bytes = postcard::to_extend(&term, vec![ENCRYPTED_VERSION, 0]).map_err(io::Error::other)?;
+    bytes.extend(key.encrypt(&associated_data(group, entry.log_id.index(), term), &payload));
+    into_parts(&bytes)
+}
+
+fn associated_data(group: GroupId, index: u64, term: u64) -> Vec<u8> {
+    [&log_key(group, index, 0)[..], &term.to_le_bytes()].concat()
+}
+
+fn payload_record(entry: &Entry) -> PayloadRecord {
+    match &entry.payload {
         EntryPayload::Blank => PayloadRecord::Blank,
         EntryPayload::Normal(Command(bytes)) => PayloadRecord::Command(bytes.clone()),
         EntryPayload::Membership(members) => PayloadRecord::Members(members.into()),
-    };
-    let record = LogRecord { term: term_of(&entry.log_id), payload };
-    let bytes = postcard::to_extend(&record, vec![VALUE_VERSION, 0]).map_err(io::Error::other)?;
+    }
+}
+
+/// Cuts an encoded entry into parts, and enters their number.
+fn into_parts(bytes: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut parts: Vec<Vec<u8>> = bytes.chunks(PART_BYTES).map(<[u8]>::to_vec).collect();
     let count = u8::try_from(parts.len()).map_err(|_| {
         io::Error::new(io::ErrorKind::InvalidInput, format!("an entry of {} bytes is too long", bytes.len()))
@@ -235,7 +263,7 @@ pub(crate) struct EntryHead {
 
 /// Decodes the head of an entry; `None` unless this key and value are a first part.
 pub(crate) fn entry_head(key: &[u8], value: &[u8]) -> Option<EntryHead> {
-    let ([.., 0], [VALUE_VERSION, parts, record @ ..]) = (key, value) else { return None };
+    let ([.., 0], [VALUE_VERSION | ENCRYPTED_VERSION, parts, record @ ..]) = (key, value) else { return None };
     // The term is the first field of a `LogRecord`.
     postcard::take_from_bytes(record).ok().map(|(term, _)| EntryHead { parts: *parts, term })
 }
@@ -245,16 +273,28 @@ pub(crate) struct EntryReader {
     index: u64,
     bytes: Vec<u8>,
     parts_left: u8,
+    is_encrypted: bool,
 }
 
 impl EntryReader {
     /// Begins with part 0 of the entry at `index`.
     pub(crate) fn start(index: u64, value: &[u8]) -> io::Result<Self> {
-        let [VALUE_VERSION, parts, bytes @ ..] = value else {
-            return Err(damaged("log entry", &format!("version {:?}, expected {VALUE_VERSION}", value.first())));
+        let [version @ (VALUE_VERSION | ENCRYPTED_VERSION), parts, bytes @ ..] = value else {
+            let found = format!("version {:?}, expected {VALUE_VERSION} or {ENCRYPTED_VERSION}", value.first());
+            return Err(damaged("log entry", &found));
         };
         let parts_left = parts.checked_sub(1).ok_or_else(|| damaged("log entry", &"no parts"))?;
-        Ok(Self { index, bytes: bytes.to_vec(), parts_left })
+        Ok(Self { index, bytes: bytes.to_vec(), parts_left, is_encrypted: *version == ENCRYPTED_VERSION })
+    }
+
+    pub(crate) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// The key of an encrypted entry.
+    pub(crate) fn data_key(&self) -> Option<DataKeyId> {
+        let (_, envelope) = postcard::take_from_bytes::<u64>(&self.bytes).ok().filter(|_| self.is_encrypted)?;
+        DataKeyId::of_envelope(envelope)
     }
 
     pub(crate) fn push(&mut self, index: u64, value: &[u8]) -> io::Result<()> {
@@ -270,20 +310,33 @@ impl EntryReader {
         self.parts_left == 0
     }
 
-    pub(crate) fn finish(self) -> io::Result<Entry> {
+    pub(crate) fn finish(self, group: GroupId, keys: Option<&DataKeys>) -> io::Result<Entry> {
         if self.parts_left != 0 {
             return Err(damaged(
                 "log entry",
                 &format!("entry {} is incomplete (missing parts: {})", self.index, self.parts_left),
             ));
         }
-        let record: LogRecord = postcard::from_bytes(&self.bytes).map_err(|error| damaged("log entry", &error))?;
+        let record = if self.is_encrypted {
+            self.decrypt(group, keys)?
+        } else {
+            postcard::from_bytes(&self.bytes).map_err(|error| damaged("log entry", &error))?
+        };
         let payload = match record.payload {
             PayloadRecord::Blank => EntryPayload::Blank,
             PayloadRecord::Command(bytes) => EntryPayload::Normal(Command(bytes)),
             PayloadRecord::Members(members) => EntryPayload::Membership(members.try_into()?),
         };
         Ok(Entry { log_id: log_id(record.term, self.index), payload })
+    }
+
+    fn decrypt(&self, group: GroupId, keys: Option<&DataKeys>) -> io::Result<LogRecord> {
+        let invalid = |why: &dyn std::fmt::Display| damaged("encrypted log entry", why);
+        let (term, envelope) = postcard::take_from_bytes(&self.bytes).map_err(|error| invalid(&error))?;
+        let (keys, id) = keys.zip(DataKeyId::of_envelope(envelope)).ok_or_else(|| invalid(&"it has no key"))?;
+        let associated = associated_data(group, self.index, term);
+        let payload = keys.get(id)?.decrypt(&associated, envelope).map_err(|error| invalid(&error))?;
+        Ok(LogRecord { term, payload: postcard::from_bytes(&payload).map_err(|error| invalid(&error))? })
     }
 }
 
@@ -298,7 +351,7 @@ mod tests {
             assert!(!reader.is_complete());
             reader.push(entry.log_id.index(), part).unwrap();
         }
-        reader.finish().unwrap()
+        reader.finish(GroupId(0), None).unwrap()
     }
 
     #[test]
@@ -333,9 +386,9 @@ mod tests {
         let entry =
             Entry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Command(Bytes::from(vec![1; 10_000]))) };
         let mut parts = encode_entry(&entry).unwrap();
-        let missing = EntryReader::start(1, &parts[0]).unwrap().finish();
+        let missing = EntryReader::start(1, &parts[0]).unwrap().finish(GroupId(0), None);
         assert_eq!(missing.map(|_| ()).unwrap_err().kind(), io::ErrorKind::InvalidData);
-        parts[0][0] = 2;
+        parts[0][0] = 3;
         assert_eq!(EntryReader::start(1, &parts[0]).map(|_| ()).unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert_eq!(decode_meta::<VoteRecord>(&[9, 1]).map(|_| ()).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }

@@ -19,6 +19,7 @@ use parking_lot::RwLock;
 
 use super::committer::Job;
 use super::database::Batch;
+use super::encryption::DataKeys;
 use super::journal::{Body, Kind};
 use super::keys::{self, EntryReader, MetaKind, PositionRecord, VoteRecord};
 use super::{Open, Store, cut};
@@ -61,6 +62,7 @@ fn bytes_of(entry: &Entry) -> usize {
 
 impl GroupLog {
     pub(crate) fn open(store: &Arc<Store>, group: GroupId) -> io::Result<Self> {
+        let keys = store.data_keys.as_deref();
         let state = store.with(|open| {
             let vote = read_meta::<VoteRecord>(open, group, MetaKind::Vote)?.map(Vote::from);
             let purged = read_meta::<PositionRecord>(open, group, MetaKind::Purged)?.map(LogId::from);
@@ -75,7 +77,7 @@ impl GroupLog {
                 None => None,
             };
             let last = match last.filter(|last| purged.as_ref().is_none_or(|purged| *last > purged.index())) {
-                Some(index) => Some(read_database(open, group, index, index)?.remove(0).log_id),
+                Some(index) => Some(read_database(open, keys, group, index, index)?.remove(0).log_id),
                 None => purged,
             };
             Ok(State { vote, purged, first_index, last, tail: BTreeMap::new(), tail_bytes: 0 })
@@ -124,7 +126,8 @@ impl GroupLog {
         while next < tail_from && next <= to && bytes < limit {
             // Read in chunks to bound memory use.
             let upto = to.min(tail_from - 1).min(next.saturating_add(255));
-            for entry in self.store.with(|open| read_database(open, self.group, next, upto))? {
+            let keys = self.store.data_keys.as_deref();
+            for entry in self.store.with(|open| read_database(open, keys, self.group, next, upto))? {
                 if bytes < limit {
                     bytes += bytes_of(&entry);
                     entries.push(entry);
@@ -174,7 +177,13 @@ fn read_meta<T: serde::de::DeserializeOwned>(open: &Open, group: GroupId, kind: 
     open.meta.get(keys::meta_key(group, kind))?.map(|value| keys::decode_meta(&value)).transpose()
 }
 
-fn read_database(open: &Open, group: GroupId, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+fn read_database(
+    open: &Open,
+    data_keys: Option<&DataKeys>,
+    group: GroupId,
+    from: u64,
+    to: u64,
+) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut reader: Option<EntryReader> = None;
     for item in open.log.range(keys::log_key(group, from, 0)..=keys::log_key(group, to, u8::MAX)) {
@@ -188,13 +197,13 @@ fn read_database(open: &Open, group: GroupId, from: u64, to: u64) -> io::Result<
             }
         };
         if current.is_complete() {
-            entries.push(current.finish()?);
+            entries.push(current.finish(group, data_keys)?);
         } else {
             reader.replace(current);
         }
     }
     match reader {
-        Some(incomplete) => incomplete.finish().map(|_| entries),
+        Some(incomplete) => incomplete.finish(group, data_keys).map(|_| entries),
         None => Ok(entries),
     }
 }
@@ -269,9 +278,15 @@ impl RaftLogStorage<Types> for GroupLog {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut batch = Batch::default();
         let mut bodies = Vec::with_capacity(entries.len());
+        // Held until the committer has the entries: a rewrite waits for that.
+        let data_key = self.store.data_keys.as_deref().map(DataKeys::current);
         for entry in &entries {
             let mut body = Body::default();
-            for (part, value) in (0_u8..).zip(keys::encode_entry(entry)?) {
+            let parts = match &data_key {
+                Some(key) => keys::encrypt_entry(self.group, entry, key)?,
+                None => keys::encode_entry(entry)?,
+            };
+            for (part, value) in (0_u8..).zip(parts) {
                 let key = keys::log_key(self.group, entry.log_id.index(), part);
                 body.add(Kind::Log, &key, &value);
                 batch.insert(&key, value);

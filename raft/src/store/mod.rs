@@ -1,7 +1,8 @@
 //! A node's folder: its ownership, and the database of logs and votes.
 //!
 //! ```text
-//! <dir>/FORMAT                    "quarry-raft 2\nnode 3\n", and "generation 2\n" if it is not the first
+//! <dir>/FORMAT                    "quarry-raft 2\nnode 3\n", and "generation 2\n" if it is not the first;
+//!                                 an encrypted folder has format 3, and a last line with its keys (encryption/)
 //! <dir>/LOCK                      locked while a process uses the folder
 //! <dir>/MARK                      the folder's id, and whether it is a member's (folder/mark.rs)
 //! <dir>/log/                      sled database (keys.rs); crash leftovers are removed first (unfinished.rs)
@@ -21,6 +22,8 @@ mod conformance;
 mod damage;
 pub(crate) mod database;
 pub(crate) mod disk;
+pub(crate) mod encryption;
+mod file;
 pub(crate) mod incoming;
 pub(crate) mod journal;
 pub(crate) mod keys;
@@ -40,9 +43,10 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
@@ -51,9 +55,12 @@ use crate::ids::{GroupId, RaftNodeId};
 use checkpoint::Outline;
 use committer::{Committer, Durable};
 use database::{Backend, Batch, Tree};
-use journal::{Body, Contents, Kind};
+use encryption::{DataKeys, KeyList, convert};
+use journal::{Body, Contents, Journal, Kind};
 
 const FORMAT: &str = "quarry-raft 2";
+/// The format of an encrypted folder.
+const FORMAT_ENCRYPTED: &str = "quarry-raft 3";
 /// The older format, which has no journal.
 const FORMAT_WITHOUT_JOURNAL: &str = "quarry-raft 1";
 /// How many keys one batch of a purge removes.
@@ -69,6 +76,8 @@ pub(crate) struct Open {
 /// Shared with the committer thread.
 struct Files {
     open: RwLock<Option<Open>>,
+    /// Written while entries move to another data key. Taken before `open`; a sync of the journal does not take it.
+    trees: RwLock<()>,
 }
 
 /// Retry limit and pause for opening a database that is still closing.
@@ -81,6 +90,9 @@ pub(crate) struct Store {
     generation: Arc<Generation>,
     files: Arc<Files>,
     committer: Committer,
+    /// `None` for a plain folder.
+    data_keys: Option<Arc<DataKeys>>,
+    closing: AtomicBool,
 }
 
 impl Store {
@@ -88,72 +100,55 @@ impl Store {
         let dir = config.dir.clone();
         disk::create_dir_all(&dir).context(|| format!("make {}", dir.display()))?;
         let lock = lock(&dir)?;
-        let (found, generation) = check_format(&dir, config.node)?;
-        let path = dir.join("log");
-        let open = || -> io::Result<Open> {
-            unfinished::clear(&dir)?;
-            disk::create_dir_all(&path)?;
-            // sled treats `sync_file_range` as a sync: its space reuse and recovery assume that earlier writes are
-            // durable.
-            if !disk::sync_each_write(&path.join("db"))? {
-                tracing::warn!(
-                    dir = %path.display(),
-                    "this file system does not sync each write to a file (chattr +S): a power cut may damage the log; use ext4, XFS or Btrfs"
-                );
-            }
-            let db = open_database(&path, config.log_cache_bytes)?;
-            let (log, meta) = reading(&path, || Ok((db.open_tree("log")?, db.open_tree("meta")?)))?;
-            let absent = unfinished::journals(&dir).into_iter().find(|journal| !journal.exists());
-            if let Some(journal) = absent
-                && found == FORMAT
-                && !reading(&path, || Ok(log.is_empty() && meta.is_empty()))?
-            {
-                return Err(unfinished::lost(&journal, "is absent"));
-            }
-            db.flush()?;
-            File::open(path.join("db"))?.sync_all()?;
-            disk::sync_dir(&path)?;
-            disk::sync_dir(&dir)?;
-            let (log, meta) = (Tree::Sled(log), Tree::Sled(meta));
-            // Sync through a second handle: sled's `flush` only starts write-out, which a power loss can undo.
-            let file = File::open(path.join("db"))?;
-            let flushed = db.clone();
-            let sync = Arc::clone(&config.disk);
-            let flush = move || {
-                flushed.flush()?;
-                sync.sync_data(&file)
-            };
-            let journal = Contents::open(&dir)?;
-            let replayed =
-                journal.replay(|kind, key, value| reading(&path, || replay_write(&log, &meta, kind, key, value)))?;
-            let outline = reading(&path, || verify(&path, &log, &meta, &replayed.expected))?;
-            let journal = journal.begin(replayed, outline, flush, Arc::clone(&config.disk))?;
-            let backend = Backend::Folder { journal: Mutex::new(journal), db, _lock: lock };
-            Ok(Open { log, meta, backend })
+        let FormatRecord { format, generation, key_list, .. } = check_format(config)?;
+        let list = key_list.or_else(|| config.keys.as_deref().map(|store| KeyList::new(store, true)));
+        let data_keys = data_keys(config, list.as_ref())?;
+        let open = |has_journal| {
+            Database::open(config, has_journal, data_keys.as_deref())
+                .context(|| format!("open the log database {}", dir.join("log").display()))
         };
-        let open = open().context(|| format!("open the log database {}", path.display()))?;
-        if found == FORMAT_WITHOUT_JOURNAL {
-            // Builds without a journal must no longer open this folder.
-            write_format(&dir, config.node, generation)?;
+        let converting = || format!("encrypt the log in {}", dir.display());
+        let plain_log = list.filter(|list| list.has_plain_log).zip(data_keys.as_deref());
+        if plain_log.is_some() {
+            convert::settle(&dir).context(converting)?;
         }
-        Self::start(config, generation, open)
+        let mut database = open(format != FORMAT_WITHOUT_JOURNAL)?;
+        if let Some((list, keys)) = plain_log {
+            tracing::info!(dir = %dir.display(), "encrypting the log");
+            write_format(&dir, config.node, generation, Some(&list))?;
+            convert::replace_log(config, database, keys).context(converting)?;
+            write_format(&dir, config.node, generation, Some(&KeyList { has_plain_log: false, ..list }))?;
+            database = open(true)?;
+        } else if format == FORMAT_WITHOUT_JOURNAL {
+            // Builds without a journal must no longer open this folder.
+            write_format(&dir, config.node, generation, None)?;
+        }
+        let Database { log, meta, journal, db } = database;
+        let backend = Backend::Folder { journal: Mutex::new(journal), db, _lock: lock };
+        Self::start(config, generation, Open { log, meta, backend }, data_keys)
     }
 
     /// Opens the intact part of a damaged folder for reading. Also returns a sentence for each loss.
     pub(crate) fn salvage(config: &HostConfig) -> Result<(Self, Vec<String>), RaftError> {
         let lock = lock(&config.dir)?;
-        let (_, generation) = check_format(&config.dir, config.node)?;
-        let salvage::Salvaged { log, meta, losses } =
-            salvage::read(config).context(|| format!("read the damaged folder {}", config.dir.display()))?;
+        let format = check_format(config)?;
+        let data_keys = data_keys(config, format.key_list.as_ref())?;
+        let salvage::Salvaged { log, meta, losses } = salvage::read(config, data_keys.as_ref())
+            .context(|| format!("read the damaged folder {}", config.dir.display()))?;
         let open = Open { log, meta, backend: Backend::Salvaged { _lock: lock } };
-        Ok((Self::start(config, generation, open)?, losses))
+        Ok((Self::start(config, format.generation, open, data_keys)?, losses))
     }
 
-    fn start(config: &HostConfig, generation: u32, open: Open) -> Result<Self, RaftError> {
-        let files = Arc::new(Files { open: RwLock::new(Some(open)) });
+    fn start(
+        config: &HostConfig,
+        generation: u32,
+        open: Open,
+        data_keys: Option<Arc<DataKeys>>,
+    ) -> Result<Self, RaftError> {
+        let files = Files::new(open);
         let committer = Committer::start(Arc::clone(&files)).context(|| "start the committer thread".to_owned())?;
         let generation = Generation::persistent(&config.dir, config.node, generation);
-        Ok(Self { dir: config.dir.clone(), generation, files, committer })
+        Ok(Self { dir: config.dir.clone(), generation, files, committer, data_keys, closing: AtomicBool::new(false) })
     }
 
     /// Creates a store on a simulated disk.
@@ -161,9 +156,14 @@ impl Store {
     pub(crate) fn simulated(config: &HostConfig, disk: &crate::sim::Disk) -> Self {
         let (log, meta, handle) = disk.open();
         let open = Open { log: Tree::Memory(log), meta: Tree::Memory(meta), backend: Backend::Memory };
-        let files = Arc::new(Files { open: RwLock::new(Some(open)) });
+        let files = Files::new(open);
         let committer = crate::sim::disk::start_committer(Arc::clone(&files), handle);
-        Self { dir: config.dir.clone(), generation: Generation::in_memory(generation::FIRST), files, committer }
+        let generation = Generation::in_memory(generation::FIRST);
+        Self { dir: config.dir.clone(), generation, files, committer, data_keys: None, closing: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn data_keys(&self) -> Option<Arc<DataKeys>> {
+        self.data_keys.clone()
     }
 
     pub(crate) fn generation(&self) -> Arc<Generation> {
@@ -186,6 +186,7 @@ impl Store {
 
     /// Syncs all writes and unlocks the folder. Blocks.
     pub(crate) fn close(&self) {
+        self.stop_rewriting();
         self.committer.stop();
         let open = self.files.open.write().take();
         if let Some(open) = open.filter(|_| !self.committer.has_failed()) {
@@ -194,11 +195,82 @@ impl Store {
     }
 
     pub(crate) fn with<R>(&self, work: impl FnOnce(&Open) -> io::Result<R>) -> io::Result<R> {
-        self.files.with(work)
+        self.files.shared(work)
+    }
+}
+
+/// The database of a folder with its journal, replayed and verified. The fields drop in this order.
+struct Database {
+    log: Tree,
+    meta: Tree,
+    journal: Journal,
+    db: sled::Db,
+}
+
+impl Database {
+    /// `has_journal` is false for a folder of the format without one.
+    fn open(config: &HostConfig, has_journal: bool, keys: Option<&DataKeys>) -> io::Result<Self> {
+        let (dir, path) = (&config.dir, config.dir.join("log"));
+        unfinished::clear(dir)?;
+        disk::create_dir_all(&path)?;
+        // sled treats `sync_file_range` as a sync: its space reuse and recovery assume that earlier writes are
+        // durable.
+        if !disk::sync_each_write(&path.join("db"))? {
+            tracing::warn!(
+                dir = %path.display(),
+                "this file system does not sync each write to a file (chattr +S): a power cut may damage the log; use ext4, XFS or Btrfs"
+            );
+        }
+        let db = open_database(&path, config.log_cache_bytes)?;
+        let (log, meta) = reading(&path, || Ok((db.open_tree("log")?, db.open_tree("meta")?)))?;
+        let absent = unfinished::journals(dir).into_iter().find(|journal| !journal.exists());
+        if let Some(journal) = absent
+            && has_journal
+            && !reading(&path, || Ok(log.is_empty() && meta.is_empty()))?
+        {
+            return Err(unfinished::lost(&journal, "is absent"));
+        }
+        db.flush()?;
+        File::open(path.join("db"))?.sync_all()?;
+        disk::sync_dir(&path)?;
+        disk::sync_dir(dir)?;
+        let (log, meta) = (Tree::Sled(log), Tree::Sled(meta));
+        // Sync through a second handle: sled's `flush` only starts write-out, which a power loss can undo.
+        let file = File::open(path.join("db"))?;
+        let flushed = db.clone();
+        let sync = Arc::clone(&config.disk);
+        let flush = move || {
+            flushed.flush()?;
+            sync.sync_data(&file)
+        };
+        let journal = Contents::open(dir)?;
+        let replayed =
+            journal.replay(|kind, key, value| reading(&path, || replay_write(&log, &meta, kind, key, value)))?;
+        let outline = reading(&path, || verify(&path, &log, &meta, &replayed.expected, keys))?;
+        let journal = journal.begin(replayed, outline, flush, Arc::clone(&config.disk))?;
+        Ok(Self { log, meta, journal, db })
     }
 }
 
 impl Files {
+    fn new(open: Open) -> Arc<Self> {
+        Arc::new(Self { open: RwLock::new(Some(open)), trees: RwLock::new(()) })
+    }
+
+    /// Runs `work` on the trees, between the steps of a rewrite.
+    fn shared<R>(&self, work: impl FnOnce(&Open) -> io::Result<R>) -> io::Result<R> {
+        let _trees = self.trees.read();
+        self.with(work)
+    }
+
+    /// Runs `work` while nothing else reads or changes the trees.
+    fn exclusively<R>(&self, work: impl FnOnce(&Open) -> io::Result<R>) -> io::Result<R> {
+        let trees = self.trees.write();
+        let result = self.with(work);
+        RwLockWriteGuard::unlock_fair(trees);
+        result
+    }
+
     fn with<R>(&self, work: impl FnOnce(&Open) -> io::Result<R>) -> io::Result<R> {
         self.open.read().as_ref().map_or_else(|| Err(io::Error::other("the log is closed")), work)
     }
@@ -215,7 +287,7 @@ impl Durable for Arc<Files> {
     }
 
     fn purge(&self, group: GroupId, upto: u64) -> io::Result<bool> {
-        self.with(|open| {
+        self.shared(|open| {
             let range = keys::log_key(group, 0, 0)..=keys::log_key(group, upto, u8::MAX);
             remove_batch(&open.log, open.log.keys(range), REMOVE_BATCH)
         })
@@ -239,7 +311,7 @@ pub(crate) fn snapshot_dirs(dir: &Path) -> io::Result<Vec<(GroupId, PathBuf)>> {
 
 /// Checks that the database at `path` holds all that is `expected`, and returns its outline. Reads every page, so that
 /// a damaged one stops the node before it votes.
-fn verify(path: &Path, log: &Tree, meta: &Tree, expected: &Outline) -> io::Result<Outline> {
+fn verify(path: &Path, log: &Tree, meta: &Tree, expected: &Outline, keys: Option<&DataKeys>) -> io::Result<Outline> {
     let damaged = |why: String| Err(unfinished::lost(&path.join("db"), &format!("is damaged ({why})")));
     let (found, flaws) = Outline::scan(log, meta)?;
     if let Some(loss) = expected.losses(&found).first() {
@@ -247,6 +319,11 @@ fn verify(path: &Path, log: &Tree, meta: &Tree, expected: &Outline) -> io::Resul
     }
     if let Some(flaw) = flaws.iter().find(|flaw| !flaw.is_torn) {
         return damaged(format!("the log of group {} breaks at entry {}", flaw.group, flaw.index));
+    }
+    if let Some(keys) = keys
+        && let Some(flaw) = encryption::altered_entries(log, meta, keys)?.first()
+    {
+        return damaged(format!("entry {} of group {} does not decrypt", flaw.index, flaw.group));
     }
     // Remove incomplete entries before the flush: a replay could otherwise mix their parts with a successor's.
     flaws.iter().try_for_each(|torn| cut(log, torn.group, torn.index))?;
@@ -334,11 +411,20 @@ fn lock(dir: &Path) -> Result<database::FolderLock, RaftError> {
     }
 }
 
-pub(crate) fn write_format(dir: &Path, node: RaftNodeId, generation: u32) -> Result<(), RaftError> {
+pub(crate) fn write_format(
+    dir: &Path,
+    node: RaftNodeId,
+    generation: u32,
+    key_list: Option<&KeyList>,
+) -> Result<(), RaftError> {
     let path = dir.join("FORMAT");
-    let mut text = format!("{FORMAT}\nnode {node}\n");
+    let format = if key_list.is_some() { FORMAT_ENCRYPTED } else { FORMAT };
+    let mut text = format!("{format}\nnode {node}\n");
     if generation != generation::FIRST {
         text.push_str(&format!("generation {generation}\n"));
+    }
+    if let Some(list) = key_list {
+        text.push_str(&format!("{}\n", list.line()));
     }
     disk::write_small(&path, text.as_bytes()).context(|| format!("write {}", path.display()))
 }
@@ -348,6 +434,8 @@ pub(crate) struct FormatRecord {
     pub(crate) format: &'static str,
     pub(crate) node: RaftNodeId,
     pub(crate) generation: u32,
+    /// `None` for a plain folder.
+    pub(crate) key_list: Option<KeyList>,
 }
 
 /// Reads the FORMAT file; `None` for an unused folder.
@@ -359,7 +447,7 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
     };
     let wrong_version = |found: &str| RaftError::WrongVersion {
         dir: dir.to_owned(),
-        expected: FORMAT.to_owned(),
+        expected: format!("{FORMAT} or 3"),
         found: found.to_owned(),
     };
     let found = match std::fs::read_to_string(&path) {
@@ -370,17 +458,18 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
         Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(lost("is damaged")),
         Err(error) => return Err(error).context(|| format!("read {}", path.display())),
     };
-    let mut lines = found.lines();
+    let mut lines = found.lines().peekable();
     let first = lines.next().unwrap_or_default();
-    let known = [FORMAT, FORMAT_WITHOUT_JOURNAL].into_iter().find(|known| *known == first);
+    let known = [FORMAT, FORMAT_ENCRYPTED, FORMAT_WITHOUT_JOURNAL].into_iter().find(|known| *known == first);
     let node = lines.next().and_then(|line| line.strip_prefix("node ")).and_then(|id| id.parse().ok());
-    let generation = match lines.next() {
+    let generation = match lines.next_if(|line| !line.starts_with("keys ")) {
         None => Some(generation::FIRST),
         Some(line) => line.strip_prefix("generation ").and_then(|number| number.parse().ok()),
     };
+    let key_list = lines.next().and_then(KeyList::parse);
     match (known, node, generation) {
-        (Some(format), Some(node), Some(generation)) => {
-            Ok(Some(FormatRecord { format, node: RaftNodeId(node), generation }))
+        (Some(format), Some(node), Some(generation)) if key_list.is_some() == (format == FORMAT_ENCRYPTED) => {
+            Ok(Some(FormatRecord { format, node: RaftNodeId(node), generation, key_list }))
         }
         (Some(_), ..) => Err(lost("is cut short or damaged")),
         (None, ..) if FORMAT.starts_with(first) => Err(lost("is empty or cut short")),
@@ -391,11 +480,24 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
     }
 }
 
-/// Checks the folder's owner and returns its format and generation. Initializes an unused folder.
-fn check_format(dir: &Path, node: RaftNodeId) -> Result<(&'static str, u32), RaftError> {
+/// Checks the folder's owner and returns its format. Initializes an unused folder.
+fn check_format(config: &HostConfig) -> Result<FormatRecord, RaftError> {
+    let (dir, node) = (&config.dir, config.node);
     match read_format(dir)? {
-        None => write_format(dir, node, generation::FIRST).map(|()| (FORMAT, generation::FIRST)),
-        Some(record) if record.node == node => Ok((record.format, record.generation)),
-        Some(record) => Err(RaftError::WrongNode { dir: dir.to_owned(), expected: node, found: record.node }),
+        None => {
+            let key_list = config.keys.as_deref().map(|store| KeyList::new(store, false));
+            write_format(dir, node, generation::FIRST, key_list.as_ref())?;
+            let format = if key_list.is_some() { FORMAT_ENCRYPTED } else { FORMAT };
+            Ok(FormatRecord { format, node, generation: generation::FIRST, key_list })
+        }
+        Some(record) if record.node == node => Ok(record),
+        Some(record) => Err(RaftError::WrongNode { dir: dir.clone(), expected: node, found: record.node }),
     }
+}
+
+/// Checks that the configuration has the keys of an encrypted folder.
+fn data_keys(config: &HostConfig, list: Option<&KeyList>) -> Result<Option<Arc<DataKeys>>, RaftError> {
+    let Some(list) = list else { return Ok(None) };
+    let store = config.keys.as_ref().ok_or_else(|| RaftError::Encrypted { dir: config.dir.clone() })?;
+    Ok(Some(DataKeys::new(store, list)?))
 }

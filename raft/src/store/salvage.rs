@@ -7,11 +7,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use sled::IVec;
 
 use super::checkpoint::{Loss, Outline};
 use super::database::Tree;
+use super::encryption::{DataKeys, altered_entries};
 use super::journal::{Contents, Kind};
 use super::keys::{self, MetaKind, PositionRecord, VoteRecord};
 use super::snapshot::Snapshots;
@@ -28,13 +30,13 @@ pub(super) struct Salvaged {
     pub(super) losses: Vec<String>,
 }
 
-pub(super) fn read(config: &HostConfig) -> io::Result<Salvaged> {
+pub(super) fn read(config: &HostConfig, data_keys: Option<&Arc<DataKeys>>) -> io::Result<Salvaged> {
     let [log, meta] = copy_database(config)?;
     let journal = Contents::read(&config.dir)?;
     let (expected, is_whole) = journal.salvage(|kind, key, value| merge(&log, &meta, kind, key, value))?;
     let (mut known, mut losses) = (expected.ends(), Vec::new());
     for (group, dir) in snapshot_dirs(&config.dir)? {
-        let snapshots = Snapshots::open(dir, group)?;
+        let snapshots = Snapshots::open(dir, group, data_keys.cloned())?;
         let known = known.entry(group).or_default();
         *known = snapshots.newest_index()?.max(*known);
         // The log starts after the newest valid snapshot, even if it was purged further.
@@ -53,6 +55,9 @@ pub(super) fn read(config: &HostConfig) -> io::Result<Salvaged> {
         if let Loss::Entries { group, first, .. } = loss {
             ends.entry(group).and_modify(|end| *end = first.min(*end)).or_insert(first);
         }
+    }
+    for flaw in data_keys.map(|keys| altered_entries(&log, &meta, keys)).transpose()?.unwrap_or_default() {
+        ends.entry(flaw.group).and_modify(|end| *end = flaw.index.min(*end)).or_insert(flaw.index);
     }
     for (group, from) in ends {
         let stored = log.keys(keys::log_key(group, from, 0)..=keys::log_key(group, u64::MAX, u8::MAX)).next_back();

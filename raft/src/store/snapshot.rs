@@ -12,23 +12,25 @@
 //!  +8     32   SHA-256 of all before
 //! ```
 //!
-//! Followers receive the same bytes. Each group keeps its two newest snapshots.
+//! Followers receive these bytes, also from a node that stores them encrypted (`file.rs`). Each group keeps its two newest snapshots.
 //!
 //! Invariant *Whole or absent*: a file gets its final name only when complete and synced, and its digest is verified
 //! before a machine reads it.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::FileExt;
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use quarry_encryption::{Stream, StreamHeader};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use super::disk;
+use super::encryption::DataKeys;
+use super::file::{self, Output};
 use super::incoming::{IncomingSnapshots, SnapshotId};
 use super::keys::SnapshotRecord;
 use super::unfinished::lost;
@@ -48,20 +50,23 @@ const KEPT: usize = 2;
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     path: PathBuf,
-    file: File,
+    content: Stream,
     meta: SnapshotMeta,
     state_at: u64,
     state_bytes: u64,
-    length: u64,
     digest: [u8; 32],
 }
 
 impl SnapshotFile {
     /// Opens and fully verifies a file.
-    pub(crate) fn open(path: &Path, group: GroupId) -> io::Result<Self> {
-        let mut file = File::open(path)?;
-        let length = file.metadata()?.len();
-        let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()));
+    pub(crate) fn open(path: &Path, group: GroupId, keys: Option<&DataKeys>) -> io::Result<Self> {
+        Self::verify(path, file::open(path, keys)?, group).map_err(|error| file::name_damage(path, error))
+    }
+
+    fn verify(path: &Path, content: Stream, group: GroupId) -> io::Result<Self> {
+        let length = content.length();
+        let mut file = content.reader(0..length);
+        let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         if length < FIXED_BYTES + TRAILER_BYTES {
             return Err(damaged(format!("too short for a snapshot ({length} B)")));
         }
@@ -80,20 +85,17 @@ impl SnapshotFile {
         }
         let mut record = vec![0; record_bytes as usize];
         file.read_exact(&mut record)?;
-        file.seek(SeekFrom::Start(0))?;
 
         let mut digest = Sha256::new();
-        let mut reader = BufReader::with_capacity(1 << 20, &file);
+        let mut reader = BufReader::with_capacity(1 << 20, content.reader(0..length));
         io::copy(&mut (&mut reader).take(length - 32), &mut HashWriter(&mut digest, io::sink()))?;
         let mut expected = [0; 32];
         reader.read_exact(&mut expected)?;
         if digest.finalize()[..] != expected {
             return Err(damaged("the digest does not match".to_owned()));
         }
-        drop(reader);
-        file.seek(SeekFrom::Start(length - TRAILER_BYTES))?;
         let mut state_bytes = [0; 8];
-        file.read_exact(&mut state_bytes)?;
+        content.reader(length - TRAILER_BYTES..length).read_exact(&mut state_bytes)?;
         let state_bytes = u64::from_le_bytes(state_bytes);
         let state_at = FIXED_BYTES + u64::from(record_bytes);
         if state_at + state_bytes + TRAILER_BYTES != length {
@@ -103,7 +105,7 @@ impl SnapshotFile {
             postcard::from_bytes(&record).map_err(|error| damaged(format!("the record does not decode: {error}")))?;
         let (last_log_id, last_membership) = record.into_parts()?;
         let meta = SnapshotMeta { last_log_id, last_membership };
-        Ok(Self { path: path.to_owned(), file, meta, state_at, state_bytes, length, digest: expected })
+        Ok(Self { path: path.to_owned(), content, meta, state_at, state_bytes, digest: expected })
     }
 
     pub(crate) fn meta(&self) -> &SnapshotMeta {
@@ -115,40 +117,23 @@ impl SnapshotFile {
         &self.path
     }
 
-    /// Bytes of the whole file.
+    /// Plain bytes of the whole file.
     pub(crate) fn length(&self) -> u64 {
-        self.length
+        self.content.length()
     }
 
     pub(crate) fn identity(&self) -> SnapshotId {
-        SnapshotId { length: self.length, digest: self.digest }
+        SnapshotId { length: self.length(), digest: self.digest }
     }
 
     /// The file from `at` on.
-    pub(crate) fn bytes(&self, at: u64) -> io::Result<impl Read + Send + use<>> {
-        Ok(ReadAt { file: self.file.try_clone()?, at, end: self.length })
+    pub(crate) fn bytes(&self, at: u64) -> impl Read + Send + use<> {
+        self.content.reader(at..self.length())
     }
 
     /// The machine's state.
-    pub(crate) fn state(&self) -> io::Result<impl Read + use<>> {
-        let state = ReadAt { file: self.file.try_clone()?, at: self.state_at, end: self.state_at + self.state_bytes };
-        Ok(BufReader::with_capacity(1 << 20, state))
-    }
-}
-
-/// Reads a part of a file without moving the position that its handles share.
-struct ReadAt {
-    file: File,
-    at: u64,
-    end: u64,
-}
-
-impl Read for ReadAt {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(out.len());
-        let read = self.file.read_at(&mut out[..most], self.at)?;
-        self.at += read as u64;
-        Ok(read)
+    pub(crate) fn state(&self) -> impl Read + use<> {
+        BufReader::with_capacity(1 << 20, self.content.reader(self.state_at..self.state_at + self.state_bytes))
     }
 }
 
@@ -173,19 +158,20 @@ pub(crate) struct Snapshots {
     /// The newest complete snapshot, used for restarts and for lagging followers.
     current: Mutex<Option<PathBuf>>,
     next_temp: AtomicU64,
+    keys: Option<Arc<DataKeys>>,
     incoming: IncomingSnapshots,
 }
 
 impl Snapshots {
     /// Finds the newest valid snapshot and removes temporary files. Blocks while it reads the snapshot.
-    pub(crate) fn open(dir: PathBuf, group: GroupId) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(dir: PathBuf, group: GroupId, keys: Option<Arc<DataKeys>>) -> io::Result<Arc<Self>> {
         disk::create_dir_all(&dir)?;
         let mut current = None;
         for path in list_files(&dir, "tmp")? {
             fs::remove_file(path)?;
         }
         for path in list_files(&dir, "snap")?.into_iter().rev() {
-            match SnapshotFile::open(&path, group) {
+            match SnapshotFile::open(&path, group, keys.as_deref()) {
                 Ok(_) => {
                     current = Some(path);
                     break;
@@ -193,8 +179,8 @@ impl Snapshots {
                 Err(error) => tracing::error!(%error, "a snapshot is damaged; trying the one before it"),
             }
         }
-        let incoming = IncomingSnapshots::new(group, dir.clone());
-        Ok(Arc::new(Self { group, dir, current: Mutex::new(current), next_temp: AtomicU64::new(0), incoming }))
+        let incoming = IncomingSnapshots::new(group, dir.clone(), keys.clone());
+        Ok(Arc::new(Self { group, dir, current: Mutex::new(current), next_temp: AtomicU64::new(0), keys, incoming }))
     }
 
     pub(crate) fn incoming(&self) -> &IncomingSnapshots {
@@ -207,8 +193,12 @@ impl Snapshots {
     }
 
     pub(crate) fn current(&self) -> io::Result<Option<SnapshotFile>> {
-        let current = self.current.lock().clone();
-        current.map(|path| SnapshotFile::open(&path, self.group)).transpose()
+        let current = self.current.lock();
+        let Some(path) = current.clone() else { return Ok(None) };
+        // Open it under the lock, so that its key is not destroyed in between.
+        let content = file::open(&path, self.keys.as_deref())?;
+        drop(current);
+        SnapshotFile::verify(&path, content, self.group).map(Some).map_err(|error| file::name_damage(&path, error))
     }
 
     /// The last index of the newest file, valid or not.
@@ -255,9 +245,9 @@ impl Snapshots {
         let record = postcard::to_stdvec(&SnapshotRecord::new(last, members)).map_err(io::Error::other)?;
         let record_bytes = u32::try_from(record.len()).map_err(io::Error::other)?;
         let temp_path = self.temp_path();
-        let file = File::create(&temp_path)?;
+        let mut file = Output::create(&temp_path, self.keys.as_deref())?;
         let mut digest = Sha256::new();
-        let mut out = BufWriter::with_capacity(1 << 20, HashWriter(&mut digest, &file));
+        let mut out = BufWriter::with_capacity(1 << 20, HashWriter(&mut digest, &mut file));
         out.write_all(MAGIC)?;
         for number in [VERSION, self.group.0, record_bytes] {
             out.write_all(&number.to_le_bytes())?;
@@ -269,9 +259,9 @@ impl Snapshots {
         out.write_all(&state_bytes.to_le_bytes())?;
         out.flush()?;
         drop(out);
-        (&file).write_all(&digest.finalize())?;
-        file.sync_all()?;
-        let written = self.adopt(SnapshotFile::open(&temp_path, self.group)?)?;
+        file.write_all(&digest.finalize())?;
+        file.finish()?;
+        let written = self.adopt(SnapshotFile::open(&temp_path, self.group, self.keys.as_deref())?)?;
         self.incoming.remove_partial()?;
         metrics::snapshot_written(self.group, written.length(), began.elapsed());
         Ok(written)
@@ -294,6 +284,47 @@ impl Snapshots {
             fs::remove_file(old)?;
         }
         Ok(snapshot)
+    }
+
+    /// Replaces one snapshot that is plain or under an older key by a copy under the current key. Returns `false` if
+    /// none is left. Blocks.
+    pub(super) fn rewrite_one(&self) -> io::Result<bool> {
+        let Some(keys) = self.keys.as_deref() else { return Ok(false) };
+        self.incoming.remove_unresumable()?;
+        for path in list_files(&self.dir, "snap")? {
+            let temp_path = self.temp_path();
+            let rewritten = self.rewrite(&path, &temp_path, keys);
+            if rewritten.is_err() {
+                // The copy may not exist yet.
+                drop(fs::remove_file(&temp_path));
+            }
+            match rewritten {
+                Ok(false) => {}
+                // A newer snapshot has replaced it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                // No start can use this file, so it does not keep its key alive.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    tracing::error!(%error, file = %path.display(), "a damaged snapshot is not rewritten");
+                }
+                rewritten => return rewritten,
+            }
+        }
+        Ok(false)
+    }
+
+    fn rewrite(&self, path: &Path, temp_path: &Path, keys: &DataKeys) -> io::Result<bool> {
+        if StreamHeader::read(&File::open(path)?, 0)?.is_some_and(|header| header.key() == keys.current().id()) {
+            return Ok(false);
+        }
+        let content = file::open(path, Some(keys))?;
+        let mut copy = Output::create(temp_path, Some(keys))?;
+        io::copy(&mut BufReader::with_capacity(1 << 20, content.reader(0..content.length())), &mut copy)?;
+        copy.finish()?;
+        let _current = self.current.lock();
+        // Do not bring back a file that `adopt` has removed.
+        fs::metadata(path)?;
+        disk::rename(temp_path, path)?;
+        Ok(true)
     }
 }
 
@@ -335,6 +366,8 @@ fn list_files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
     use crate::types::log_id;
 
@@ -352,20 +385,20 @@ mod tests {
 
     fn read(snapshot: &SnapshotFile) -> Vec<u8> {
         let mut bytes = Vec::new();
-        snapshot.state().unwrap().read_to_end(&mut bytes).unwrap();
+        snapshot.state().read_to_end(&mut bytes).unwrap();
         bytes
     }
 
     #[test]
     fn the_newest_snapshot_comes_back_after_reopening_and_two_are_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(dir.path().join("s"), GroupId(7)).unwrap();
+        let snapshots = Snapshots::open(dir.path().join("s"), GroupId(7), None).unwrap();
         assert!(snapshots.current().unwrap().is_none());
         for index in [9, 10, 11] {
             write(&snapshots, index, format!("state {index}").as_bytes());
         }
         fs::write(snapshots.temp_path(), b"half").unwrap();
-        let snapshots = Snapshots::open(dir.path().join("s"), GroupId(7)).unwrap();
+        let snapshots = Snapshots::open(dir.path().join("s"), GroupId(7), None).unwrap();
         let current = snapshots.current().unwrap().unwrap();
         assert_eq!(read(&current), b"state 11");
         assert_eq!(current.meta().last_log_id, Some(log_id(1, 11)));
@@ -376,7 +409,7 @@ mod tests {
     #[test]
     fn a_purged_log_without_a_covering_snapshot_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
+        let open = || Snapshots::open(dir.path().to_owned(), GroupId(7), None).unwrap();
         let newest = write(&open(), 11, b"state").path;
         let purged = |index| Some(log_id(1, index));
         open().check_covers(purged(11).as_ref(), None).unwrap();
@@ -393,20 +426,20 @@ mod tests {
     #[test]
     fn a_damaged_snapshot_falls_back_to_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
+        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7), None).unwrap();
         write(&snapshots, 1, b"older");
         let newest = write(&snapshots, 2, b"newer");
         let file = File::options().write(true).open(&newest.path).unwrap();
         let whole = fs::read(&newest.path).unwrap();
         for (at, byte) in (0..).zip(&whole) {
             file.write_all_at(&[byte ^ 1], at).unwrap();
-            assert!(SnapshotFile::open(&newest.path, GroupId(7)).is_err(), "byte {at}");
+            assert!(SnapshotFile::open(&newest.path, GroupId(7), None).is_err(), "byte {at}");
             file.write_all_at(&[*byte], at).unwrap();
         }
-        SnapshotFile::open(&newest.path, GroupId(7)).unwrap();
-        assert!(SnapshotFile::open(&newest.path, GroupId(8)).is_err());
+        SnapshotFile::open(&newest.path, GroupId(7), None).unwrap();
+        assert!(SnapshotFile::open(&newest.path, GroupId(8), None).is_err());
         file.set_len(whole.len() as u64 - 1).unwrap();
-        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
+        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7), None).unwrap();
         assert_eq!(read(&snapshots.current().unwrap().unwrap()), b"older");
     }
 }

@@ -113,7 +113,7 @@ async fn send_once(
     }
     start.offset = offset;
     metrics::snapshot_resumed(to.group, offset);
-    let bytes = snapshot.bytes(offset).map_err(|error| network(&error))?;
+    let bytes = snapshot.bytes(offset);
     let (parts, stream) = mpsc::channel(2);
     let group = to.group;
     let reading = tokio::task::spawn_blocking(move || read_parts(group, start, bytes, &parts));

@@ -52,13 +52,13 @@ async fn recovered_groups_exclude_nodes_of_the_old_generation() {
     for id in [FIRST, SECOND] {
         let old = dir(id).with_extension("old");
         std::fs::rename(dir(id), &old).unwrap();
-        let offline = Offline::open(&old).unwrap();
+        let offline = Offline::open(&old, None).unwrap();
         assert_eq!((offline.node(), offline.generation()), (id, 1));
         assert_eq!(offline.groups().unwrap(), [GROUP]);
         assert_eq!(offline.group(GROUP).unwrap().members.len(), 3);
         let (ledger, seed) = replayed(&offline);
         assert_eq!(ledger.numbers(), (0..25).collect());
-        create_folder(&dir(id), id, 2, &members, vec![seed]).unwrap();
+        create_folder(&dir(id), id, 2, &members, vec![seed], None).unwrap();
     }
     // The third node restarts unchanged, as the only voter left in the old generation.
     for id in [THIRD, FIRST, SECOND] {
@@ -116,8 +116,8 @@ async fn a_state_is_frozen_at_the_requested_index_during_writes() {
 async fn a_folder_in_use_or_without_a_node_is_not_opened() {
     let mut cluster = Cluster::start(1, |config| config).await;
     let dir = cluster.config(FIRST).dir;
-    assert!(matches!(Offline::open(&dir), Err(RaftError::Locked { .. })));
+    assert!(matches!(Offline::open(&dir, None), Err(RaftError::Locked { .. })));
     cluster.stop(FIRST).await;
-    assert_eq!(Offline::open(&dir).unwrap().groups().unwrap(), [] as [GroupId; 0]);
-    assert!(matches!(Offline::open(cluster.dir.path()), Err(RaftError::WrongVersion { .. })));
+    assert_eq!(Offline::open(&dir, None).unwrap().groups().unwrap(), [] as [GroupId; 0]);
+    assert!(matches!(Offline::open(cluster.dir.path(), None), Err(RaftError::WrongVersion { .. })));
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quarry_encryption::{KeyStore, KeyStoreFile, MasterKeys};
 use quarry_raft::{Host, HostConfig, LogIndex, RaftNodeId, Span, StateVersions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
@@ -139,6 +140,66 @@ async fn a_group_whose_snapshots_are_damaged_does_not_start_on_the_rest_of_its_l
     assert!(refused.contains(&format!("{newest} is damaged: replace this node")), "{refused}");
     host.shutdown().await;
     cluster.shutdown().await;
+}
+
+/// Each odd node is encrypted under a master key of its own.
+fn odd_nodes_encrypted(config: HostConfig) -> HostConfig {
+    let keys = (config.node.0 % 2 == 1).then(|| {
+        let masters = MasterKeys::parse(format!("{:064}", config.node.0).as_bytes()).unwrap();
+        let file = KeyStoreFile(config.dir.with_extension("keys"));
+        Arc::new(KeyStore::open(Box::new(file), Arc::new(masters)).unwrap())
+    });
+    HostConfig { keys, ..small_snapshots(config) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_and_encrypted_nodes_exchange_snapshots_and_rotate_under_writes() {
+    let [first, plain, third] = [1, 2, 3].map(RaftNodeId);
+    let mut cluster = Cluster::formed(1, odd_nodes_encrypted).await;
+    let commands = (0..100).map(|number| command(number, 5_000)).collect();
+    assert!(cluster.group(first).propose_many(commands).await.iter().all(Result::is_ok));
+    until("the leader drops the beginning of its log", || cluster.group(first).status().purged.is_some()).await;
+    // The encrypted node sends its snapshot to the plain one, which then leads and sends it to the third.
+    for (leader, late) in [(first, plain), (plain, third)] {
+        cluster.add(late).await;
+        cluster.group(leader).add_learner(late, cluster.addrs[&late].to_string(), test_deadline()).await.unwrap();
+        until("the snapshot is there", || cluster.nodes[&late].restored.load(Ordering::SeqCst) > 0).await;
+        if late == plain {
+            cluster.group(first).change_members([plain].into(), test_deadline()).await.unwrap();
+            cluster.stop(first).await;
+            assert_eq!(cluster.leader().await, plain);
+        }
+    }
+    let host = cluster.nodes[&third].host.clone();
+    let keys = Arc::clone(host.keys().unwrap());
+    let rotations = tokio::spawn(async move {
+        let deadline = test_deadline();
+        for _ in 0..3 {
+            let new = keys.rotate().unwrap();
+            while keys.ids() != [new] {
+                assert!(tokio::time::Instant::now() < deadline, "an older key remains");
+                host.retire_keys(Vec::new()).await.unwrap();
+            }
+        }
+    });
+    let mut lines = 100;
+    while !rotations.is_finished() {
+        cluster.write(lines, 5_000).await;
+        lines += 1;
+    }
+    rotations.await.unwrap();
+    cluster.stop(third).await;
+    cluster.restart(third).await;
+    assert_eq!(cluster.converge().await.len() as u64, lines);
+    let dir = cluster.dir.path().to_owned();
+    for id in [plain, third] {
+        cluster.stop(id).await;
+    }
+    let reveals = |id: RaftNodeId| {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rqaF", &".".repeat(32)]).arg(dir.join(format!("node-{id}"))).status().unwrap().code()
+    };
+    assert_eq!([first, plain, third].map(reveals), [Some(1), Some(0), Some(1)]);
 }
 
 /// Node 1 reads versions 1 and 2 and proposes 1. Node 2 runs the previous build, node 3 the next.

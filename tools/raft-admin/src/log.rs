@@ -1,8 +1,10 @@
 //! `raft-admin log`: prints the log entries of a stopped meta node.
 
+use crate::snapshot::{as_source, read_master_keys};
 use clap::Subcommand;
 use quarry::{
     exit::{Code, Failure, Format},
+    master_key::MasterKeyArgs,
     stderr, stdout,
 };
 use quarry_meta::recovery::{self, LogLine, RecoveryError};
@@ -26,13 +28,17 @@ pub(crate) enum LogCommand {
         /// The last index.
         #[arg(long, value_name = "INDEX", default_value_t = u64::MAX)]
         to: u64,
+        #[command(flatten)]
+        master_key: MasterKeyArgs,
     },
 }
 
 pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failure> {
-    let LogCommand::Dump { dir, group, from, to } = command;
-    let stored = recovery::groups(&dir).map_err(crate::snapshot::recovery_failure)?;
-    crate::recover::warn_of_damage(&recovery::damage(&dir).map_err(crate::snapshot::recovery_failure)?);
+    let LogCommand::Dump { dir, group, from, to, master_key } = command;
+    let masters = read_master_keys(&master_key)?.map(as_source);
+    let masters = masters.as_ref();
+    let stored = recovery::groups(&dir, masters).map_err(crate::snapshot::recovery_failure)?;
+    crate::recover::warn_of_damage(&recovery::damage(&dir, masters).map_err(crate::snapshot::recovery_failure)?);
     let groups = match group {
         None => stored,
         Some(group) if stored.contains(&group) => vec![group],
@@ -46,7 +52,7 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
     // Becomes `None` when the reader closes standard output.
     let mut wanted = Some(());
     for group in groups {
-        let seen = recovery::dump(&dir, group, LogIndex(from), LogIndex(to), |entry| {
+        let seen = recovery::dump(&dir, masters, group, LogIndex(from), LogIndex(to), |entry| {
             let text = match format {
                 Format::Json => json(group, &entry),
                 Format::Text => text(group, &entry),

@@ -1,10 +1,11 @@
 //! `raft-admin recover`: restarts the cluster from one meta node after permanent loss of quorum.
 
-use crate::snapshot::{print_report, recovery_failure};
+use crate::snapshot::{as_source, print_report, read_master_keys, recovery_failure};
 use clap::Args;
 use comfy_table::{Table, presets};
 use quarry::{
     exit::{Failure, Format},
+    master_key::MasterKeyArgs,
     stderr,
     stdout::line,
 };
@@ -33,10 +34,13 @@ pub(crate) struct Recover {
     /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
     #[arg(long, value_name = "NUMBER")]
     generation: Option<u32>,
+    #[command(flatten)]
+    master_key: MasterKeyArgs,
 }
 
 pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
-    let survivor = Survivor::open(&args.dir, NodeId(args.keep_node)).map_err(recovery_failure)?;
+    let masters = read_master_keys(&args.master_key)?.map(as_source);
+    let survivor = Survivor::open(&args.dir, NodeId(args.keep_node), masters.as_ref()).map_err(recovery_failure)?;
     warn_of_damage(survivor.damage());
     let groups = survivor.groups().map_err(recovery_failure)?;
     let cluster = survivor.cluster().to_string();

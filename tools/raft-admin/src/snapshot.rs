@@ -6,9 +6,12 @@ use comfy_table::{Table, presets};
 use quarry::{
     admin::{BootstrapPlan, backups, revocations::List},
     exit::{Code, Failure, Format},
+    master_key::MasterKeyArgs,
     output::plural,
+    stderr,
     stdout::line,
 };
+use quarry_encryption::{KeyError, MasterKeySource, MasterKeys};
 use quarry_meta::{
     SHARDS_MAX,
     backup::{Backup, Manifest, Part},
@@ -19,6 +22,7 @@ use serde_json::json;
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
@@ -76,14 +80,25 @@ pub(crate) struct Restore {
     /// A revocation list that is newer than the backup.
     #[arg(long, value_name = "FILE")]
     revocations: Option<PathBuf>,
+    #[command(flatten)]
+    master_key: MasterKeyArgs,
+    /// Use the master keys only to read the backup. Otherwise they also encrypt the folder.
+    #[arg(long)]
+    plain_folder: bool,
 }
 
 pub(crate) async fn run(command: SnapshotCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
         SnapshotCommand::Save { file, stale, cluster, credentials, timeout } => {
             let (metas, trust) = crate::current_metas(&ClusterArgs { cluster, credentials, timeout }).await?;
-            let saved = backups::save(&trust, &metas, &file, stale, timeout).await;
-            show(&file, &saved?, "saved", format)
+            let saved = backups::save(&trust, &metas, &file, stale, timeout).await?;
+            if !saved.unasked.is_empty() {
+                let unasked = saved.unasked.join(", ");
+                stderr::line(format_args!(
+                    "warning: the backup is plain, because no meta node that replied is encrypted; no reply from {unasked}"
+                ));
+            }
+            show(&file, &saved.manifest, "saved", format)
         }
         SnapshotCommand::Status { file } => {
             let backup = Backup::open(&file).map_err(Failure::of)?;
@@ -110,8 +125,10 @@ fn show(file: &Path, manifest: &Manifest, state: &str, format: Format) -> Result
                 let number = u64::to_string;
                 table.add_row([group.to_string(), number(term), number(applied), time, feed, number(length), sha256]);
             }
+            let key = manifest.master_key.as_ref();
+            let encrypted = key.map_or_else(String::new, |key| format!(", encrypted under master key {key}"));
             format!(
-                "{} is {state}: cluster {}, generation {}, {}, saved by build {}\n{table}",
+                "{} is {state}: cluster {}, generation {}, {}, saved by build {}{encrypted}\n{table}",
                 file.display(),
                 manifest.cluster,
                 manifest.generation,
@@ -125,7 +142,12 @@ fn show(file: &Path, manifest: &Manifest, state: &str, format: Format) -> Result
 
 fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
     let plan = BootstrapPlan::read(&args.plan).map_err(Failure::of)?;
-    let backup = Backup::open(&args.file).map_err(Failure::of)?;
+    let mut backup = Backup::open(&args.file).map_err(Failure::of)?;
+    let masters = read_master_keys(&args.master_key)?;
+    if let Some(masters) = &masters {
+        backup.unlock(masters).map_err(Failure::of)?;
+    }
+    let masters = masters.filter(|_| !args.plain_folder).map(as_source);
     let revocations = match &args.revocations {
         None => None,
         Some(file) => {
@@ -149,8 +171,17 @@ fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
         revocations,
     };
     let restore = if args.shards.is_some() { recovery::restore_resharded } else { recovery::restore };
-    let report = restore(&backup, &plan, &args.dir, NodeId(args.node)).map_err(recovery_failure)?;
+    let report = restore(&backup, &plan, &args.dir, NodeId(args.node), masters.as_ref()).map_err(recovery_failure)?;
     print_report(&report, args.node, &args.dir, format)
+}
+
+/// Reads the master keys once, so that a command runs once and a wrong source fails before any change.
+pub(crate) fn read_master_keys(args: &MasterKeyArgs) -> Result<Option<MasterKeys>, Failure> {
+    args.source().map(|source| source.read()).transpose().map_err(|why| Failure::error(KeyError::Source(why)))
+}
+
+pub(crate) fn as_source(keys: MasterKeys) -> Arc<dyn MasterKeySource> {
+    Arc::new(keys)
 }
 
 /// Prints the result of a restore or recovery.

@@ -22,3 +22,10 @@ pub mod telemetry;
 pub mod v1 {
     tonic::include_proto!("quarry.v1");
 }
+
+/// Hides the key.
+impl std::fmt::Debug for v1::NewBackupKeyReply {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("NewBackupKeyReply").finish_non_exhaustive()
+    }
+}

@@ -32,6 +32,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Admin/Status", &[Admin, Meta]),
     ("/quarry.v1.Admin/StateHash", &[Admin]),
     ("/quarry.v1.Admin/SaveGroup", &[Admin]),
+    ("/quarry.v1.Admin/NewBackupKey", &[Admin]),
     ("/quarry.v1.Admin/Stamp", &[Admin]),
     ("/quarry.v1.Admin/TransferLeader", &[Admin]),
     ("/quarry.v1.Admin/BalanceLeaders", &[Admin]),

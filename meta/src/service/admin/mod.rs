@@ -1,6 +1,7 @@
 //! The `Admin` service: bootstrap, status, backups, membership and leadership.
 
 pub(crate) mod backup;
+mod backup_key;
 pub(crate) mod bootstrap;
 pub(crate) mod members;
 pub(crate) mod revoke;
@@ -100,9 +101,19 @@ impl Admin for AdminService {
         request: Request<v1::SaveGroupRequest>,
     ) -> Result<Response<Self::SaveGroupStream>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate
-            .call(backup::save(&self.config, &self.groups, &self.gate, &self.saving, request.into_inner(), deadline))
-            .await
+        let (Self { config, host, groups, gate, saving, .. }, request) = (self, request.into_inner());
+        let save = async {
+            backup_key::check_destination(config, host, groups, request, deadline).await?;
+            backup::save(config, groups, gate, saving, request, deadline).await
+        };
+        gate.call(save).await
+    }
+
+    async fn new_backup_key(
+        &self,
+        _: Request<v1::NewBackupKeyRequest>,
+    ) -> Result<Response<v1::NewBackupKeyReply>, Status> {
+        self.gate.call(async { Ok(backup_key::new_key(&self.host)) }).await
     }
 
     async fn apply_revocations(

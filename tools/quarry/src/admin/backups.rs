@@ -3,10 +3,18 @@
 //!
 //! Each group's state comes from its leader and includes all acknowledged writes; a stale backup uses any node. If a
 //! transfer fails, its partial data is discarded and another node is tried until the deadline.
+//!
+//! The backup is encrypted if any meta node is. That node supplies the key, so this process needs no master key.
 
 use crate::admin::{CallError, PROBE_TIMEOUT, call, silent};
+use futures::future::join_all;
+use quarry_encryption::{DataKey, WrappedKey};
 use quarry_meta::backup::{BackupError, BackupWriter, Manifest, Origin, PartHead};
-use quarry_proto::{convert::required, refusal::Refusal, v1};
+use quarry_proto::{
+    convert::required,
+    refusal::Refusal,
+    v1::{self, save_group_request::Destination},
+};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::ClusterUuid, limits::MESSAGE_BYTES_MAX, signed::PublicKey};
 use std::{collections::BTreeSet, path::Path, time::Duration};
@@ -15,6 +23,8 @@ use tonic::Streaming;
 
 /// Timeout for each part of a state, including the first.
 const PART_DEADLINE: Duration = Duration::from_secs(60);
+/// Timeout of the request for a key to a node that has just replied.
+const KEY_DEADLINE: Duration = Duration::from_secs(10);
 /// Pause between rounds over all nodes.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -61,6 +71,16 @@ impl SaveError {
     }
 }
 
+/// A finished backup.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Saved {
+    /// Its contents.
+    pub manifest: Manifest,
+    /// For a plain backup, the meta nodes that did not say whether they are encrypted.
+    pub unasked: Vec<String>,
+}
+
 /// Saves all groups of the cluster behind `metas` into a new file.
 ///
 /// # Errors
@@ -71,11 +91,21 @@ pub async fn save(
     path: &Path,
     stale: bool,
     deadline: Duration,
-) -> Result<Manifest, SaveError> {
-    let writer = BackupWriter::create(path)?;
+) -> Result<Saved, SaveError> {
+    let mut writer = BackupWriter::create(path)?;
     let silent = silent(trust, metas, deadline).await;
     let until = Instant::now() + deadline;
-    let mut session = BackupSession { trust, stale, writer, origin: None, first: 0, silent };
+    let (destination, unasked) = loop {
+        match ask_for_key(trust, metas, &silent, deadline.min(KEY_DEADLINE)).await {
+            Ok((key, wrapped)) => {
+                writer.encrypt(key, &wrapped)?;
+                break (Destination::Encrypted, Vec::new());
+            }
+            Err(unasked) if unasked.len() == metas.len() && Instant::now() < until => sleep(PAUSE).await,
+            Err(unasked) => break (Destination::Plain, unasked),
+        }
+    };
+    let mut session = BackupSession { trust, stale, destination, writer, origin: None, first: 0, silent };
     // The first reply carries the shard count.
     let mut shards = 1;
     let mut group = 1;
@@ -84,12 +114,42 @@ pub async fn save(
         group += 1;
     }
     let origin = session.group(metas, 0, until, deadline).await?;
-    Ok(session.writer.finish(origin)?)
+    Ok(Saved { manifest: session.writer.finish(origin)?, unasked })
+}
+
+/// A key from the first encrypted node, or else the nodes that did not reply.
+async fn ask_for_key(
+    trust: &Trust,
+    metas: &[String],
+    silent: &BTreeSet<String>,
+    limit: Duration,
+) -> Result<(DataKey, WrappedKey), Vec<String>> {
+    let calls = metas.iter().map(|address| {
+        let limit = if silent.contains(address) { limit.min(PROBE_TIMEOUT) } else { limit };
+        call(trust, Expect::META, address, limit, |calls| async {
+            v1::admin_client::AdminClient::new(calls).new_backup_key(v1::NewBackupKeyRequest {}).await
+        })
+    });
+    let mut unasked = Vec::new();
+    for (address, reply) in metas.iter().zip(join_all(calls).await) {
+        match reply {
+            Ok(reply) => {
+                if let Some(key) = DataKey::from_bytes(&reply.key).zip(WrappedKey::try_from(&reply.wrapped[..]).ok()) {
+                    return Ok(key);
+                }
+            }
+            Err(error) if error.is_transient() => unasked.push(address.clone()),
+            // A node of an older release refuses the call, and is plain.
+            Err(_) => {}
+        }
+    }
+    Err(unasked)
 }
 
 struct BackupSession<'a> {
     trust: &'a Trust,
     stale: bool,
+    destination: Destination,
     writer: BackupWriter,
     origin: Option<Origin>,
     /// Index of the node that last succeeded, which is tried first.
@@ -136,7 +196,7 @@ impl BackupSession<'_> {
     }
 
     async fn from(&mut self, address: &str, group: u32) -> Result<Origin, FetchError> {
-        let request = v1::SaveGroupRequest { group, stale: self.stale };
+        let request = v1::SaveGroupRequest { group, stale: self.stale, destination: self.destination.into() };
         let limit = if self.silent.contains(address) { PROBE_TIMEOUT } else { PART_DEADLINE };
         let parts = call(self.trust, Expect::META, address, limit, |calls| async {
             let admin = v1::admin_client::AdminClient::new(calls);
@@ -190,7 +250,7 @@ impl BackupSession<'_> {
         if bytes != head.length {
             return Err(transient(format!("expected {} bytes, found {bytes}", head.length)));
         }
-        let found = self.writer.end();
+        let found = self.writer.end().map_err(broken)?;
         if found != hex::encode(&part.digest) {
             // A digest mismatch after a complete transfer is not transient.
             let why = format!("{address}: the state of group {group} does not match its digest");

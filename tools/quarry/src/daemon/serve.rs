@@ -47,6 +47,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let repair: RepairSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let objects: ObjectsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let reads: ReadsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let encryption: quarry::config::EncryptionSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
@@ -62,6 +63,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     config.listen = file.node.listen;
     config.advertise = file.node.advertise;
     config.limits = file.limits;
+    config.master_keys = encryption.source();
     config.shards = file.raft.shards;
     config.timing = Timing {
         heartbeat: ms(file.raft.heartbeat_ms),

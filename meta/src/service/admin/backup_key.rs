@@ -1,0 +1,62 @@
+//! `NewBackupKey`, and the refusal of plain backups.
+//!
+//! Keeps *No plain backup of an encrypted cluster*. The caller asks every meta node for a key. An older caller does not,
+//! so a plain node asks its peers for it.
+
+use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline, node::dial::Dialer};
+use futures::future::join_all;
+use quarry_encryption::DataKey;
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1::{self, encryption_client::EncryptionClient, save_group_request::Destination},
+};
+use quarry_raft::Host;
+use quarry_trust::Expect;
+use quarry_wire::ids::NodeId;
+use tokio::time::{Instant, timeout_at};
+
+/// A data key for one backup, which this node does not keep. Empty without encryption.
+pub(crate) fn new_key(host: &Host) -> v1::NewBackupKeyReply {
+    let Some(keys) = host.keys() else { return v1::NewBackupKeyReply::default() };
+    let key = DataKey::generate();
+    v1::NewBackupKeyReply { key: key.to_bytes().into(), wrapped: keys.wrap(&key).to_vec().into() }
+}
+
+/// Refuses to fill a plain file if this node is encrypted, or a peer that the caller has not asked.
+pub(crate) async fn check_destination(
+    config: &MetaConfig,
+    host: &Host,
+    groups: &Groups,
+    request: v1::SaveGroupRequest,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let encrypted = match request.destination() {
+        Destination::Encrypted => None,
+        _ if host.keys().is_some() => Some(config.node),
+        // Every backup begins with group 1, so the peers are asked once.
+        Destination::Unspecified if request.group == 1 => encrypted_peer(config, groups, deadline).await,
+        Destination::Unspecified | Destination::Plain => None,
+    };
+    let Some(node) = encrypted else { return Ok(()) };
+    let expected = format!("encrypted, as {node} is: save it with a raft-admin of that node's release");
+    Err(Refusal::malformed("the backup", expected, "a plain one"))
+}
+
+async fn encrypted_peer(config: &MetaConfig, groups: &Groups, deadline: Instant) -> Option<NodeId> {
+    let peers: Vec<(NodeId, String)> = groups.directory.read(|directory| {
+        directory.metas().filter(|meta| meta.id != config.node).map(|meta| (meta.id, meta.address.clone())).collect()
+    });
+    let deadline = peer_deadline(deadline);
+    let calls = peers.iter().map(|(node, address)| timeout_at(deadline, if_encrypted(config, *node, address)));
+    join_all(calls).await.into_iter().find_map(|reply| reply.ok().flatten())
+}
+
+/// Returns `node` if it reports a master key.
+async fn if_encrypted(config: &MetaConfig, node: NodeId, address: &str) -> Option<NodeId> {
+    let dialer = Dialer::new(&config.trust, Expect::meta(node), address).ok()?;
+    let channel = dialer.connect().await.ok()?;
+    let mut client = EncryptionClient::with_interceptor(channel, Announce);
+    let status = client.encryption_status(v1::EncryptionStatusRequest {}).await.ok()?;
+    (!status.get_ref().master_key.is_empty()).then_some(node)
+}
