@@ -96,6 +96,14 @@ pub enum DataNodeError {
         /// The underlying error.
         source: JournalError,
     },
+    /// The folder is or should be encrypted, but a key is missing or unusable. The folder is unchanged.
+    #[error("cannot open {path}: {problem}")]
+    Encryption {
+        /// The folder, or the file that needs the key.
+        path: PathBuf,
+        /// Which key is missing, and what to do.
+        problem: String,
+    },
     /// Not all regions were registered in time.
     #[error("not ready in time: {ready} of {regions} regions are registered with the directory ({last})")]
     NotReady {

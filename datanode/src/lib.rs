@@ -14,7 +14,7 @@
 //! | `origins` | uploads to object stores, and reads from them |
 //! | `staging` | the memory from which clients read pages of journals and origins by RDMA |
 //! | `service` | routing gRPC calls to the components |
-//! | `node` | the data folder; building, starting and stopping the components |
+//! | `node` | the data folder and its keys; building, starting and stopping the components |
 //!
 //! A component has one main type, whose constructor lists its dependencies.
 
@@ -39,5 +39,6 @@ pub use journal::JournalConfig;
 pub use memory::claims;
 pub use metrics::describe_metrics;
 pub use node::DataNode;
+pub use node::keys::inspect_keys;
 pub use node::probe::DataProbe;
 pub use origins::OriginConfig;

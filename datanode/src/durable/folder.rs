@@ -1,11 +1,17 @@
 //! Ties the journal to the lock of the data folder, so that two journals never write the same files.
 
+use super::positions::Positions;
 use crate::{
     DataNodeConfig, DataNodeError,
     journal::{self, Journal, JournalConfig},
-    node::disk::DataDir,
+    node::{disk::DataDir, keys},
 };
-use std::{sync::mpsc, thread, time::Duration};
+use quarry_encryption::{KeyStore, MasterKeySource};
+use std::{
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 /// How long a drop waits for the journal to close.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
@@ -13,17 +19,27 @@ const CLOSE_MAX: Duration = Duration::from_secs(5);
 /// A locked data folder and its open journal. Dropping it blocks until the journal is closed, or for [`CLOSE_MAX`].
 pub(crate) struct OpenFolder {
     journal: Journal,
+    pub(crate) positions: Arc<Positions>,
+    /// `None` without encryption.
+    pub(crate) keys: Option<Arc<KeyStore>>,
     /// `None` only during the drop.
     lock: Option<DataDir>,
 }
 
 impl OpenFolder {
     /// Locks the folder and replays its journal. Blocks on disk I/O.
-    pub(crate) fn open(node: &DataNodeConfig, config: &JournalConfig) -> Result<Self, DataNodeError> {
+    pub(crate) fn open(
+        node: &DataNodeConfig,
+        config: &JournalConfig,
+        master_keys: Option<Arc<dyn MasterKeySource>>,
+    ) -> Result<Self, DataNodeError> {
         let lock = DataDir::open(&node.data_dir, node.cluster, node.node)?;
+        let keys = keys::open(&lock, config, master_keys)?;
+        let positions = Arc::new(Positions::open(&node.data_dir, keys.clone())?);
         let path = node.data_dir.join(journal::FOLDER);
-        let journal = Journal::open(&path, config).map_err(|source| DataNodeError::Journal { path, source })?;
-        Ok(Self { journal, lock: Some(lock) })
+        let journal = Journal::open_with(&path, config, keys.clone())
+            .map_err(|source| DataNodeError::Journal { path, source })?;
+        Ok(Self { journal, positions, keys, lock: Some(lock) })
     }
 
     pub(crate) const fn journal(&self) -> &Journal {

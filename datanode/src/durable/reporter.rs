@@ -85,10 +85,10 @@ impl Reporter {
         journal: Journal,
         store: Arc<Store>,
         cluster: Arc<ClusterSync>,
-        positions: Positions,
+        positions: Arc<Positions>,
     ) -> Self {
         let (session, sequence, damage_reported) = Default::default();
-        Self { node, journal, store, cluster, positions: Arc::new(positions), session, sequence, damage_reported }
+        Self { node, journal, store, cluster, positions, session, sequence, damage_reported }
     }
 
     /// Sends a report to each of `shards`.

@@ -4,17 +4,21 @@
 //! cleaning has moved the page in the meantime.
 
 use super::{
-    disk::{Disk, buffer::Pool, is_data_loss, latency::Latency, read_range},
+    disk::{Disk, Extent, buffer::Pool, is_data_loss, latency::Latency, read_extent},
     error::{JournalError, Result},
-    format::record::{self, Header, Salt},
+    format::{
+        encrypted::Access,
+        record::{self, Layout, Salt, Stored},
+    },
     index::{Entry, Index},
     log::files::Kind,
     reservation::{Ledger, Reservation},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quarry_encryption::{DataKey, KeyStore, Usage};
 use quarry_wire::page::{Content, Page, PageName};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use tracing::error;
 
 /// Whether the journal accepts writes.
@@ -75,6 +79,8 @@ pub struct Contents {
     pub(crate) pool: Pool,
     pub(crate) salt: Salt,
     pub(crate) capacity_bytes: u64,
+    /// `None` without encryption.
+    pub(crate) keys: Option<Arc<KeyStore>>,
     pub(crate) state: Mutex<State>,
 }
 
@@ -94,6 +100,10 @@ pub(crate) struct State {
     pub(crate) written_bytes: u64,
     pub(crate) cleaned_bytes: u64,
     pub(crate) syncs: u64,
+    /// Set by the writer. It may lag behind for `write_key`, but for no other key.
+    pub(crate) usage: Usage,
+    /// Keeps the key store from destroying the writer's key, also after the writer has stopped.
+    pub(crate) write_key: Option<Arc<DataKey>>,
 }
 
 impl State {
@@ -122,12 +132,13 @@ impl State {
 }
 
 impl Contents {
-    /// Reserves `payload_bytes`, plus [`RECORD_OVERHEAD_BYTES`](record::RECORD_OVERHEAD_BYTES) for each page.
+    /// Reserves `payload_bytes`, plus [`RECORD_OVERHEAD_BYTES`](record::RECORD_OVERHEAD_BYTES) for each page, and what
+    /// encryption adds.
     ///
     /// # Errors
     /// [`JournalError::NoSpace`] if that exceeds [`Status::free_bytes`], or [`JournalError::Failed`].
     pub fn reserve(&self, payload_bytes: u64, pages: u64) -> Result<Reservation> {
-        self.state.lock().reserve(record::records_bytes_max(payload_bytes, pages), None)
+        self.state.lock().reserve(self.layout().records_bytes_max(payload_bytes, pages), None)
     }
 
     /// Describes a page that is synced and not known to be damaged.
@@ -168,6 +179,20 @@ impl Contents {
         }
     }
 
+    /// The bytes of the journal's files under each key. An older key that no writer holds and that is absent here can
+    /// be destroyed. Does not wait for the disk.
+    pub fn usage(&self) -> Usage {
+        let state = self.state.lock();
+        let mut usage = state.usage.clone();
+        usage.stalled = state.check_writable().err().map(|error| error.to_string()).or(usage.stalled);
+        usage
+    }
+
+    /// The format of new records.
+    pub(crate) fn layout(&self) -> Layout {
+        Layout::of(self.keys.as_ref())
+    }
+
     /// Reads and verifies a page. Returns `None` if it is unknown or damaged. Blocks on the disk.
     ///
     /// # Errors
@@ -179,10 +204,10 @@ impl Contents {
             // A failure counts the second time at one position: it may be transient, or the page may have moved.
             let is_repeat = suspect.replace(entry.at) == Some(entry.at);
             let file = Kind::Segment.file(entry.at.segment);
-            match read_range(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
-                Ok(bytes) => match self.verify(&entry, &bytes) {
-                    Some(payload) => return Ok(Some((entry.page.content, bytes.slice_ref(payload)))),
-                    None if is_repeat => self.mark_damaged(entry),
+            match read_extent(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
+                Ok(mut extent) => match self.verify(&entry, extent.bytes_mut()) {
+                    Some(payload) => return Ok(Some((entry.page.content, extent.freeze().slice(payload)))),
+                    None if is_repeat => self.mark_damaged(entry)?,
                     None => {}
                 },
                 Err(error) if is_data_loss(&error) && (!is_repeat || self.entry(name).as_ref() != Some(&entry)) => {}
@@ -219,7 +244,7 @@ impl Contents {
                 return Ok(done);
             }
             self.read(&page.name)?;
-            done.bytes += record::record_bytes(&page).next_multiple_of(self.disk.block_bytes());
+            done.bytes += self.layout().record_bytes(&page).next_multiple_of(self.disk.block_bytes());
             done.pages += 1;
             done.next = Some(page.name);
         }
@@ -227,35 +252,44 @@ impl Contents {
     }
 
     /// Reads a segment from the record of `first` through that of `last`. Lost data makes the result short.
-    pub(crate) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Bytes> {
+    pub(crate) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Extent> {
         let file = Kind::Segment.file(first.at.segment);
-        match read_range(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
-            Err(error) if is_data_loss(&error) => Ok(Bytes::new()),
+        match read_extent(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
+            Err(error) if is_data_loss(&error) => Ok(Extent::default()),
             read => read.map_err(JournalError::io("read", &file)),
         }
     }
 
-    /// Returns the payload if `bytes` starts with the intact record of `entry`.
-    pub(crate) fn verify<'a>(&self, entry: &Entry, bytes: &'a [u8]) -> Option<&'a [u8]> {
-        let header = Header::read(self.salt, entry.at, bytes)?.ok()?;
-        record::verified_payload(header.record.page().filter(|page| **page == entry.page)?, bytes)
+    /// Returns the place of the payload if `bytes` starts with the intact record of `entry`. Decrypts it in place.
+    pub(crate) fn verify(&self, entry: &Entry, bytes: &mut [u8]) -> Option<Range<usize>> {
+        let stored = Stored::read(self.salt, entry.at, bytes, self.access()).ok()??;
+        let is_expected = stored.header.record.page() == Some(&entry.page) && stored.key() == entry.key;
+        if is_expected { stored.open_payload(bytes) } else { None }
+    }
+
+    fn access(&self) -> Access<'_> {
+        Access::with(self.keys.as_deref())
     }
 
     pub(crate) fn entry(&self, name: &PageName) -> Option<Entry> {
         self.state.lock().index.get(name)
     }
 
-    /// Does nothing if the page has moved or was forgotten.
-    fn mark_damaged(&self, entry: Entry) {
+    /// Does nothing if the page has moved or was forgotten, and fails if only its key is missing.
+    fn mark_damaged(&self, entry: Entry) -> Result<()> {
         let name = entry.page.name.clone();
         let at = entry.at;
         let mut state = self.state.lock();
         if state.index.get(&name).is_some_and(|current| current.at == at) {
+            if let Some(id) = entry.key.filter(|id| self.access().key(*id).is_err()) {
+                return Err(JournalError::MissingKey(id));
+            }
             state.damaged += 1;
             state.unrecorded.insert(name.clone());
             state.index.insert_damaged(entry);
             drop(state);
             error!(page = %name, file = Kind::Segment.file(at.segment), offset = at.offset, "journal page is damaged");
         }
+        Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! The journal's errors.
 
+use quarry_encryption::DataKeyId;
 use std::io;
 
 /// Why a journal operation failed. It is `Clone` because all appends that share a sync share its outcome.
@@ -29,6 +30,12 @@ pub enum JournalError {
     /// The folder needs an operator's decision. The journal has changed nothing in it.
     #[error("the journal cannot be opened: {0}")]
     Unusable(String),
+    /// The journal has bytes under a data key that the node lacks. This is no damage, and drops nothing.
+    #[error(
+        "the journal is encrypted with data key {0}, which the node lacks; it needs the setting [encryption] and the \
+         file `keys` that belongs to this folder"
+    )]
+    MissingKey(DataKeyId),
     /// An I/O error that does not put acknowledged records in doubt.
     #[error("journal I/O failed: {0}")]
     Io(String),

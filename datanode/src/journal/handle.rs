@@ -5,7 +5,7 @@ use super::{
     contents::{Contents, Scrubbed, Status},
     disk::{Disk, folder::Folder},
     error::{JournalError, Result},
-    format::{batch::Batch, record::records_bytes_max},
+    format::batch::Batch,
     located::Located,
     log::{
         Log,
@@ -16,6 +16,7 @@ use super::{
 use crate::node::entropy;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quarry_encryption::{KeyStore, Usage};
 use quarry_wire::page::{Content, Page, PageName};
 use std::{
     path::Path,
@@ -53,7 +54,12 @@ impl Journal {
     /// # Errors
     /// [`JournalError::Invalid`], or as [`Log::open`].
     pub fn open(dir: &Path, config: &JournalConfig) -> Result<Self> {
-        Self::open_on(Arc::new(Folder::new(dir)), config)
+        Self::open_with(dir, config, None)
+    }
+
+    /// Like [`Self::open`], and encrypted if there are `keys`.
+    pub(crate) fn open_with(dir: &Path, config: &JournalConfig, keys: Option<Arc<KeyStore>>) -> Result<Self> {
+        Self::start(Arc::new(Folder::new(dir)), config, keys)
     }
 
     /// Like [`Self::open`], on any disk.
@@ -61,8 +67,12 @@ impl Journal {
     /// # Errors
     /// As [`Self::open`].
     pub fn open_on(disk: Arc<dyn Disk>, config: &JournalConfig) -> Result<Self> {
+        Self::start(disk, config, None)
+    }
+
+    fn start(disk: Arc<dyn Disk>, config: &JournalConfig, keys: Option<Arc<KeyStore>>) -> Result<Self> {
         config.check()?;
-        let log = Log::open(disk, config.capacity_bytes, entropy::key())?;
+        let log = Log::open_with(disk, config.capacity_bytes, entropy::key(), keys)?;
         let contents = Arc::clone(log.contents());
         let (requests, queue) = mpsc::channel();
         let (running, exited) = mpsc::channel();
@@ -91,10 +101,11 @@ impl Journal {
     /// Returns an empty batch for `pages` pages with `payload_bytes` in total. Waits while too many bytes are in
     /// flight, so a task must not hold another batch.
     pub async fn batch(&self, payload_bytes: u64, pages: u64) -> Batch {
-        let bytes = u32::try_from(records_bytes_max(payload_bytes, pages)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(self.contents.layout().records_bytes_max(payload_bytes, pages)).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(BATCH_BYTES_MIN, IN_FLIGHT_BYTES_MAX);
         let permit = Arc::clone(&self.in_flight).acquire_many_owned(bytes).await.ok();
-        let mut batch = Batch::new(&self.contents.pool, bytes.into());
+        let key = self.contents.keys.as_ref().map(|keys| keys.current());
+        let mut batch = Batch::new(&self.contents.pool, bytes.into(), key);
         batch.permit = permit;
         batch
     }
@@ -166,6 +177,12 @@ impl Journal {
     #[must_use]
     pub fn status(&self) -> Status {
         self.contents.status()
+    }
+
+    /// See [`Contents::usage`].
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        self.contents.usage()
     }
 
     /// Finishes the queued requests, writes a checkpoint and stops the writer thread.

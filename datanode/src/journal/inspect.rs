@@ -4,11 +4,13 @@ use super::{
     FOLDER,
     disk::{Disk, buffer::Pool, folder::Folder},
     error::{JournalError, Result},
-    format::record::payload_offset,
+    format::encrypted::Access,
     index::Entry,
-    log::files::Kind,
+    log::{evidence, files::Kind},
     recover::{Depth, Finding, recover},
 };
+use bytes::Bytes;
+use quarry_encryption::KeyStore;
 use quarry_wire::page::Page;
 use serde::Serialize;
 use std::path::Path;
@@ -33,6 +35,9 @@ pub struct Report {
     pub damage: Vec<Finding>,
     /// The intact pages in name order, then the damaged ones.
     pub pages: Vec<PageReport>,
+    /// Whether the journal is encrypted and was read without its keys. The pages then have `?` for each byte of their
+    /// key, and no meaningful CRC.
+    pub is_blind: bool,
 }
 
 /// One segment.
@@ -85,9 +90,15 @@ pub struct PageReport {
 /// # Errors
 /// [`JournalError::Io`], or [`JournalError::Unusable`] if a node would refuse the folder.
 pub fn inspect(dir: &Path) -> Result<Report> {
-    dir.read_dir().map_err(JournalError::io("open", &dir.to_string_lossy()))?;
-    let nested = dir.join(FOLDER);
-    inspect_disk(&Folder::new(if nested.is_dir() { &nested } else { dir }))
+    inspect_with(dir, None)
+}
+
+/// Like [`inspect()`]. With `keys`, it also reads the pages' keys and authenticates their payloads.
+///
+/// # Errors
+/// As [`inspect()`], or [`JournalError::MissingKey`].
+pub fn inspect_with(dir: &Path, keys: Option<&KeyStore>) -> Result<Report> {
+    inspect_disk_with(&folder_in(dir)?, keys)
 }
 
 /// Like [`inspect()`], on any disk.
@@ -95,7 +106,41 @@ pub fn inspect(dir: &Path) -> Result<Report> {
 /// # Errors
 /// As [`inspect()`].
 pub fn inspect_disk(disk: &dyn Disk) -> Result<Report> {
-    let found = recover(disk, &Pool::default(), Depth::Everything)?;
+    inspect_disk_with(disk, None)
+}
+
+/// Like [`inspect_with`], on any disk.
+///
+/// # Errors
+/// As [`inspect_with`].
+pub fn inspect_disk_with(disk: &dyn Disk, keys: Option<&KeyStore>) -> Result<Report> {
+    match describe(disk, Access::with(keys)) {
+        Err(JournalError::MissingKey(_)) if keys.is_none() => describe(disk, Access::Blind),
+        described => described,
+    }
+}
+
+/// The files of evidence in `dir`, with the names and bytes that they had before their encryption.
+///
+/// # Errors
+/// [`JournalError::Io`].
+pub fn read_evidence(dir: &Path, keys: &KeyStore) -> Result<Vec<(String, Bytes)>> {
+    let folder = folder_in(dir)?;
+    let read = |file: evidence::Evidence| {
+        let bytes = file.read(&folder, keys).map_err(JournalError::io("read", file.plain_name()))?;
+        Ok((file.plain_name().to_owned(), bytes))
+    };
+    evidence::list(&folder, keys)?.into_iter().map(read).collect()
+}
+
+fn folder_in(dir: &Path) -> Result<Folder> {
+    dir.read_dir().map_err(JournalError::io("open", &dir.to_string_lossy()))?;
+    let nested = dir.join(FOLDER);
+    Ok(Folder::new(if nested.is_dir() { &nested } else { dir }))
+}
+
+fn describe(disk: &dyn Disk, access: Access<'_>) -> Result<Report> {
+    let found = recover(disk, &Pool::default(), Depth::Everything, access)?;
     let index = &found.index;
     let describe_segment = |(&segment, &file_bytes): (&u64, &u64)| {
         let used_bytes = if segment == found.end.segment { found.head_bytes } else { file_bytes };
@@ -124,10 +169,12 @@ pub fn inspect_disk(disk: &dyn Disk) -> Result<Report> {
         torn_tail: found.torn_tail,
         damage: found.damage,
         pages: intact.chain(index.damaged().map(|entry| describe_page(entry.clone(), true))).collect(),
+        is_blind: matches!(access, Access::Blind),
     })
 }
 
-fn describe_page(Entry { page, at }: Entry, damaged: bool) -> PageReport {
-    let payload_offset = at.offset + payload_offset(&page.name);
+fn describe_page(entry: Entry, damaged: bool) -> PageReport {
+    let payload_offset = entry.payload_start();
+    let Entry { page, at, .. } = entry;
     PageReport { page, file: Kind::Segment.file(at.segment), offset: at.offset, payload_offset, damaged }
 }

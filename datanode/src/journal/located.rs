@@ -4,7 +4,7 @@ use super::{
     contents::Contents,
     disk::{
         buffer::{ALIGN_BYTES, Pool, size},
-        read_range,
+        read_extent,
     },
     index::Entry,
     log::files::Kind,
@@ -30,8 +30,8 @@ impl Located {
         drop(pool.take(size(entry.bytes()) + ALIGN_BYTES));
         let read = move || {
             let file = Kind::Segment.file(entry.at.segment);
-            let bytes = read_range(&*contents.disk, &pool, &file, entry.at.offset..entry.payload_end()).ok()?;
-            contents.verify(&entry, &bytes).map(|payload| bytes.slice_ref(payload))
+            let mut extent = read_extent(&*contents.disk, &pool, &file, entry.at.offset..entry.payload_end()).ok()?;
+            contents.verify(&entry, extent.bytes_mut()).map(|payload| extent.freeze().slice(payload))
         };
         tokio::task::spawn_blocking(read).await.ok()?
     }

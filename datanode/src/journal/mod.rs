@@ -9,10 +9,11 @@
 //! - No write touches a block that holds a synced record, and no process appends to a segment of an earlier process.
 //! - A segment is recycled only if it has no live page and precedes the checkpoint, so replay does not need it.
 //! - After a failed write or sync, or the removal of its folder, the journal writes and acknowledges nothing.
+//! - With keys, the journal writes no plain key or payload, and all records of a segment have one data key.
 //!
 //! The modules form layers:
 //!
-//! 1. Bytes: `record`, `checkpoint`, `buffer` and `batch`.
+//! 1. Bytes: `record`, `encrypted`, `checkpoint`, `buffer` and `batch`.
 //! 2. Decisions without I/O: `index`, `scan`, `space` and `latency`.
 //! 3. The synchronous, deterministic core over a [`Disk`]: `files`, `recover`, `inspect`, `contents`, `head` and `log`.
 //! 4. The asynchronous driver: `writer` is the thread that owns the [`Log`], and `handle` sends it requests.
@@ -32,12 +33,13 @@ mod log;
 mod mutant;
 mod recover;
 mod reservation;
+mod room;
 #[cfg(test)]
 mod tests;
 
 pub use config::JournalConfig;
 pub use contents::{Contents, Health, Scrubbed, Status};
-pub(crate) use disk::folder::space_of;
+pub(crate) use disk::folder::{Folder, space_of};
 #[cfg(any(test, feature = "sim"))]
 pub use disk::sim::SimDisk;
 pub use disk::{Disk, DiskSpace};
@@ -46,13 +48,17 @@ pub use format::batch::Batch;
 pub(crate) use format::record::checksum;
 pub use format::record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use handle::Journal;
-pub use inspect::{CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk};
+pub use inspect::{
+    CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk, inspect_disk_with, inspect_with,
+    read_evidence,
+};
 pub(crate) use located::Located;
 pub use log::Log;
 #[cfg(feature = "sim")]
 pub use mutant::Mutant;
 pub use recover::Finding;
 pub use reservation::Reservation;
+pub use room::check_room_for_encryption;
 
 /// The name of the journal's folder inside a data node's folder.
 pub const FOLDER: &str = "journal";

@@ -16,6 +16,8 @@ pub enum Mutant {
     CheckpointAhead,
     /// Appends may take the segments that cleaning needs.
     NoReserve,
+    /// Rewriting under a new key may not use the reserve.
+    RewriteWithoutReserve,
 }
 
 impl Mutant {

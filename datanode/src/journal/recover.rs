@@ -13,6 +13,7 @@ use super::{
     error::{JournalError, Result},
     format::{
         checkpoint::Checkpoint,
+        encrypted::{Access, FormatError},
         record::{Position, Salt},
         scan::{Found, Scan, scan},
     },
@@ -20,7 +21,7 @@ use super::{
     log::files::{CHECKPOINT, Kind, Listing},
 };
 use bytes::Bytes;
-use quarry_wire::canonical::DecodeError;
+use quarry_encryption::DataKeyId;
 use serde::Serialize;
 use std::{fmt, ops::Range};
 
@@ -58,6 +59,7 @@ pub(crate) struct Recovered {
     /// The position of the checkpoint, if it is intact.
     pub(crate) checkpoint: Option<Position>,
     pub(crate) checkpoint_pages: u64,
+    pub(crate) checkpoint_key: Option<DataKeyId>,
     /// The end of the newest segment's records, or the start of its torn tail.
     pub(crate) end: Position,
     /// As `end`, for the newest segment that has a record. A crash can leave later segments without one.
@@ -69,20 +71,25 @@ pub(crate) struct Recovered {
     pub(crate) damage: Vec<Finding>,
 }
 
-pub(crate) fn recover(disk: &dyn Disk, pool: &Pool, depth: Depth) -> Result<Recovered> {
+pub(crate) fn recover(disk: &dyn Disk, pool: &Pool, depth: Depth, access: Access<'_>) -> Result<Recovered> {
     let mut found = Recovered { listing: Listing::read(disk)?, ..Recovered::default() };
-    found.load_checkpoint(disk, pool)?;
+    found.load_checkpoint(disk, pool, access)?;
     if let Some(salt) = found.salt {
-        found.replay(disk, pool, salt, depth)?;
+        found.replay(disk, pool, salt, depth, access)?;
     }
     found.check_files();
+    for key in found.index.segment_keys.values() {
+        access.key(*key).map_err(unreadable(CHECKPOINT))?;
+    }
     Ok(found)
 }
 
 impl Recovered {
-    fn load_checkpoint(&mut self, disk: &dyn Disk, pool: &Pool) -> Result<()> {
+    fn load_checkpoint(&mut self, disk: &dyn Disk, pool: &Pool, access: Access<'_>) -> Result<()> {
         let bytes = self.listing.checkpoint_bytes.map(|bytes| read_file(disk, pool, CHECKPOINT, bytes)).transpose()?;
-        let Some(checkpoint) = bytes.as_deref().and_then(Checkpoint::read) else {
+        let checkpoint =
+            Checkpoint::read(bytes.as_deref().unwrap_or_default(), access).map_err(unreadable(CHECKPOINT))?;
+        let Some(Checkpoint { salt, at, index, key }) = checkpoint else {
             if bytes.is_some() || !self.listing.segments.is_empty() {
                 let state = if bytes.is_some() { "damaged" } else { "missing" };
                 let problem = format!("the checkpoint is {state}, so all segments are replayed");
@@ -91,7 +98,6 @@ impl Recovered {
             }
             return Ok(());
         };
-        let Checkpoint { salt, at, index } = checkpoint.map_err(unknown_format(CHECKPOINT))?;
         if at.offset > 0 && self.listing.segments.range(at.segment..).next().is_none() {
             return Err(JournalError::Unusable(format!(
                 "the checkpoint is newer than the journal: {} is missing; restore that file, or remove the file \
@@ -100,6 +106,7 @@ impl Recovered {
             )));
         }
         (self.salt, self.checkpoint, self.checkpoint_pages, self.index) = (Some(salt), Some(at), index.pages(), index);
+        self.checkpoint_key = key;
         Ok(())
     }
 
@@ -114,13 +121,15 @@ impl Recovered {
         Err(JournalError::Unusable(problem.to_owned()))
     }
 
-    fn replay(&mut self, disk: &dyn Disk, pool: &Pool, salt: Salt, depth: Depth) -> Result<()> {
+    fn replay(&mut self, disk: &dyn Disk, pool: &Pool, salt: Salt, depth: Depth, access: Access<'_>) -> Result<()> {
+        let decrypts = depth == Depth::Everything && matches!(access, Access::Keys(_));
         let first = self.checkpoint.filter(|_| depth == Depth::SinceCheckpoint).map_or(0, |at| at.segment);
         // A segment is applied after the next one with a record is scanned, whose first group states where it ends.
         let mut pending = Vec::new();
         for (segment, bytes) in self.listing.segments.clone().split_off(&first) {
             let file = Kind::Segment.file(segment);
-            let next = scan(salt, segment, &read_file(disk, pool, &file, bytes)?).map_err(unknown_format(&file))?;
+            let bytes = read_file(disk, pool, &file, bytes)?;
+            let next = scan(salt, segment, &bytes, access, decrypts).map_err(unreadable(&file))?;
             if next.has_record() {
                 pending.drain(..).for_each(|scan| self.apply(scan, Some(&next)));
             }
@@ -134,6 +143,10 @@ impl Recovered {
         let segment = scan.segment;
         let has_record = scan.has_record();
         let checkpoint = self.checkpoint.unwrap_or_default();
+        // A segment that follows an encrypted checkpoint holds no plain bytes, even if none of its records names a key.
+        if let Some(key) = scan.key.or_else(|| self.checkpoint_key.filter(|_| segment > checkpoint.segment)) {
+            self.index.segment_keys.entry(segment).or_insert(key);
+        }
         let stated = [Some(&scan), next].into_iter().filter_map(|scan| scan?.synced.get(&segment).copied());
         let synced = stated.chain((checkpoint.segment == segment).then_some(checkpoint.offset)).max().unwrap_or(0);
         let mut torn = None;
@@ -170,7 +183,7 @@ impl Recovered {
         let mut lost = self.indexed_in(at.segment, range);
         let problem = if let Found::BadPayload(page) = found {
             let problem = format!("the payload of {} fails its checksum", page.name);
-            lost.extend((Some(at) >= self.checkpoint).then_some(Entry { page, at }));
+            lost.extend((Some(at) >= self.checkpoint).then(|| self.index.entry_at(page, at)));
             problem
         } else {
             "synced records are unreadable".to_owned()
@@ -198,6 +211,7 @@ impl Recovered {
             (self.end, self.head_bytes) = (Position { segment: newest, offset: 0 }, 0);
         }
         self.index.damaged_segments.retain(|segment| self.listing.segments.contains_key(segment));
+        self.index.segment_keys.retain(|segment, _| self.listing.segments.contains_key(segment));
     }
 
     fn indexed_in(&self, segment: u64, range: &Range<u64>) -> Vec<Entry> {
@@ -215,9 +229,12 @@ fn finding(at: Position, problem: String) -> Finding {
     Finding { file: Kind::Segment.file(at.segment), offset: at.offset, problem }
 }
 
-fn unknown_format(file: &str) -> impl FnOnce(DecodeError) -> JournalError {
-    move |error| {
-        JournalError::Unusable(format!("{file} has an unknown format ({error}); use the release that wrote it"))
+fn unreadable(file: &str) -> impl FnOnce(FormatError) -> JournalError {
+    move |error| match error {
+        FormatError::Unknown(error) => {
+            JournalError::Unusable(format!("{file} has an unknown format ({error}); use the release that wrote it"))
+        }
+        FormatError::MissingKey(id) => JournalError::MissingKey(id),
     }
 }
 

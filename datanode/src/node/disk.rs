@@ -20,13 +20,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Version of the on-disk format. Folders with an unknown version are refused.
-const STORAGE_VERSION: u32 = 1;
+/// Versions of the on-disk format. Folders with an unknown version are refused.
+const PLAIN_VERSION: u32 = 1;
+const ENCRYPTED_VERSION: u32 = 2;
 
 /// A data folder, locked until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     _lock: File,
+    path: PathBuf,
+    /// Both owner records, as they were found.
+    owners: [(PathBuf, Owner); 2],
 }
 
 impl DataDir {
@@ -38,35 +42,64 @@ impl DataDir {
     pub(crate) fn open(folder: &Path, cluster: ClusterUuid, node: NodeId) -> Result<Self, DataNodeError> {
         make_folder(folder)?;
         let lock = lock(&folder.join("lock"))?;
-        claim(folder.join("node"), cluster, node)?;
+        let own = claim(folder.join("node"), cluster, node)?;
         // The journal may be a volume of its own. A shard would order the pages of another cluster forgotten.
         let journal = folder.join(journal::FOLDER);
         make_private_folder(&journal)?;
         quarry_crashsafe::sync_dir(folder).map_err(failed("cannot fsync", folder))?;
-        claim(journal.join("owner"), cluster, node)?;
-        Ok(Self { _lock: lock })
+        let owners = [own, claim(journal.join("owner"), cluster, node)?];
+        Ok(Self { _lock: lock, path: folder.to_owned(), owners })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether an earlier process has marked the folder or its journal as encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.owners.iter().any(|(_, owner)| owner.storage_version == ENCRYPTED_VERSION)
+    }
+
+    /// Makes older builds, and nodes without the master key, refuse the folder.
+    pub(crate) fn mark_encrypted(&self) -> Result<(), DataNodeError> {
+        for (path, owner) in self.owners.iter().filter(|(_, owner)| owner.storage_version != ENCRYPTED_VERSION) {
+            replace(path, &Owner { storage_version: ENCRYPTED_VERSION, ..*owner }.encode(DATA_MAGIC))?;
+        }
+        Ok(())
+    }
+
+    /// Removes leftover files. A failure is logged.
+    pub(crate) fn remove_files_starting_with(&self, prefix: &str) {
+        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(prefix)
+                && let Err(error) = fs::remove_file(entry.path())
+            {
+                tracing::warn!(%error, file = %entry.path().display(), "cannot remove a temporary file");
+            }
+        }
     }
 }
 
 /// Writes the owner record at `path`, or checks the existing one.
-fn claim(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(), DataNodeError> {
-    let Some(bytes) = read(&path)? else { return replace(&path, &encode(cluster, node)) };
-    let (found_cluster, found_node) = decode(&path, &bytes)?;
+fn claim(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(PathBuf, Owner), DataNodeError> {
+    let Some(bytes) = read(&path)? else {
+        let owner = Owner { storage_version: PLAIN_VERSION, cluster, node };
+        replace(&path, &owner.encode(DATA_MAGIC))?;
+        return Ok((path, owner));
+    };
+    let owner = decode(&path, &bytes)?;
+    let (found_cluster, found_node) = (owner.cluster, owner.node);
     if (found_cluster, found_node) != (cluster, node) {
         return Err(DataNodeError::Foreign { path, node, cluster, found_node, found_cluster });
     }
-    Ok(())
+    Ok((path, owner))
 }
 
 fn make_private_folder(folder: &Path) -> Result<(), DataNodeError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed("cannot make the folder", folder))
 }
 
-fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
-    Owner { storage_version: STORAGE_VERSION, cluster, node }.encode(DATA_MAGIC)
-}
-
-fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeError> {
+fn decode(path: &Path, bytes: &[u8]) -> Result<Owner, DataNodeError> {
     let damaged = |expected: String, found: String| DataNodeError::Damaged { path: path.to_owned(), expected, found };
     // Check the magic first: the `Damaged` error suggests removing the file, which could destroy unrelated data.
     let prefix = &bytes[..DATA_MAGIC.len().min(bytes.len())];
@@ -82,11 +115,11 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeEr
         OwnerError::Length { expected } => damaged(format!("{expected} bytes"), format!("{} bytes", bytes.len())),
         OwnerError::Magic | OwnerError::Checksum => damaged("a matching CRC-32C".to_owned(), "another".to_owned()),
     })?;
-    if owner.storage_version != STORAGE_VERSION {
+    if ![PLAIN_VERSION, ENCRYPTED_VERSION].contains(&owner.storage_version) {
         let found = format!("version {}", owner.storage_version);
-        return Err(damaged(format!("storage version {STORAGE_VERSION}"), found));
+        return Err(damaged(format!("storage version {PLAIN_VERSION} or {ENCRYPTED_VERSION}"), found));
     }
-    Ok((owner.cluster, owner.node))
+    Ok(owner)
 }
 
 #[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
@@ -119,7 +152,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, DataNodeError> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
-fn replace(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
+pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
     quarry_crashsafe::replace_via(path, &path.with_extension("aside"), bytes)
         .map_err(|error| failed(error.operation, &error.path)(error.source))
 }

@@ -1,8 +1,10 @@
 //! Builds the components of a data node, starts its tasks and stops them.
 
 pub(crate) mod disk;
+pub(crate) mod encryption;
 pub(crate) mod entropy;
 pub(crate) mod identity;
+pub(crate) mod keys;
 pub(crate) mod probe;
 
 use crate::{
@@ -17,8 +19,8 @@ use crate::{
     commit::{Coordinator, confirm::Attestor},
     copies::{damage::DamageChecker, moves::Mover, own_slab::OwnSlabs, replenish::Replenisher},
     durable::{
-        folder::OpenFolder, loads::Loader, positions::Positions, reads::PageReader, repairs::Repairer,
-        reporter::Reporter, upkeep, writes::PageWriter,
+        folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
+        writes::PageWriter,
     },
     journal::JournalConfig,
     memory::{claims::Claims, lock_budget::LockBudget, regions::Registrar, store::Store},
@@ -27,9 +29,11 @@ use crate::{
     service::{self, Service},
     staging::Staging,
 };
+use encryption::FolderEncryption;
 use futures::future::BoxFuture;
 use identity::Identity;
 use probe::DataProbe;
+use quarry_encryption::MasterKeySource;
 use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Memory, Provider, lock_limit};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
@@ -93,14 +97,28 @@ impl DataNode {
         journal: JournalConfig,
         origins: OriginConfig,
     ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
+        Self::start_with_encryption(config, journal, origins, None)
+    }
+
+    /// Like [`DataNode::start_with_origins`]. With `master_keys`, the node encrypts its folder.
+    ///
+    /// # Errors
+    /// As for [`DataNode::start`], or a key is missing or wrong, or the journal has no room for its encrypted records.
+    pub fn start_with_encryption(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+        origins: OriginConfig,
+        master_keys: Option<Arc<dyn MasterKeySource>>,
+    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
         // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
-        Box::pin(Self::recover_and_serve(config, journal, origins))
+        Box::pin(Self::recover_and_serve(config, journal, origins, master_keys))
     }
 
     async fn recover_and_serve(
         config: DataNodeConfig,
         journal: JournalConfig,
         origins: OriginConfig,
+        master_keys: Option<Arc<dyn MasterKeySource>>,
     ) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
@@ -109,7 +127,7 @@ impl DataNode {
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
         let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins)).await;
+        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins, master_keys)).await;
         match prepared {
             Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
@@ -118,9 +136,14 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, positions, scrub_rate, origins, page_cache, provider, memories, staging } =
-            prepared;
-        let journal = folder.journal().clone();
+        let Prepared { config, folder, scrub_rate, origins, page_cache, provider, memories, staging } = prepared;
+        let (journal, positions) = (folder.journal().clone(), Arc::clone(&folder.positions));
+        let encryption = Arc::new(FolderEncryption::new(
+            folder.keys.clone(),
+            journal.clone(),
+            Arc::clone(&positions),
+            Arc::clone(&page_cache),
+        ));
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
             id,
@@ -150,6 +173,7 @@ impl DataNode {
             Arc::clone(&view),
             trust.clone(),
             counters.clone(),
+            Arc::clone(&encryption),
         );
         let slabs = OwnSlabs::new(Arc::clone(&store), Arc::clone(&cluster), Arc::clone(&attestor));
         let page_reader = Arc::new(PageReader::new(
@@ -225,6 +249,7 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
         if let Some(rate) = scrub_rate {
             tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
@@ -321,7 +346,6 @@ impl Drop for DataNode {
 struct Prepared {
     config: DataNodeConfig,
     folder: OpenFolder,
-    positions: Positions,
     /// Bytes per second; `None` if the scrub is off.
     scrub_rate: Option<NonZeroU64>,
     origins: OriginConfig,
@@ -332,10 +356,19 @@ struct Prepared {
 }
 
 impl Prepared {
-    fn of(mut config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
-        let folder = OpenFolder::open(&config, journal)?;
-        let positions = Positions::open(&config.data_dir);
-        let page_cache = Arc::new(PageCache::open(&config.data_dir, origins.cache_bytes, folder.journal().clone()));
+    fn of(
+        mut config: DataNodeConfig,
+        journal: &JournalConfig,
+        origins: OriginConfig,
+        master_keys: Option<Arc<dyn MasterKeySource>>,
+    ) -> Result<Self, DataNodeError> {
+        let folder = OpenFolder::open(&config, journal, master_keys)?;
+        let page_cache = Arc::new(PageCache::open(
+            &config.data_dir,
+            origins.cache_bytes,
+            folder.journal().clone(),
+            folder.keys.is_some(),
+        ));
         let provider = match &config.provider {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
@@ -358,7 +391,7 @@ impl Prepared {
         let staging_bytes = usize::try_from(staging_bytes).unwrap_or(usize::MAX);
         let staging = (staging_bytes > 0).then(|| Memory::allocate(staging_bytes)).transpose()?;
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, positions, scrub_rate, origins, page_cache, provider, memories, staging })
+        Ok(Self { config, folder, scrub_rate, origins, page_cache, provider, memories, staging })
     }
 }
 

@@ -1,7 +1,12 @@
 //! Readiness and status queries for the process that runs a data node.
 
 use crate::{
-    cluster::view::NodeView, durable::upkeep, journal::Journal, memory::store::Store, metrics, node::identity::Identity,
+    cluster::view::NodeView,
+    durable::upkeep,
+    journal::Journal,
+    memory::store::Store,
+    metrics,
+    node::{encryption::FolderEncryption, identity::Identity},
 };
 use quarry_proto::{counters::Counters, v1};
 use quarry_trust::Trust;
@@ -19,6 +24,7 @@ struct Sources {
     view: Arc<NodeView>,
     trust: Trust,
     counters: Counters,
+    encryption: Arc<FolderEncryption>,
 }
 
 impl std::fmt::Debug for DataProbe {
@@ -35,8 +41,9 @@ impl DataProbe {
         view: Arc<NodeView>,
         trust: Trust,
         counters: Counters,
+        encryption: Arc<FolderEncryption>,
     ) -> Self {
-        Self(Arc::new(Sources { identity, store, journal, view, trust, counters }))
+        Self(Arc::new(Sources { identity, store, journal, view, trust, counters, encryption }))
     }
 
     /// Checks that the TLS and signing certificates are valid, every region is registered, and the node is neither
@@ -97,5 +104,10 @@ impl DataProbe {
         self.0.trust.record_metrics();
         metrics::record_gauges(&self.0.store);
         metrics::record_journal(&self.0.journal.status());
+        self.0.encryption.record_metrics();
+    }
+
+    pub(crate) fn encryption(&self) -> Arc<FolderEncryption> {
+        Arc::clone(&self.0.encryption)
     }
 }

@@ -33,6 +33,7 @@ use quarry_proto::{
     v1::{
         self,
         data_node_server::{DataNode, DataNodeServer},
+        encryption_server::EncryptionServer,
         fabric_server::{Fabric, FabricServer},
         journal_server::{self, JournalServer},
         origins_server::OriginsServer,
@@ -40,7 +41,7 @@ use quarry_proto::{
         stripes_server::{Stripes, StripesServer},
     },
 };
-use quarry_trust::{Caller, Limits, Scope, Trust};
+use quarry_trust::{Caller, EncryptionService, Limits, Scope, Trust};
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::RegionIndex,
@@ -89,6 +90,7 @@ pub(crate) async fn serve(
     let (health, health_server) = tonic_health::server::health_reporter();
     let store = Arc::clone(&service.store);
     let scope = Scope::new(Arc::clone(&service.cluster) as _);
+    let encryption = EncryptionServer::new(EncryptionService::new(service.probe.encryption()));
     let service = Arc::new(service);
     let journal = JournalServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -121,6 +123,7 @@ pub(crate) async fn serve(
         .add_service(InterceptedService::new(stripes, Check))
         .add_service(InterceptedService::new(fabric, Check))
         .add_service(InterceptedService::new(origins, Check))
+        .add_service(InterceptedService::new(encryption, Check))
         .serve_with_incoming_shutdown(
             policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             drain.clone().cancelled_owned(),

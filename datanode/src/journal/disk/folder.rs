@@ -147,10 +147,13 @@ impl Disk for Folder {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        // Another file may get this name.
+        self.written.lock().take_if(|(written, _)| written == from);
         quarry_crashsafe::rename(&self.dir.join(from), &self.dir.join(to))
     }
 
     fn remove(&self, file: &str) -> io::Result<()> {
+        self.written.lock().take_if(|(written, _)| written == file);
         fs::remove_file(self.dir.join(file))
     }
 

@@ -6,7 +6,7 @@ pub(crate) mod latency;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod sim;
 
-use buffer::{Pool, size};
+use buffer::{Buffer, Pool, size};
 use bytes::Bytes;
 use rustix::io::Errno;
 use std::{collections::BTreeMap, fmt, io, ops::Range, time::Duration};
@@ -64,10 +64,32 @@ pub(crate) fn is_data_loss(error: &io::Error) -> bool {
 
 /// Reads an unaligned range, or the part of it that precedes the end of the file.
 pub(crate) fn read_range(disk: &dyn Disk, pool: &Pool, file: &str, range: Range<u64>) -> io::Result<Bytes> {
+    read_extent(disk, pool, file, range).map(Extent::freeze)
+}
+
+/// Like [`read_range`], for a caller that decrypts in place.
+pub(crate) fn read_extent(disk: &dyn Disk, pool: &Pool, file: &str, range: Range<u64>) -> io::Result<Extent> {
     let start = range.start - range.start % disk.block_bytes();
     let bytes = size(range.end.next_multiple_of(disk.block_bytes()) - start);
     let mut buffer = pool.take(bytes);
     let filled = disk.read(file, start, &mut buffer[..bytes])?;
     let within = |offset: u64| size(offset - start).min(filled);
-    Ok(Bytes::from_owner(buffer).slice(within(range.start)..within(range.end)))
+    Ok(Extent { buffer, range: within(range.start)..within(range.end) })
+}
+
+/// Bytes of a file, in a part of a buffer.
+#[derive(Default)]
+pub(crate) struct Extent {
+    buffer: Buffer,
+    range: Range<usize>,
+}
+
+impl Extent {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+        &mut self.buffer[self.range.clone()]
+    }
+
+    pub(crate) fn freeze(self) -> Bytes {
+        Bytes::from_owner(self.buffer).slice(self.range)
+    }
 }

@@ -2,11 +2,13 @@
 
 use super::{Disk, DiskSpace, buffer::size};
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use quarry_encryption::KeyStorage;
+use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 /// Blocks and sectors are small, so that a journal of a few KiB has many of them.
 const BLOCK_BYTES: u64 = 128;
 const SECTOR_BYTES: usize = 64;
+const KEYS: &str = "keys";
 
 /// A simulated folder on a file system of 256 MiB. Clones share it.
 #[derive(Clone)]
@@ -23,6 +25,7 @@ struct State {
     fault: Option<(u64, io::ErrorKind)>,
     now: Duration,
     sync_time: Duration,
+    garbles: bool,
 }
 
 #[derive(Clone, Default)]
@@ -63,6 +66,12 @@ impl SimDisk {
         self.0.lock().sync_time = time;
     }
 
+    /// Makes every lost byte differ from the written one. A lost byte of random ciphertext could otherwise equal the
+    /// old one by chance, and a seed would not determine the outcome.
+    pub fn garble_lost_writes(&self) {
+        self.0.lock().garbles = true;
+    }
+
     /// Advances the disk's clock.
     pub fn advance(&self, time: Duration) {
         self.0.lock().now += time;
@@ -91,7 +100,8 @@ impl SimDisk {
             }
             file.sync();
         }
-        Self(Arc::new(State { files, random, total_bytes: state.total_bytes, ..State::default() }.into()))
+        let (total_bytes, garbles) = (state.total_bytes, state.garbles);
+        Self(Arc::new(State { files, random, total_bytes, garbles, ..State::default() }.into()))
     }
 
     /// Counts a change, and returns the outcome that it must report.
@@ -139,13 +149,16 @@ impl Disk for SimDisk {
         parts.iter().for_each(|part| assert_aligned(offset, part));
         let (mut state, outcome) = self.begin();
         let mut bytes = parts.concat();
+        let garbled: Option<Vec<u8>> = state.garbles.then(|| bytes.iter().map(|byte| !byte).collect());
         if outcome.is_err() {
             bytes.truncate(size(state.random.below(bytes.len() as u64)));
+            let written = bytes.len();
+            bytes.extend(garbled.iter().flat_map(|garbled| &garbled[written..]));
         }
         let file = state.file(file)?;
         let range = size(offset)..size(offset) + bytes.len();
         let place = file.bytes.get_mut(range).ok_or(io::ErrorKind::StorageFull)?;
-        file.undo.push((size(offset), place.to_vec()));
+        file.undo.push((size(offset), garbled.unwrap_or_else(|| place.to_vec())));
         place.copy_from_slice(&bytes);
         outcome
     }
@@ -212,8 +225,25 @@ impl Disk for SimDisk {
     }
 }
 
-impl std::fmt::Debug for SimDisk {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+/// The data keys share the folder and its faults.
+impl KeyStorage for SimDisk {
+    fn read(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.0.lock().files.get(KEYS).map(|file| file.bytes.clone()))
+    }
+
+    fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+        Disk::replace(self, KEYS, bytes)
+    }
+}
+
+impl fmt::Display for SimDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(KEYS)
+    }
+}
+
+impl fmt::Debug for SimDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SimDisk").field(&self.list()).finish()
     }
 }

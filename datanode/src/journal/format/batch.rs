@@ -1,11 +1,18 @@
 //! Records laid out in memory as they will be on disk. The writer adds the headers once it knows their positions.
+//!
+//! A batch with a data key encrypts each record in place as it is added, so encryption needs no buffer of its own.
 
-use super::record::{self, Header, Position, Record, Salt};
+use super::{
+    encrypted,
+    record::{self, Header, Layout, Position, Record, Salt},
+};
 use crate::journal::{
     disk::buffer::{Buffer, Pool, size},
     error::{JournalError, Result},
 };
+use quarry_encryption::{DataKey, DataKeyId};
 use quarry_wire::page::Page;
+use std::{mem, ops::Range, sync::Arc};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Smaller batches are copied together, because padding each to a block would waste more than 1.6% of the space.
@@ -17,13 +24,14 @@ pub struct Batch {
     buffer: Buffer,
     records: Vec<Record>,
     bytes: u64,
+    key: Option<Arc<DataKey>>,
     /// The batch's share of the bytes in flight.
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Batch {
-    pub(crate) fn new(pool: &Pool, bytes: u64) -> Self {
-        Self { buffer: pool.take(size(bytes)), records: Vec::new(), bytes: 0, permit: None }
+    pub(crate) fn new(pool: &Pool, bytes: u64, key: Option<Arc<DataKey>>) -> Self {
+        Self { buffer: pool.take(size(bytes)), records: Vec::new(), bytes: 0, key, permit: None }
     }
 
     /// Adds a page. `fill` copies the payload into the batch, which then verifies that copy.
@@ -42,8 +50,9 @@ impl Batch {
 
     /// The place of the payload if `page` is pushed next, for callers that fill it in several steps.
     pub fn payload_mut(&mut self, page: &Page) -> &mut [u8] {
-        self.buffer.grow(size(self.bytes + record::record_bytes(page)));
-        &mut self.buffer[size(self.bytes + record::payload_offset(&page.name))..][..size(page.content.payload_bytes)]
+        let layout = self.layout();
+        self.buffer.grow(size(self.bytes + layout.record_bytes(page)));
+        &mut self.buffer[size(self.bytes)..][layout.payload_range(page)]
     }
 
     /// Whether the batch has no page.
@@ -54,6 +63,10 @@ impl Batch {
 
     pub(crate) fn pages(&self) -> impl Iterator<Item = &Page> {
         self.records.iter().filter_map(Record::page)
+    }
+
+    pub(crate) fn key_id(&self) -> Option<DataKeyId> {
+        self.key.as_ref().map(|key| key.id())
     }
 
     pub(crate) fn padded_bytes(&self, block_bytes: u64) -> u64 {
@@ -69,68 +82,101 @@ impl Batch {
         synced: Position,
         block_bytes: u64,
     ) -> (Vec<Header>, &[u8]) {
-        let padded = self.padded_bytes(block_bytes);
+        let (padded, layout) = (self.padded_bytes(block_bytes), self.layout());
         let mut headers = Vec::with_capacity(self.records.len());
         let mut start = 0;
         for record in self.records.drain(..) {
-            let is_last = start + record.bytes() == self.bytes;
-            let span = if is_last { padded - start } else { record.bytes() };
+            let is_last = start + record.bytes(layout) == self.bytes;
+            let span = if is_last { padded - start } else { record.bytes(layout) };
             let place = &mut self.buffer[size(start)..][..size(span)];
-            place[size(record.unpadded_bytes())..].fill(0);
+            place[size(record.unpadded_bytes(layout))..].fill(0);
             let header = Header { at: Position { offset: at.offset + start, ..at }, synced, span, record };
-            header.write(salt, place);
+            header.write(salt, layout, place);
             headers.push(header);
             start += span;
         }
         (headers, &self.buffer[..size(padded)])
     }
 
+    fn layout(&self) -> Layout {
+        Layout::of(self.key.as_ref())
+    }
+
+    /// Adds a record whose plain payload is in place.
     fn add(&mut self, record: Record) {
-        self.bytes += record.bytes();
-        self.buffer.grow(size(self.bytes));
+        let place = self.extend(record.bytes(self.layout()));
+        if let Some(key) = &self.key {
+            encrypted::encrypt(key, &record, &mut self.buffer[place]);
+        }
         self.records.push(record);
+    }
+
+    fn extend(&mut self, bytes: u64) -> Range<usize> {
+        let start = self.bytes;
+        self.bytes += bytes;
+        self.buffer.grow(size(self.bytes));
+        size(start)..size(self.bytes)
     }
 }
 
-/// Arranges records in batches that each fit in a segment or hold a single record. It may reorder them.
+/// Arranges records in batches that each fit in a segment or hold a single record, all under one key. It may
+/// reorder them.
 pub(crate) struct Packer {
     pool: Pool,
     segment_bytes: u64,
+    key: Option<Arc<DataKey>>,
     packed: Vec<Batch>,
     open: Option<Batch>,
 }
 
 impl Packer {
-    pub(crate) fn new(pool: &Pool, segment_bytes: u64) -> Self {
-        Self { pool: pool.clone(), segment_bytes, packed: Vec::new(), open: None }
+    pub(crate) fn new(pool: &Pool, segment_bytes: u64, key: Option<Arc<DataKey>>) -> Self {
+        Self { pool: pool.clone(), segment_bytes, key, packed: Vec::new(), open: None }
     }
 
     /// Adds the pages of `batch` for which `wanted` is true. A large batch that is wanted in full is not copied.
-    pub(crate) fn add_batch(&mut self, batch: Batch, wanted: &[bool]) {
+    pub(crate) fn add_batch(&mut self, mut batch: Batch, wanted: &[bool]) {
+        let has_key = batch.key_id() == self.key.as_ref().map(|key| key.id());
         let fits = batch.bytes <= self.segment_bytes || batch.records.len() == 1;
-        if fits && batch.bytes >= IN_PLACE_BYTES_MIN && !wanted.contains(&false) {
+        if has_key && fits && batch.bytes >= IN_PLACE_BYTES_MIN && !wanted.contains(&false) {
             return self.packed.push(batch);
         }
+        let layout = batch.layout();
         let mut start = 0;
-        for (page, wanted) in batch.pages().zip(wanted) {
-            if *wanted {
-                let payload = &batch.buffer[size(start + record::payload_offset(&page.name))..];
-                self.add_page(page.clone(), &payload[..size(page.content.payload_bytes)]);
+        for (record, wanted) in mem::take(&mut batch.records).into_iter().zip(wanted) {
+            let bytes = record.bytes(layout);
+            let place = &mut batch.buffer[size(start)..][..size(bytes)];
+            start += bytes;
+            match record {
+                _ if !*wanted => {}
+                Record::Page(page) if !has_key => {
+                    // The key was rotated while the batch was filled.
+                    if let Some(key) = &batch.key {
+                        encrypted::decrypt_unwritten(key, &page, place);
+                    }
+                    let payload = &place[layout.payload_range(&page)];
+                    self.add_page(page, payload);
+                }
+                record => {
+                    let open = self.with_room(bytes);
+                    let copy = open.extend(bytes);
+                    open.buffer[copy].copy_from_slice(place);
+                    open.records.push(record);
+                }
             }
-            start += record::record_bytes(page);
         }
     }
 
     /// Adds a page whose payload the caller has verified.
     pub(crate) fn add_page(&mut self, page: Page, payload: &[u8]) {
-        let batch = self.with_room(record::record_bytes(&page));
+        let batch = self.with_room(self.layout().record_bytes(&page));
         batch.payload_mut(&page).copy_from_slice(payload);
         batch.add(Record::Page(page));
     }
 
     /// Adds a record without a payload.
     pub(crate) fn add_record(&mut self, record: Record) {
-        self.with_room(record.bytes()).add(record);
+        self.with_room(record.bytes(self.layout())).add(record);
     }
 
     pub(crate) fn finish(mut self) -> Vec<Batch> {
@@ -138,9 +184,13 @@ impl Packer {
         self.packed
     }
 
+    fn layout(&self) -> Layout {
+        Layout::of(self.key.as_ref())
+    }
+
     fn with_room(&mut self, bytes: u64) -> &mut Batch {
         let usual_bytes = self.segment_bytes.min(4 * IN_PLACE_BYTES_MIN);
         self.packed.extend(self.open.take_if(|open| open.bytes + bytes > usual_bytes));
-        self.open.get_or_insert_with(|| Batch::new(&self.pool, bytes.max(usual_bytes)))
+        self.open.get_or_insert_with(|| Batch::new(&self.pool, bytes.max(usual_bytes), self.key.clone()))
     }
 }

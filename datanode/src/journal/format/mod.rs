@@ -2,5 +2,6 @@
 
 pub(crate) mod batch;
 pub(crate) mod checkpoint;
+pub(crate) mod encrypted;
 pub(crate) mod record;
 pub(crate) mod scan;

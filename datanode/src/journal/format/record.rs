@@ -3,7 +3,7 @@
 //! ```text
 //!  0  u32  CRC-32C of the rest of the header
 //!  4  u16  header length
-//!  6  u8   format
+//!  6  u8   format: 1, or 2 if the record continues at offset 56 as `encrypted` describes
 //!  7  u8   kind: 1 page, 2 forget, 3 damaged, 4 sync proof
 //!  8  u64  marker: the journal's salt, mixed with the segment number
 //! 16  u64  segment, u64 offset: the record's own position
@@ -16,8 +16,10 @@
 //! the payload of a page, then zeros up to the next record
 //! ```
 
+use super::encrypted::{self, Access, Cipher, FormatError, NAME_GROWTH_BYTES, PAGE_GROWTH_BYTES};
 use crate::journal::disk::buffer::size;
 use crc_fast::CrcAlgorithm;
+use quarry_encryption::DataKeyId;
 use quarry_wire::{
     canonical::{DecodeError, Reader, Writer},
     frame::FrameKind,
@@ -27,49 +29,90 @@ use quarry_wire::{
     page::{Content, Page, PageName},
     version::{HybridClock, Version},
 };
+use std::ops::Range;
 
-/// The version of the record and checkpoint layouts.
-pub(crate) const FORMAT: u8 = 1;
 /// Records start at multiples of this.
 pub(crate) const RECORD_ALIGN: u64 = 32;
-const FIXED_BYTES: u64 = 56;
-const NAME_BYTES: u64 = 54;
+pub(super) const FIXED_BYTES: u64 = 56;
+pub(super) const NAME_BYTES: u64 = 54;
 const CONTENT_BYTES: u64 = 25;
 
-const PAGE: u8 = 1;
-const FORGET: u8 = 2;
-const DAMAGED: u8 = 3;
+pub(super) const PAGE: u8 = 1;
+pub(super) const FORGET: u8 = 2;
+pub(super) const DAMAGED: u8 = 3;
 const SYNC_PROOF: u8 = 4;
 
-/// Maximum size of a page's record, excluding its payload.
+/// Maximum size of a plain page's record, excluding its payload.
 pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX as u64 + CONTENT_BYTES + RECORD_ALIGN;
 // Leaders must plan with the same overhead, or they could grant slabs that do not fit the journal.
 const _: () = assert!(RECORD_OVERHEAD_BYTES == quarry_wire::page::RECORD_OVERHEAD_BYTES);
 
-/// The journal space that `page` takes.
+// An encrypted record exceeds its frame by at most 128 bytes, and no slot is smaller. So `slot_cost`, with which leaders
+// plan and holders reserve, covers it too.
+const _: () = assert!(
+    FIXED_BYTES + NAME_BYTES + CONTENT_BYTES + PAGE_GROWTH_BYTES <= quarry_wire::frame::FIXED_BYTES as u64 + 128
+        && quarry_wire::frame::header_bytes(1) >= 128
+);
+
+/// The journal space that `page` takes without encryption.
 #[must_use]
 pub fn record_bytes(page: &Page) -> u64 {
-    (payload_offset(&page.name) + page.content.payload_bytes).next_multiple_of(RECORD_ALIGN)
+    Layout::Plain.record_bytes(page)
 }
 
-/// Maximum journal space for `pages` pages whose payloads total `payload_bytes`.
-pub(crate) fn records_bytes_max(payload_bytes: u64, pages: u64) -> u64 {
-    payload_bytes.saturating_add(pages.saturating_mul(RECORD_OVERHEAD_BYTES))
+/// The two formats of records and checkpoints.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Layout {
+    Plain,
+    Encrypted,
 }
 
-/// The distance from the start of a page's record to its payload.
-pub(crate) fn payload_offset(name: &PageName) -> u64 {
-    FIXED_BYTES + name_bytes(name) + CONTENT_BYTES
+impl Layout {
+    pub(crate) fn of<T>(key: Option<&T>) -> Self {
+        if key.is_some() { Self::Encrypted } else { Self::Plain }
+    }
+
+    pub(crate) fn format(self) -> u8 {
+        match self {
+            Self::Plain => 1,
+            Self::Encrypted => 2,
+        }
+    }
+
+    pub(crate) fn read(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let found = from.u8()?;
+        let known = [Self::Plain, Self::Encrypted].into_iter().find(|layout| layout.format() == found);
+        known.ok_or_else(|| from.field("format", found.into()))
+    }
+
+    /// The journal space that `page` takes.
+    pub(crate) fn record_bytes(self, page: &Page) -> u64 {
+        (self.payload_offset(&page.name) + page.content.payload_bytes).next_multiple_of(RECORD_ALIGN)
+    }
+
+    /// Maximum journal space for `pages` pages whose payloads total `payload_bytes`.
+    pub(crate) fn records_bytes_max(self, payload_bytes: u64, pages: u64) -> u64 {
+        payload_bytes.saturating_add(pages.saturating_mul(RECORD_OVERHEAD_BYTES + self.if_encrypted(PAGE_GROWTH_BYTES)))
+    }
+
+    /// The distance from the start of a page's record to its payload.
+    pub(crate) fn payload_offset(self, name: &PageName) -> u64 {
+        FIXED_BYTES + name_bytes(name) + CONTENT_BYTES + self.if_encrypted(PAGE_GROWTH_BYTES)
+    }
+
+    /// The place of the payload within the record.
+    pub(crate) fn payload_range(self, page: &Page) -> Range<usize> {
+        let start = self.payload_offset(&page.name);
+        size(start)..size(start + page.content.payload_bytes)
+    }
+
+    fn if_encrypted(self, bytes: u64) -> u64 {
+        if self == Self::Encrypted { bytes } else { 0 }
+    }
 }
 
 fn name_bytes(name: &PageName) -> u64 {
     NAME_BYTES + name.key.as_bytes().len() as u64
-}
-
-/// Returns the payload of the record at the start of `bytes`, if it is complete and matches the checksum of `page`.
-pub(crate) fn verified_payload<'a>(page: &Page, bytes: &'a [u8]) -> Option<&'a [u8]> {
-    let payload = bytes.get(size(payload_offset(&page.name))..)?.get(..size(page.content.payload_bytes))?;
-    (checksum(payload) == page.content.payload_crc).then_some(payload)
 }
 
 pub(crate) fn checksum(bytes: &[u8]) -> u32 {
@@ -107,7 +150,7 @@ impl Salt {
     pub(crate) fn of_segment(segment: u64, bytes: &[u8]) -> Option<Self> {
         // Mixing is its own inverse.
         let salt = Self(Self(word(bytes, 1)?).marker(segment));
-        Header::read(salt, Position { segment, offset: 0 }, bytes).map(|_| salt)
+        Header::intact_fields(salt, Position { segment, offset: 0 }, bytes).map(|_| salt)
     }
 }
 
@@ -126,20 +169,31 @@ pub(crate) enum Record {
 }
 
 impl Record {
-    fn header_bytes(&self) -> u64 {
+    pub(super) fn kind(&self) -> u8 {
         match self {
-            Self::Page(page) => payload_offset(&page.name),
-            Self::Forget(name) | Self::Damaged(name) => FIXED_BYTES + name_bytes(name),
+            Self::Page(_) => PAGE,
+            Self::Forget(_) => FORGET,
+            Self::Damaged(_) => DAMAGED,
+            Self::SyncProof => SYNC_PROOF,
+        }
+    }
+
+    pub(super) fn header_bytes(&self, layout: Layout) -> u64 {
+        match self {
+            Self::Page(page) => layout.payload_offset(&page.name),
+            Self::Forget(name) | Self::Damaged(name) => {
+                FIXED_BYTES + name_bytes(name) + layout.if_encrypted(NAME_GROWTH_BYTES)
+            }
             Self::SyncProof => FIXED_BYTES,
         }
     }
 
-    pub(crate) fn unpadded_bytes(&self) -> u64 {
-        self.header_bytes() + self.page().map_or(0, |page| page.content.payload_bytes)
+    pub(crate) fn unpadded_bytes(&self, layout: Layout) -> u64 {
+        self.header_bytes(layout) + self.page().map_or(0, |page| page.content.payload_bytes)
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.unpadded_bytes().next_multiple_of(RECORD_ALIGN)
+    pub(crate) fn bytes(&self, layout: Layout) -> u64 {
+        self.unpadded_bytes(layout).next_multiple_of(RECORD_ALIGN)
     }
 
     pub(crate) fn page(&self) -> Option<&Page> {
@@ -158,40 +212,27 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    pub(crate) fn write(&self, salt: Salt, into: &mut [u8]) {
+    /// `into` already has the rest of an encrypted header. A sync proof has nothing to encrypt, and keeps format 1.
+    pub(crate) fn write(&self, salt: Salt, layout: Layout, into: &mut [u8]) {
+        let layout = if self.record == Record::SyncProof { Layout::Plain } else { layout };
+        let header_bytes = size(self.record.header_bytes(layout));
         let mut out = Writer::new();
-        out.u16(u16::try_from(self.record.header_bytes()).expect("a key has a bounded length"));
-        out.u8(FORMAT);
-        out.u8(match self.record {
-            Record::Page(_) => PAGE,
-            Record::Forget(_) => FORGET,
-            Record::Damaged(_) => DAMAGED,
-            Record::SyncProof => SYNC_PROOF,
-        });
+        out.u16(u16::try_from(header_bytes).expect("a key has a bounded length"));
+        out.u8(layout.format());
+        out.u8(self.record.kind());
         out.u64(salt.marker(self.at.segment));
         self.at.write(&mut out);
         self.synced.write(&mut out);
         out.u64(self.span);
-        match &self.record {
-            Record::Page(page) => write_page(page, &mut out),
-            Record::Forget(name) | Record::Damaged(name) => write_name(name, &mut out),
-            Record::SyncProof => {}
+        match (&self.record, layout) {
+            (Record::SyncProof, _) | (_, Layout::Encrypted) => {}
+            (Record::Page(page), Layout::Plain) => write_page(page, &mut out),
+            (Record::Forget(name) | Record::Damaged(name), Layout::Plain) => write_name(name, &mut out),
         }
         let fields = out.finish();
-        into[..4].copy_from_slice(&checksum(&fields).to_le_bytes());
-        into[4..size(self.record.header_bytes())].copy_from_slice(&fields);
-    }
-
-    /// Returns `None` unless `bytes` starts with an intact header that this journal wrote at `at`, and an error if
-    /// that header has an unknown format.
-    pub(crate) fn read(salt: Salt, at: Position, bytes: &[u8]) -> Option<Result<Self, DecodeError>> {
-        if !has_marker(salt, at, bytes) || !has_position(at, bytes) {
-            return None;
-        }
-        let mut from = Reader::new("journal record", bytes);
-        let crc = from.u32().ok()?;
-        let fields = bytes.get(4..usize::from(from.u16().ok()?).max(size(FIXED_BYTES)))?;
-        (checksum(fields) == crc).then(|| Self::decode(Reader::new("journal record", &fields[2..])))
+        into[4..][..fields.len()].copy_from_slice(&fields);
+        let crc = checksum(&into[4..header_bytes]);
+        into[..4].copy_from_slice(&crc.to_le_bytes());
     }
 
     /// Whether `bytes` starts with at least a part of a header for `at`, as opposed to zeros or stale contents.
@@ -199,25 +240,86 @@ impl Header {
         has_marker(salt, at, bytes) || has_position(at, bytes)
     }
 
-    fn decode(mut from: Reader<'_>) -> Result<Self, DecodeError> {
-        read_format(&mut from)?;
+    /// The header at the start of `bytes`, if this journal wrote it at `at` and its CRC matches.
+    fn intact_fields(salt: Salt, at: Position, bytes: &[u8]) -> Option<&[u8]> {
+        if !has_marker(salt, at, bytes) || !has_position(at, bytes) {
+            return None;
+        }
+        let mut from = Reader::new("journal record", bytes);
+        let crc = from.u32().ok()?;
+        let header = bytes.get(..usize::from(from.u16().ok()?).max(size(FIXED_BYTES)))?;
+        (checksum(&header[4..]) == crc).then_some(header)
+    }
+}
+
+/// A header as it was read.
+pub(crate) struct Stored {
+    pub(crate) header: Header,
+    cipher: Option<Cipher>,
+}
+
+impl Stored {
+    /// Returns `None` unless `bytes` starts with an intact header that this journal wrote at `at`.
+    pub(crate) fn read(
+        salt: Salt,
+        at: Position,
+        bytes: &[u8],
+        access: Access<'_>,
+    ) -> Result<Option<Self>, FormatError> {
+        let Some(fields) = Header::intact_fields(salt, at, bytes) else { return Ok(None) };
+        let (fixed, body) = fields.split_at(size(FIXED_BYTES));
+        let mut from = Reader::new("journal record", &fixed[6..]);
+        let layout = Layout::read(&mut from)?;
         let kind = from.u8()?;
         let _marker = from.u64()?;
         let at = Position::read(&mut from)?;
         let synced = Position::read(&mut from)?;
         let span = from.u64()?;
-        let record = match kind {
-            PAGE => Record::Page(read_page(&mut from)?),
-            FORGET => Record::Forget(read_name(&mut from)?),
-            DAMAGED => Record::Damaged(read_name(&mut from)?),
-            SYNC_PROOF => Record::SyncProof,
-            _ => return Err(from.field("kind", kind.into())),
+        let (record, cipher) = match layout {
+            Layout::Plain => (read_plain(kind, body)?, None),
+            Layout::Encrypted => {
+                let Some((record, cipher)) = encrypted::read(kind, body, access)? else { return Ok(None) };
+                (record, Some(cipher))
+            }
         };
-        if !(record.bytes()..=u32::MAX.into()).contains(&span) {
-            return Err(from.field("span", span));
+        if !(record.bytes(layout)..=u32::MAX.into()).contains(&span) {
+            return Err(from.field("span", span).into());
         }
-        from.finish().map(|()| Self { at, synced, span, record })
+        Ok(Some(Self { header: Header { at, synced, span, record }, cipher }))
     }
+
+    pub(crate) fn key(&self) -> Option<DataKeyId> {
+        self.cipher.as_ref().map(|cipher| cipher.key)
+    }
+
+    /// Whether the record at the start of `bytes` is complete and has its CRC. This needs no key.
+    pub(crate) fn has_intact_payload(&self, bytes: &[u8]) -> bool {
+        let Some(page) = self.header.record.page() else { return true };
+        let expected = self.cipher.as_ref().map_or(page.content.payload_crc, |cipher| cipher.payload_crc);
+        bytes.get(Layout::of(self.cipher.as_ref()).payload_range(page)).is_some_and(|it| checksum(it) == expected)
+    }
+
+    /// Verifies the page at the start of `bytes`, or decrypts it in place. Returns the place of its plain payload.
+    pub(crate) fn open_payload(&self, bytes: &mut [u8]) -> Option<Range<usize>> {
+        let range = Layout::of(self.cipher.as_ref()).payload_range(self.header.record.page()?);
+        let is_intact = match &self.cipher {
+            Some(cipher) => cipher.decrypt(bytes.get_mut(range.clone())?),
+            None => self.has_intact_payload(bytes),
+        };
+        is_intact.then_some(range)
+    }
+}
+
+fn read_plain(kind: u8, body: &[u8]) -> Result<Record, DecodeError> {
+    let mut from = Reader::new("journal record", body);
+    let record = match kind {
+        PAGE => Record::Page(read_page(&mut from)?),
+        FORGET => Record::Forget(read_name(&mut from, None)?),
+        DAMAGED => Record::Damaged(read_name(&mut from, None)?),
+        SYNC_PROOF => Record::SyncProof,
+        _ => return Err(from.field("kind", kind.into())),
+    };
+    from.finish().map(|()| record)
 }
 
 fn has_marker(salt: Salt, at: Position, bytes: &[u8]) -> bool {
@@ -228,14 +330,12 @@ fn has_position(at: Position, bytes: &[u8]) -> bool {
     word(bytes, 2) == Some(at.segment) && word(bytes, 3) == Some(at.offset)
 }
 
-pub(crate) fn read_format(from: &mut Reader<'_>) -> Result<(), DecodeError> {
-    match from.u8()? {
-        FORMAT => Ok(()),
-        found => Err(from.field("format", found.into())),
-    }
+fn write_name(name: &PageName, out: &mut Writer) {
+    write_name_without_key(name, out);
+    out.bytes(name.key.as_bytes());
 }
 
-pub(crate) fn write_name(name: &PageName, out: &mut Writer) {
+pub(super) fn write_name_without_key(name: &PageName, out: &mut Writer) {
     out.u32(name.namespace.0);
     out.u64(name.version.clock.0);
     out.bytes(&name.version.writer.0);
@@ -245,10 +345,10 @@ pub(crate) fn write_name(name: &PageName, out: &mut Writer) {
     out.u64(name.grant.sequence.number);
     out.u32(name.slot.0);
     out.u16(u16::try_from(name.key.as_bytes().len()).expect("a key has a bounded length"));
-    out.bytes(name.key.as_bytes());
 }
 
-pub(crate) fn read_name(from: &mut Reader<'_>) -> Result<PageName, DecodeError> {
+/// The key's bytes are in `secret`, or else follow the other fields.
+pub(super) fn read_name(from: &mut Reader<'_>, secret: Option<&mut Reader<'_>>) -> Result<PageName, DecodeError> {
     let namespace = NamespaceId(from.u32()?);
     let version = Version { clock: HybridClock(from.u64()?), writer: WriterId(from.array()?) };
     let number = from.u32()?;
@@ -256,7 +356,11 @@ pub(crate) fn read_name(from: &mut Reader<'_>) -> Result<PageName, DecodeError> 
     let sequence = Ordinal { generation: Generation(from.u32()?), number: from.u64()? };
     let slot = SlotIndex(from.u32()?);
     let key_bytes = from.u16()?;
-    let key = Key::new(from.bytes(key_bytes.into())?).map_err(|_| from.field("key length", key_bytes.into()))?;
+    let key = match secret {
+        Some(secret) => Key::new(secret.bytes(key_bytes.into())?),
+        None => Key::new(from.bytes(key_bytes.into())?),
+    };
+    let key = key.map_err(|_| from.field("key length", key_bytes.into()))?;
     Ok(PageName { namespace, key, version, number, grant: GrantId { shard, sequence }, slot })
 }
 
@@ -270,14 +374,20 @@ pub(crate) fn write_page(page: &Page, out: &mut Writer) {
 }
 
 pub(crate) fn read_page(from: &mut Reader<'_>) -> Result<Page, DecodeError> {
-    let name = read_name(from)?;
-    let code = from.u8()?;
-    let kind = FrameKind::from_code(code).ok_or_else(|| from.field("frame kind", code.into()))?;
-    let content = Content { kind, payload_bytes: from.u64()?, payload_crc: from.u32()? };
-    if content.payload_bytes > u32::MAX.into() {
-        return Err(from.field("payload length", content.payload_bytes));
-    }
+    let name = read_name(from, None)?;
+    let (kind, payload_bytes) = read_kind_and_length(from)?;
+    let content = Content { kind, payload_bytes, payload_crc: from.u32()? };
     from.zeros("object offset", 8)?;
     from.zeros("encryption key id", 4)?;
     Ok(Page { name, content })
+}
+
+pub(super) fn read_kind_and_length(from: &mut Reader<'_>) -> Result<(FrameKind, u64), DecodeError> {
+    let code = from.u8()?;
+    let kind = FrameKind::from_code(code).ok_or_else(|| from.field("frame kind", code.into()))?;
+    let payload_bytes = from.u64()?;
+    if payload_bytes > u32::MAX.into() {
+        return Err(from.field("payload length", payload_bytes));
+    }
+    Ok((kind, payload_bytes))
 }

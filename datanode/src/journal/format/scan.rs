@@ -1,8 +1,12 @@
 //! Splits the bytes of a segment into intact records and the gaps between them. `recover` judges the gaps.
 
-use super::record::{self, Header, Position, RECORD_ALIGN, Record, Salt};
+use super::{
+    encrypted::{Access, FormatError},
+    record::{Header, Position, RECORD_ALIGN, Record, Salt, Stored},
+};
 use crate::journal::disk::buffer::size;
-use quarry_wire::{canonical::DecodeError, page::Page};
+use quarry_encryption::DataKeyId;
+use quarry_wire::page::Page;
 use std::{collections::BTreeMap, ops::Range};
 
 pub(crate) enum Found {
@@ -21,6 +25,8 @@ pub(crate) struct Scan {
     pub(crate) items: Vec<(Range<u64>, Found)>,
     /// For this segment and the last one with records before it, the offset up to which the headers prove it synced.
     pub(crate) synced: BTreeMap<u64, u64>,
+    /// The data key of its records.
+    pub(crate) key: Option<DataKeyId>,
 }
 
 impl Scan {
@@ -30,19 +36,28 @@ impl Scan {
     }
 }
 
-/// Fails if an intact header has an unknown format.
-pub(crate) fn scan(salt: Salt, segment: u64, bytes: &[u8]) -> Result<Scan, DecodeError> {
-    let mut scan = Scan { segment, items: Vec::new(), synced: BTreeMap::new() };
+/// Fails if an intact header has an unknown format or key. Encrypted payloads are verified by their CRC, and if
+/// `decrypts` also by their tag.
+pub(crate) fn scan(
+    salt: Salt,
+    segment: u64,
+    bytes: &[u8],
+    access: Access<'_>,
+    decrypts: bool,
+) -> Result<Scan, FormatError> {
+    let mut scan = Scan { segment, items: Vec::new(), synced: BTreeMap::new(), key: None };
     let mut offset = 0;
-    while let Some(header) = next_header(salt, Position { segment, offset }, bytes) {
-        let Header { at, synced, span, record } = header?;
+    while let Some(stored) = next_header(salt, Position { segment, offset }, bytes, access)? {
+        let Header { at, synced, span, .. } = stored.header;
         if at.offset > offset {
             scan.items.push((offset..at.offset, Found::Gap));
         }
-        let found = match record {
-            Record::Page(page) if record::verified_payload(&page, &bytes[size(at.offset)..]).is_none() => {
-                Found::BadPayload(page)
-            }
+        scan.key = scan.key.or_else(|| stored.key());
+        let rest = &bytes[size(at.offset)..];
+        let is_authentic = || stored.open_payload(&mut rest[..size(span).min(rest.len())].to_vec()).is_some();
+        let is_intact = stored.has_intact_payload(rest) && (!decrypts || is_authentic());
+        let found = match access.record(stored.header.record) {
+            Record::Page(page) if !is_intact => Found::BadPayload(page),
             record => Found::Intact(record),
         };
         offset = at.offset + span;
@@ -57,11 +72,12 @@ pub(crate) fn scan(salt: Salt, segment: u64, bytes: &[u8]) -> Result<Scan, Decod
     Ok(scan)
 }
 
-fn next_header(salt: Salt, mut at: Position, bytes: &[u8]) -> Option<Result<Header, DecodeError>> {
-    loop {
-        if let Some(header) = Header::read(salt, at, bytes.get(size(at.offset)..)?) {
-            return Some(header);
+fn next_header(salt: Salt, mut at: Position, bytes: &[u8], access: Access<'_>) -> Result<Option<Stored>, FormatError> {
+    while let Some(rest) = bytes.get(size(at.offset)..) {
+        if let Some(stored) = Stored::read(salt, at, rest, access)? {
+            return Ok(Some(stored));
         }
         at.offset += RECORD_ALIGN;
     }
+    Ok(None)
 }

@@ -49,12 +49,21 @@ impl Log {
             victim = self.victim(|candidate| !candidate.replayed).ok_or(no_space)?;
         }
         if victim.live_bytes > 0 {
-            self.copy_pages(&self.first_pages(victim.segment))?;
+            self.copy_pages(&self.first_pages(victim.segment), Reserve::Use)?;
         } else {
-            let is_damaged = self.contents.state.lock().index.damaged_segments.remove(&victim.segment);
-            self.files.recycle(victim.segment, is_damaged)?;
+            self.recycle(victim.segment)?;
         }
         Ok(true)
+    }
+
+    pub(super) fn recycle(&mut self, segment: u64) -> Result<()> {
+        let mut state = self.contents.state.lock();
+        let is_damaged = state.index.damaged_segments.remove(&segment);
+        let is_encrypted = state.index.segment_keys.contains_key(&segment);
+        drop(state);
+        self.files.recycle(segment, is_damaged, is_encrypted)?;
+        self.contents.state.lock().index.segment_keys.remove(&segment);
+        if is_damaged { self.find_evidence() } else { Ok(()) }
     }
 
     fn victim(&self, is_eligible: impl Fn(&Candidate) -> bool) -> Option<Candidate> {
@@ -63,7 +72,7 @@ impl Log {
         let candidates = sealed.map(|(&segment, &file_bytes)| Candidate {
             segment,
             file_bytes,
-            live_bytes: state.index.live_bytes_in(segment),
+            live_bytes: state.index.rewritten_bytes_in(segment, self.contents.layout()),
             replayed: self.checkpoint.is_none_or(|at| segment >= at.segment),
         });
         let space = &self.files.space;
@@ -71,7 +80,7 @@ impl Log {
         space.victim(candidates.filter(|it| it.live_bytes.min(space.segment_bytes) <= budget && is_eligible(it)))
     }
 
-    fn first_pages(&self, segment: u64) -> Vec<Entry> {
+    pub(super) fn first_pages(&self, segment: u64) -> Vec<Entry> {
         let state = self.contents.state.lock();
         let mut entries = state.index.in_segment(segment, 0);
         let Some(first) = entries.next() else { return Vec::new() };
@@ -80,14 +89,14 @@ impl Log {
     }
 
     /// Afterwards each of `entries` has either moved or is known to be damaged.
-    fn copy_pages(&mut self, entries: &[Entry]) -> Result<()> {
+    pub(super) fn copy_pages(&mut self, entries: &[Entry], reserve: Reserve) -> Result<()> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let bytes = self.contents.read_records(first, last)?;
+        let mut extent = self.contents.read_records(first, last)?;
         let mut packer = self.packer();
         for entry in entries {
-            let record = bytes.get(size(entry.at.offset - first.at.offset)..).unwrap_or_default();
+            let record = extent.bytes_mut().get_mut(size(entry.at.offset - first.at.offset)..).unwrap_or_default();
             if let Some(payload) = self.contents.verify(entry, record) {
-                packer.add_page(entry.page.clone(), payload);
+                packer.add_page(entry.page.clone(), &record[payload]);
             } else if let Some((_, payload)) = self.contents.read(&entry.page.name)? {
                 // One bad sector fails the whole range, but not a read of another page in it.
                 packer.add_page(entry.page.clone(), &payload);
@@ -95,7 +104,7 @@ impl Log {
         }
         let mut batches = VecDeque::from(packer.finish());
         while !batches.is_empty() {
-            let written = self.write_group(&mut batches, Reserve::Use)?;
+            let written = self.write_group(&mut batches, reserve)?;
             self.contents.state.lock().cleaned_bytes += written;
         }
         Ok(())

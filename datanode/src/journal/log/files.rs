@@ -1,10 +1,17 @@
 //! The journal's files and their life cycle: a spare becomes a segment, and an emptied segment becomes a spare.
 //!
 //! Blocks are allocated before records are written, so a full file system refuses an allocation and not a write.
+//!
+//! An encrypted journal *wipes* a spare that may hold plain records before it uses it. It writes zeros, because another
+//! process could take the blocks of a truncated file.
 
 use super::space::Space;
 use crate::journal::{
-    disk::{Disk, is_full},
+    disk::{
+        Disk,
+        buffer::{Pool, size},
+        is_full, read_range,
+    },
     error::{JournalError, Result, had_space},
 };
 use std::{
@@ -17,6 +24,8 @@ use tracing::warn;
 pub(crate) const CHECKPOINT: &str = "checkpoint";
 const DAMAGED_CHECKPOINT: &str = "checkpoint.damaged";
 const EVIDENCE_FILES_MAX: usize = 2;
+/// One step wipes this much. It bounds the delay of a waiting append.
+const WIPE_STEP_BYTES: u64 = 4 << 20;
 
 /// The kinds of numbered files.
 #[derive(Clone, Copy)]
@@ -24,10 +33,13 @@ pub(crate) enum Kind {
     Segment,
     /// Allocated space with meaningless contents.
     Spare,
+    /// A spare that holds no plain record.
+    CleanSpare,
     /// An empty file with the number of the newest segment, which reveals the loss of that segment.
     Newest,
     /// An emptied segment in which damage was found.
     Evidence,
+    EncryptedEvidence,
 }
 
 impl Kind {
@@ -35,8 +47,10 @@ impl Kind {
         let extension = match self {
             Self::Segment => "seg",
             Self::Spare => "spare",
+            Self::CleanSpare => "clean",
             Self::Newest => "newest",
             Self::Evidence => "damaged",
+            Self::EncryptedEvidence => "damaged.encrypted",
         };
         format!("{number:016x}.{extension}")
     }
@@ -54,9 +68,22 @@ impl Kind {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Spare {
     pub(crate) bytes: u64,
+    is_clean: bool,
     /// The prefix whose blocks are known to have been written before. Overwriting them makes a sync cheaper.
     pub(crate) written_bytes: u64,
     number: u64,
+    /// The prefix that is not wiped yet.
+    unwiped_bytes: u64,
+}
+
+impl Spare {
+    fn new(number: u64, bytes: u64, is_clean: bool) -> Self {
+        Self { bytes, is_clean, written_bytes: 0, number, unwiped_bytes: if is_clean { 0 } else { bytes } }
+    }
+
+    fn file(self) -> String {
+        (if self.is_clean { Kind::CleanSpare } else { Kind::Spare }).file(self.number)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -72,15 +99,15 @@ pub(crate) struct Listing {
 impl Listing {
     pub(crate) fn read(disk: &dyn Disk) -> Result<Self> {
         let files = disk.list().map_err(JournalError::io("list", "the folder"))?;
+        let spares =
+            |kind: Kind, is_clean| kind.among(&files).map(move |(number, bytes)| Spare::new(number, bytes, is_clean));
+        let evidence = Kind::Evidence.among(&files).chain(Kind::EncryptedEvidence.among(&files));
         Ok(Self {
             segments: Kind::Segment.among(&files).collect(),
-            spares: Kind::Spare
-                .among(&files)
-                .map(|(number, bytes)| Spare { bytes, written_bytes: 0, number })
-                .collect(),
+            spares: spares(Kind::Spare, false).chain(spares(Kind::CleanSpare, true)).collect(),
             checkpoint_bytes: files.get(CHECKPOINT).copied(),
             newest: Kind::Newest.among(&files).map(|(number, _)| number).max(),
-            evidence: Kind::Evidence.among(&files).map(|(number, _)| number).collect(),
+            evidence: evidence.map(|(number, _)| number).collect(),
         })
     }
 
@@ -102,12 +129,21 @@ pub(crate) struct Files {
     disk: Arc<dyn Disk>,
     listing: Listing,
     pub(crate) space: Space,
+    is_encrypted: bool,
+    pool: Pool,
 }
 
 impl Files {
-    pub(crate) fn new(disk: Arc<dyn Disk>, listing: Listing, capacity_bytes: u64) -> Result<Self> {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        listing: Listing,
+        capacity_bytes: u64,
+        is_encrypted: bool,
+        pool: Pool,
+    ) -> Result<Self> {
         let found = disk.space().map_err(JournalError::io("measure", "the file system"))?;
-        let mut files = Self { space: Space::new(capacity_bytes, disk.block_bytes(), found), disk, listing };
+        let space = Space::new(capacity_bytes, disk.block_bytes(), found);
+        let mut files = Self { disk, listing, space, is_encrypted, pool };
         files.space.measure(files.own_bytes(), found);
         Ok(files)
     }
@@ -131,7 +167,12 @@ impl Files {
         self.listing.spares.iter().map(|spare| spare.bytes).sum()
     }
 
-    fn own_bytes(&self) -> u64 {
+    /// The size of the spares that may hold plain records.
+    pub(crate) fn plain_spare_bytes(&self) -> u64 {
+        self.listing.spares.iter().filter(|spare| !spare.is_clean).map(|spare| spare.bytes).sum()
+    }
+
+    pub(crate) fn own_bytes(&self) -> u64 {
         self.used_bytes() + self.spare_bytes()
     }
 
@@ -166,8 +207,11 @@ impl Files {
             self.resize(&Kind::Newest.file(segment - 1), 0)?;
             self.listing.newest = Some(segment - 1);
         }
-        let spare = self.prepare_spare(bytes, reserve)?;
-        self.rename(&Kind::Spare.file(spare.number), &Kind::Segment.file(segment))?;
+        let mut spare = self.prepare_spare(bytes, reserve)?;
+        while self.is_encrypted && !spare.is_clean {
+            spare = self.wipe(spare)?;
+        }
+        self.rename(&spare.file(), &Kind::Segment.file(segment))?;
         self.listing.spares.remove(&spare);
         self.listing.segments.insert(segment, spare.bytes);
         if let Some(previous) = self.listing.newest.replace(segment) {
@@ -186,7 +230,50 @@ impl Files {
         }
         // The record is larger than a segment, and gets a file of its own size. Surplus spares pay for it.
         self.shrink_spares_to(self.spare_bytes().saturating_sub(bytes - best.bytes).max(wanted + best.bytes))?;
-        self.resize_spare(best, bytes)
+        match self.resize_spare(best, bytes) {
+            // On a full file system, rewriting can leave the reserve in spares that are each too short.
+            Err(JournalError::NoSpace { .. })
+                if self.is_encrypted
+                    && reserve == Reserve::Use
+                    && self.spare_bytes() >= bytes + self.space.segment_bytes / 2 =>
+            {
+                self.shrink_spares_to(self.spare_bytes() - (bytes - best.bytes))?;
+                self.resize_spare(best, bytes)
+            }
+            resized => resized,
+        }
+    }
+
+    /// Wipes a part of a spare. Returns `false` if all are clean.
+    pub(crate) fn wipe_step(&mut self) -> Result<bool> {
+        let next = self.listing.spares.iter().rfind(|spare| !spare.is_clean).copied();
+        next.map_or(Ok(false), |spare| self.wipe(spare).map(|_| true))
+    }
+
+    /// Wipes one more step of `spare`, from its end. Only the last step changes its name, so a restart repeats all.
+    fn wipe(&mut self, spare: Spare) -> Result<Spare> {
+        let (file, block_bytes) = (spare.file(), self.space.block_bytes);
+        if !spare.bytes.is_multiple_of(block_bytes) {
+            return self.resize_spare(spare, spare.bytes - spare.bytes % block_bytes);
+        }
+        let end = spare.unwiped_bytes.next_multiple_of(block_bytes);
+        let start = end.saturating_sub(WIPE_STEP_BYTES);
+        let mut zeros = self.pool.take(size(end - start));
+        let zeros = &mut zeros[..size(end - start)];
+        zeros.fill(0);
+        if !read_range(&*self.disk, &self.pool, &file, start..end).is_ok_and(|found| found[..] == *zeros) {
+            self.disk.write(&file, start, &[&zeros[..]]).map_err(JournalError::failed("write", &file))?;
+        }
+        // A killed process may have left unsynced zeros.
+        self.disk.sync(&file).map_err(JournalError::failed("sync", &file))?;
+        let mut wiped = Spare { unwiped_bytes: start, ..spare };
+        if start == 0 {
+            wiped = Spare { is_clean: true, number: self.next_number(), ..wiped };
+            self.rename(&file, &wiped.file())?;
+        }
+        self.listing.spares.remove(&spare);
+        self.listing.spares.insert(wiped);
+        Ok(wiped)
     }
 
     /// Returns the unused end of a segment to the file system.
@@ -199,13 +286,13 @@ impl Files {
     }
 
     /// Retires a segment that has no live page and that replay does not read.
-    pub(crate) fn recycle(&mut self, segment: u64, is_damaged: bool) -> Result<()> {
+    pub(crate) fn recycle(&mut self, segment: u64, is_damaged: bool, is_encrypted: bool) -> Result<()> {
         let file = Kind::Segment.file(segment);
         // A damaged segment is kept as evidence only if the reserve can be filled without it.
         let is_evidence = is_damaged && self.restock()?;
         let Some(bytes) = self.listing.segments.remove(&segment) else { return Ok(()) };
-        let spare = Spare { bytes, written_bytes: bytes, ..self.new_spare() };
-        let target = if is_evidence { Kind::Evidence.file(segment) } else { Kind::Spare.file(spare.number) };
+        let spare = Spare { written_bytes: bytes, ..Spare::new(self.next_number(), bytes, is_encrypted) };
+        let target = if is_evidence { Kind::Evidence.file(segment) } else { spare.file() };
         match self.disk.rename(&file, &target) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 warn!(file, "journal segment is missing");
@@ -232,6 +319,10 @@ impl Files {
             let file = Kind::Evidence.file(oldest);
             warn!(file, "removing the oldest damaged journal segment");
             self.remove(&file)?;
+            if self.is_encrypted {
+                self.remove(&Kind::EncryptedEvidence.file(oldest))?;
+                self.sync_removals()?;
+            }
         }
         self.listing.evidence.insert(segment);
         Ok(())
@@ -252,7 +343,7 @@ impl Files {
         }
         while self.spare_bytes() < bytes {
             let short = self.listing.spares.iter().rfind(|spare| spare.bytes < full).copied();
-            self.resize_spare(short.unwrap_or_else(|| self.new_spare()), full)?;
+            self.resize_spare(short.unwrap_or_else(|| Spare::new(self.next_number(), 0, self.is_encrypted)), full)?;
         }
         Ok(())
     }
@@ -280,14 +371,14 @@ impl Files {
         Ok(())
     }
 
-    fn new_spare(&self) -> Spare {
-        let number = self.listing.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(0);
-        Spare { bytes: 0, written_bytes: 0, number }
+    fn next_number(&self) -> u64 {
+        self.listing.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(0)
     }
 
     fn resize_spare(&mut self, spare: Spare, bytes: u64) -> Result<Spare> {
-        self.resize(&Kind::Spare.file(spare.number), bytes)?;
-        let resized = Spare { bytes, written_bytes: spare.written_bytes.min(bytes), ..spare };
+        self.resize(&spare.file(), bytes)?;
+        let (written_bytes, unwiped_bytes) = (spare.written_bytes.min(bytes), spare.unwiped_bytes.min(bytes));
+        let resized = Spare { bytes, written_bytes, unwiped_bytes, ..spare };
         self.listing.spares.remove(&spare);
         self.listing.spares.insert(resized);
         Ok(resized)
@@ -295,7 +386,13 @@ impl Files {
 
     fn remove_spare(&mut self, spare: Spare) -> Result<()> {
         self.listing.spares.remove(&spare);
-        self.remove(&Kind::Spare.file(spare.number))
+        self.remove(&spare.file())?;
+        if self.is_encrypted && !spare.is_clean { self.sync_removals() } else { Ok(()) }
+    }
+
+    /// Keeps a power cut from bringing back plain bytes that no longer count.
+    fn sync_removals(&self) -> Result<()> {
+        self.disk.sync_folder().map_err(JournalError::failed("sync", "the folder"))
     }
 
     fn resize(&mut self, file: &str, bytes: u64) -> Result<()> {

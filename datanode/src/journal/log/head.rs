@@ -41,6 +41,15 @@ impl Head {
         self.synced
     }
 
+    pub(crate) fn next(&self) -> Position {
+        self.next
+    }
+
+    /// Makes the next group start a new segment.
+    pub(crate) fn close(&mut self) {
+        self.limit = self.next.offset;
+    }
+
     pub(crate) fn room_bytes(&self) -> u64 {
         self.limit - self.next.offset
     }

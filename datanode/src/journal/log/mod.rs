@@ -1,8 +1,10 @@
 //! The journal's single writer. Every method blocks on the disk and is deterministic.
 
 mod clean;
+pub(crate) mod evidence;
 pub(crate) mod files;
 pub(crate) mod head;
+mod rewrite;
 pub(crate) mod space;
 pub(crate) mod writer;
 
@@ -13,14 +15,17 @@ use super::{
     format::{
         batch::{Batch, Packer},
         checkpoint::Encoder,
-        record::{Position, Record, Salt, record_bytes},
+        encrypted::Access,
+        record::{Position, Record, Salt},
     },
     recover::{Depth, recover},
     reservation::Reservation,
 };
 use files::{Files, Reserve};
 use head::Head;
+use quarry_encryption::{DataKey, KeyStore};
 use quarry_wire::page::{Content, PageName};
+use rewrite::Rewriting;
 use std::{
     collections::{BTreeMap, VecDeque},
     iter,
@@ -50,6 +55,9 @@ pub struct Log {
     /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
     may_clean: bool,
     shortage: Option<Shortage>,
+    /// The data key of new records, and of the head while it has room.
+    key: Option<Arc<DataKey>>,
+    rewriting: Rewriting,
 }
 
 /// An admitted append found no space. A full file system can make dead bytes unusable, because cleaning frees only
@@ -68,11 +76,29 @@ impl Log {
     /// # Errors
     /// [`JournalError::Unusable`], or the error of a disk operation. Damage is logged and counted, and is no error.
     pub fn open(disk: Arc<dyn Disk>, capacity_bytes: u64, random: u64) -> Result<Self> {
+        Self::open_with(disk, capacity_bytes, random, None)
+    }
+
+    /// Like [`Self::open`]. With `keys`, the journal encrypts all that it writes, and rewrites what it finds.
+    ///
+    /// # Errors
+    /// As [`Self::open`], or [`JournalError::MissingKey`].
+    pub fn open_with(
+        disk: Arc<dyn Disk>,
+        capacity_bytes: u64,
+        random: u64,
+        keys: Option<Arc<KeyStore>>,
+    ) -> Result<Self> {
         disk.check_folder().map_err(JournalError::io("open", "the folder"))?;
-        let found = recover(&*disk, &Pool::default(), Depth::SinceCheckpoint)?;
+        let found = recover(&*disk, &Pool::default(), Depth::SinceCheckpoint, Access::with(keys.as_deref()))?;
         found.damage.iter().for_each(|finding| error!(%finding, "journal is damaged"));
         found.torn_tail.iter().for_each(|finding| info!(%finding, "journal has a torn tail"));
-        let mut files = Files::new(Arc::clone(&disk), found.listing, capacity_bytes)?;
+        let mut rewriting = Rewriting::default();
+        rewriting
+            .checkpoints
+            .extend(found.checkpoint.and(found.listing.checkpoint_bytes).map(|it| (found.checkpoint_key, it)));
+        let pool = Pool::default();
+        let mut files = Files::new(Arc::clone(&disk), found.listing, capacity_bytes, keys.is_some(), pool.clone())?;
         if found.salt.is_some() {
             files.sync_recovered()?;
         }
@@ -83,7 +109,7 @@ impl Log {
         let state = State { index: found.index, is_blank, damaged: found.damage.len() as u64, ..State::default() };
         let salt = found.salt.unwrap_or(Salt(random));
         let mut log = Self {
-            contents: Arc::new(Contents { disk, pool: Pool::default(), salt, capacity_bytes, state: state.into() }),
+            contents: Arc::new(Contents { disk, pool, salt, capacity_bytes, keys, state: state.into() }),
             files,
             head: Head::recovered(found.end, found.records_end, found.head_bytes),
             checkpoint: found.checkpoint,
@@ -92,7 +118,12 @@ impl Log {
             needs_sync_proof: found.replayed_bytes > 0,
             may_clean: true,
             shortage: None,
+            key: None,
+            rewriting,
         };
+        log.find_evidence()?;
+        log.follow_rotation();
+        log.publish_usage();
         log.update_space();
         Ok(log)
     }
@@ -107,6 +138,7 @@ impl Log {
     /// journal holds. A batch draws from its reservation first, then from the free space. A failed batch may be partly
     /// journaled.
     pub fn append(&mut self, batches: Vec<(Batch, Reservation)>) -> Vec<Result<()>> {
+        self.follow_rotation();
         let mut packer = self.packer();
         let mut admitted = BTreeMap::new();
         // The charges keep the space taken until the index counts the pages.
@@ -125,6 +157,7 @@ impl Log {
     /// # Errors
     /// [`JournalError::Failed`], or [`JournalError::NoSpace`] if the file system is full and the reserve is used up.
     pub fn forget(&mut self, names: impl IntoIterator<Item = PageName>) -> Result<()> {
+        self.follow_rotation();
         let mut packer = self.packer();
         for name in names.into_iter().filter(|name| self.contents.state.lock().index.knows(name)) {
             packer.add_record(Record::Forget(name));
@@ -138,6 +171,7 @@ impl Log {
     /// # Errors
     /// As [`Self::forget`].
     pub fn record_damage(&mut self) -> Result<()> {
+        self.follow_rotation();
         let names = self.contents.state.lock().unrecorded.clone();
         let mut packer = self.packer();
         for name in names.iter().filter(|name| self.contents.state.lock().index.is_damaged(name)) {
@@ -148,21 +182,34 @@ impl Log {
         Ok(())
     }
 
-    /// Does one step of background work: a checkpoint or some cleaning. Returns `false` if none was due.
+    /// Does one step of background work: a checkpoint, or some rewriting or cleaning. Returns `false` if none was due.
     ///
     /// # Errors
     /// Any error. The caller should pause before the next step.
     pub fn maintain(&mut self) -> Result<bool> {
         self.record_damage()?;
-        self.guarded(|log| {
-            let is_due = !log.checkpoint_postponed && log.files.space.wants_checkpoint(log.replay_bytes);
-            if is_due {
-                log.checkpoint_postponed = !had_space(log.write_checkpoint())?;
-                return Ok(true);
-            }
-            log.may_clean = log.may_clean && log.clean_ahead()?;
-            Ok(log.may_clean)
-        })
+        let may_change = self.may_clean || self.rewriting.is_due;
+        let step = self.guarded(Self::maintenance_step);
+        if may_change && !matches!(step, Err(JournalError::Failed(_))) {
+            self.publish_usage();
+        }
+        step
+    }
+
+    fn maintenance_step(&mut self) -> Result<bool> {
+        if !self.checkpoint_postponed && self.files.space.wants_checkpoint(self.replay_bytes) {
+            self.checkpoint_postponed = !had_space(self.write_checkpoint())?;
+            return Ok(true);
+        }
+        if self.rewrites_first() && self.rewrite()? {
+            return Ok(true);
+        }
+        let cleaned = if self.may_clean { self.clean_ahead() } else { Ok(false) };
+        self.may_clean = cleaned != Ok(false);
+        if matches!(cleaned, Ok(true) | Err(JournalError::Failed(_))) {
+            return cleaned;
+        }
+        if self.rewrite()? { Ok(true) } else { cleaned }
     }
 
     /// Does the work that is due about once a second: adapts to the file system's free space, frees idle buffers, and
@@ -171,6 +218,8 @@ impl Log {
     /// # Errors
     /// As [`Self::forget`].
     pub fn tick(&mut self) -> Result<()> {
+        self.follow_rotation();
+        self.rewriting.is_due |= self.rewriting.stalled.is_some();
         self.contents.pool.trim();
         self.files.measure();
         self.shortage = self.shortage.and_then(|it| Some(Shortage { ticks_left: it.ticks_left.checked_sub(1)?, ..it }));
@@ -214,12 +263,18 @@ impl Log {
         self.shortage = self.shortage.filter(|it| self.balance() <= it.balance);
         let mut state = self.contents.state.lock();
         self.files.space.checkpoint_bytes = state.index.checkpoint_bytes();
-        state.usable_bytes = if self.shortage.is_some() { 0 } else { self.files.space.usable_bytes() };
+        state.usable_bytes = if self.shortage.is_some() { 0 } else { self.usable_bytes(&state) };
+    }
+
+    /// The limit of live and reserved bytes. It leaves the room by which plain records will grow.
+    fn usable_bytes(&self, state: &State) -> u64 {
+        self.files.space.usable_bytes().saturating_sub(if self.key.is_some() { state.index.growth_bytes() } else { 0 })
     }
 
     /// Usable bytes minus live bytes.
     fn balance(&self) -> i128 {
-        i128::from(self.files.space.usable_bytes()) - i128::from(self.contents.state.lock().index.live_bytes())
+        let state = self.contents.state.lock();
+        i128::from(self.usable_bytes(&state)) - i128::from(state.index.live_bytes())
     }
 
     /// The allocated space that cleaning and checkpoints may use. Half a segment stays for forget records, because
@@ -229,7 +284,7 @@ impl Log {
     }
 
     fn packer(&self) -> Packer {
-        Packer::new(&self.contents.pool, self.files.space.segment_bytes)
+        Packer::new(&self.contents.pool, self.files.space.segment_bytes, self.key.clone())
     }
 
     /// Packs the pages of `batch` that are neither held nor `admitted` already, and returns the space for them.
@@ -248,7 +303,7 @@ impl Log {
             let held = pending.or_else(|| self.contents.content(&page.name));
             wanted.push(held.is_none());
             if held.is_none() {
-                bytes += record_bytes(page);
+                bytes += self.contents.layout().record_bytes(page);
                 new.insert(page.name.clone(), page.content);
             } else if held != Some(page.content) {
                 return Err(JournalError::Mismatch);
@@ -264,7 +319,11 @@ impl Log {
     fn write(&mut self, packer: Packer, reserve: Reserve) -> Result<()> {
         let mut batches = VecDeque::from(packer.finish());
         while let Some(first) = batches.front() {
-            self.make_room(first.padded_bytes(self.files.space.block_bytes))?;
+            let bytes = first.padded_bytes(self.files.space.block_bytes);
+            if reserve == Reserve::Keep {
+                self.protect_reserve(bytes)?;
+            }
+            self.make_room(bytes)?;
             self.write_group(&mut batches, reserve)?;
         }
         Ok(())
@@ -279,9 +338,9 @@ impl Log {
         let block_bytes = self.files.space.block_bytes;
         let needed = batches.front().map_or(0, |first| first.padded_bytes(block_bytes));
         if needed > self.head.room_bytes() {
-            self.head.roll(&mut self.files, needed, reserve)?;
-            self.may_clean = true;
+            self.roll(needed, reserve)?;
         }
+        assert!(batches.iter().all(|batch| batch.key_id() == self.key_id()), "a segment has one data key");
         let mut room = self.head.room_bytes();
         let fitting = iter::from_fn(|| {
             room = room.checked_sub(batches.front()?.padded_bytes(block_bytes))?;
@@ -293,6 +352,16 @@ impl Log {
         Ok(bytes)
     }
 
+    fn roll(&mut self, bytes: u64, reserve: Reserve) -> Result<()> {
+        let segment = self.head.next().segment + 1;
+        let rolled = self.head.roll(&mut self.files, bytes, reserve);
+        // The new segment is in use even if the previous one could not be trimmed.
+        if let Some(key) = self.key_id().filter(|_| self.head.next().segment == segment) {
+            self.contents.state.lock().index.segment_keys.insert(segment, key);
+        }
+        rolled.map(|()| self.may_clean = true)
+    }
+
     fn write_checkpoint(&mut self) -> Result<()> {
         let at = self.head.synced();
         #[cfg(feature = "sim")]
@@ -301,7 +370,7 @@ impl Log {
         } else {
             at
         };
-        let mut encoder = Encoder::new(self.contents.salt, at);
+        let mut encoder = Encoder::new(self.contents.salt, at, &self.contents.state.lock().index, self.key.clone());
         let mut cursor = None;
         loop {
             let mut chunk: Vec<_> =
@@ -311,7 +380,10 @@ impl Log {
             cursor = Some(last.page.name);
         }
         encoder.add_damage(&self.contents.state.lock().index);
-        self.files.write_checkpoint(&encoder.finish(), self.maintenance_bytes())?;
+        let (checkpoint, key) = (encoder.finish(), self.key_id());
+        self.rewriting.checkpoints.insert(key, checkpoint.len() as u64);
+        self.files.write_checkpoint(&checkpoint, self.maintenance_bytes())?;
+        self.rewriting.checkpoints.retain(|other, _| *other == key);
         self.contents.state.lock().is_blank = false;
         (self.checkpoint, self.replay_bytes, self.needs_sync_proof) = (Some(at), 0, false);
         self.may_clean = true;

@@ -49,12 +49,26 @@ impl Space {
 
     /// Adapts to the file system, of which the journal has allocated `own_bytes`.
     pub(crate) fn measure(&mut self, own_bytes: u64, disk: DiskSpace) {
-        let margin = (disk.total_bytes / 20).min(MARGIN_BYTES_MAX);
-        self.limit_to(own_bytes.saturating_add(disk.available_bytes.saturating_sub(margin)));
+        self.limit_to(own_bytes.saturating_add(disk.available_bytes.saturating_sub(margin_bytes(disk))));
     }
 
     pub(crate) fn limit_to(&mut self, bytes: u64) {
         self.room_bytes = self.capacity_bytes.min(bytes);
+    }
+
+    /// The least room in whole steps at which a journal of any larger capacity, too, admits `live_bytes`.
+    pub(crate) fn room_for(&self, live_bytes: u64, disk: DiskSpace) -> u64 {
+        // The reserve grows in these steps, and the usable bytes are lowest just after each.
+        let step = SEGMENTS_MIN * self.block_bytes;
+        let mut room_bytes = live_bytes.next_multiple_of(step);
+        loop {
+            let sized = Self::new(room_bytes.max(self.capacity_bytes), self.block_bytes, disk);
+            let usable_bytes = Self { room_bytes, checkpoint_bytes: self.checkpoint_bytes, ..sized }.usable_bytes();
+            if usable_bytes >= live_bytes {
+                return room_bytes;
+            }
+            room_bytes += (live_bytes - usable_bytes).next_multiple_of(step);
+        }
     }
 
     /// The spare bytes that appends must leave. A checkpoint can borrow them, so they grow with a large index.
@@ -98,4 +112,9 @@ impl Space {
             .filter(|it| it.live_bytes == 0 || it.live_bytes + gain_min(it.file_bytes) <= it.file_bytes)
             .min_by_key(|it| it.live_bytes + if it.replayed { self.checkpoint_bytes } else { 0 })
     }
+}
+
+/// The free space that the journal leaves on its file system.
+pub(crate) fn margin_bytes(disk: DiskSpace) -> u64 {
+    (disk.total_bytes / 20).min(MARGIN_BYTES_MAX)
 }

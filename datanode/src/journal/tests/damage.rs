@@ -174,12 +174,12 @@ fn an_unknown_format_is_refused_and_left_untouched() {
     let rig = three_segments();
     let header_bytes = size(rig.locate(0).payload_offset);
     rig.disk.edit(FIRST, |bytes| {
-        bytes[6] = 2;
+        bytes[6] = 3;
         let crc = checksum(&bytes[4..header_bytes]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
     });
     assert!(refusal(&rig.disk).contains(".seg has an unknown format"));
-    rig.disk.edit("checkpoint", |bytes| *bytes = [&b"QRYJ\x02"[..], &checksum(b"QRYJ\x02").to_le_bytes()].concat());
+    rig.disk.edit("checkpoint", |bytes| *bytes = [&b"QRYJ\x03"[..], &checksum(b"QRYJ\x03").to_le_bytes()].concat());
     assert!(refusal(&rig.disk).contains("checkpoint has an unknown format"));
     let foreign = SimDisk::new(0);
     foreign.edit(FIRST, |bytes| bytes.resize(500, 7));

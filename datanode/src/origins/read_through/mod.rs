@@ -9,6 +9,7 @@ pub(crate) mod flights;
 pub(crate) mod lru;
 pub(crate) mod metadata;
 pub(crate) mod page_cache;
+mod page_file;
 
 use super::{
     failure::{OriginCallError, send},

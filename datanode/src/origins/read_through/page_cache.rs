@@ -1,10 +1,10 @@
-//! The read-through cache on disk: one file per page, which holds only the page's bytes.
+//! The read-through cache on disk: one file per page, which `page_file` lays out.
 //!
 //! The index with the keys and CRCs is in memory. So the files need no sync, and a start removes them. A failure of the
 //! disk only costs another read of the origin. The cache gives up its space before the journal runs short.
 #![expect(clippy::disallowed_methods, reason = "this module is the cache's only access to files")]
 
-use super::lru::Lru;
+use super::{lru::Lru, page_file};
 use crate::{
     journal::{self, DiskSpace, Journal},
     node::entropy,
@@ -15,10 +15,11 @@ use crate::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quarry_encryption::{DataKey, Salt, Usage};
 use quarry_wire::object::ObjectKey;
 use std::{
     fs::{self, DirBuilder, File},
-    io::{self, Read as _},
+    io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -50,6 +51,8 @@ pub(crate) struct PageId {
 pub(crate) struct CachedPage {
     file: u64,
     pub(crate) crc: u32,
+    /// `None` without encryption.
+    salt: Option<Salt>,
 }
 
 /// The cached pages of all namespaces.
@@ -59,6 +62,10 @@ pub(crate) struct PageCache {
     /// Never locked during I/O.
     index: Mutex<Index>,
     journal: Journal,
+    /// `None` without encryption. It lives only as long as the process, like the files.
+    key: Option<DataKey>,
+    /// The files of an earlier process that could not be removed. They may be plain.
+    leftovers: Vec<PathBuf>,
 }
 
 #[derive(Default)]
@@ -70,15 +77,29 @@ struct Index {
 
 impl PageCache {
     /// Removes the files of an earlier process from the locked folder `data_dir`. Blocks on the disk.
-    pub(crate) fn open(data_dir: &Path, capacity_bytes: u64, journal: Journal) -> Self {
+    pub(crate) fn open(data_dir: &Path, capacity_bytes: u64, journal: Journal, is_encrypted: bool) -> Self {
         let folder = data_dir.join(FOLDER);
+        let mut leftovers = Vec::new();
         // The folder itself stays, because it may be a mount point or a link to another disk.
         for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(|name| name.ends_with(".cached-page")) {
                 remove(&entry.path());
+                leftovers.extend(Some(entry.path()).filter(|path| path.exists()));
             }
         }
-        Self { folder, capacity_bytes, index: Mutex::default(), journal }
+        let key = is_encrypted.then(DataKey::generate);
+        Self { folder, capacity_bytes, index: Mutex::default(), journal, key, leftovers }
+    }
+
+    /// Counts the plain files. Encrypted ones are under no data key.
+    pub(crate) fn add_usage(&self, usage: &mut Usage) {
+        if self.key.is_none() {
+            usage.add(None, self.index.lock().pages.bytes());
+        }
+        for (path, file) in self.leftovers.iter().filter_map(|path| Some((path, path.metadata().ok()?))) {
+            usage.add(None, file.len());
+            usage.stalled.get_or_insert_with(|| format!("cannot remove {}; delete it", path.display()));
+        }
     }
 
     pub(crate) fn find(&self, id: &PageId) -> Option<CachedPage> {
@@ -87,8 +108,8 @@ impl PageCache {
 
     /// Reads and verifies a page into `buffer`. Forgets it if that fails. Blocks on the disk.
     pub(crate) fn read(&self, id: &PageId, page: CachedPage, mut buffer: Vec<u8>) -> Option<Bytes> {
-        let read = File::open(self.path(page)).and_then(|file| file.take(id.bytes).read_to_end(&mut buffer));
-        if read.is_ok_and(|bytes| bytes as u64 == id.bytes) && journal::checksum(&buffer) == page.crc {
+        let key = self.key.as_ref().zip(page.salt);
+        if File::open(self.path(page)).is_ok_and(|file| page_file::read(file, key, id.bytes, page.crc, &mut buffer)) {
             return Some(buffer.into());
         }
         // An evicted page is not in the index any more.
@@ -107,9 +128,11 @@ impl PageCache {
         if charge > self.capacity_bytes || !self.make_room(charge) {
             return;
         }
-        let page = CachedPage { file: entropy::key(), crc };
+        let mut page = CachedPage { file: entropy::key(), crc, salt: None };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
-        let written = created.and_then(|()| fs::write(self.path(page), bytes));
+        let file = created.and_then(|()| File::create(self.path(page)));
+        let written = file.and_then(|file| page_file::write(file, self.key.as_ref(), bytes));
+        page.salt = written.as_ref().ok().copied().flatten();
         let unused = self.update(|index| {
             index.writing_bytes -= charge;
             if written.is_ok() { index.pages.insert(id, page, charge) } else { Some(page) }
@@ -192,7 +215,7 @@ mod tests {
         for file in 0..pages {
             let (scope, key) = ((Generation(1), NamespaceId(1)), ObjectKey::new("key").unwrap());
             let id = PageId { scope, key, etag: String::new(), offset: file, bytes: 10 };
-            index.pages.insert(id, CachedPage { file, crc: 0 }, 10);
+            index.pages.insert(id, CachedPage { file, crc: 0, salt: None }, 10);
         }
         index
     }

@@ -5,13 +5,21 @@ use quarry::{
     exit::{Code, Failure, Format},
     key_form::KeyForm,
     machine::size,
+    master_key::MasterKeyArgs,
     output::{plural, table},
     stdout::line,
 };
-use quarry_datanode::journal::{self, PageReport, Report};
+use quarry_datanode::{
+    inspect_keys,
+    journal::{self, PageReport, Report},
+};
+use quarry_encryption::KeyStore;
 use quarry_wire::page::Page;
 use serde_json::{Value, json};
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum InspectCommand {
@@ -24,13 +32,24 @@ pub(crate) enum InspectCommand {
         pages: bool,
         #[command(flatten)]
         form: KeyForm,
+        #[command(flatten)]
+        master_key: MasterKeyArgs,
+        /// Decrypt the evidence of damage into this folder; needs the master key.
+        #[arg(long, value_name = "DIR")]
+        evidence_to: Option<PathBuf>,
     },
 }
 
 pub(crate) fn run(command: InspectCommand, format: Format) -> Result<(), Failure> {
-    let InspectCommand::Journal { dir, pages, form } = command;
+    let InspectCommand::Journal { dir, pages, form, master_key, evidence_to } = command;
     fs::read_dir(&dir).map_err(|error| Failure::of_file(&dir, &error))?;
-    let report = journal::inspect(&dir).map_err(|error| Failure::error(format!("{}: {error}", dir.display())))?;
+    let keys = master_key.source().map(|source| inspect_keys(&dir, source)).transpose().map_err(Failure::error)?;
+    if let Some(target) = evidence_to {
+        let missing = || Failure::usage("--evidence-to needs --master-key-file or --master-key-command");
+        copy_evidence(&dir, keys.as_ref().ok_or_else(missing)?, &target)?;
+    }
+    let report = journal::inspect_with(&dir, keys.as_ref())
+        .map_err(|error| Failure::error(format!("{}: {error}", dir.display())))?;
     let is_damaged = !report.damage.is_empty() || report.pages.iter().any(|it| it.damaged);
     if report.segments.is_empty() && report.checkpoint.is_none() && report.spare_files == 0 && !is_damaged {
         let hint = "name the node.data_dir of a data node; its journal appears with its first durable value";
@@ -38,7 +57,7 @@ pub(crate) fn run(command: InspectCommand, format: Format) -> Result<(), Failure
     }
     let listed = report.pages.iter().filter(|it| pages || it.damaged);
     match format {
-        Format::Json => line(as_json(&report, listed.map(|it| page_json(it, &form)).collect()))?,
+        Format::Json => line(as_json(&report, listed.map(|it| page_json(it, &form, report.is_blind)).collect()))?,
         Format::Text => {
             line(as_text(&report))?;
             for page in listed {
@@ -53,6 +72,15 @@ pub(crate) fn run(command: InspectCommand, format: Format) -> Result<(), Failure
     Ok(())
 }
 
+fn copy_evidence(dir: &Path, keys: &KeyStore, target: &Path) -> Result<(), Failure> {
+    quarry_crashsafe::create_dir_all(target).map_err(|error| Failure::of_file(target, &error))?;
+    for (file, bytes) in journal::read_evidence(dir, keys).map_err(Failure::error)? {
+        let path = target.join(file);
+        quarry_crashsafe::create(&path, 0o600, bytes).map_err(|error| Failure::of_file(&path, &error))?;
+    }
+    Ok(())
+}
+
 fn as_json(report: &Report, pages: Vec<Value>) -> Value {
     json!({
         "page_count": report.pages.len(),
@@ -63,11 +91,12 @@ fn as_json(report: &Report, pages: Vec<Value>) -> Value {
         "checkpoint": report.checkpoint,
         "torn_tail": report.torn_tail,
         "damage": report.damage,
+        "keys_hidden": report.is_blind,
         "pages": Value::Array(pages),
     })
 }
 
-fn page_json(report: &PageReport, form: &KeyForm) -> Value {
+fn page_json(report: &PageReport, form: &KeyForm, is_blind: bool) -> Value {
     let Page { name, content } = &report.page;
     let fields = json!({
         "namespace_id": name.namespace.0,
@@ -76,13 +105,13 @@ fn page_json(report: &PageReport, form: &KeyForm) -> Value {
         "grant": name.grant.to_string(),
         "slot": name.slot.0,
         "bytes": content.payload_bytes,
-        "crc32c": format!("{:08x}", content.payload_crc),
+        "crc32c": (!is_blind).then(|| format!("{:08x}", content.payload_crc)),
         "file": report.file,
         "offset": report.offset,
         "payload_offset": report.payload_offset,
         "damaged": report.damaged,
     });
-    form.json(&name.key, fields)
+    if is_blind { fields } else { form.json(&name.key, fields) }
 }
 
 fn as_text(report: &Report) -> String {
@@ -108,6 +137,11 @@ fn as_text(report: &Report) -> String {
         None => "checkpoint: none; replay reads all segments".to_owned(),
     };
     let mut lines = vec![segments.to_string(), totals, checkpoint];
+    if report.is_blind {
+        lines.push(
+            "encrypted: verified by checksums; give the master key to authenticate it and to see keys".to_owned(),
+        );
+    }
     lines.extend(report.torn_tail.iter().map(|it| format!("torn tail, expected after a crash: {it}")));
     lines.extend(report.damage.iter().map(|it| format!("damage: {it}")));
     lines.join("\n")

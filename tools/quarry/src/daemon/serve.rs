@@ -13,8 +13,8 @@ use crate::{
 };
 use quarry::{
     config::{
-        DataNodeFile, JournalSection, MetaFile, NodeSection, ObjectsSection, OriginSection, Overrides, ReadsSection,
-        RepairSection, TlsMode, TlsSection, load, load_section, ms,
+        DataNodeFile, EncryptionSection, JournalSection, MetaFile, NodeSection, ObjectsSection, OriginSection,
+        Overrides, ReadsSection, RepairSection, TlsMode, TlsSection, load, load_section, ms,
     },
     identity::Identity,
     local::{LocalCluster, die_with_parent},
@@ -129,6 +129,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let flags = overrides(args)?;
     let file: DataNodeFile = load(&args.config, &flags).map_err(Failure::of)?;
     let journal: JournalSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let encryption: EncryptionSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let mut origin: OriginSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     origin.folder = origin.folder.or_else(|| LocalCluster::origin_folder_of(&file.node.cluster));
     let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
@@ -178,8 +179,9 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
-    let data_node =
-        DataNode::start_with_origins(config, journal.into(), origin.into()).await.map_err(Failure::error)?;
+    let data_node = DataNode::start_with_encryption(config, journal.into(), origin.into(), encryption.source())
+        .await
+        .map_err(Failure::error)?;
     admin.running(Probe::Data(data_node.probe()));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %data_node.address(), admin = %admin.address(), "the data node serves");
