@@ -156,7 +156,7 @@ impl CallError {
     }
 }
 
-pub(crate) type Calls = quarry_cluster::Link;
+pub(crate) type Calls = InterceptedService<tonic::transport::Channel, Announce>;
 
 pub(crate) async fn call<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
     trust: &Trust,
