@@ -1,4 +1,4 @@
-"""The wheel's build backend: maturin, with the `quarry` command added for `quarry_store.up()`.
+"""The wheel's build backend: maturin, with the commands `quarry` and `raft-admin` added.
 
 The setting `profile` selects the Cargo profile, as in `pip wheel --config-settings profile=dev`.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 import maturin
 
 _DATA = Path("wheel.data")
+_COMMANDS = ("quarry", "raft-admin")
 
 
 class UnsupportedOperation(Exception):
@@ -41,20 +42,21 @@ def _build(hook: Callable[[str, Mapping[str, str]], str], directory: str, settin
     if not shutil.which("cargo"):
         raise SystemExit("building quarry-store needs Rust: run tools/setup in the repository")
     profile = settings.get("profile", "release")
-    command = _build_command(profile)
+    commands = _build_commands(profile)
     (_DATA / "scripts").mkdir(parents=True, exist_ok=True)
     try:
-        subprocess.run(["strip", "--strip-debug", "-o", _DATA / "scripts/quarry", command], check=True)
+        for command in commands:
+            subprocess.run(["strip", "--strip-debug", "-o", _DATA / "scripts" / command.name, command], check=True)
         return hook(directory, {"maturin.build-args": f"--profile {profile}"})
     finally:
         shutil.rmtree(_DATA)
 
 
-def _build_command(profile: str) -> str:
-    """Builds `quarry` and returns its path. Selecting both packages gives them the features of maturin's build."""
+def _build_commands(profile: str) -> list[Path]:
+    """Builds the commands and returns their paths. Selecting the binding too gives the features of maturin's build."""
     cargo = ["cargo", "build", "--locked", "--profile", profile, "--message-format", "json-render-diagnostics"]
-    targets = ["--package", "quarry", "--package", "quarry-python", "--bin", "quarry"]
+    targets = ["--package=quarry-python", *(f"--{kind}={name}" for name in _COMMANDS for kind in ("package", "bin"))]
     build = subprocess.run([*cargo, *targets], stdout=subprocess.PIPE, check=False)
     if build.returncode:
         raise SystemExit("cargo failed; tools/setup in the repository installs what the build needs")
-    return str(next(path for line in build.stdout.splitlines() if (path := json.loads(line).get("executable"))))
+    return [Path(path) for line in build.stdout.splitlines() if (path := json.loads(line).get("executable"))]
