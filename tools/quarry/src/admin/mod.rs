@@ -13,6 +13,7 @@ mod objects;
 mod outsiders;
 pub mod perf;
 mod plan;
+pub mod reach;
 pub mod regions;
 pub mod replicas;
 pub mod revocations;

@@ -65,6 +65,14 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     assert_eq!(credentials["state"], "warn", "development credentials get a warning: {report}");
     assert!(of(&report, "meta node")[0]["found"].as_str().unwrap().contains("leads the directory"), "{report}");
 
+    let limited = dir.path().join("limited.pem");
+    let mut keys = quarry();
+    keys.args(["keys", "client", "--role", "reader", "--name", "team", "--namespace", "absent", "--root"]);
+    assert_eq!(code(&keys.arg(up.dir.join("root.key")).arg("--out").arg(&limited).output().unwrap()), 0);
+    let (output, report) = doctor(&[&named[..], &["--credentials", limited.to_str().unwrap()]].concat(), dir.path());
+    let states = ["meta node", "data node", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
+    assert_eq!((code(&output), states), (0, ["ok", "ok", "warn"].map(Some)), "{report}");
+
     let pid = up.pids()[1];
     let process = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     rustix::process::kill_process(process, rustix::process::Signal::KILL).unwrap();

@@ -1,11 +1,11 @@
 //! Checks a cluster from this machine: reachability, releases, clock skew and leaders.
 
-use super::finding::Finding;
+use super::{as_client, finding::Finding};
 use quarry::admin::{self, CallError, Checkup, DIRECTORY, Health, State, Support, scrape};
 use quarry_client::{Clock as _, Cluster, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
-use quarry_wire::ids::NodeId;
+use quarry_wire::{certificate::Role, ids::NodeId};
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -38,6 +38,9 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
         }
     };
     findings.push(of_trust(&trust, Path::new(named)));
+    if trust.identity().is_some_and(|it| !it.is(Role::Admin) && (it.is(Role::Reader) || it.is(Role::Writer))) {
+        return Box::pin(as_client::check(&cluster, &trust, timeout, findings)).await;
+    }
     let (metas, answers) = admin::status_of_present(&trust, &cluster.metas, timeout).await;
     if let Err(error) = admin::check_permitted(&answers) {
         findings.push(Finding::warn("cluster", error, admin::ADMINISTRATOR));
@@ -123,7 +126,7 @@ fn meta(
     of_release(CHECK, format!("{name} {role}"), &reply.build)
 }
 
-fn call_remedy(address: &str, error: &CallError) -> String {
+pub(super) fn call_remedy(address: &str, error: &CallError) -> String {
     match error.refusal() {
         Some(Refusal::Untrusted(_)) => format!("check the cluster file and the clocks, or {RENEW}"),
         _ => format!("check that the node runs and that {address} can be reached from here"),

@@ -3,6 +3,7 @@
 //! Each check probes the real resource under a deadline, and a pure function evaluates the result. A failure means that
 //! Quarry cannot work; a warning means reduced speed or safety.
 
+mod as_client;
 mod clock;
 mod cluster;
 mod disk;
@@ -26,7 +27,7 @@ pub(crate) struct DoctorArgs {
     /// Also check every process of this cluster: a cluster file, or quarry://host:port,host:port?uuid=..&root=..
     #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
     cluster: Option<String>,
-    /// Credentials of an administrator, instead of those that the cluster file names.
+    /// Credentials, instead of those that the cluster file names; an administrator's allow more checks.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
     /// The node's data folder; the check writes, syncs and removes a small file there.
