@@ -5,6 +5,7 @@
 mod adoption;
 mod check;
 mod disk;
+mod encryption;
 mod evacuation;
 mod hash;
 mod leader;
@@ -104,6 +105,9 @@ enum Command {
     /// List the regions of data nodes and rotate their read keys.
     #[command(subcommand)]
     Region(region::RegionCommand),
+    /// Show how the nodes' files are encrypted, and rotate the keys.
+    #[command(subcommand)]
+    Encryption(encryption::EncryptionCommand),
     /// Save, inspect and restore backups.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -171,6 +175,7 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
         Command::Member(command) => member::run(command, format).await,
         Command::Node(command) => node::run(command, format).await,
         Command::Region(command) => region::run(command, format).await,
+        Command::Encryption(command) => encryption::run(command, format).await,
         Command::Snapshot(command) => snapshot::run(command, format).await,
         Command::Orphan(command) => orphan::run(command, format).await,
         Command::Recover(args) => recover::run(&args, format),
@@ -234,9 +239,20 @@ async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
     let (metas, mut answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
     admin::check_permitted(&answers)?;
     answers.iter_mut().flatten().for_each(report::drop_forgotten);
+    let probe = admin::PROBE_TIMEOUT.min(target.timeout);
+    let encrypted = admin::encryption::Report::if_in_use(&trust, &metas, &answers, probe).await;
     match format {
-        Format::Json => line(report::json(&metas, &answers))?,
-        Format::Text => line(report::text(&metas, &answers))?,
+        Format::Json => {
+            let mut status = report::json(&metas, &answers);
+            status["encryption"] = admin::encryption::json(&encrypted);
+            line(status)?;
+        }
+        Format::Text => {
+            line(report::text(&metas, &answers))?;
+            if !encrypted.is_empty() {
+                line(admin::encryption::text(&encrypted))?;
+            }
+        }
     }
     admin::require_reply(&answers)?;
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@
 //! whether clients can still call a node.
 
 use super::{
-    CallError, DIRECTORY, Health, ObjectCounts, State, durable, leader_of, node_status,
+    CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, leader_of, node_status,
     replicas::{self, Verdict},
 };
 use crate::output::plural;
@@ -38,8 +38,8 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, and an upgrade that
-    /// is not finished. They do not change the state.
+    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, and an upgrade or
+    /// encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
     #[serde(skip)]
@@ -64,11 +64,13 @@ impl Checkup {
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             checkup.warn("upgrade", [UPGRADE_UNFINISHED.to_owned()]);
         }
-        let (data_nodes, verdicts, objects) = tokio::join!(
+        let (data_nodes, verdicts, objects, encrypted) = tokio::join!(
             call_data_nodes(trust, data_nodes, deadline),
             replicas::sample(trust, &metas, deadline),
             ObjectCounts::fetch(trust, metas.clone(), deadline),
+            encryption::Report::if_in_use(trust, addresses, answers, deadline),
         );
+        checkup.warn("encryption", encryption::warnings(&encrypted));
         match objects {
             Ok(objects) => {
                 objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it));
@@ -86,7 +88,7 @@ impl Checkup {
         checkup
     }
 
-    /// The warnings, each after its topic: `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `encryption`, `journal`, `origin` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }

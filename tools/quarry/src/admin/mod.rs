@@ -6,6 +6,7 @@ pub mod backups;
 mod checkup;
 pub mod durability;
 pub mod durable;
+pub mod encryption;
 mod health;
 pub mod lag;
 pub mod members;

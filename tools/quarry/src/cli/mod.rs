@@ -80,7 +80,7 @@ pub(crate) enum Command {
     AccessKey(AccessKeyCommand),
     /// Run a cluster on this host, in one folder, until Ctrl-C.
     Up(UpArgs),
-    /// Create the root key of a cluster, and keys and credentials for nodes and clients.
+    /// Create the root key of a cluster, master keys, and keys and credentials for nodes and clients.
     #[command(subcommand)]
     Keys(KeysCommand),
     /// Create, list, change, clear and delete namespaces.
@@ -228,6 +228,9 @@ pub(crate) struct UpArgs {
     /// Create the cluster without TLS: every user of this host has full access.
     #[arg(long)]
     pub(crate) plaintext: bool,
+    /// Encrypt the nodes' files from now on, also those of an existing cluster, with the key in DIR/master.key.
+    #[arg(long)]
+    pub(crate) encrypt: bool,
     /// Also serve S3 on loopback and on a Unix socket in the folder, and print an access key.
     #[arg(long)]
     pub(crate) gateway: bool,
@@ -262,6 +265,15 @@ pub(crate) enum KeysCommand {
         /// The file to create.
         #[arg(long, value_name = "FILE", default_value = "root.key")]
         out: PathBuf,
+    },
+    /// Create a master key for encryption at rest. Keep a copy: without it, the data is lost.
+    Master {
+        /// The file to create.
+        #[arg(long, value_name = "FILE", default_value = "master.key")]
+        out: PathBuf,
+        /// Put a new key in front of those in the existing file. Load it with raft-admin encryption rotate-master-key.
+        #[arg(long)]
+        new_key: bool,
     },
     /// Create a node's credentials (tls.pem), and its signing key (node.key) if that is missing or --new-key is given.
     Node {

@@ -1,4 +1,4 @@
-//! `quarry keys`: creates the root key, and issues and revokes certificates.
+//! `quarry keys`: creates the root key and master keys, and issues and revokes certificates.
 //!
 //! A node has two keys. The signing key (`node.key`) is certified once and valid until revoked. The TLS key (`tls.pem`)
 //! authenticates connections; its certificate expires and must be renewed.
@@ -13,6 +13,7 @@ use quarry::{
     config::NODE_CREDENTIALS,
     credentials::{self, Validity},
     identity::{Identity as Signer, IdentityError, Root, random},
+    master_key::MasterKeyFile,
     stdout::line,
 };
 use quarry_client::{Clock as _, SystemClock};
@@ -34,6 +35,7 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
     match command {
         KeysCommand::Revoke(args) => revoke(&args, format),
         KeysCommand::Root { out } => root(&out, format),
+        KeysCommand::Master { out, new_key } => master(&out, new_key, format),
         KeysCommand::Node { root, role, id, addresses, out, new_key, lasting } => {
             let root = read(&root)?;
             ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
@@ -60,6 +62,33 @@ fn root(out: &Path, format: Format) -> Result<(), Failure> {
             let out = out.display();
             format!("{out}: the root key of a new cluster; keep it offline\nuuid = \"{cluster}\"\nroot = \"{public}\"")
         }
+    })?)
+}
+
+fn master(out: &Path, is_addition: bool, format: Format) -> Result<(), Failure> {
+    let file = MasterKeyFile::new(out);
+    let (key, earlier) = if is_addition {
+        fs::metadata(out).map_err(|error| Failure::of_file(out, &error))?;
+        let _lock = lock_folder_of(out)?;
+        let keys = file.add_key().map_err(Failure::error)?;
+        (keys.current().id(), keys.all()[1..].iter().map(|key| key.id().to_string()).collect())
+    } else {
+        let explain = |error: io::Error| match error.kind() {
+            io::ErrorKind::AlreadyExists => Failure::of_file(out, &error).hint("--new-key adds a key to this file"),
+            _ => Failure::of_file(out, &error),
+        };
+        (file.create().map_err(explain)?, Vec::new())
+    };
+    Ok(line(match format {
+        Format::Json => json!({ "file": out, "master_key": key.to_string(), "earlier": earlier }).to_string(),
+        Format::Text if earlier.is_empty() => {
+            format!("{}: master key {key}; keep a copy, because the data is lost without it", out.display())
+        }
+        Format::Text => format!(
+            "{}: master key {key}, before {}; install the file on all nodes, then run: raft-admin encryption rotate-master-key",
+            out.display(),
+            plural(earlier.len(), "earlier key")
+        ),
     })?)
 }
 

@@ -14,7 +14,11 @@ use quarry::{
     stdout::line,
 };
 use serde_json::json;
-use std::{fs, io, path::Path, time::Duration};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 /// Default node counts of a new cluster.
 const METAS: u32 = 3;
@@ -75,6 +79,9 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     };
     for (key, value) in &settings {
         cluster.data_nodes().into_iter().try_for_each(|member| cluster.configure(member, key, value))?;
+    }
+    if args.encrypt {
+        cluster.encrypt()?;
     }
     // Regions are backed on first write, so an oversized cluster would start and only fail later.
     if let Some(warning) = Memory::here().and_then(|memory| memory.shortage_warning(cluster.region_bytes())) {
@@ -181,6 +188,9 @@ async fn print_text(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalG
         "Objects are uploaded to {}, unless their namespace names another origin.",
         cluster.origin_folder().display()
     ))?;
+    if let Some(file) = master_key_file(cluster) {
+        line(format_args!("The nodes encrypt their files with {}; without it, the data is lost.", file.display()))?;
+    }
     line("Ctrl-C stops it.")?;
     Ok(())
 }
@@ -201,7 +211,14 @@ async fn print_json(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalG
     if let Some(gateway) = gateway {
         report["gateway"] = gateway.json();
     }
+    if let Some(file) = master_key_file(cluster) {
+        report["master_key_file"] = json!(file);
+    }
     Ok(line(report)?)
+}
+
+fn master_key_file(cluster: &LocalCluster) -> Option<PathBuf> {
+    Some(cluster.master_key_file()).filter(|file| file.exists())
 }
 
 /// A file that exists while the cluster is ready.

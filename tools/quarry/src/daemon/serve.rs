@@ -22,6 +22,7 @@ use quarry::{
 };
 use quarry_client::Cluster;
 use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels};
+use quarry_encryption::KeyError;
 use quarry_fabric::{CongestionControl, Provider};
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_trust::{CredentialsError, Trust};
@@ -78,7 +79,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     config.node_silence = ms(file.membership.node_silence_ms);
     config.eviction = Watermarks { low: file.eviction.low_water_permille, high: file.eviction.high_water_permille };
     if args.check_config {
-        return Ok(());
+        return check_master_key(&args.config, &flags);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -167,7 +168,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
-        return Ok(());
+        return check_master_key(&args.config, &flags);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -215,6 +216,13 @@ impl KeySource for KeyFile {
         let identity = Identity::read(&self.path, Role::DataNode, self.cluster, self.root);
         identity.map(|identity| (identity.key, identity.certificate)).map_err(|error| error.to_string())
     }
+}
+
+/// Reads the master keys, so that a rolling restart stops no node that could not start again for lack of them.
+fn check_master_key(config: &Path, flags: &Overrides) -> Result<(), Failure> {
+    let section: EncryptionSection = load_section(config, flags).map_err(Failure::of)?;
+    let Some(source) = section.source() else { return Ok(()) };
+    source.read().map(drop).map_err(|why| Failure::error(KeyError::Source(why)))
 }
 
 fn overrides(args: &DaemonArgs) -> Result<Overrides, Failure> {

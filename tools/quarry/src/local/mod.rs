@@ -9,6 +9,7 @@
 //! DIR/bootstrap.toml        for `raft-admin bootstrap`
 //! DIR/root.key              the cluster's root; needed to certify further nodes and clients only
 //! DIR/client.pem            credentials of a client that may write, read and administer
+//! DIR/master.key            the master keys, once the cluster is encrypted
 //! DIR/origin/               the root of `folder://` origins
 //! DIR/<member>/node.key     signing key and certificate
 //! DIR/<member>/tls.pem      credentials for its connections
@@ -19,6 +20,7 @@
 //! ```
 
 mod binary;
+mod encryption;
 mod environment;
 mod error;
 mod layout;
@@ -302,6 +304,9 @@ impl LocalCluster {
         let address = port.address();
         let member = self.layout.add_meta(address, &self.spec)?;
         self._ports.push(port);
+        if self.master_key_file().exists() {
+            self.encrypt_member(member)?;
+        }
         self.spawn(member)?;
         Ok((member, address))
     }

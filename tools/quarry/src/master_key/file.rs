@@ -5,9 +5,7 @@ use quarry_crashsafe as crashsafe;
 use quarry_encryption::{MasterKey, MasterKeyId, MasterKeySource, MasterKeys};
 use quarry_trust::secret::{self, SecretError};
 use std::{
-    fmt,
-    fs::{self, File},
-    io,
+    fmt, fs, io,
     os::unix::fs::{MetadataExt as _, chown},
     path::{Path, PathBuf},
 };
@@ -35,14 +33,13 @@ impl MasterKeyFile {
 
     /// Puts a new key in front of the file's lines, and returns all keys. The file keeps its owner and mode.
     ///
+    /// The caller must exclude concurrent calls, or one would drop the key of another.
+    ///
     /// # Errors
     /// A message. The file still has all of its keys.
     pub fn add_key(&self) -> Result<MasterKeys, String> {
         let failed = |error: io::Error| format!("{self}: {error}");
         let path = fs::canonicalize(&self.0).map_err(failed)?;
-        // Otherwise one of two concurrent calls would drop the other's key.
-        let folder = File::open(crashsafe::parent_dir(&path)).map_err(failed)?;
-        folder.try_lock().map_err(|error| format!("{self}: cannot lock its folder: {error}"))?;
         let earlier = self.text()?;
         self.parse(&earlier)?;
         let text = with_first_line(&MasterKey::generate(), &earlier);

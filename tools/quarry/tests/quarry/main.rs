@@ -8,6 +8,7 @@ mod demo;
 mod deploy;
 mod docs;
 mod doctor;
+mod encryption;
 mod exits;
 mod files;
 mod folders;
@@ -68,10 +69,14 @@ impl Up {
     }
 
     fn with_region(dir: &Path, region: &str) -> Self {
+        Self::with_options(dir, &["--region", region])
+    }
+
+    fn with_options(dir: &Path, options: &[&str]) -> Self {
         let (ready, log, dir) = (dir.join("ready"), dir.join("up.log"), dir.join("cluster"));
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
         let mut command = quarry();
-        command.args(["up", "--metas", "1", "--data-nodes", "1", "--region", region]);
+        command.args(["up", "--metas", "1", "--data-nodes", "1"]).args(options);
         command.arg("--dir").arg(&dir).arg("--ready-file").arg(&ready);
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         Self { child, dir, ready }

@@ -3,8 +3,8 @@
 
 use super::{assert_current, files, read, root, row, table};
 use quarry::config::{
-    ConfigError, ConfigFile, DataNodeFile, JournalSection, MetaFile, ObjectsSection, OriginSection, Overrides,
-    ReadsSection, RepairSection, load, load_section,
+    ConfigError, ConfigFile, DataNodeFile, EncryptionSection, JournalSection, MetaFile, ObjectsSection, OriginSection,
+    Overrides, ReadsSection, RepairSection, load, load_section,
 };
 use quarry_datanode::{OriginConfig, journal::JournalConfig};
 use quarry_meta::{ObjectsConfig, ReadsConfig, RepairConfig};
@@ -39,12 +39,14 @@ fn load_meta(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
     load::<MetaFile>(path, flags)?;
     load_section::<RepairSection>(path, flags)?;
     load_section::<ReadsSection>(path, flags)?;
+    load_section::<EncryptionSection>(path, flags)?;
     load_section::<ObjectsSection>(path, flags).map(drop)
 }
 
 fn load_data_node(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
     load::<DataNodeFile>(path, flags)?;
     load_section::<JournalSection>(path, flags)?;
+    load_section::<EncryptionSection>(path, flags)?;
     load_section::<OriginSection>(path, flags).map(drop)
 }
 
@@ -71,6 +73,8 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("objects.request_ttl", span(objects.request_ttl)),
         ("objects.clock_margin", span(objects.clock_margin)),
         ("objects.allow_overwrites", format!("`{}`", objects.allow_overwrites)),
+        ("encryption.master_key_file", "unset".to_owned()),
+        ("encryption.master_key_command", "unset".to_owned()),
         ("reads.leader_lease", format!("`{}`", ReadsConfig::default().leader_lease)),
     ])
 }
