@@ -53,6 +53,8 @@ pub(crate) enum Suite {
     Durable,
     /// Objects, uploads and quarry cp, against the raw fabric and disk and a plain client. Needs 10 GiB of disk space.
     Object,
+    /// Large durable puts and object gets, with and without encryption. Needs 8 GiB of disk space.
+    Encryption,
     /// All benchmarks.
     All,
 }
@@ -173,6 +175,9 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     }
     if wanted(Suite::Object) {
         object::run(&mut session).await?;
+    }
+    if wanted(Suite::Encryption) {
+        Box::pin(durable::encryption::run(&mut session)).await?;
     }
     if session.rows.is_empty() {
         let known_cases = session.known_cases.join(", ");

@@ -220,3 +220,11 @@ fn bench_object_compares_with_its_references() {
     assert_eq!(cpu == 4, Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
     assert_eq!((rows.len() - cpu, compared), (20, 16), "{:?}", names(&rows));
 }
+
+#[test]
+fn bench_encryption_compares_with_a_plain_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = rows(dir.path(), &["encryption"]);
+    assert_eq!(names(&rows), ["encryption/durable/put/1MiB", "encryption/object/get"]);
+    assert!(rows.iter().all(|row| row["ratio"].is_number()), "{rows:?}");
+}

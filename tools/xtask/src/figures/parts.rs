@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The suites of `quarry bench`, each with the filter of its cases.
-const BENCHES: [(&str, &str); 18] = [
+const BENCHES: [(&str, &str); 19] = [
     ("small", "4KiB"),
     ("full", "full/1MiB"),
     ("full", "full/quota"),
@@ -35,6 +35,7 @@ const BENCHES: [(&str, &str); 18] = [
     ("durable", "restart"),
     ("object", "streams1"),
     ("object", "object/upload"),
+    ("encryption", "encryption"),
     ("calls", "frozen"),
     ("meta", "leader-kill"),
 ];

@@ -19,6 +19,7 @@ pub(super) fn performance(results: &Results) -> Vec<Block> {
         ("rust-redis", rust_redis(results)),
         ("durable-puts", rates(results, &DURABLE)),
         ("object-rates", rates(results, &OBJECTS)),
+        ("encryption", rates(results, &ENCRYPTED)),
         ("failures", failures(results)),
     ]
 }
@@ -159,6 +160,10 @@ const OBJECTS: [Rate; 3] = [
     ("object/put/streams1", "put", "the slower of fabric and disk"),
     ("object/get/streams1", "get", "the slower of fabric and disk"),
     ("object/upload", "upload", "a plain client, from memory"),
+];
+const ENCRYPTED: [Rate; 2] = [
+    ("encryption/durable/put/1MiB", "durable put, 1 MiB, two copies", "not encrypted"),
+    ("encryption/object/get", "object get from the journals", "not encrypted"),
 ];
 
 fn rates(results: &Results, rates: &[Rate]) -> String {

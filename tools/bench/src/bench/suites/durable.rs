@@ -4,6 +4,7 @@
 
 mod cleaning;
 pub(super) mod disk;
+pub(crate) mod encryption;
 mod puts;
 mod restart;
 mod stream;
@@ -49,10 +50,18 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) async fn start(env: &ClusterEnv, shape: Shape) -> Result<Self, BenchError> {
+        Self::start_with(env, shape, &[]).await
+    }
+
+    /// Every node gets the `settings`.
+    async fn start_with(env: &ClusterEnv, shape: Shape, settings: &[(&str, &str)]) -> Result<Self, BenchError> {
         let Shape { copies, region_bytes, journal_bytes } = shape;
         let mut cluster = BenchCluster::create(env, copies.into(), region_bytes as u64, None)?;
         for node in cluster.handle().data_nodes() {
             cluster.handle().configure(node, "journal.size", &format!("{}MiB", journal_bytes.div_ceil(MIB)))?;
+        }
+        for member in cluster.handle().members() {
+            settings.iter().try_for_each(|(key, value)| cluster.handle().configure(member, key, value))?;
         }
         cluster.launch().await?;
         let client = cluster.client().await?;

@@ -143,7 +143,7 @@ fn key(case: &str, number: usize) -> ObjectKey {
 }
 
 /// Reads an object as a stream, which verifies its checksums.
-async fn read(objects: &Objects, key: ObjectKey, expected: usize) -> Result<(), BenchError> {
+pub(super) async fn read(objects: &Objects, key: ObjectKey, expected: usize) -> Result<(), BenchError> {
     let (case, name) = ("object".to_owned(), key.to_string());
     let Some(object) = objects.open(key).await? else { return Err(BenchError::Lost { case, key: name }) };
     let length = object.stream(0..u64::MAX).try_fold(0, async |length, page| Ok(length + page.len())).await?;

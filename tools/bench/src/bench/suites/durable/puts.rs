@@ -120,6 +120,11 @@ impl Contest {
     }
 }
 
+/// The workload of puts of 1 MiB.
+pub(super) fn large(store: &Store, writers: usize, tiny: bool) -> impl Workload {
+    Puts::new(store, Case { size: SIZES[2], copies: store.namespace.info().copies, writers, batch: 1 }, tiny)
+}
+
 /// The workload of one case. Each round deletes its values afterwards.
 struct Puts<'a> {
     store: &'a Store,
