@@ -304,6 +304,22 @@ groups:
           summary: "A delete of {{ $labels.cluster }} has been pending for {{ $value | humanizeDuration }}"
           description: "The origin may still hold the object, and its key cannot be used again."
           runbook_url: docs/operate/alerts.md#quarrydeletespending
+      - alert: QuarryPartlyEncrypted
+        expr: "quarry_encryption_data_keys == 0 and on (cluster) quarry_encryption_data_keys > 0"
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} writes plain files"
+          description: "Other nodes of {{ $labels.cluster }} encrypt theirs."
+          runbook_url: docs/operate/alerts.md#quarrypartlyencrypted
+      - alert: QuarryRewritingStalled
+        expr: "sum without (key) (delta(quarry_encryption_bytes{key!=\"current\"}[30m])) >= 0 and (quarry_encryption_data_keys > 1 or (quarry_encryption_data_keys > 0 and ignoring (key) quarry_encryption_bytes{key=\"plain\"} > 0))"
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not finish rewriting its files"
+          description: "Plain bytes or older data keys remain."
+          runbook_url: docs/operate/alerts.md#quarryrewritingstalled
       - alert: QuarryRestarts
         expr: "changes(quarry_process_start_time_seconds[1h]) > 2"
         labels: { severity: warning }

@@ -368,3 +368,25 @@ tests:
       - expr: ALERTS{alertname=~"Quarry(Uploads|Objects|Deletes).*"}
         eval_time: 30m
         exp_samples: []
+
+  - name: encryption alerts in cluster a, but not for the progress of cluster b or for the plain cluster c
+    interval: 5m
+    input_series:
+      - { series: 'quarry_encryption_data_keys{cluster="a", instance="off"}', values: 0x30 }
+      - { series: 'quarry_encryption_data_keys{cluster="a", instance="older"}', values: 2x30 }
+      - { series: 'quarry_encryption_bytes{cluster="a", instance="older", key="older"}', values: 9x30 }
+      - { series: 'quarry_encryption_data_keys{cluster="a", instance="plain"}', values: 1x30 }
+      - { series: 'quarry_encryption_bytes{cluster="a", instance="plain", key="plain"}', values: 9x30 }
+      - { series: 'quarry_encryption_data_keys{cluster="b", instance="busy"}', values: 2x30 }
+      - { series: 'quarry_encryption_bytes{cluster="b", instance="busy", key="older"}', values: 90-1x30 }
+      - { series: 'quarry_encryption_data_keys{cluster="b", instance="done"}', values: 1x30 }
+      - { series: 'quarry_encryption_bytes{cluster="b", instance="done", key="plain"}', values: 0x30 }
+      - { series: 'quarry_encryption_data_keys{cluster="c", instance="off"}', values: 0x30 }
+      - { series: 'quarry_encryption_bytes{cluster="c", instance="off", key="plain"}', values: 9x30 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing", alertname!="QuarryMetaAbsent"})
+        eval_time: 140m
+        exp_samples:
+          - { labels: '{alertname="QuarryPartlyEncrypted", cluster="a", instance="off"}', value: 1 }
+          - { labels: '{alertname="QuarryRewritingStalled", cluster="a", instance="older"}', value: 1 }
+          - { labels: '{alertname="QuarryRewritingStalled", cluster="a", instance="plain"}', value: 1 }

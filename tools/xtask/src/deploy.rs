@@ -28,8 +28,12 @@ pub(crate) struct DeployArgs {
 /// The PyPI packages that validate manifests and run compose files.
 const PACKAGES: [&str; 2] = ["kubernetes-validate==1.37.0", "podman-compose==1.6.0"];
 /// The name of each rendered file, and its folder in deploy/kubernetes.
-const OVERLAYS: [(&str, &str); 3] =
-    [("example", "overlays/example"), ("rdma", "overlays/rdma"), ("gateway", "gateway")];
+const OVERLAYS: [(&str, &str); 4] = [
+    ("example", "overlays/example"),
+    ("rdma", "overlays/rdma"),
+    ("encrypted", "overlays/encrypted"),
+    ("gateway", "gateway"),
+];
 
 /// Why the task failed.
 #[derive(Debug, thiserror::Error)]
