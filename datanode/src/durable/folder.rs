@@ -39,7 +39,11 @@ impl OpenFolder {
         let path = node.data_dir.join(journal::FOLDER);
         let journal = Journal::open_with(&path, config, keys.clone())
             .map_err(|source| DataNodeError::Journal { path, source })?;
-        Ok(Self { journal, positions, keys, lock: Some(lock) })
+        let folder = Self { journal, positions, keys, lock: Some(lock) };
+        let updated = folder.keys.as_deref().map_or(Ok(()), KeyStore::update_file);
+        updated
+            .map_err(|error| DataNodeError::Encryption { path: node.data_dir.clone(), problem: error.to_string() })?;
+        Ok(folder)
     }
 
     pub(crate) const fn journal(&self) -> &Journal {

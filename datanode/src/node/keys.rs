@@ -23,7 +23,8 @@ pub fn inspect_keys(dir: &Path, source: Arc<dyn MasterKeySource>) -> Result<KeyS
 }
 
 /// Opens or creates the keys in the locked `folder`, which is marked on return. `None` for a plain folder without
-/// `source`. Blocks on the disk and on `source`.
+/// `source`. Blocks on the disk and on `source`. The caller completes this with [`KeyStore::update_file`], once
+/// the keys have opened its files.
 pub(crate) fn open(
     folder: &DataDir,
     config: &JournalConfig,
@@ -37,11 +38,9 @@ pub(crate) fn open(
         return if folder.is_encrypted() { Err(refusal(problem)) } else { Ok(None) };
     };
     let path = folder.path().join(FILE);
-    let open = || {
-        let keys = KeyStore::open(Box::new(KeyStoreFile(path.clone())), Arc::clone(&source));
-        keys.map_err(|error| refusal(&error.to_string()))
-    };
-    let existing = disk::read(&path)?.map(|_| open()).transpose()?;
+    let file = || Box::new(KeyStoreFile(path.clone()));
+    let existing = disk::read(&path)?.map(|_| KeyStore::inspect(file(), Arc::clone(&source)));
+    let existing = existing.transpose().map_err(|error| refusal(&error.to_string()))?;
     if !folder.is_encrypted() {
         let path = folder.path().join(journal::FOLDER);
         journal::check_room_for_encryption(Arc::new(Folder::new(&path)), config.capacity_bytes, existing.as_ref())
@@ -52,7 +51,8 @@ pub(crate) fn open(
              can be read without its data keys",
         ));
     }
-    let keys = existing.map_or_else(open, Ok)?;
+    let keys =
+        existing.map_or_else(|| KeyStore::open(file(), source), Ok).map_err(|error| refusal(&error.to_string()))?;
     folder.mark_encrypted()?;
     // A crash during a change of the file leaves a copy, which would keep a key after its destruction.
     folder.remove_files_starting_with(&format!("{FILE}.new-"));

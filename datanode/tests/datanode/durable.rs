@@ -28,7 +28,7 @@ fn durable(meta: &FakeMeta, holders: &[&TestNode], sequence: u64) -> Grant {
 }
 
 /// Commits one value on `node` alone.
-async fn put(meta: &FakeMeta, node: &TestNode) -> (Grant, Frame) {
+pub(crate) async fn put(meta: &FakeMeta, node: &TestNode) -> (Grant, Frame) {
     let grant = durable(meta, &[node], 1);
     let frame = frame(&grant, 3, "value");
     write(meta, &[node], &grant, &[&frame]).await;
@@ -36,7 +36,7 @@ async fn put(meta: &FakeMeta, node: &TestNode) -> (Grant, Frame) {
     (grant, frame)
 }
 
-fn page(grant: GrantId, frame: &Frame) -> v1::Page {
+pub(crate) fn page(grant: GrantId, frame: &Frame) -> v1::Page {
     (&Page::of_frame(frame.header.clone(), grant, SlotIndex(frame.slot))).into()
 }
 
@@ -64,7 +64,7 @@ fn journal_of(node: &TestNode) -> JournalClient<InterceptedService<Channel, Anno
     JournalClient::with_interceptor(channel, Announce)
 }
 
-async fn read(node: &TestNode, page: &v1::Page) -> Option<Vec<u8>> {
+pub(crate) async fn read(node: &TestNode, page: &v1::Page) -> Option<Vec<u8>> {
     let parts =
         journal_of(node).read_page(v1::ReadPageRequest { name: page.name.clone(), options: None }).await.unwrap();
     let parts: Vec<_> = parts.into_inner().try_collect().await.unwrap();

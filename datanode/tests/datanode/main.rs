@@ -6,6 +6,7 @@ mod arms;
 mod commits;
 mod damage;
 mod durable;
+mod encryption;
 mod fake_objects;
 mod fake_shards;
 mod fencing;

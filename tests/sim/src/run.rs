@@ -72,6 +72,8 @@ pub enum Mutant {
     CheckpointAhead,
     /// The journal keeps no free segment for cleaning.
     NoCleaningReserve,
+    /// The journal may not use its reserve to rewrite pages under a new data key.
+    RewriteWithoutReserve,
     /// A holder does not report a page that it has lost, so the shard keeps counting it.
     LostPageCounted,
     /// A data node joins on an empty folder although the shards list pages on its absent disk.
@@ -208,7 +210,7 @@ pub fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>, verbo
     PANICS.set(Some(Vec::new()));
     let checks = Arc::new(Checks::default());
     let checked = Arc::clone(&checks);
-    let outcome = catch_unwind(AssertUnwindSafe(|| sim::run(seed, verbose, simulate(scenario, mutant, checked))));
+    let outcome = catch_unwind(AssertUnwindSafe(|| sim::run(seed, verbose, simulate(scenario, seed, mutant, checked))));
     let panics = PANICS.take().unwrap_or_default();
     let mut violations = checks.violations();
     violations.extend(panics.into_iter().map(|panic| format!("panic: {panic}")));
@@ -246,7 +248,7 @@ pub fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>, verbo
     }
 }
 
-async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize) {
+async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize) {
     let profile = FaultProfile::draw();
     sim::note(format_args!("fault profile: {profile:?}"));
     let world = match World::new(mutant, checks) {
@@ -269,7 +271,9 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
                 let overwrites = scenario == Scenario::Overwrites || scenario == Scenario::Uploads && sim::chance(500);
                 objects::scenario(&world, profile, &log, overwrites).await;
             } else {
-                durable::scenario(&world, profile, &log, scenario != Scenario::Journals).await;
+                let options =
+                    durable::Options { keeps_history: scenario != Scenario::Journals, encrypts: seed % 3 == 2 };
+                durable::scenario(&world, profile, &log, options).await;
             }
         };
         LocalSet::new().run_until(phases).await;

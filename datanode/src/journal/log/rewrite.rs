@@ -3,8 +3,8 @@
 //! All records of a segment have one key, so the files show what is left to do, and a restart resumes the work. The
 //! steps are those of cleaning and use its reserve. A *stale* file is plain or under an older key.
 //!
-//! Keeps *A data key outlives its records*: the published usage names every key that a restart could need, except the
-//! one that the journal still holds for writing.
+//! Keeps *A journal's data key outlives its records*: the published usage names every key that a restart could need,
+//! except the one that the journal still holds for writing.
 
 use super::{
     Log,

@@ -2,13 +2,7 @@
 
 use super::rig::*;
 use crate::journal::{disk::buffer::size, format::record::checksum, *};
-use std::{ops::Range, sync::Arc};
-
-const FIRST: &str = "0000000000000001.seg";
-
-fn extent(page: &PageReport) -> Range<usize> {
-    size(page.offset)..size(page.payload_offset + page.page.content.payload_bytes)
-}
+use std::sync::Arc;
 
 /// Pages 0 to 8 in three segments, after the first checkpoint.
 fn three_segments() -> Rig {

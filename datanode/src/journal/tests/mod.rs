@@ -2,6 +2,8 @@
 
 mod crashes;
 mod damage;
+mod encryption;
 mod folder;
+mod rewriting;
 mod rig;
 mod space;

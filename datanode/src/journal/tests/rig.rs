@@ -1,6 +1,7 @@
 //! Numbered pages, and a [`Log`] on a simulated disk.
 
-use crate::journal::{format::record::checksum, *};
+use crate::journal::{disk::buffer::size, format::record::checksum, *};
+use quarry_encryption::{DataKeyId, KeyError, KeyStore, MasterKeys};
 use quarry_wire::{
     frame::FrameKind,
     ids::{Generation, GrantId, NamespaceId, Ordinal, ShardId, SlotIndex, WriterId},
@@ -8,10 +9,19 @@ use quarry_wire::{
     page::{Content, Page, PageName},
     version::{HybridClock, Version},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, error::Error, ops::Range, sync::Arc};
 
 /// Nine segments of 4 KiB on the simulated disk.
 pub(crate) const CAPACITY: u64 = 36 << 10;
+pub(crate) const FIRST: &str = "0000000000000001.seg";
+
+pub(crate) fn master_keys() -> Arc<MasterKeys> {
+    Arc::new(MasterKeys::parse("11".repeat(32).as_bytes()).unwrap())
+}
+
+pub(crate) fn extent(page: &PageReport) -> Range<usize> {
+    size(page.offset)..size(page.payload_offset + page.page.content.payload_bytes)
+}
 
 pub(crate) fn name(id: u32) -> PageName {
     PageName {
@@ -63,15 +73,48 @@ impl Rig {
         Self { log: Log::open(Arc::new(disk.clone()), capacity_bytes, 0x5a17).unwrap(), disk }
     }
 
+    /// Opens the journal with the keys on `disk`, which are created if needed.
+    pub(crate) fn encrypted(disk: SimDisk, capacity_bytes: u64) -> Result<Self, Box<dyn Error>> {
+        let keys = Arc::new(KeyStore::open(Box::new(disk.clone()), master_keys())?);
+        Ok(Self { log: Log::open_with(Arc::new(disk.clone()), capacity_bytes, 0x5a17, Some(keys))?, disk })
+    }
+
+    pub(crate) fn keys(&self) -> Arc<KeyStore> {
+        self.log.contents().keys.clone().unwrap()
+    }
+
+    pub(crate) fn destroy_unused_keys(&self) -> Result<Vec<DataKeyId>, KeyError> {
+        self.keys().destroy_unused(|key| self.log.contents().usage().by_key.contains_key(&key))
+    }
+
+    /// The files in which a key or a part of a payload can be read.
+    pub(crate) fn plain_files(&self) -> Vec<String> {
+        let is_plain = |(file, _): &(String, u64)| {
+            let bytes = self.file(file);
+            let is_payload = |part: &[u8]| part.iter().all(|byte| matches!(byte, b'<' | b'>' | b'0'..=b'9'));
+            bytes.chunks_exact(12).any(is_payload)
+                || (0..bytes.len()).any(|at| matches!(bytes[at..], [b'k', b'e', b'y', b'-', b'0'..=b'2', ..]))
+        };
+        self.disk.list().unwrap().into_iter().filter(is_plain).map(|(file, _)| file).collect()
+    }
+
     pub(crate) fn restarted(&self) -> Self {
-        Self::open(self.disk.after_power_cut(), self.status().capacity_bytes)
+        self.reopened(self.disk.after_power_cut())
+    }
+
+    fn reopened(&self, disk: SimDisk) -> Self {
+        let capacity_bytes = self.status().capacity_bytes;
+        match self.log.contents().keys {
+            Some(_) => Self::encrypted(disk, capacity_bytes).unwrap(),
+            None => Self::open(disk, capacity_bytes),
+        }
     }
 
     /// Restarts a copy of the journal in which `file` was changed.
     pub(crate) fn restarted_with(&self, file: &str, change: impl FnOnce(&mut Vec<u8>)) -> Self {
         let disk = self.disk.after_power_cut();
         disk.edit(file, change);
-        Self::open(disk, self.status().capacity_bytes)
+        self.reopened(disk)
     }
 
     pub(crate) fn append(&mut self, batch: Batch) -> Result<(), JournalError> {
@@ -118,7 +161,7 @@ impl Rig {
     }
 
     pub(crate) fn report(&self) -> Report {
-        inspect_disk(&self.disk).unwrap()
+        inspect_disk_with(&self.disk, self.log.contents().keys.as_deref()).unwrap()
     }
 
     pub(crate) fn locate(&self, id: u32) -> PageReport {

@@ -12,8 +12,11 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn start(world: &Rc<World>, ids: &[u64]) -> Self {
-        Self { world: Rc::clone(world), nodes: ids.iter().map(|id| DataNode::start(NodeId(*id), world)).collect() }
+    pub(super) fn start(world: &Rc<World>, ids: &[u64], encrypts: bool) -> Self {
+        Self {
+            world: Rc::clone(world),
+            nodes: ids.iter().map(|id| DataNode::start(NodeId(*id), world, encrypts)).collect(),
+        }
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Rc<DataNode>> {

@@ -5,6 +5,7 @@
 //! | `values` | keys and payloads |
 //! | `ledger` | the true location of each page, and checks of the shards against it |
 //! | `store` | one journal on a faulty disk, and checks of it against the ledger |
+//! | `keys` | turning encryption on, and rotating data keys |
 //! | `node` | a data node's sessions, heartbeats and reports |
 //! | `cluster` | the set of data nodes |
 //! | `client` | puts, gets and loads |
@@ -16,6 +17,7 @@
 mod chaos;
 mod client;
 mod cluster;
+mod keys;
 pub(crate) mod ledger;
 mod node;
 mod refill;
@@ -49,21 +51,30 @@ use tokio::{
 
 const CLIENTS: u8 = 3;
 
-/// Runs the scenario until its end or its first violation. Requires a `LocalSet`. The shards record their history
-/// only if `keeps_history`.
-pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, keeps_history: bool) {
-    let mut phases = Box::pin(run_phases(world, profile, log, keeps_history));
+/// The variants of the scenario.
+#[derive(Clone, Copy)]
+pub(crate) struct Options {
+    /// Whether the shards record their history.
+    pub(crate) keeps_history: bool,
+    /// Whether the data nodes turn encryption on and rotate their data keys.
+    pub(crate) encrypts: bool,
+}
+
+/// Runs the scenario until its end or its first violation. Requires a `LocalSet`.
+pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, options: Options) {
+    let mut phases = Box::pin(run_phases(world, profile, log, options));
     while !world.checks.has_violation() && timeout(Duration::from_millis(100), &mut phases).await.is_err() {}
 }
 
-async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, keeps_history: bool) {
+async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, options: Options) {
     journal::Mutant::inject(match world.mutant() {
         Some(Mutant::ReplayPastDamage) => Some(journal::Mutant::ReplayPastDamage),
         Some(Mutant::CheckpointAhead) => Some(journal::Mutant::CheckpointAhead),
         Some(Mutant::NoCleaningReserve) => Some(journal::Mutant::NoReserve),
+        Some(Mutant::RewriteWithoutReserve) => Some(journal::Mutant::RewriteWithoutReserve),
         _ => None,
     });
-    let cluster = match start(world, keeps_history).await {
+    let cluster = match start(world, options).await {
         Ok(cluster) => cluster,
         Err(why) => return world.checks.violation(format!("bootstrap failed: {why}")),
     };
@@ -83,19 +94,19 @@ async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog
         reader.check_readable(number).await;
     }
     rollback::check_no_witness(&cluster);
-    if keeps_history && !world.checks.has_violation() {
+    if options.keeps_history && !world.checks.has_violation() {
         rollback::check_rollback(&cluster, reader).await;
     }
     for node in cluster.nodes().take_while(|_| !world.checks.has_violation()) {
-        let (mut journal, disk) = node.store.borrow_mut().take_journal().expect("all nodes have recovered");
-        if let Err(why) = refill::check(&mut journal, &disk) {
+        let (mut journal, disk, keys) = node.store.borrow_mut().take_journal().expect("all nodes have recovered");
+        if let Err(why) = refill::check(&mut journal, &disk, keys.as_deref()) {
             world.checks.violation(format!("A full journal recovers: {}: {why}", node.id));
         }
     }
 }
 
 /// Starts a cluster with a durable namespace and three or four data nodes.
-async fn start(world: &Rc<World>, keeps_history: bool) -> Result<Rc<Cluster>, String> {
+async fn start(world: &Rc<World>, options: Options) -> Result<Rc<Cluster>, String> {
     let ids: Vec<u64> = (11..14 + sim::roll(2)).collect();
     run::bootstrap_with(world, &ids, Policy::new(Class::Durable, 2)).await?;
     for shard in World::shards() {
@@ -104,10 +115,12 @@ async fn start(world: &Rc<World>, keeps_history: bool) -> Result<Rc<Cluster>, St
         let enable = ShardCommand::Cold(ColdCommand::Enable);
         Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enter state version 9")?;
     }
-    if keeps_history && let Some(Meta::Unreplicated(meta)) = world.metas().next() {
+    if options.keeps_history
+        && let Some(Meta::Unreplicated(meta)) = world.metas().next()
+    {
         meta.borrow_mut().begin_branches();
     }
-    let cluster = Rc::new(Cluster::start(world, &ids));
+    let cluster = Rc::new(Cluster::start(world, &ids, options.encrypts));
     for shard in World::shards() {
         spawn_local(repair::run(Rc::clone(&cluster), shard));
     }

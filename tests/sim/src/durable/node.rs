@@ -65,8 +65,8 @@ struct Session {
 }
 
 impl DataNode {
-    pub(super) fn start(id: NodeId, world: &Rc<World>) -> Rc<Self> {
-        let mut store = Store::new(id, Arc::clone(&world.checks));
+    pub(super) fn start(id: NodeId, world: &Rc<World>, encrypts: bool) -> Rc<Self> {
+        let mut store = Store::new(id, Arc::clone(&world.checks), encrypts);
         store.start();
         let node = Rc::new(Self {
             id,

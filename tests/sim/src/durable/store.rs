@@ -1,9 +1,13 @@
 //! The production journal on a faulty disk. The store records every acknowledgement and fault in the ledger, and checks
 //! the journal against it.
 
-use super::values::{payload, pick};
+use super::{
+    keys,
+    values::{payload, pick},
+};
 use crate::checks::Checks;
-use quarry_datanode::journal::{Batch, Contents, Disk, Health, JournalError, Log, SimDisk, inspect_disk};
+use quarry_datanode::journal::{Batch, Contents, Disk, Health, JournalError, Log, SimDisk, inspect_disk_with};
+use quarry_encryption::KeyStore;
 use quarry_raft::sim;
 use quarry_wire::{
     ids::NodeId,
@@ -23,6 +27,10 @@ pub(super) struct Store {
     disk: SimDisk,
     /// `None` while the node is down.
     log: Option<Log>,
+    /// Whether the node turns encryption on at one of its starts.
+    encrypts: bool,
+    /// The data keys of the last start.
+    keys: Option<Arc<KeyStore>>,
     /// Cancelled while the node is down.
     stopped: CancellationToken,
     /// Whether the scheduled disk fault is a power cut. The journal writes nothing after a failed operation, so a cut
@@ -42,7 +50,7 @@ pub(super) struct Store {
 
 impl Store {
     /// A stopped store with an empty disk.
-    pub(super) fn new(node: NodeId, checks: Arc<Checks>) -> Self {
+    pub(super) fn new(node: NodeId, checks: Arc<Checks>, encrypts: bool) -> Self {
         let stopped = CancellationToken::new();
         stopped.cancel();
         Self {
@@ -50,6 +58,8 @@ impl Store {
             checks,
             disk: SimDisk::new(sim::draw()),
             log: None,
+            encrypts,
+            keys: None,
             stopped,
             is_cut_scheduled: false,
             is_full: false,
@@ -67,7 +77,11 @@ impl Store {
             return;
         }
         self.kill();
-        let open = |disk: &SimDisk| Log::open(Arc::new(disk.clone()), CAPACITY_BYTES, sim::draw());
+        let encrypts = self.encrypts;
+        let open = |disk: &SimDisk| {
+            let keys = encrypts.then(|| keys::open(disk, CAPACITY_BYTES)).flatten();
+            Log::open_with(Arc::new(disk.clone()), CAPACITY_BYTES, sim::draw(), keys.clone()).map(|log| (log, keys))
+        };
         if sim::chance(100) {
             self.event("power cut in recovery");
             self.disk.fail_at(sim::roll(3), ErrorKind::Other);
@@ -76,7 +90,11 @@ impl Store {
         }
         self.event("start");
         match open(&self.disk) {
-            Ok(log) => {
+            Ok((log, keys)) => {
+                if keys.is_some() && log.contents().usage().plain_bytes > 0 {
+                    self.event("encrypting plain files");
+                }
+                self.keys = keys;
                 self.check_recovered(log.contents());
                 (self.log, self.stopped) = (Some(log), CancellationToken::new());
             }
@@ -119,6 +137,14 @@ impl Store {
 
     /// Does one step of background work.
     pub(super) fn maintain(&mut self) {
+        match self.keys.as_deref().zip(self.contents()).map(|(keys, contents)| keys::maintain(keys, &contents)) {
+            Some(Ok(Some(event))) => self.event(event),
+            Some(Err(_)) if self.is_cut_scheduled => {
+                self.event("power cut in a change of keys");
+                self.cut_power();
+            }
+            _ => {}
+        }
         match sim::roll(30) {
             0 => self.checkpoint(),
             1..=3 => _ = self.change("tick", Log::tick),
@@ -173,7 +199,7 @@ impl Store {
     pub(super) fn unmount(&mut self) {
         self.mount();
         self.kill();
-        let empty = Self::new(self.node, Arc::clone(&self.checks));
+        let empty = Self::new(self.node, Arc::clone(&self.checks), self.encrypts);
         let real = mem::replace(self, empty);
         let intact = mem::take(&mut self.checks.ledger().of(self.node).intact);
         self.checks.ledger().of(self.node).absent.extend(intact.iter().cloned());
@@ -200,7 +226,7 @@ impl Store {
     pub(super) fn lose_disk(&mut self) {
         self.mount();
         self.kill();
-        *self = Self { is_replacement: true, ..Self::new(self.node, Arc::clone(&self.checks)) };
+        *self = Self { is_replacement: true, ..Self::new(self.node, Arc::clone(&self.checks), self.encrypts) };
         let mut ledger = self.checks.ledger();
         let pages = ledger.of(self.node);
         pages.destroyed.append(&mut pages.intact);
@@ -214,7 +240,8 @@ impl Store {
         if self.is_full || !self.change("tick", Log::tick) || syncs(self) == before {
             return false;
         }
-        let pages = inspect_disk(&self.disk).expect("an open journal can be inspected").pages;
+        let pages =
+            inspect_disk_with(&self.disk, self.keys.as_deref()).expect("an open journal can be inspected").pages;
         let records: Vec<_> = (pages.iter().filter(|it| !it.damaged))
             .map(|it| (it.file.as_str(), it.offset..it.payload_offset + it.page.content.payload_bytes, &it.page.name))
             .collect();
@@ -237,9 +264,9 @@ impl Store {
     }
 
     /// Stops the node and returns its open journal.
-    pub(super) fn take_journal(&mut self) -> Option<(Log, SimDisk)> {
+    pub(super) fn take_journal(&mut self) -> Option<(Log, SimDisk, Option<Arc<KeyStore>>)> {
         self.stopped.cancel();
-        Some((self.log.take()?, self.disk.clone()))
+        Some((self.log.take()?, self.disk.clone(), self.keys.take()))
     }
 
     /// Traces and counts an event of this node.
