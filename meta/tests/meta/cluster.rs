@@ -6,7 +6,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, admin_client::AdminClient, control_client::ControlClient, durability_client::DurabilityClient,
-        objects_client::ObjectsClient, registry_client::RegistryClient,
+        encryption_client::EncryptionClient, objects_client::ObjectsClient, registry_client::RegistryClient,
     },
 };
 use quarry_trust::Trust;
@@ -136,6 +136,9 @@ impl Node {
     }
     pub(crate) fn registry(&self) -> RegistryClient<Link> {
         RegistryClient::new(self.link())
+    }
+    pub(crate) fn encryption(&self) -> EncryptionClient<Link> {
+        EncryptionClient::new(self.link())
     }
     pub(crate) fn admin(&self) -> AdminClient<Link> {
         AdminClient::new(self.link())

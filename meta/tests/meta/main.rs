@@ -4,6 +4,7 @@
 
 mod cluster;
 mod durable;
+mod encryption;
 mod eviction;
 mod failover;
 mod fakes;

@@ -6,11 +6,11 @@ use crate::{
 };
 use futures::StreamExt as _;
 use quarry_meta::{
-    MetaError, MetaNode,
+    MetaConfig, MetaError, MetaNode,
     backup::{Backup, BackupWriter, Origin, PartHead},
     recovery::{self, NewMeta, RecoveryError, RestorePlan, Survivor},
 };
-use quarry_proto::{convert::required, v1};
+use quarry_proto::{convert::required, v1::{self, save_group_request::Destination}};
 use quarry_raft::{LogIndex, RaftError};
 use quarry_wire::{
     certificate::{Revocations, Role},
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 const SECOND: Generation = Generation(2);
 
 /// A cluster of two shards with a namespace, two data nodes and a value.
-async fn with_a_value() -> (Cluster, v1::Namespace, [DataNode; 2], Writer) {
-    let cluster = Cluster::with(2, |_| {}).await;
+pub(crate) async fn with_a_value(tune: fn(&mut MetaConfig)) -> (Cluster, v1::Namespace, [DataNode; 2], Writer) {
+    let cluster = Cluster::with(2, tune).await;
     let nodes = [DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await];
     let namespace = cluster.create_namespace("kv", 2).await;
     let writer = Writer::new(&namespace);
@@ -55,12 +55,15 @@ async fn exists(cluster: &Cluster, writer: &Writer, name: &str) -> bool {
     reply.items[0].found
 }
 
-/// Saves all groups, the directory last.
 async fn save(cluster: &Cluster, path: &Path) {
-    let mut writer = BackupWriter::create(path).unwrap();
+    save_into(cluster, BackupWriter::create(path).unwrap(), Destination::Unspecified).await;
+}
+
+/// Saves all groups, the directory last.
+pub(crate) async fn save_into(cluster: &Cluster, mut writer: BackupWriter, destination: Destination) {
     let mut origin = None;
     for group in [1, 2, 0] {
-        let request = v1::SaveGroupRequest { group, ..Default::default() };
+        let request = v1::SaveGroupRequest { group, stale: false, destination: destination.into() };
         let mut parts = cluster.call_leader(async |node: &Node| node.admin().save_group(request).await).await.unwrap();
         let mut bytes = 0;
         while let Some(part) = parts.next().await.map(Result::unwrap) {
@@ -91,7 +94,7 @@ fn plan_of(node: &Node) -> [NewMeta; 1] {
     [NewMeta { node: id, address, certificate: identity(id, Role::Meta).1 }]
 }
 
-fn plan(cluster: &Cluster, metas: &[u64]) -> RestorePlan {
+pub(crate) fn plan(cluster: &Cluster, metas: &[u64]) -> RestorePlan {
     RestorePlan {
         cluster: UUID,
         root: root().public(),
@@ -149,7 +152,7 @@ fn a_folder_is_vacant_if_absent_or_empty_except_for_lost_and_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
-    let (mut cluster, namespace, mut nodes, writer) = with_a_value().await;
+    let (mut cluster, namespace, mut nodes, writer) = with_a_value(|_| {}).await;
     let files = tempfile::tempdir().unwrap();
     let path = files.path().join("backup");
     save(&cluster, &path).await;
@@ -225,7 +228,7 @@ async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
-    let (mut cluster, _, mut nodes, writer) = with_a_value().await;
+    let (mut cluster, _, mut nodes, writer) = with_a_value(|_| {}).await;
     let dir = cluster.node(NodeId(1)).dir.path().to_owned();
     let running = Survivor::open(&dir, NodeId(1), None).unwrap_err();
     assert!(matches!(running, RecoveryError::Raft(RaftError::Locked { .. })), "{running}");

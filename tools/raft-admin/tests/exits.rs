@@ -1,7 +1,14 @@
 //! Exit codes and errors, with and without JSON: the same as those of `quarry`.
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+use quarry::admin::{BootstrapPlan, PlannedMeta};
+use quarry_encryption::{DataKey, MasterKey};
+use quarry_meta::backup::{BackupWriter, Origin, PartHead};
+use quarry_meta_state::{Directory, Shard, directory::{self, DirectoryCommand}, shard::Settings};
+use quarry_wire::{certificate::Role, ids::{CertificateSerial, ClusterUuid, Generation, NodeId, ShardId}, units::LogTime};
 use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Output, Stdio},
 };
@@ -31,7 +38,7 @@ fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
     let cluster =
         quarry_client::Cluster::new(root.cluster, root.public(), vec!["127.0.0.1:1".to_owned()]).unwrap().without_tls();
     let silent = dir.path().join("cluster.toml");
-    std::fs::write(&silent, cluster.to_toml()).unwrap();
+    fs::write(&silent, cluster.to_toml()).unwrap();
     for line in ["status", "health"] {
         expect(&none, &format!("{line} --no-such-flag"), 2, "usage");
         let error = expect(&none, line, 3, "not_found");
@@ -50,7 +57,7 @@ fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
     ] {
         expect(&silent, line, 3, "not_found");
     }
-    std::fs::write(dir.path().join("backup"), "something else").unwrap();
+    fs::write(dir.path().join("backup"), "something else").unwrap();
     let backup = dir.path().join("backup").display().to_string();
     expect(&silent, &format!("snapshot save {backup}"), 4, "conflict");
     expect(&silent, &format!("snapshot status {backup}"), 1, "error");
@@ -65,4 +72,72 @@ fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
     assert_eq!(health.status.code(), Some(6));
     let report: serde_json::Value = serde_json::from_slice(&health.stdout).unwrap();
     assert!(report["state"] == "unavailable" && !report["problems"].as_array().unwrap().is_empty(), "{report}");
+}
+
+/// Writes the backup of an empty cluster, and a plan with one node.
+fn backup_and_plan(dir: &Path, master: Option<&MasterKey>) -> ClusterUuid {
+    let root = quarry::identity::Root::generate().unwrap();
+    let (mut directory, shard) = (Directory::new(), Shard::new(ShardId(1), Settings::new(Generation(1), 1)));
+    let cluster = directory::Cluster { uuid: root.cluster, generation: Generation(1), shards: 1, root: root.public() };
+    directory.apply(LogTime(0), DirectoryCommand::InitCluster(cluster));
+    let mut writer = BackupWriter::create(&dir.join("backup")).unwrap();
+    if let Some(master) = master {
+        let key = DataKey::generate();
+        let wrapped = master.wrap(&key);
+        writer.encrypt(key, &wrapped).unwrap();
+    }
+    for (group, state, feed) in
+        [(1, shard.encode(), shard.feed_position()), (0, directory.encode(), directory.feed_position())]
+    {
+        writer.begin(PartHead { group, term: 1, applied: 1, log_time_ms: 0, feed });
+        writer.write(&state).unwrap();
+        writer.end().unwrap();
+    }
+    let (cluster, public, build) = (root.cluster.to_string(), root.public().to_string(), String::new());
+    writer.finish(Origin { cluster, root: public, generation: 1, shards: 1, build }).unwrap();
+    let certificate = root.certify(CertificateSerial(1), NodeId(1), Role::Meta).unwrap().certificate;
+    let metas = vec![PlannedMeta { node: 1, address: "secret-host:1".to_owned(), certificate }];
+    BootstrapPlan { cluster: root.cluster, root: root.public(), shards: 1, metas }.write(&dir.join("plan")).unwrap();
+    root.cluster
+}
+
+#[test]
+fn offline_commands_need_the_master_key_of_an_encrypted_backup_or_folder() {
+    let (master, later) = (MasterKey::generate(), MasterKey::generate());
+    let needed = master.id().to_string();
+    for is_encrypted in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = backup_and_plan(dir.path(), is_encrypted.then_some(&master));
+        for (name, keys) in [("later", vec![&later]), ("both", vec![&later, &master])] {
+            let lines: Vec<String> = keys.iter().map(|key| key.to_hex().to_string()).collect();
+            fs::write(dir.path().join(name), lines.join("\n")).unwrap();
+            fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o600)).unwrap();
+        }
+        let check = |line: &str, code: i32, text: &str| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_raft-admin"));
+            let output = command.current_dir(&dir).args(line.split(' ')).stdin(Stdio::null()).output().unwrap();
+            let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(output.status.code() == Some(code) && printed.contains(text), "{line}: {printed}");
+        };
+        let reveals = |name: &str| {
+            Command::new("grep").args(["-rqa", "secret-host"]).arg(dir.path().join(name)).status().unwrap().success()
+        };
+        let restore = "snapshot restore backup --plan plan --node 1 --dir";
+        if is_encrypted {
+            check("snapshot status backup", 0, &format!("encrypted under master key {needed}"));
+            check(&format!("{restore} node"), 1, &format!("needs master key {needed}: pass --master-key-file"));
+            check(&format!("{restore} node --master-key-file later"), 1, &format!("master key {needed} is needed"));
+            assert!(!dir.path().join("node").exists());
+            check(&format!("{restore} plain --master-key-file both --plain-folder"), 0, "generation 2");
+            assert!(reveals("plain"));
+            check("log dump --dir plain", 0, "only in the snapshot");
+        }
+        check(&format!("{restore} node --master-key-file both"), 0, "generation 2");
+        let recover = format!("recover --offline --dir node --keep-node 1 --confirm {cluster}");
+        for (line, text) in [(&*recover, "generation 3"), ("log dump --dir node/raft.generation-2", "in the snapshot")] {
+            check(line, 1, &format!("needs master key {}", later.id()));
+            check(&format!("{line} --master-key-file later"), 0, text);
+        }
+        assert!(!reveals("node"));
+    }
 }

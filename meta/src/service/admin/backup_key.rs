@@ -1,7 +1,7 @@
 //! `NewBackupKey`, and the refusal of plain backups.
 //!
-//! Keeps *No plain backup of an encrypted cluster*. The caller asks every meta node for a key. An older caller does not,
-//! so a plain node asks its peers for it.
+//! A backup must be encrypted if any meta node is, so the caller asks them all for a key. An older caller does not, and
+//! a plain node then asks its peers.
 
 use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline, node::dial::Dialer};
 use futures::future::join_all;
