@@ -45,6 +45,15 @@ impl KeyStorage for KeyStoreFile {
     }
 
     fn replace(&self, bytes: &[u8]) -> io::Result<()> {
+        // The temporary file of an interrupted change would preserve the keys that this one destroys.
+        let leftover = self.0.with_added_extension("new-");
+        let prefix = leftover.file_name().unwrap_or_default().as_encoded_bytes();
+        for item in fs::read_dir(quarry_crashsafe::parent_dir(&self.0))? {
+            let item = item?;
+            if item.file_name().as_encoded_bytes().starts_with(prefix) {
+                fs::remove_file(item.path())?;
+            }
+        }
         quarry_crashsafe::replace(&self.0, 0o600, bytes)
     }
 }
@@ -299,6 +308,15 @@ mod tests {
         assert_eq!(store.destroy_unused(|id| id == old).unwrap(), []);
         assert_eq!(store.destroy_unused(|_| false).unwrap(), [old]);
         assert_eq!(open(&file, &[&master]).unwrap().ids(), [new]);
+    }
+
+    #[test]
+    fn a_change_removes_the_leftover_of_an_interrupted_one() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("keys.new-77-0"), "older keys").unwrap();
+        KeyStoreFile(dir.path().join("keys")).replace(b"keys").unwrap();
+        let names: Vec<_> = fs::read_dir(&dir).unwrap().map(|item| item.unwrap().file_name()).collect();
+        assert_eq!(names, ["keys"]);
     }
 
     #[test]

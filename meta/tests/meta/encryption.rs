@@ -122,17 +122,24 @@ async fn one_encrypted_node_hides_keys_in_its_folder_and_in_backups_through_rota
 
 async fn save_encrypted_only(cluster: &Cluster, path: &Path) {
     let [first, _, third] = &cluster.nodes[..] else { panic!("three nodes") };
-    let request = |destination: Destination| v1::SaveGroupRequest { group: 1, stale: true, destination: destination.into() };
+    let request =
+        |destination: Destination| v1::SaveGroupRequest { group: 1, stale: true, destination: destination.into() };
     // A released tool names no destination. On a loaded machine, the plain node may miss its peer's reply.
     let refused = until("the plain node refuses", async || {
-        first.admin().save_group(request(Destination::Unspecified)).await.err().filter(|it| it.message().contains("plain"))
+        first
+            .admin()
+            .save_group(request(Destination::Unspecified))
+            .await
+            .err()
+            .filter(|it| it.message().contains("plain"))
     });
     assert!(refused.await.message().contains("as node-3 is"));
     for destination in [Destination::Unspecified, Destination::Plain] {
         let refused = refusal(third.admin().save_group(request(destination)).await).to_string();
         assert!(refused.starts_with("the backup must be encrypted, as node-3 is"), "{refused}");
     }
-    let new_key = async |node: &Node| node.admin().new_backup_key(v1::NewBackupKeyRequest {}).await.unwrap().into_inner();
+    let new_key =
+        async |node: &Node| node.admin().new_backup_key(v1::NewBackupKeyRequest {}).await.unwrap().into_inner();
     assert!(new_key(first).await.key.is_empty());
     let (reply, mut writer) = (new_key(third).await, BackupWriter::create(path).unwrap());
     writer.encrypt(DataKey::from_bytes(&reply.key).unwrap(), reply.wrapped[..].try_into().unwrap()).unwrap();

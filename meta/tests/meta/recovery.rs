@@ -10,7 +10,10 @@ use quarry_meta::{
     backup::{Backup, BackupWriter, Origin, PartHead},
     recovery::{self, NewMeta, RecoveryError, RestorePlan, Survivor},
 };
-use quarry_proto::{convert::required, v1::{self, save_group_request::Destination}};
+use quarry_proto::{
+    convert::required,
+    v1::{self, save_group_request::Destination},
+};
 use quarry_raft::{LogIndex, RaftError};
 use quarry_wire::{
     certificate::{Revocations, Role},

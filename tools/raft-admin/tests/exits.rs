@@ -4,8 +4,16 @@
 use quarry::admin::{BootstrapPlan, PlannedMeta};
 use quarry_encryption::{DataKey, MasterKey};
 use quarry_meta::backup::{BackupWriter, Origin, PartHead};
-use quarry_meta_state::{Directory, Shard, directory::{self, DirectoryCommand}, shard::Settings};
-use quarry_wire::{certificate::Role, ids::{CertificateSerial, ClusterUuid, Generation, NodeId, ShardId}, units::LogTime};
+use quarry_meta_state::{
+    Directory, Shard,
+    directory::{self, DirectoryCommand},
+    shard::Settings,
+};
+use quarry_wire::{
+    certificate::Role,
+    ids::{CertificateSerial, ClusterUuid, Generation, NodeId, ShardId},
+    units::LogTime,
+};
 use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
@@ -134,7 +142,8 @@ fn offline_commands_need_the_master_key_of_an_encrypted_backup_or_folder() {
         }
         check(&format!("{restore} node --master-key-file both"), 0, "generation 2");
         let recover = format!("recover --offline --dir node --keep-node 1 --confirm {cluster}");
-        for (line, text) in [(&*recover, "generation 3"), ("log dump --dir node/raft.generation-2", "in the snapshot")] {
+        for (line, text) in [(&*recover, "generation 3"), ("log dump --dir node/raft.generation-2", "in the snapshot")]
+        {
             check(line, 1, &format!("needs master key {}", later.id()));
             check(&format!("{line} --master-key-file later"), 0, text);
         }
