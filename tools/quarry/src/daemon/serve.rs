@@ -48,7 +48,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let repair: RepairSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let objects: ObjectsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let reads: ReadsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
-    let encryption: quarry::config::EncryptionSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let encryption: EncryptionSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
@@ -79,7 +79,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     config.node_silence = ms(file.membership.node_silence_ms);
     config.eviction = Watermarks { low: file.eviction.low_water_permille, high: file.eviction.high_water_permille };
     if args.check_config {
-        return check_master_key(&args.config, &flags);
+        return check_master_key(&encryption);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -168,7 +168,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
-        return check_master_key(&args.config, &flags);
+        return check_master_key(&encryption);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -219,8 +219,7 @@ impl KeySource for KeyFile {
 }
 
 /// Reads the master keys, so that a rolling restart stops no node that could not start again for lack of them.
-fn check_master_key(config: &Path, flags: &Overrides) -> Result<(), Failure> {
-    let section: EncryptionSection = load_section(config, flags).map_err(Failure::of)?;
+fn check_master_key(section: &EncryptionSection) -> Result<(), Failure> {
     let Some(source) = section.source() else { return Ok(()) };
     source.read().map(drop).map_err(|why| Failure::error(KeyError::Source(why)))
 }
