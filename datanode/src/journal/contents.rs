@@ -8,7 +8,7 @@ use super::{
     error::{JournalError, Result},
     format::{
         encrypted::Access,
-        record::{self, Layout, Salt, Stored},
+        record::{Layout, Salt, Stored},
     },
     index::{Entry, Index},
     log::files::Kind,
@@ -132,7 +132,7 @@ impl State {
 }
 
 impl Contents {
-    /// Reserves `payload_bytes`, plus [`RECORD_OVERHEAD_BYTES`](record::RECORD_OVERHEAD_BYTES) for each page, and what
+    /// Reserves `payload_bytes`, plus [`RECORD_OVERHEAD_BYTES`](super::RECORD_OVERHEAD_BYTES) for each page, and what
     /// encryption adds.
     ///
     /// # Errors
