@@ -47,8 +47,8 @@ pub(crate) fn open(
             .map_err(|source| DataNodeError::Journal { path, source })?;
     } else if existing.is_none() {
         return Err(refusal(
-            "the folder is encrypted, but its file `keys` is missing; put that file back, because nothing in the folder \
-             can be read without its data keys",
+            "the folder is encrypted, but its file `keys` is missing; put that file back, because nothing in the \
+             folder can be read without its data keys",
         ));
     }
     let keys =

@@ -47,8 +47,8 @@ pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX 
 // Leaders must plan with the same overhead, or they could grant slabs that do not fit the journal.
 const _: () = assert!(RECORD_OVERHEAD_BYTES == quarry_wire::page::RECORD_OVERHEAD_BYTES);
 
-// An encrypted record exceeds its frame by at most 128 bytes, and no slot is smaller. So `slot_cost`, with which leaders
-// plan and holders reserve, covers it too.
+// An encrypted record exceeds its frame by at most 128 bytes, and no slot is smaller. So `slot_cost`, with which
+// leaders plan and holders reserve, covers it too.
 const _: () = assert!(
     FIXED_BYTES + NAME_BYTES + CONTENT_BYTES + PAGE_GROWTH_BYTES <= quarry_wire::frame::FIXED_BYTES as u64 + 128
         && quarry_wire::frame::header_bytes(1) >= 128

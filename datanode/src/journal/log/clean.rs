@@ -12,9 +12,6 @@ use crate::journal::{
 };
 use std::collections::VecDeque;
 
-/// One step reads this much of a segment, or one larger page. It bounds the delay of a waiting append.
-const STEP_BYTES: u64 = 4 << 20;
-
 impl Log {
     /// Does one step if it copies nothing or space is getting short. Returns whether it did.
     pub(crate) fn clean_ahead(&mut self) -> Result<bool> {
@@ -84,7 +81,7 @@ impl Log {
         let state = self.contents.state.lock();
         let mut entries = state.index.in_segment(segment, 0);
         let Some(first) = entries.next() else { return Vec::new() };
-        let end = first.at.offset + STEP_BYTES;
+        let end = first.at.offset + self.files.space.step_bytes();
         [first].into_iter().chain(entries.take_while(|entry| entry.payload_end() <= end)).collect()
     }
 

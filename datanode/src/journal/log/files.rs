@@ -24,8 +24,6 @@ use tracing::warn;
 pub(crate) const CHECKPOINT: &str = "checkpoint";
 const DAMAGED_CHECKPOINT: &str = "checkpoint.damaged";
 const EVIDENCE_FILES_MAX: usize = 2;
-/// One step wipes this much. It bounds the delay of a waiting append.
-const WIPE_STEP_BYTES: u64 = 4 << 20;
 
 /// The kinds of numbered files.
 #[derive(Clone, Copy)]
@@ -257,7 +255,7 @@ impl Files {
             return self.resize_spare(spare, spare.bytes - spare.bytes % block_bytes);
         }
         let end = spare.unwiped_bytes.next_multiple_of(block_bytes);
-        let start = end.saturating_sub(WIPE_STEP_BYTES);
+        let start = end.saturating_sub(self.space.step_bytes());
         let mut zeros = self.pool.take(size(end - start));
         let zeros = &mut zeros[..size(end - start)];
         zeros.fill(0);

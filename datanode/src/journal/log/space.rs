@@ -15,6 +15,8 @@ const SLACK_PARTS: u64 = 16;
 const GAIN_BLOCKS_MIN: u64 = 4;
 /// The journal leaves a twentieth of the file system free, but no more than this.
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
+/// 4 MiB on a real disk.
+const STEP_BLOCKS: u64 = 1024;
 const REPLAY_BYTES_MAX: u64 = 256 << 20;
 /// A periodic checkpoint waits for this many times its own size in records.
 const CHECKPOINT_RATIO: u64 = 8;
@@ -69,6 +71,11 @@ impl Space {
             }
             room_bytes += (live_bytes - usable_bytes).next_multiple_of(step);
         }
+    }
+
+    /// One step of background work copies or wipes this much, or one larger page. It bounds the delay of an append.
+    pub(crate) fn step_bytes(&self) -> u64 {
+        STEP_BLOCKS * self.block_bytes
     }
 
     /// The spare bytes that appends must leave. A checkpoint can borrow them, so they grow with a large index.

@@ -124,6 +124,32 @@ fn a_rotation_finishes_under_writers_on_a_full_journal_in_a_full_file_system() {
 }
 
 #[test]
+fn writers_cannot_take_the_reserve_between_the_steps_of_one_segment() {
+    // A segment takes four steps to copy, and as many to wipe.
+    const BYTES: usize = 20_000;
+    let mut plain = Rig::open(SimDisk::new(0), 16 << 20);
+    (0..660).for_each(|id| plain.put([id], BYTES));
+    let mut rig = Rig::encrypted(plain.disk, 16 << 20).unwrap();
+    rig.settle();
+    assert_eq!(rig.plain_files(), Vec::<String>::new());
+
+    let mut end = rig.fill(660, BYTES);
+    let forgotten = set((0..end).step_by(5));
+    rig.forget(forgotten.clone());
+    let current = rig.keys().rotate().unwrap();
+    rig.disk.set_size(rig.disk.list().unwrap().values().sum());
+    let is_finished = (0..1000).any(|_| {
+        rig.log.tick().unwrap();
+        rig.log.maintain().unwrap();
+        end = rig.fill(end, BYTES);
+        let usage = rig.log.contents().usage();
+        assert_eq!(usage.stalled, None);
+        usage.by_key.keys().eq([&current])
+    });
+    assert!(is_finished && rig.restarted().held() == &set(0..end) - &forgotten);
+}
+
+#[test]
 fn writers_cannot_take_the_room_by_which_plain_records_will_grow() {
     let mut plain = Rig::new();
     (0..50).for_each(|id| plain.put([id], 20));
