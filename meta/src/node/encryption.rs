@@ -9,13 +9,14 @@ use quarry_encryption::{DataKeyId, KeyStore, KeyStoreFile, MasterKeySource, Usag
 use quarry_raft::{Host, RaftError, folder_usage, needed_keys};
 use quarry_trust::EncryptedFolder;
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
 
-/// The pause before another attempt, while an older key or a plain file remains.
+/// The pause before another attempt, after a failure, or while an older key remains.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The keys of the Raft folder `raft` within the data folder `dir`, or `None` if it is plain. Writes nothing. Blocks.
@@ -105,7 +106,12 @@ impl Encryption {
         host.retire_keys(kept.unwrap_or_else(|| keys.ids())).await?;
         let raft = disk::raft(&self.dir);
         let own = spawn_blocking(move || folder_usage(&raft)).await.map_err(stopping)??;
-        Ok(own.plain_bytes == 0 && keys.ids().len() == 1)
+        if own.plain_bytes > 0 {
+            let operation = format!("encrypt {}", disk::raft(&self.dir).join("snapshots").display());
+            let source = io::Error::other("it holds a plain file that this node does not use; remove that file");
+            return Err(RaftError::Storage { operation, source });
+        }
+        Ok(keys.ids().len() == 1)
     }
 
     fn kept_keys(&self) -> Option<Vec<DataKeyId>> {
