@@ -225,6 +225,9 @@ pub(crate) struct UpArgs {
     /// Memory that each data node of a new cluster lends.
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = region)]
     pub(crate) region: u64,
+    /// Prefault the memory of a new cluster at startup, as deployed nodes do; otherwise first writes are slower.
+    #[arg(long)]
+    pub(crate) populate: bool,
     /// Create the cluster without TLS: every user of this host has full access.
     #[arg(long)]
     pub(crate) plaintext: bool,

@@ -66,6 +66,7 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         metas: args.metas.unwrap_or(METAS),
         data_nodes: args.data_nodes.unwrap_or(DATA_NODES),
         region_bytes: vec![args.region],
+        populate: args.populate,
         plaintext: args.plaintext,
         ..default
     };
