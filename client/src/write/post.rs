@@ -17,10 +17,11 @@ use crate::{
         slab::{Armed, Slab},
     },
 };
+use futures::poll;
 use quarry_fabric::{FabricError, OperationError, Wait};
 use quarry_proto::refusal::Refusal;
 use quarry_wire::backoff::Backoff;
-use std::time::Duration;
+use std::{pin::pin, task::Poll, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
@@ -89,12 +90,20 @@ impl HolderWriter<'_> {
         loop {
             let transfer = transfer_time(frames.bytes());
             slab.begin_write(holder.node);
-            let outcome = tokio::select! {
-                biased;
-                () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
-                why = watch(session, slab, holder, transfer, until) => Err(why),
-                // Poll the write last: its internal retries can exhaust the task's scheduling budget.
-                written = endpoints.write(&target, frames.pieces(), frames.lent(), frames.bytes(), wait) => written.map_err(WriteFailure::from),
+            let outcome = {
+                let mut write = pin!(endpoints.write(&target, frames.pieces(), frames.lent(), frames.bytes(), wait));
+                // A spinning write ends in its first poll. It needs no timer, which would wake the runtime's thread.
+                if let Poll::Ready(written) = poll!(&mut write) {
+                    written.map_err(WriteFailure::from)
+                } else {
+                    tokio::select! {
+                        biased;
+                        () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
+                        why = watch(session, slab, holder, transfer, until) => Err(why),
+                        // Poll the write last: its internal retries can exhaust the task's scheduling budget.
+                        written = write => written.map_err(WriteFailure::from),
+                    }
+                }
             };
             let error = match outcome {
                 Ok(()) => {

@@ -98,7 +98,9 @@ impl Core {
         if spins && let Some(outcome) = self.spin(&op, remote.len) {
             return outcome;
         }
-        self.ensure_watched();
+        if let Some(outcome) = self.watch_unless(|| op.take()) {
+            return outcome;
+        }
         if let Ok(outcome) = timeout_at(deadline, Outcome(&op)).await {
             return outcome;
         }

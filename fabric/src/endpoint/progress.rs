@@ -23,19 +23,28 @@ impl Core {
 
     /// Makes the poller watch this endpoint. A task must call this before it sleeps.
     pub(super) fn ensure_watched(self: &Arc<Self>) {
+        self.watch_unless(|| None::<()>);
+    }
+
+    /// Like [`Self::ensure_watched`], but leaves the poller asleep if this thread's own poll produces the `result`.
+    pub(super) fn watch_unless<T>(self: &Arc<Self>, result: impl FnOnce() -> Option<T>) -> Option<T> {
         if self.watch() == Watch::Always || *self.watched.lock() {
-            return;
+            return None;
         }
         // The descriptor signals events only after a call to `may_sleep`. If work is still pending after `drive`, the
         // descriptor is readable anyway.
         self.drive();
+        if let Some(result) = result() {
+            return Some(result);
+        }
         let gate = self.gate.read();
-        let Some(raw_endpoint) = gate.as_ref() else { return };
+        let raw_endpoint = gate.as_ref()?;
         let mut watched = self.watched.lock();
         if !*watched {
             self.poller.arm(self, self.number, raw_endpoint.descriptor());
             *watched = true;
         }
+        None
     }
 
     /// Serves the endpoint on the poller thread. Returns false if work remains for another turn.
