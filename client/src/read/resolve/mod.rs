@@ -13,7 +13,7 @@ use crate::{
         control::{Control, Meta},
     },
 };
-use bytes::Bytes;
+use bytes::BytesMut;
 use cache::Resolved;
 use futures::future::join_all;
 use proof::{Proof, batches};
@@ -128,10 +128,16 @@ async fn send_resolve(
     options: ResolveOptions,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, CallError> {
+    // The keys share one allocation, which also makes the copy for each attempt cheap.
+    let mut shared = BytesMut::with_capacity(keys.iter().map(|key| key.as_bytes().len()).sum());
+    let encode = |key: &&Key| {
+        shared.extend_from_slice(key.as_bytes());
+        shared.split().freeze()
+    };
     let request = v1::ResolveRequest {
         shard: shard.0,
         namespace: namespace.0,
-        keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
+        keys: keys.iter().map(encode).collect(),
         lease_ms: u32::try_from(millis(options.lease)).unwrap_or(0),
         stale: false,
         seen: control.view().read().seen(),

@@ -173,10 +173,17 @@ impl ReplyBuilder<'_> {
             }
             self.leased.largest = self.leased.largest.max(resolved.payload_bytes);
         }
-        let copies = resolved.copies.iter().filter_map(|copy| self.copy(copy)).collect();
+        let mut copies = Vec::with_capacity(resolved.copies.len());
+        copies.extend(resolved.copies.iter().filter_map(|copy| self.copy(copy)));
+        // Neighbours usually have the same writer, and then share its bytes.
+        let previous = self.reply.items.last().and_then(|item| item.version.as_ref());
+        let version = match previous.filter(|previous| previous.writer[..] == resolved.version.writer.0) {
+            Some(previous) => v1::Version { clock: resolved.version.clock.0, writer: previous.writer.clone() },
+            None => resolved.version.into(),
+        };
         v1::Resolved {
             found: true,
-            version: Some(resolved.version.into()),
+            version: Some(version),
             kind: v1::FrameKind::from(resolved.kind).into(),
             payload_bytes: resolved.payload_bytes,
             payload_crc: resolved.payload_crc,
@@ -204,19 +211,14 @@ impl ReplyBuilder<'_> {
                 place.insert(SharedBatch { index, tree, sent })
             }
         };
-        let path = shared.tree.path(copy.leaf as usize).map(|number| {
+        let mut path = Vec::with_capacity(shared.tree.height());
+        path.extend(shared.tree.path(copy.leaf as usize).map(|number| {
             *shared.sent[number].get_or_insert_with(|| {
                 self.bytes.extend_from_slice(shared.tree.node(number));
                 self.hashes += 1;
                 self.hashes - 1
             })
-        });
-        Some(v1::Copy {
-            batch: shared.index,
-            leaf: copy.leaf,
-            slot: copy.slot.0,
-            path: path.collect(),
-            journaled: false,
-        })
+        }));
+        Some(v1::Copy { batch: shared.index, leaf: copy.leaf, slot: copy.slot.0, path, journaled: false })
     }
 }

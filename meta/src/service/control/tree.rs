@@ -47,6 +47,11 @@ impl Tree {
         self.nodes.len()
     }
 
+    /// The length of the longest path.
+    pub(crate) fn height(&self) -> usize {
+        self.levels.len() - 1
+    }
+
     /// The hash of a node by its number.
     pub(crate) fn node(&self, number: usize) -> &Hash {
         &self.nodes[number]
