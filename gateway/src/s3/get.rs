@@ -17,7 +17,7 @@ use crate::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
 use metrics::counter;
-use quarry_client::{Object, ObjectError, ObjectKey, ObjectStat, Objects, PAGE_PAYLOAD_BYTES};
+use quarry_client::{Object, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, PAGE_PAYLOAD_BYTES};
 use s3s::{S3Request, S3Response, S3Result, dto};
 use std::{ops::Range, time::Duration};
 use tracing::warn;
@@ -28,7 +28,10 @@ const PERSIST_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) -> Reply<dto::GetObjectOutput> {
     let input = &request.input;
-    let objects = store.bucket(&input.bucket).await?;
+    // Tools download a large object in ranges of some MiB. Each would load its pages into memory, and evict others.
+    let is_piece = matches!(input.range, Some(dto::Range::Int { first, last: Some(last) })
+        if first > 0 && last.saturating_sub(first) >= PAGE_PAYLOAD_BYTES);
+    let objects = store.bucket(&input.bucket).await?.with_options(ObjectOptions::new().read_once(is_piece));
     let mut opens = 0;
     loop {
         opens += 1;

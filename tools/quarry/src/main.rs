@@ -34,12 +34,11 @@ fn main() -> ExitCode {
     if let Err(failure) = command.resolve_urls(&matches) {
         return failure.report(PROGRAM, cli.output);
     }
-    if matches!(command, Command::Meta(_) | Command::Datanode(_) | Command::Gateway(_))
-        || matches!(&command, Command::Up(args) if args.gateway)
-    {
+    let is_gateway = matches!(command, Command::Gateway(_)) || matches!(&command, Command::Up(args) if args.gateway);
+    if is_gateway || matches!(command, Command::Meta(_) | Command::Datanode(_)) {
         quarry_fabric::keep_freed_memory(few_processors());
     }
-    let result = match runtime() {
+    let result = match runtime(is_gateway) {
         Ok(runtime) => runtime.block_on(Box::pin(run(command, cli.log_format, cli.output))),
         Err(error) => Err(Failure::error(error)),
     };
@@ -51,10 +50,12 @@ fn main() -> ExitCode {
 
 /// Builds the Tokio runtime. With at most two processors it has one worker, unless `TOKIO_WORKER_THREADS` is set: a
 /// second worker would mostly wake up to find no work, and blocking tasks have their own threads.
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+///
+/// A gateway always has a worker per processor, because the MD5 and SHA-256 of a put take 3 s per GiB.
+fn runtime(is_gateway: bool) -> std::io::Result<tokio::runtime::Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let configured = std::env::var_os("TOKIO_WORKER_THREADS").is_some();
-    if !configured && few_processors() {
+    if !configured && !is_gateway && few_processors() {
         runtime.worker_threads(1);
     }
     runtime.enable_all().build()
