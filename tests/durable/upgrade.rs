@@ -9,7 +9,7 @@ use crate::{
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
 use quarry::local::built_binary;
-use quarry_client::{NamespaceSpec, ObjectsSpec, Options};
+use quarry_client::{NamespaceChange, NamespaceSpec, ObjectsSpec, Options};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
@@ -330,4 +330,54 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
     installation.install(Build::Objects);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 4").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_cluster() {
+    let (installation, mut cluster) = Installation::start(Build::Objects, 1).await;
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    let (file, text) = (path(&cluster, "model"), "weights\n".repeat(1_200_000));
+    fs::write(&file, &text).unwrap();
+    Build::Objects.run(&cluster, "quarry", &["cp", &file, "quarry://saved/old"]).await.expect_success();
+
+    let members = cluster.members();
+    for member in &members {
+        installation.restart(&mut cluster, *member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    cluster.raft_admin(&["finish-upgrade"]).await.expect_success();
+    cluster.encrypt().unwrap();
+    for member in &members {
+        installation.restart(&mut cluster, *member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    cluster.raft_admin(&["encryption", "status", "--wait", "30s"]).await.expect_success();
+
+    let objects = client.objects("saved").await.unwrap();
+    assert!(objects.get("old").await.unwrap().unwrap() == text);
+    Build::Objects.run(&cluster, "quarry", &["cp", &file, "quarry://saved/new"]).await.expect_success();
+    let old_get = async |key| Build::Objects.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await;
+    assert!(old_get("old").await.stdout == text && old_get("new").await.stdout == text);
+
+    client.set_namespace("saved", NamespaceChange::new().overwrite(true)).await.unwrap();
+    let objects = client.objects("saved").await.unwrap();
+    objects.put("old", "replaced").await.unwrap();
+    assert_eq!(old_get("old").await.stdout, "replaced");
+    let upload = objects.begin_multipart("parts").await.unwrap();
+    let parts = [upload.put_part(1, "one").await.unwrap().id(), upload.put_part(2, "two").await.unwrap().id()];
+    upload.complete(&parts).await.unwrap();
+    let refused = old_get("parts").await;
+    assert!(!refused.succeeded() && refused.stdout.is_empty() && refused.stderr.contains("upgrade"), "{refused:?}");
+
+    // The release does not know the setting, so it must meet the folder without it.
+    cluster.kill(FIRST, Signal::TERM).await.unwrap();
+    let config = cluster.member_dir(FIRST).join("config.toml");
+    let settings = fs::read_to_string(&config).unwrap();
+    let others = settings.lines().filter(|line| !line.contains("encryption") && !line.contains("master_key"));
+    fs::write(&config, others.collect::<Vec<_>>().join("\n")).unwrap();
+    installation.install(Build::Objects);
+    cluster.restart(FIRST).unwrap();
+    wait_for_log(&cluster, FIRST, "expected storage version 1").await;
 }
