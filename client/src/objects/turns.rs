@@ -14,8 +14,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The limit begins at one batch.
-const LIMIT_FIRST: usize = OBJECTS_PER_CALL_MAX;
+/// The first calls of many clients must not outlast an attempt together. Quick replies double the limit each round trip.
+const LIMIT_FIRST: usize = 16;
 const LIMIT_MIN: usize = 4;
 const LIMIT_MAX: usize = 6 * OBJECTS_PER_CALL_MAX;
 
@@ -108,7 +108,8 @@ impl Drop for Turn<'_> {
         }
         // The calls that began under an earlier limit say nothing about this one.
         if took > *attempt_timeout / 2 && self.began >= window.shrunk_at {
-            let limit = (window.limit / 2).max(LIMIT_MIN);
+            // A call that has timed out shows that half would still be too many.
+            let limit = (window.limit / if took < *attempt_timeout { 2 } else { 8 }).max(LIMIT_MIN);
             window.excess += window.limit - limit;
             (window.limit, window.shrunk_at) = (limit, now);
             window.excess -= permits.forget_permits(window.excess);
@@ -163,7 +164,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overload_slows_calls_down_and_fails_none() {
-        for (clients, cost_ms) in [(1, 20), (1, 80), (4, 20)] {
+        for (clients, cost_ms) in [(1, 20), (1, 80), (1, 200), (4, 20)] {
             let (done, attempts, _) = overload(clients, Duration::from_millis(cost_ms)).await;
             assert!(done == 1500 * clients && attempts < done + done / 10, "{clients}, {cost_ms}: {done}, {attempts}");
         }
