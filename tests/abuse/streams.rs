@@ -13,7 +13,7 @@ use quarry_tests::{
     Seed, TestCluster,
     bare::BareStream,
     calls,
-    cluster::{SHARD, create_namespace},
+    cluster::{SHARD, create_namespace, small},
     rounds::rounds,
     soon,
     wait::TIMEOUT,
@@ -88,7 +88,11 @@ async fn a_client_gains_no_method_and_few_streams(channel: &Channel) {
 
 #[tokio::test]
 async fn a_misused_stream_harms_no_other_caller() {
-    let cluster = TestCluster::start_small(1, 256 << 20).await;
+    let cluster = TestCluster::start_with(|spec| {
+        small(spec, 1, 256 << 20);
+        spec.plaintext = false;
+    })
+    .await;
     let blocks = create_namespace(&cluster.client().await, 1, None).await;
     blocks.put("kept", "value").await.unwrap();
     let meta = cluster.metas()[0];
