@@ -190,6 +190,7 @@ mod tests {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
         served.append(&mut calls_in(include_str!("../../proto/proto/objects.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/namespaces.proto")));
+        served.append(&mut calls_in(include_str!("../../proto/proto/encryption.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/multiplex.proto")));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
         assert!(served.len() > 20, "{served:?}");
