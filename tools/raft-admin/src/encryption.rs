@@ -167,7 +167,7 @@ fn verdict(reports: &[Report], missed: &[String], has_waited: bool) -> Result<()
     if !missed.is_empty() {
         let is_silent = reports.iter().any(|it| it.answer.as_ref().is_err_and(CallError::is_transient));
         let failure = Failure::new(if is_silent { Code::Unavailable } else { Code::Error }, missed.join("; "));
-        return Err(failure.hint("only these nodes were not rotated: repeat the command with their numbers"));
+        return Err(failure.hint("only these nodes were missed: fix the cause, then rotate them by number"));
     }
     let is_failure = |report: &&Report| has_waited || report.state() == State::Unknown;
     let problems: Vec<String> = reports.iter().filter(is_failure).filter_map(Report::problem).collect();

@@ -85,7 +85,7 @@ fn master(out: &Path, is_addition: bool, format: Format) -> Result<(), Failure> 
             format!("{}: master key {key}; keep a copy, because the data is lost without it", out.display())
         }
         Format::Text => format!(
-            "{}: master key {key}, before {}; install the file on all nodes, then run: raft-admin encryption rotate-master-key",
+            "{}: master key {key}, in front of {}; install the file on all nodes, then run: raft-admin encryption rotate-master-key",
             out.display(),
             plural(earlier.len(), "earlier key")
         ),
