@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Words that follow a tool or a command group in a sentence, a table heading or a list of files.
-const PROSE: &[&str] = &["makes", "renews", "root", "is", "and", "command", "warm", "raft-admin"];
+const PROSE: &[&str] = &["makes", "renews", "root", "is", "and", "command", "warm", "with", "of", "raft-admin"];
 /// Required options that usually come from the environment.
 const FROM_ENVIRONMENT: &[&str] = &["--cluster", "--namespace"];
 
@@ -66,7 +66,8 @@ fn suggestions(line: &str) -> Vec<&str> {
         // `-n quarry` and `-u quarry` are options of other programs.
         let is_value = before.ends_with(' ')
             && before.split_whitespace().last().is_some_and(|it| it.len() == 2 && it.starts_with('-'));
-        (before.is_empty() || before.ends_with([' ', '`', '"', '('])) && !is_value
+        let is_bytes = before.ends_with("b\"");
+        (before.is_empty() || before.ends_with([' ', '`', '"', '('])) && !is_value && !is_bytes
     };
     let ends = ["`", "\"", "; ", ", ", ": ", ". ", ")", " (", " |", " #", " &", " >", " <", "\\", "  "];
     starts
