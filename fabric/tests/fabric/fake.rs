@@ -2,9 +2,7 @@
 //!
 //! The `same` module reruns the real provider's tests on the fake.
 
-use crate::support::{
-    Buffer, KIB, MIB, Target, config, open, pattern, test_deadline, wait_for, wait_until, with_fake_network,
-};
+use crate::support::{Buffer, KIB, MIB, Target, config, open, pattern, test_deadline, wait_for, with_fake_network};
 use bytes::Bytes;
 use quarry_fabric::{Access, ClientEndpoint, Endpoint, EndpointConfig, Faults, LocalBuffer, Memory, OperationError};
 use std::time::Duration;
@@ -185,33 +183,6 @@ fn a_dropped_write_in_place_releases_its_payload_at_once() {
             assert!(client.in_flight() == 1 && !payload.is_unique());
             drop(write);
             assert!(client.in_flight() == 0 && payload.is_unique());
-        });
-    });
-}
-
-#[test]
-fn closing_an_endpoint_stops_the_writes_of_all_its_connections() {
-    with_fake_network(|network| {
-        block_on(async {
-            let target = Target::new(4 * MIB);
-            let address = target.endpoint.address();
-            network.hold(&address);
-            let write = async |stripe: usize| {
-                let client = open();
-                let peer = client.connect(&address).unwrap();
-                let span = target.writable.remote_span(stripe * MIB..(stripe + 1) * MIB).unwrap();
-                client.write(&peer, Buffer::filled(&client, MIB, 7).whole(), span, test_deadline()).await
-            };
-            let fence = async {
-                wait_until("the writes begin", || network.transfers_in_flight(&address) == 4).await;
-                target.endpoint.close();
-                let at_close = target.bytes();
-                network.release(&address);
-                at_close
-            };
-            let (ended, at_close) = tokio::join!(futures::future::join_all((0..4).map(write)), fence);
-            assert!(ended.iter().all(Result::is_err), "{ended:?}");
-            assert!(target.bytes() == at_close);
         });
     });
 }

@@ -118,6 +118,32 @@ fn no_bytes_land_after_an_endpoint_closes() {
 }
 
 #[test]
+fn closing_an_endpoint_stops_the_writes_of_all_its_connections() {
+    const STRIPE: usize = BYTES / 2;
+    let mut writers = [(); 2].map(|()| PeerProcess::start(PAGE, None));
+    for byte in 1..=100 {
+        let target = Target::new(BYTES);
+        for (writer, at) in writers.iter_mut().zip([0, STRIPE]) {
+            writer.begin_write(&target.endpoint.address(), target.writable.remote_span(at..at + STRIPE).unwrap(), byte);
+            wait_for("the first bytes land", || (target.memory.copy_to_vec(at, 1).unwrap() == [byte]).then_some(()));
+            writer.stop();
+        }
+        target.endpoint.close();
+        let at_close = target.bytes();
+        for writer in &mut writers {
+            writer.resume();
+            assert!(writer.read_line().starts_with("ended"));
+        }
+        assert!(target.bytes() == at_close, "bytes landed after the endpoint was closed");
+        // Retry unless both writes were in flight.
+        if at_close[STRIPE - 1] != byte && at_close[BYTES - 1] != byte {
+            return;
+        }
+    }
+    panic!("a hundred pairs of writes were all faster than a signal");
+}
+
+#[test]
 fn dropping_the_last_clone_closes_an_endpoint() {
     let endpoint = open();
     let port = endpoint.address().port();
