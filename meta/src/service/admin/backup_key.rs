@@ -39,8 +39,8 @@ pub(crate) async fn check_destination(
         Destination::Unspecified | Destination::Plain => None,
     };
     let Some(node) = encrypted else { return Ok(()) };
-    let expected = format!("encrypted, as {node} is: save it with a raft-admin of that node's release");
-    Err(Refusal::malformed("the backup", expected, "a plain one"))
+    let found = "a plain one: save it with a raft-admin of that node's release";
+    Err(Refusal::malformed("the backup", format_args!("encrypted, as {node} is"), found))
 }
 
 async fn encrypted_peer(config: &MetaConfig, groups: &Groups, deadline: Instant) -> Option<NodeId> {
