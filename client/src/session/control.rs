@@ -57,16 +57,19 @@ const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
 pub(crate) type Meta = Multiplexed<ControlClient<Link>>;
 pub(crate) type Node = Multiplexed<DataNodeClient<Link>>;
 
+// `Control::send_once` enforces the deadline of every call.
 fn meta(link: Link) -> Meta {
-    Multiplexed::new(link, |link| ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    Multiplexed::new(link, |link| ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)).without_timer()
 }
 
 pub(crate) fn data_node(link: Link) -> Node {
     Multiplexed::new(link, |link| DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .without_timer()
 }
 
 pub(crate) fn durability(link: Link) -> Multiplexed<DurabilityClient<Link>> {
     Multiplexed::new(link, |link| DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .without_timer()
 }
 
 pub(crate) fn journal(link: Link) -> JournalClient<Link> {
@@ -74,7 +77,7 @@ pub(crate) fn journal(link: Link) -> JournalClient<Link> {
 }
 
 pub(crate) fn objects(link: Link) -> Multiplexed<ObjectsClient<Link>> {
-    Multiplexed::new(link, |link| ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    Multiplexed::new(link, |link| ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)).without_timer()
 }
 
 pub(crate) fn origins(link: Link) -> OriginsClient<Link> {

@@ -32,12 +32,19 @@ const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 pub struct Multiplexed<C> {
     client: C,
     peer: Arc<Peer>,
+    sets_timer: bool,
 }
 
 impl<C> Multiplexed<C> {
     /// Wraps the client that `client` builds on `link`.
     pub fn new(link: Link, client: impl FnOnce(Link) -> C) -> Self {
-        Self { peer: Arc::clone(&link.peer), client: client(link) }
+        Self { peer: Arc::clone(&link.peer), client: client(link), sets_timer: true }
+    }
+
+    /// For a caller that drops each call at its deadline. A second timer would cost a system call.
+    #[must_use]
+    pub fn without_timer(self) -> Self {
+        Self { sets_timer: false, ..self }
     }
 }
 
@@ -66,7 +73,7 @@ macro_rules! clients {
                     mut request: Request<v1::$request>,
                 ) -> Result<Response<v1::$reply>, Status> {
                     let path = concat!("/quarry.v1.", stringify!($service), "/", stringify!($name));
-                    if let Some(reply) = self.peer.call(path, &mut request).await {
+                    if let Some(reply) = self.peer.call(path, &mut request, self.sets_timer).await {
                         return multiplex::decode(reply?).map(Response::new);
                     }
                     // Boxed to keep the rare path out of every caller's future.
@@ -109,10 +116,15 @@ impl Peer {
     }
 
     /// Returns the encoded reply, or `None` if the call has not run and needs a unary call.
-    async fn call<Q: Message>(&self, path: &str, request: &mut Request<Q>) -> Option<Result<bytes::Bytes, Status>> {
+    async fn call<Q: Message>(
+        &self,
+        path: &str,
+        request: &mut Request<Q>,
+        sets_timer: bool,
+    ) -> Option<Result<bytes::Bytes, Status>> {
         let stream = self.open_stream().filter(|_| request.get_ref().encoded_len() <= BODY_BYTES_MAX)?;
         let body = request.get_ref().encode_to_vec();
-        stream.call(path, request.metadata_mut(), body.into()).await
+        stream.call(path, request.metadata_mut(), body.into(), sets_timer).await
     }
 
     fn open_stream(&self) -> Option<Arc<Stream>> {

@@ -84,8 +84,8 @@ impl Stream {
         state.was_opened && state.is_closed
     }
 
-    /// Sends a call and waits until its deadline. If it has not run, `headers` get the remaining time.
-    pub(super) async fn call(&self, path: &str, headers: &mut MetadataMap, body: Bytes) -> Outcome {
+    /// Sends a call and waits, with `sets_timer` only until its deadline. If it has not run, `headers` get the remaining time.
+    pub(super) async fn call(&self, path: &str, headers: &mut MetadataMap, body: Bytes, sets_timer: bool) -> Outcome {
         let timeout = deadline::of(headers.as_ref());
         let leader_lease = Confirmation::of(headers) == Confirmation::LeaderLease;
         if headers.len() != usize::from(timeout.is_some()) + usize::from(leader_lease) {
@@ -97,8 +97,12 @@ impl Stream {
         let Some(deadline) = timeout.map(|timeout| Instant::now() + timeout) else {
             return self.exchange(call, None).await;
         };
-        let outcome = timeout_at(deadline, self.exchange(call, Some(deadline))).await;
-        let outcome = outcome.unwrap_or_else(|_| Some(Err(multiplex::timed_out())));
+        let exchange = self.exchange(call, Some(deadline));
+        let outcome = if sets_timer {
+            timeout_at(deadline, exchange).await.unwrap_or_else(|_| Some(Err(multiplex::timed_out())))
+        } else {
+            exchange.await
+        };
         if outcome.is_none() {
             let mut request = Request::from_parts(mem::take(headers), http::Extensions::new(), ());
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
