@@ -106,14 +106,13 @@ async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     let mut halves = Vec::new();
     for number in 0..2 * EXTENTS {
         halves.push(fill_slab(&cluster, &node, &writer, &format!("{number}"), PER_EXTENT / 2).await);
-        if number == 0 {
-            // Free half of the first extent, which is too little for a whole-extent slot.
-            let items = halves[0].iter().map(|key| v1::DeleteItem { key: key.clone().into(), expected: None });
-            let request = Some(cluster.request(1).await);
-            let delete = v1::DeleteRequest { shard: 1, request, namespace: writer.namespace.0, items: items.collect() };
-            cluster.call_leader(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
-        }
     }
+    // Free half of the first extent, which is too little for a whole-extent slot. If this came before the last grant, a
+    // slow run would outlast the quarantine and fill that half again.
+    let items = halves[0].iter().map(|key| v1::DeleteItem { key: key.clone().into(), expected: None });
+    let request = Some(cluster.request(1).await);
+    let delete = v1::DeleteRequest { shard: 1, request, namespace: writer.namespace.0, items: items.collect() };
+    cluster.call_leader(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
     let Err(Refusal::NoSpace(refused)) = request_slot(&cluster, &writer, PER_EXTENT * SLOT).await else {
         panic!("there is no room for a whole extent")
     };
