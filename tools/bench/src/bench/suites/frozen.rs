@@ -69,7 +69,7 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
     reference.add(healthy);
     let row = Row { value: ours.percentile_us(0.999), ..Row::alone(ROW, Unit::Micros, &ours)? };
     let row = row.against(format!("healthy nodes; {} freezes", ours.calls()), reference.percentile_us(0.999));
-    session.push(if has_verdict { row.aiming(Aim::ValueAtMost(50_000.0)) } else { row });
+    session.push(if has_verdict { row.aiming(Aim::ValueAtMost(25_000.0)) } else { row });
     cluster.stop().await
 }
 
