@@ -53,7 +53,8 @@ async fn send_mutants_matching(
     seed: &mut Seed,
     chosen: impl Fn(&Bytes) -> bool,
 ) -> Responses {
-    let channel = calls::channel(address).await.unwrap();
+    // A mutant that waits is refused just before the server's default deadline, which equals the usual call timeout.
+    let channel = calls::channel_within(address, TIMEOUT).await.unwrap();
     let mut responses = Responses { accepted: Vec::new(), refused: 0 };
     let mut in_flight: JoinSet<(String, Result<Bytes, Status>)> = JoinSet::new();
     let mut settle = |done: (String, Result<Bytes, Status>)| match done {
@@ -85,7 +86,7 @@ async fn send_mutants_matching(
 
 /// Asserts that the server accepts the original message. Otherwise refusing its mutants would prove nothing.
 async fn expect_reply<T: Message + Default>(address: &str, method: &'static str, message: &impl Message) -> T {
-    let channel = calls::channel(address).await.unwrap();
+    let channel = calls::channel_within(address, TIMEOUT).await.unwrap();
     let body = Bytes::from(message.encode_to_vec());
     let result = timeout(TIMEOUT, bare::call(channel, method, body)).await.unwrap();
     T::decode(result.unwrap_or_else(|status| panic!("{method}: {status:?}"))).unwrap()
@@ -539,6 +540,10 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let opens = v1::OpenObjectsRequest { items: vec![open.clone()] };
     send_with_mutants(shard, "/quarry.v1.Objects/OpenObjects", &opens, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
+    // Only this call is refused once the session has expired, so it follows the renewal.
+    let phase = v1::reserve_room_request::Phase::Waiting.into();
+    let reserve = v1::ReserveRoomRequest { session: Some(session.clone()), length: 7, stored_bytes: 1, phase };
+    send_with_mutants(directory, "/quarry.v1.Objects/ReserveRoom", &reserve, seed).await;
     let named = vec![v1::NamedObject { key: "k".into(), version: session.version.clone() }];
     let name = v1::NameObjectsRequest { session: Some(session.clone()), offset: 0, objects: named.clone() };
     send_with_mutants(shard, "/quarry.v1.Objects/NameObjects", &name, seed).await;
@@ -547,9 +552,6 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     let persist = v1::PersistNamedRequest { shard: SHARD, namespace, objects: named, restart: true, awaited: true };
     send_with_mutants(shard, "/quarry.v1.Objects/PersistNamed", &persist, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/CountPuts", &list, seed).await;
-    let phase = v1::reserve_room_request::Phase::Waiting.into();
-    let reserve = v1::ReserveRoomRequest { session: Some(session.clone()), length: 7, stored_bytes: 1, phase };
-    send_with_mutants(directory, "/quarry.v1.Objects/ReserveRoom", &reserve, seed).await;
     // The session has no pages, so only a length of 0 could publish it.
     let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);

@@ -66,8 +66,19 @@ static TRUST_BY_ADDRESS: Mutex<BTreeMap<String, Trust>> = Mutex::new(BTreeMap::n
 /// # Panics
 /// If the lock is poisoned.
 pub async fn channel(address: &str) -> CallResult<Channel> {
+    channel_within(address, CALL_TIMEOUT).await
+}
+
+/// Like [`channel`], with another `timeout` for each call. The server does not learn it.
+///
+/// # Errors
+/// If the connection fails.
+///
+/// # Panics
+/// If the lock is poisoned.
+pub async fn channel_within(address: &str, timeout: Duration) -> CallResult<Channel> {
     let known = TRUST_BY_ADDRESS.lock().expect("the lock is not poisoned").get(address).cloned();
-    channel_as(&known.unwrap_or_else(Trust::off), address).await
+    open_channel(&known.unwrap_or_else(Trust::off), address, timeout).await
 }
 
 /// Like [`channel`], with the credentials in `trust`.
@@ -78,8 +89,12 @@ pub async fn channel(address: &str) -> CallResult<Channel> {
 /// # Panics
 /// If `address` is not host:port.
 pub async fn channel_as(trust: &Trust, address: &str) -> CallResult<Channel> {
+    open_channel(trust, address, CALL_TIMEOUT).await
+}
+
+async fn open_channel(trust: &Trust, address: &str, timeout: Duration) -> CallResult<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("addresses of a cluster are host:port");
-    let endpoint = endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT);
+    let endpoint = endpoint.connect_timeout(timeout).timeout(timeout);
     let connected = endpoint.connect_with_connector(trust.connector(Expect::ANY)).await;
     connected.map_err(|error| {
         let mut deepest: &dyn std::error::Error = &error;
