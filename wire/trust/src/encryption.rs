@@ -107,5 +107,5 @@ fn keys_of(folder: &dyn EncryptedFolder) -> Result<&KeyStore, Refusal> {
 /// A rotation failed, and the node continues with its keys.
 fn unchanged(field: &str, error: &KeyError) -> Refusal {
     tracing::warn!(%error, "the {field} was not rotated");
-    Refusal::malformed(field, "usable", format_args!("this error: {error}"))
+    Refusal::malformed(field, "usable", error)
 }

@@ -5,7 +5,7 @@
 use super::{CallError, DIRECTORY, call, leader_of, with_timeout};
 use crate::{machine::size, output::table};
 use futures::future::join_all;
-use quarry_proto::v1::{self, encryption_client::EncryptionClient};
+use quarry_proto::{refusal::Refusal, v1::{self, encryption_client::EncryptionClient}};
 use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
 use serde_json::{Value, json};
@@ -182,7 +182,10 @@ impl Report {
         Some(match (self.state(), &self.answer) {
             (State::Encrypted, _) => return None,
             (State::OlderRelease, _) => format!("{node} runs an older release, which cannot encrypt"),
-            (_, Err(error)) => format!("{node}: {error}"),
+            (_, Err(error)) => match failed_rotation(error) {
+                Some(it) => format!("{node} keeps its {}: {}", it.field, it.found),
+                None => format!("{node}: {error}"),
+            },
             (State::Plain, _) => format!("{node} is not encrypted: restart it with the section [encryption]"),
             (State::Stalled, Ok(reply)) => format!("{node} cannot rewrite its files: {}", reply.stalled),
             (_, Ok(reply)) => {
@@ -213,6 +216,13 @@ impl Report {
             "bytes": bytes.map(|[current, older, plain]| json!({ "current": current, "older": older, "plain": plain })),
         })
     }
+}
+
+/// The refusal of a node that could not rotate a key. It names the kind of key, and has found the cause.
+fn failed_rotation(error: &CallError) -> Option<&v1::Malformed> {
+    let CallError::Refused { refusal, .. } = error else { return None };
+    let Refusal::Malformed(it) = &**refusal else { return None };
+    it.field.ends_with(" key").then_some(it)
 }
 
 /// The bytes under the current key, under older keys, and in plain.
