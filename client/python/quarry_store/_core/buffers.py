@@ -50,7 +50,7 @@ def sources(items: Sequence[Data]) -> list[memoryview]:
 def plain_views(items: Sequence[Any]) -> list[memoryview] | None:
     """Returns views of `items` if all are non-empty, contiguous buffers of data. This is the fast path of batches."""
     try:
-        views = list(map(memoryview, items))
+        views = [memoryview(item) for item in items]
     except (TypeError, ValueError):
         return None
     for view in views:

@@ -5,7 +5,10 @@
 use super::{CallError, DIRECTORY, call, leader_of, with_timeout};
 use crate::{machine::size, output::table};
 use futures::future::join_all;
-use quarry_proto::{refusal::Refusal, v1::{self, encryption_client::EncryptionClient}};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, encryption_client::EncryptionClient},
+};
 use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
 use serde_json::{Value, json};
