@@ -108,8 +108,8 @@ def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
 ) -> None:
     delete = Entry.delete
 
-    def never_confirmed(entry: Entry) -> Steps[str]:
-        yield from delete(entry)
+    def never_confirmed(entry: Entry, *only) -> Steps[str]:
+        yield from delete(entry, *only)
         return "pending"
 
     dcp.save(state(1), checkpoint_id=f"quarry://{once.name}/step-1")
