@@ -9,7 +9,11 @@ use crate::{
     master_key::wrapped_by,
 };
 use parking_lot::{Mutex, RwLock};
-use std::{fmt, fs, io, path::PathBuf, sync::Arc};
+use std::{
+    fmt, fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// Holds a key store's file. `Display` names it in errors.
 pub trait KeyStorage: Send + Sync + fmt::Display {
@@ -29,6 +33,14 @@ pub trait KeyStorage: Send + Sync + fmt::Display {
 /// A key store's file in the file system.
 #[derive(Debug)]
 pub struct KeyStoreFile(pub PathBuf);
+
+impl KeyStoreFile {
+    /// The file of a meta node's or data node's folder.
+    #[must_use]
+    pub fn in_folder(data_dir: &Path) -> Self {
+        Self(data_dir.join("keys"))
+    }
+}
 
 impl fmt::Display for KeyStoreFile {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -90,7 +90,7 @@ pub(crate) fn staged(dir: &Path) -> PathBuf {
 
 /// The path of the wrapped data keys, which all Raft folders of the node share.
 pub(crate) fn keys(dir: &Path) -> PathBuf {
-    dir.join("keys")
+    quarry_encryption::KeyStoreFile::in_folder(dir).0
 }
 
 /// The Raft folders that recoveries have replaced.

@@ -22,7 +22,7 @@ use quarry::{
 };
 use quarry_client::Cluster;
 use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels};
-use quarry_encryption::KeyError;
+use quarry_encryption::{KeyError, KeyStore, KeyStoreFile};
 use quarry_fabric::{CongestionControl, Provider};
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_trust::{CredentialsError, Trust};
@@ -79,7 +79,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     config.node_silence = ms(file.membership.node_silence_ms);
     config.eviction = Watermarks { low: file.eviction.low_water_permille, high: file.eviction.high_water_permille };
     if args.check_config {
-        return check_master_key(&encryption);
+        return check_master_key(&encryption, &config.data_dir);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -168,7 +168,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
-        return check_master_key(&encryption);
+        return check_master_key(&encryption, &config.data_dir);
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
@@ -218,10 +218,19 @@ impl KeySource for KeyFile {
     }
 }
 
-/// Reads the master keys, so that a rolling restart stops no node that could not start again for lack of them.
-fn check_master_key(section: &EncryptionSection) -> Result<(), Failure> {
-    let Some(source) = section.source() else { return Ok(()) };
-    source.read().map(drop).map_err(|why| Failure::error(KeyError::Source(why)))
+/// Tries the master keys on the folder's data keys, so that a rolling restart stops no node that could not start again.
+/// Writes nothing, so the node may be running.
+fn check_master_key(section: &EncryptionSection, data_dir: &Path) -> Result<(), Failure> {
+    let file = KeyStoreFile::in_folder(data_dir);
+    match (section.source(), file.0.exists()) {
+        (None, false) => Ok(()),
+        (None, true) => Err(Failure::error(format!(
+            "{} is encrypted: set encryption.master_key_file or encryption.master_key_command",
+            data_dir.display()
+        ))),
+        (Some(source), false) => source.read().map(drop).map_err(|why| Failure::error(KeyError::Source(why))),
+        (Some(source), true) => KeyStore::inspect(Box::new(file), source).map(drop).map_err(Failure::error),
+    }
 }
 
 fn overrides(args: &DaemonArgs) -> Result<Overrides, Failure> {

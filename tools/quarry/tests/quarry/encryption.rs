@@ -22,11 +22,26 @@ async fn a_folder_stays_encrypted_and_a_missing_key_is_never_replaced() {
     let again = quarry().args(["keys", "master", "--out"]).arg(&key).output().unwrap();
     assert_eq!((code(&again), fs::read(&key).unwrap()), (4, before));
 
+    let check = |daemon: &str, config: &str| {
+        quarry().args([daemon, "--check-config", "--config"]).arg(folder.join(config)).output().unwrap()
+    };
+    let configs = [("meta", "meta-1/config.toml"), ("datanode", "data-101/config.toml")];
+    assert!(configs.iter().all(|(daemon, config)| code(&check(daemon, config)) == 0));
+    fs::write(&key, "fb".repeat(32)).unwrap();
+    for (daemon, config) in configs {
+        let wrong = check(daemon, config);
+        assert!(code(&wrong) == 1 && text(&wrong.stderr).contains("is needed, but only"), "{wrong:?}");
+        let mut settings: toml::Table = fs::read_to_string(folder.join(config)).unwrap().parse().unwrap();
+        settings.remove("encryption").unwrap();
+        let without = config.replace("config", "without");
+        fs::write(folder.join(&without), settings.to_string()).unwrap();
+        let absent = check(daemon, &without);
+        assert!(code(&absent) == 1 && text(&absent.stderr).contains("is encrypted: set"), "{absent:?}");
+    }
+
     fs::remove_file(&key).unwrap();
-    let mut check = quarry();
-    check.args(["datanode", "--check-config", "--config"]).arg(folder.join("data-101/config.toml"));
-    for output in [check.output(), quarry().args(["up", "--encrypt", "--dir"]).arg(&folder).output()] {
-        let output = output.unwrap();
+    let up = quarry().args(["up", "--encrypt", "--dir"]).arg(&folder).output().unwrap();
+    for output in [check("datanode", "data-101/config.toml"), up] {
         assert!(code(&output) != 0 && text(&output.stderr).contains("master.key: No such file"), "{output:?}");
     }
     assert!(!key.exists());
