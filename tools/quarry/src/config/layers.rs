@@ -4,6 +4,7 @@ use super::{
     schema::{CONFIG_VERSION, NODE_CREDENTIALS},
     validate::{ConfigFile, Section},
 };
+use crate::master_key::without_keys;
 use figment::{
     Figment, Metadata, Profile, Provider,
     error::Kind,
@@ -168,7 +169,7 @@ impl Overrides {
     /// # Errors
     /// [`ConfigError::Flag`] if `assignment` has another form.
     pub fn set(&mut self, assignment: &str) -> Result<(), ConfigError> {
-        let error = || ConfigError::Flag { found: assignment.to_owned() };
+        let error = || ConfigError::Flag { found: without_keys(assignment) };
         let (key, value) = assignment.split_once('=').ok_or_else(error)?;
         if key.is_empty() || key.split('.').any(str::is_empty) {
             return Err(error());
@@ -296,16 +297,19 @@ fn explain(path: &Path, settings: &Figment, error: figment::Error) -> ConfigErro
         },
         Kind::MissingField(name) => ConfigError::Missing { key: below(name), origin },
         Kind::InvalidType(found, expected) | Kind::InvalidValue(found, expected) => {
-            ConfigError::Value { key: section, expected: expected.clone(), found: found.to_string(), origin }
+            let found = without_keys(&found.to_string());
+            ConfigError::Value { key: section, expected: expected.clone(), found, origin }
         }
-        kind if section.is_empty() => ConfigError::Layout { path: path.to_owned(), why: kind.to_string() },
+        kind if section.is_empty() => {
+            ConfigError::Layout { path: path.to_owned(), why: without_keys(&kind.to_string()) }
+        }
         kind => {
             let found = match settings.find_value(&section) {
                 Ok(Value::String(_, text)) => format!("{text:?}"),
                 Ok(other) => format!("{:?}", other.to_actual()),
                 Err(_) => "nothing".to_owned(),
             };
-            ConfigError::Unfit { key: section, why: kind.to_string(), found, origin }
+            ConfigError::Unfit { key: section, why: kind.to_string(), found: without_keys(&found), origin }
         }
     }
 }

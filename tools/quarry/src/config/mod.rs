@@ -296,6 +296,22 @@ mod tests {
     }
 
     #[test]
+    fn no_error_quotes_a_master_key() {
+        in_jail(|jail| {
+            let path = jail.directory().join("meta.toml");
+            for key in ["fb".repeat(32), format!("{}+/s=", "+/v7".repeat(10))] {
+                for value in [format!("'écho {key}'"), format!("[\n'echo', {key}]"), format!("['echo' '{key}']")] {
+                    jail.create_file("meta.toml", &format!("{META}[encryption]\nmaster_key_command = {value}"))?;
+                    let error =
+                        load_section::<EncryptionSection>(&path, &Overrides::default()).unwrap_err().to_string();
+                    assert!(error.contains("(a key)") && !error.contains(&key[9..30]), "{error}");
+                }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
     fn encryption_takes_one_source_of_master_keys_from_the_file_or_the_environment() {
         in_jail(|jail| {
             jail.create_file("meta.toml", META)?;

@@ -39,7 +39,8 @@ impl MasterKeyCommand {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
         let mut child = command.spawn().map_err(|error| format!("cannot start: {error}"))?;
-        let late = || Err(format!("did not end within {}", humantime::format_duration(self.deadline)));
+        let deadline = humantime::format_duration(self.deadline);
+        let late = || Err(format!("did not end within {deadline}, or left a child that holds its output"));
         let output = tokio::time::timeout(self.deadline, collect(&mut child)).await.unwrap_or_else(|_| late());
         // The child has an ID only until it is reaped, so the ID cannot name another process.
         if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {

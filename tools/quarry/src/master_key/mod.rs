@@ -43,12 +43,31 @@ pub(crate) fn source(file: Option<&Path>, command: Option<&[String]>) -> Option<
     }
 }
 
+/// A message that quotes a setting, with every master key in it replaced.
+pub(crate) fn without_keys(mut text: &str) -> String {
+    let mut shown = String::new();
+    while let Some(first) = text.chars().next() {
+        let key = KEY_LENGTHS.into_iter().filter_map(|length| text.get(..length)).find(|start| is_key(start));
+        match key {
+            Some(_) => shown.push_str("(a key)"),
+            None => shown.push(first),
+        }
+        text = &text[key.map_or(first.len_utf8(), str::len)..];
+    }
+    shown
+}
+
+/// The lengths of a key in hexadecimal, and in Base64 with padding.
+const KEY_LENGTHS: [usize; 2] = [64, 44];
+
+/// Base64 without padding is left out: many names would pass for it.
+fn is_key(word: &str) -> bool {
+    let is_spelled_so = word.ends_with('=') || word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_spelled_so && MasterKeys::parse(word.as_bytes()).is_ok()
+}
+
 /// The name of a file or program for messages. A key that was given in its place, perhaps after a folder, is hidden.
 fn printable(name: &str) -> &str {
-    let ends_with_key = |length: usize| {
-        let end = name.len().checked_sub(length).and_then(|start| name.get(start..));
-        end.is_some_and(|end| MasterKeys::parse(end.as_bytes()).is_ok())
-    };
-    // The lengths of a key in hexadecimal, and in Base64 with padding.
-    if ends_with_key(64) || (name.ends_with('=') && ends_with_key(44)) { "(its name looks like a key)" } else { name }
+    let mut ends = KEY_LENGTHS.into_iter().filter_map(|length| name.get(name.len().checked_sub(length)?..));
+    if ends.any(is_key) { "(its name looks like a key)" } else { name }
 }
