@@ -68,11 +68,13 @@ pub(crate) async fn run(command: EncryptionCommand, format: Format) -> Result<Ex
     if let Some(wait) = wait.filter(|_| missed.is_empty()) {
         reports = wait_for_rewriting(&trust, reports, wait, timeout, format).await;
     }
+    let warning = encryption::different_master_keys(&reports);
     match format {
-        Format::Json => line(json!({ "nodes": encryption::json(&reports) }))?,
+        Format::Json => line(json!({ "nodes": encryption::json(&reports), "warnings": warning.as_slice() }))?,
         Format::Text => {
             line(encryption::text(&reports))?;
             reports.iter().filter(|it| it.state() == State::Stalled).filter_map(Report::problem).try_for_each(line)?;
+            warning.iter().try_for_each(|warning| line(format!("warning: {warning}")))?;
         }
     }
     verdict(&reports, &missed, wait.is_some()).map(|()| ExitCode::SUCCESS)
@@ -120,10 +122,14 @@ async fn rotate(trust: &Trust, kind: Kind, before: &[Report], timeout: Duration)
         None => report.problem(),
         Some((_, key)) if is_new(key, &changes) => None,
         Some((_, key)) if kind == Kind::Data => Some(format!("{} keeps data key {key}", report.node)),
-        Some((_, key)) => Some(format!("{} keeps master key {key}, the first of its file or command", report.node)),
+        Some((_, key)) => Some(format!("{} keeps master key {key}: its file or command has no newer one", report.node)),
     };
     let failures = after.iter().zip(&changes).filter_map(describe).collect();
-    (after, failures)
+    // A node that refused has changed nothing.
+    let has_refused = |report: &Report| report.answer.as_ref().is_err_and(|error| !error.is_transient());
+    let known =
+        before.iter().zip(after).map(|(before, after)| if has_refused(&after) { before.clone() } else { after });
+    (known.collect(), failures)
 }
 
 /// A node's key before and after a rotation. `None` if it has none, or did not answer.
@@ -167,7 +173,12 @@ fn verdict(reports: &[Report], missed: &[String], has_waited: bool) -> Result<()
     if !missed.is_empty() {
         let is_silent = reports.iter().any(|it| it.answer.as_ref().is_err_and(CallError::is_transient));
         let failure = Failure::new(if is_silent { Code::Unavailable } else { Code::Error }, missed.join("; "));
-        return Err(failure.hint("only these nodes were missed: fix the cause, then rotate them by number"));
+        let hint = if missed.len() == reports.len() {
+            "fix the cause and repeat; a node whose row shows your new master key already needs nothing more"
+        } else {
+            "only these nodes were missed: fix the cause, then rotate them by number"
+        };
+        return Err(failure.hint(hint));
     }
     let is_failure = |report: &&Report| has_waited || report.state() == State::Unknown;
     let problems: Vec<String> = reports.iter().filter(is_failure).filter_map(Report::problem).collect();

@@ -21,10 +21,12 @@ pub trait EncryptedFolder: Send + Sync {
     fn data_key_rotated(&self) {}
 }
 
-/// Serves one call at a time, so that a slow master key command occupies one thread at most.
+/// Serves one rotation and one status at a time. A slow master key command then occupies one thread, and delays no
+/// status.
 pub struct EncryptionService {
     folder: Arc<dyn EncryptedFolder>,
-    turn: Arc<Mutex<()>>,
+    rotating: Arc<Mutex<()>>,
+    reporting: Arc<Mutex<()>>,
 }
 
 type Reply = Result<Response<v1::EncryptionStatusReply>, Status>;
@@ -33,15 +35,16 @@ impl EncryptionService {
     /// The service of `folder`.
     #[must_use]
     pub fn new(folder: Arc<dyn EncryptedFolder>) -> Self {
-        Self { folder, turn: Arc::default() }
+        Self { folder, rotating: Arc::default(), reporting: Arc::default() }
     }
 
-    /// Runs `step` on a blocking thread, and replies with the status after it.
+    /// Runs `step` on a blocking thread with `turn` locked, and replies with the status after it.
     async fn status_after(
         &self,
+        turn: &Arc<Mutex<()>>,
         step: impl FnOnce(&dyn EncryptedFolder) -> Result<(), Refusal> + Send + 'static,
     ) -> Reply {
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let turn = Arc::clone(turn).lock_owned().await;
         let folder = Arc::clone(&self.folder);
         let task = tokio::task::spawn_blocking(move || {
             let _turn = turn;
@@ -61,11 +64,11 @@ impl fmt::Debug for EncryptionService {
 #[tonic::async_trait]
 impl Encryption for EncryptionService {
     async fn encryption_status(&self, _: Request<v1::EncryptionStatusRequest>) -> Reply {
-        self.status_after(|_| Ok(())).await
+        self.status_after(&self.reporting, |_| Ok(())).await
     }
 
     async fn rotate_master_key(&self, _: Request<v1::RotateMasterKeyRequest>) -> Reply {
-        self.status_after(|folder| {
+        self.status_after(&self.rotating, |folder| {
             let master_key = keys_of(folder)?.rewrap().map_err(|error| unchanged("master key", &error))?;
             tracing::info!(%master_key, "wrapped the data keys in the master key");
             Ok(())
@@ -75,7 +78,7 @@ impl Encryption for EncryptionService {
 
     async fn rotate_data_key(&self, request: Request<v1::RotateDataKeyRequest>) -> Reply {
         let replaces = DataKeyId::new(request.get_ref().replaces);
-        self.status_after(move |folder| {
+        self.status_after(&self.rotating, move |folder| {
             let keys = keys_of(folder)?;
             if keys.ids().last().copied() == replaces {
                 let data_key = keys.rotate().map_err(|error| unchanged("data key", &error))?;

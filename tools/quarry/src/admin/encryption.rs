@@ -191,14 +191,14 @@ impl Report {
             },
             (State::Plain, _) => format!("{node} is not encrypted: restart it with the section [encryption]"),
             (State::Stalled, Ok(reply)) => format!("{node} cannot rewrite its files: {}", reply.stalled),
-            (_, Ok(reply)) => {
-                let [_, older, plain] = bytes(reply);
-                if older + plain == 0 {
-                    format!("{node} has not destroyed its older data keys yet")
-                } else {
+            (_, Ok(reply)) => match bytes(reply) {
+                [_, 0, 0] => format!("{node} has not destroyed its older data keys yet"),
+                [_, 0, plain] => format!("{node} still has {} in plain", size(plain)),
+                [_, older, 0] => format!("{node} still has {} under older keys", size(older)),
+                [_, older, plain] => {
                     format!("{node} still has {} in plain and {} under older keys", size(plain), size(older))
                 }
-            }
+            },
         })
     }
 
@@ -269,6 +269,20 @@ pub fn text(reports: &[Report]) -> String {
     rows.to_string()
 }
 
+/// A warning if the nodes use several master keys, because a copy of one would not open all folders and backups.
+#[must_use]
+pub fn different_master_keys(reports: &[Report]) -> Option<String> {
+    let mut users: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for report in reports {
+        if let Some((reply, _)) = report.keys() {
+            users.entry(&reply.master_key).or_default().push(report.node.member.node().0.to_string());
+        }
+    }
+    let keys: Vec<String> = users.iter().map(|(key, nodes)| format!("{key} on {}", nodes.join(", "))).collect();
+    let remedy = "install one file on every node, and run raft-admin encryption rotate-master-key";
+    (keys.len() > 1).then(|| format!("the nodes use different master keys ({}): {remedy}", keys.join("; ")))
+}
+
 /// The health warnings for the result of [`Report::if_in_use`]. A rotation that makes progress is no finding.
 pub(super) fn warnings(reports: &[Report]) -> Vec<String> {
     let warning = |report: &Report| match report.state() {
@@ -279,7 +293,7 @@ pub(super) fn warnings(reports: &[Report]) -> Vec<String> {
         }
         State::Encrypted | State::Unknown => None,
     };
-    reports.iter().filter_map(warning).collect()
+    reports.iter().filter_map(warning).chain(different_master_keys(reports)).collect()
 }
 
 #[cfg(test)]
@@ -316,6 +330,18 @@ mod tests {
         }
         let table = text(&[usage(&[1 << 30], 1, "")]);
         assert!(table.contains("1.0 GiB (99%)") && table.contains("1 byte (1%)"), "{table}");
+    }
+
+    #[test]
+    fn different_master_keys_are_a_warning() {
+        let under = |master_key: &str| {
+            let mut report = usage(&[9], 0, "");
+            master_key.clone_into(&mut report.answer.as_mut().unwrap().master_key);
+            report
+        };
+        assert!(warnings(&[under("aa"), under("aa")]).is_empty());
+        let [warning] = &warnings(&[under("aa"), under("bb")])[..] else { panic!("expected one warning") };
+        assert!(warning.contains("(aa on 101; bb on 101)"), "{warning}");
     }
 
     #[test]
