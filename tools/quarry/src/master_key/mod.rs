@@ -52,7 +52,7 @@ pub(crate) fn without_keys(mut text: &str) -> String {
             Some(_) => shown.push_str("(a key)"),
             None => shown.push(first),
         }
-        text = &text[key.map_or(first.len_utf8(), str::len)..];
+        text = &text[key.map_or_else(|| first.len_utf8(), str::len)..];
     }
     shown
 }
