@@ -46,16 +46,39 @@ impl JournalReport {
 /// The time of each data node's last heartbeat to this process, and the status of its journal.
 pub(crate) struct NodeLiveness {
     last_heartbeat: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The nodes with a registration in flight.
+    registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     pub(crate) missing_disks: MissingDisks,
     started: Instant,
     silence: Duration,
 }
 
+/// Keeps a node from being declared dead until dropped.
+pub(crate) struct Registering<'a> {
+    liveness: &'a NodeLiveness,
+    node: NodeId,
+}
+
+impl Drop for Registering<'_> {
+    fn drop(&mut self) {
+        self.liveness.registering.lock().remove(&self.node);
+    }
+}
+
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        let (last_heartbeat, journals, missing_disks) = Default::default();
-        Self { last_heartbeat, journals, missing_disks, started: now, silence }
+        let (last_heartbeat, registering, journals, missing_disks) = Default::default();
+        Self { last_heartbeat, registering, journals, missing_disks, started: now, silence }
+    }
+
+    /// Covers a registration, which brings a region up before it counts as a heartbeat. It cannot count earlier: a
+    /// process that is refused again and again would keep its predecessor's regions up.
+    ///
+    /// The caller serializes the registrations of a node.
+    pub(crate) fn registering(&self, node: NodeId) -> Registering<'_> {
+        self.registering.lock().insert(node);
+        Registering { liveness: self, node }
     }
 
     /// Records a heartbeat of a registered node.
@@ -113,7 +136,8 @@ impl NodeLiveness {
     fn is_dead(&self, node: NodeId, since: Instant, now: Instant) -> bool {
         // The grace period is a second timeout: heartbeats continue during an election, but a node may have to find the
         // new leader first.
-        now.saturating_duration_since(since) > 2 * self.silence && self.silent_for(node, now) > self.silence
+        let is_after_grace = now.saturating_duration_since(since) > 2 * self.silence;
+        is_after_grace && !self.registering.lock().contains(&node) && self.silent_for(node, now) > self.silence
     }
 
     /// Declares silent nodes dead while this node leads the directory. Runs until dropped.
@@ -163,6 +187,18 @@ mod tests {
         let after_grace = later + Duration::from_millis(1);
         assert!(liveness.is_dead(silent, elected, after_grace));
         assert!(!liveness.is_dead(alive, elected, after_grace));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_is_not_declared_dead_during_its_registration() {
+        let start = Instant::now();
+        let liveness = NodeLiveness::new(SILENCE, start);
+        let (node, later) = (NodeId(1), start + 100 * SILENCE);
+        let registering = liveness.registering(node);
+        assert!(!liveness.is_dead(node, start, later));
+        assert!(liveness.is_dead(NodeId(2), start, later));
+        drop(registering);
+        assert!(liveness.is_dead(node, start, later), "a refused registration is no heartbeat");
     }
 
     #[tokio::test(start_paused = true)]

@@ -75,8 +75,8 @@ impl DataNode {
         let mut node =
             Self { id, key, certificate, incarnation, region_bytes, address, zone, journal: None, heartbeats };
         node.register(cluster, unique_number().into()).await;
-        node.record(cluster).await.unwrap();
         node.start_heartbeats(cluster);
+        node.record(cluster).await.unwrap();
         node
     }
 

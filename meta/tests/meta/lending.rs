@@ -95,8 +95,8 @@ async fn extents_follow_demand_and_no_memory_leaks() {
     })
     .await;
     node.register(&cluster, 77).await;
-    node.record(&cluster).await.unwrap();
     node.start_heartbeats(&cluster);
+    node.record(&cluster).await.unwrap();
     granted(&cluster, &writer, 7).await.unwrap();
     extent_counts(&cluster).await;
     for group in 0..=SHARDS {

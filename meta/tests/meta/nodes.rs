@@ -170,10 +170,10 @@ async fn a_silent_data_node_is_declared_dead_and_rejoins_as_a_new_incarnation() 
     node.register(&cluster, boot).await;
     assert!(node.incarnation > first);
     let second = node.incarnation;
+    node.start_heartbeats(&cluster);
     node.register(&cluster, boot).await;
     assert_eq!(node.incarnation, second, "a repeated registration raises nothing");
     node.record(&cluster).await.unwrap();
-    node.start_heartbeats(&cluster);
     until("it to be alive again", async || alive(node.id).await?.then_some(())).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
     let grant = until("a grant that uses it", async || {

@@ -96,6 +96,7 @@ impl RegistryService {
         if request.blank_journal {
             missing_disks.check_blank(&self.config, &self.groups, node, request.instance, deadline).await?;
         }
+        let _registering = self.liveness.registering(node);
         let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
         let announce = DirectoryCommand::AnnounceNode { node, address: request.address };
         let label = DirectoryCommand::LabelNode { node, labels: Labels { host: request.host, zone: request.zone } };
