@@ -71,7 +71,7 @@ def print_row(*cells: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=11)
-    parser.add_argument("--profile", default="release", help="the Cargo profile of the Rust client")
+    parser.add_argument("--profile", default="dist", help="the Cargo profile of the Rust client")
     parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
     parser.add_argument("--no-rust", action="store_true", help="leave out the Rust client")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")

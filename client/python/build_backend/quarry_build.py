@@ -41,7 +41,7 @@ def _build(hook: Callable[[str, Mapping[str, str]], str], directory: str, settin
     os.environ["PATH"] += f"{os.pathsep}{os.environ.get('CARGO_HOME', Path.home() / '.cargo')}/bin"
     if not shutil.which("cargo"):
         raise SystemExit("building quarry-store needs Rust: run tools/setup in the repository")
-    profile = settings.get("profile", "release")
+    profile = settings.get("profile", "dist")
     commands = _build_commands(profile)
     (_DATA / "scripts").mkdir(parents=True, exist_ok=True)
     try:

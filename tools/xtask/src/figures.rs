@@ -163,7 +163,7 @@ fn run_suites(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresEr
 
 /// Returns the folder of the build to measure.
 fn build(repository: &Path, args: &FiguresArgs, packages: &[&str]) -> Result<PathBuf, ExecuteError> {
-    args.build.clone().map_or_else(|| prepare::release(repository, packages), Ok)
+    args.build.clone().map_or_else(|| prepare::dist(repository, packages), Ok)
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         full::prepare(repository, &dir, &scripts, &args.full)?;
     }
     if wanted("quarry") || wanted(ETCD) {
-        prepare::release(repository, &["quarry"])?;
+        prepare::dist(repository, &["quarry"])?;
     }
     if args.prepare {
         return Ok(format!("ready in {}", dir.display()));
@@ -169,7 +169,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     let out = dir.join("quarry.json");
     if wanted("quarry") {
         let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
-        let mut bench = Command::new(target.join("release/quarry"));
+        let mut bench = Command::new(target.join("dist/quarry"));
         bench.args(["bench", "calls", "-o", "json"]).stdout(file);
         execute("quarry bench calls", &mut bench)?;
     }
@@ -177,7 +177,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     let out = dir.join("etcd.md");
     if wanted(ETCD) {
         let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
-        let mut bench = Command::new(target.join("release/quarry"));
+        let mut bench = Command::new(target.join("dist/quarry"));
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
     }

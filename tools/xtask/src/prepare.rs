@@ -28,12 +28,12 @@ pub(crate) fn target(repository: &Path) -> PathBuf {
     repository.join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Builds packages in the release profile, and returns the folder of the results.
-pub(crate) fn release(repository: &Path, packages: &[&str]) -> Result<PathBuf, ExecuteError> {
+/// Builds packages as they ship, and returns the folder of the results.
+pub(crate) fn dist(repository: &Path, packages: &[&str]) -> Result<PathBuf, ExecuteError> {
     let mut build = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    build.current_dir(repository).args(["build", "--locked", "--release"]);
-    execute("cargo build --release", build.args(packages.iter().map(|name| format!("--package={name}"))))?;
-    Ok(target(repository).join("release"))
+    build.current_dir(repository).args(["build", "--locked", "--profile", "dist"]);
+    execute("cargo build", build.args(packages.iter().map(|name| format!("--package={name}"))))?;
+    Ok(target(repository).join("dist"))
 }
 
 /// Installs a server if it is missing. With an init system Debian also starts an instance, which stays idle and does

@@ -60,9 +60,9 @@ fn run(results: &Results) -> String {
     let day = first.started.split('T').next().unwrap_or_default();
     let Results { command, build, note, software, .. } = results;
     let note = note.as_ref().map_or_else(String::new, |note| format!(" {note}"));
+    let debug = if machine.is_release() { "" } else { ", a debug build" };
     format!(
-        "- Run: `{command}` on {day}; {build}, {} profile.\n- Machine: {machine}.{note}\n- Other software: {}.",
-        machine.profile,
+        "- Run: `{command}` on {day}; {build}{debug}.\n- Machine: {machine}.{note}\n- Other software: {}.",
         software.join(", ")
     )
 }

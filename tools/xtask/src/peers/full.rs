@@ -28,7 +28,7 @@ pub(super) struct FullArgs {
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     full_seconds: u32,
     /// Cargo profile of Quarry's wheel for the full cache.
-    #[arg(long, value_name = "PROFILE", default_value = "release")]
+    #[arg(long, value_name = "PROFILE", default_value = "dist")]
     full_profile: String,
 }
 
