@@ -2,6 +2,7 @@
 
 import pickle
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -108,7 +109,7 @@ def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
 ) -> None:
     delete = Entry.delete
 
-    def never_confirmed(entry: Entry, *only) -> Steps[str]:
+    def never_confirmed(entry: Entry, *only: Any) -> Steps[str]:
         yield from delete(entry, *only)
         return "pending"
 
