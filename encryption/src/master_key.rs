@@ -88,9 +88,15 @@ impl MasterKeys {
         let mut keys = Vec::new();
         for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
             let word = line.split('#').next().unwrap_or_default().trim();
-            if !word.is_empty() {
-                keys.push(MasterKey(decode(word).ok_or_else(|| format!("line {number} is not a key; {EXPECTED}"))?));
+            if word.is_empty() {
+                continue;
             }
+            let secret = decode(word).ok_or_else(|| format!("line {number} is not a key; {EXPECTED}"))?;
+            // As an earlier key it only unwraps, so that a folder under it can be rotated.
+            if keys.is_empty() && secret.expose() == &[0; KEY_BYTES] {
+                return Err(format!("line {number} is all zeros, which protects nothing; put a random key in front"));
+            }
+            keys.push(MasterKey(secret));
         }
         if keys.is_empty() {
             return Err(format!("it has no key; {EXPECTED}"));
@@ -174,6 +180,14 @@ mod tests {
             base64,
         ] {
             assert_eq!(id(&text), id(&hex), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_placeholder_of_zeros_is_no_current_key() {
+        for zeros in ["00".repeat(32), "A".repeat(43)] {
+            let error = MasterKeys::parse(format!("# to do\n{zeros}").as_bytes()).unwrap_err();
+            assert!(error.starts_with("line 2 is all zeros"), "{error}");
         }
     }
 
