@@ -39,6 +39,6 @@ pub use journal::JournalConfig;
 pub use memory::claims;
 pub use metrics::describe_metrics;
 pub use node::DataNode;
-pub use node::keys::inspect_keys;
+pub use node::keys::{check_room_for_encryption, inspect_keys};
 pub use node::probe::DataProbe;
 pub use origins::OriginConfig;

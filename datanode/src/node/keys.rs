@@ -6,12 +6,14 @@
 use super::disk::{self, DataDir};
 use crate::{
     DataNodeError,
-    journal::{self, Folder, JournalConfig},
+    journal::{self, Folder, JournalConfig, JournalError},
 };
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile, MasterKeySource};
 use std::{path::Path, sync::Arc};
 
 const FILE: &str = "keys";
+/// A running node may delete a segment while [`check_room_for_encryption`] reads the journal.
+const LIVE_READS_MAX: usize = 5;
 
 /// Reads the data keys of a stopped node, and changes nothing. `dir` is its folder or the journal's.
 ///
@@ -20,6 +22,30 @@ const FILE: &str = "keys";
 pub fn inspect_keys(dir: &Path, source: Arc<dyn MasterKeySource>) -> Result<KeyStore, KeyError> {
     let path = if dir.join(journal::FOLDER).is_dir() { dir.join(FILE) } else { dir.join("..").join(FILE) };
     KeyStore::inspect(Box::new(KeyStoreFile(path)), source)
+}
+
+/// Checks that the plain journal in `data_dir` has room for its encrypted records. Changes nothing, and works beside a
+/// running node.
+///
+/// # Errors
+/// The journal has no room, or cannot be read.
+pub fn check_room_for_encryption(data_dir: &Path, config: &JournalConfig) -> Result<(), DataNodeError> {
+    if !data_dir.join(journal::FOLDER).exists() {
+        return Ok(());
+    }
+    let mut reads = 1;
+    loop {
+        match check_room(data_dir, config, None) {
+            Err(DataNodeError::Journal { source: JournalError::Io(_), .. }) if reads < LIVE_READS_MAX => reads += 1,
+            result => return result,
+        }
+    }
+}
+
+fn check_room(data_dir: &Path, config: &JournalConfig, keys: Option<&KeyStore>) -> Result<(), DataNodeError> {
+    let path = data_dir.join(journal::FOLDER);
+    journal::check_room_for_encryption(Arc::new(Folder::new(&path)), config.capacity_bytes, keys)
+        .map_err(|source| DataNodeError::Journal { path, source })
 }
 
 /// Opens or creates the keys in the locked `folder`, which is marked on return. `None` for a plain folder without
@@ -42,9 +68,7 @@ pub(crate) fn open(
     let existing = disk::read(&path)?.map(|_| KeyStore::inspect(file(), Arc::clone(&source)));
     let existing = existing.transpose().map_err(|error| refusal(&error.to_string()))?;
     if !folder.is_encrypted() {
-        let path = folder.path().join(journal::FOLDER);
-        journal::check_room_for_encryption(Arc::new(Folder::new(&path)), config.capacity_bytes, existing.as_ref())
-            .map_err(|source| DataNodeError::Journal { path, source })?;
+        check_room(folder.path(), config, existing.as_ref())?;
     } else if existing.is_none() {
         return Err(refusal(
             "the folder is encrypted, but its file `keys` is missing; put that file back, because nothing in the \

@@ -21,7 +21,7 @@ use quarry::{
     machine::Memory,
 };
 use quarry_client::Cluster;
-use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels};
+use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels, check_room_for_encryption};
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile};
 use quarry_fabric::{CongestionControl, Provider};
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
@@ -168,7 +168,11 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
-        return check_master_key(&encryption, &config.data_dir);
+        check_master_key(&encryption, &config.data_dir)?;
+        if encryption.source().is_some() && !KeyStoreFile::in_folder(&config.data_dir).0.exists() {
+            check_room_for_encryption(&config.data_dir, &journal.into()).map_err(Failure::error)?;
+        }
+        return Ok(());
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);

@@ -1,6 +1,6 @@
 //! `quarry keys master` and `quarry up --encrypt`.
 
-use crate::{Up, code, eventually, quarry, text};
+use crate::{Up, code, eventually, quarry, text, values::Fixture};
 use rustix::process::Signal;
 use std::fs;
 
@@ -43,6 +43,25 @@ async fn a_folder_stays_encrypted_and_a_missing_key_is_never_replaced() {
     let up = quarry().args(["up", "--encrypt", "--dir"]).arg(&folder).output().unwrap();
     for output in [check("datanode", "data-101/config.toml"), up] {
         assert!(code(&output) != 0 && text(&output.stderr).contains("master.key: No such file"), "{output:?}");
+        assert!(!text(&output.stderr).contains("node drains"), "the log of an earlier run is quoted: {output:?}");
     }
     assert!(!key.exists());
+}
+
+#[tokio::test]
+async fn check_config_beside_a_running_node_says_whether_its_journal_has_room_for_encryption() {
+    let fixture = Fixture::new().await;
+    fixture.done("namespace create kept --class durable --copies 1");
+    fixture.done(&format!("put -n kept k {}", fixture.file("value", &vec![7; 2 << 20]).display()));
+    let (key, node) = (fixture.dir.path().join("master.key"), fixture.dir.path().join("cluster/data-101"));
+    fixture.done(&format!("keys master --out {}", key.display()));
+    let check = |size: &str| {
+        let mut command = quarry();
+        command.args(["datanode", "--check-config", "--config"]).arg(node.join("config.toml"));
+        command.args(["--set", &format!("encryption.master_key_file={}", key.display())]);
+        command.args(["--set", &format!("journal.size={size}")]).output().unwrap()
+    };
+    let (small, large) = (check("1MiB"), check("1GiB"));
+    assert!(code(&small) == 1 && text(&small.stderr).contains("raise journal.size to at least"), "{small:?}");
+    assert_eq!((code(&large), node.join("data/keys").exists()), (0, false), "{large:?}");
 }
