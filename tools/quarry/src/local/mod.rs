@@ -588,10 +588,15 @@ impl LocalCluster {
 
     /// Fails if a process has exited unexpectedly. A forgotten data node is expected to exit.
     fn all_alive(&mut self) -> Result<(), LocalError> {
+        let log_starts: BTreeMap<_, _> = self.running.iter().map(|(member, it)| (*member, it.log_start())).collect();
         for (member, status) in self.ended()? {
             let is_forgotten = matches!(member, Member::Data(_)) && status.code() == Some(Code::Conflict as i32);
             if !is_forgotten {
-                return Err(LocalError::Ended { member, status, log: tail(&self.log_file(member)) });
+                return Err(LocalError::Ended {
+                    member,
+                    status,
+                    log: tail(&self.log_file(member), log_starts[&member]),
+                });
             }
             self.forgotten.insert(member);
         }
@@ -646,9 +651,11 @@ async fn pause(until: tokio::time::Instant, missing: &str) -> Result<(), LocalEr
     Ok(())
 }
 
-fn tail(log: &Path) -> String {
+/// The last lines of `log` after the offset `start`.
+fn tail(log: &Path, start: u64) -> String {
     let text = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
+    let text =
+        String::from_utf8_lossy(usize::try_from(start).ok().and_then(|start| text.get(start..)).unwrap_or(&text));
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(QUOTED_LINES)..].join("\n")
 }

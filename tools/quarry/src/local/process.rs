@@ -20,6 +20,8 @@ const POLL: Duration = Duration::from_millis(10);
 pub(crate) struct Process {
     child: Child,
     pid: Pid,
+    /// The length of the log before this process wrote to it.
+    log_start: u64,
 }
 
 impl Process {
@@ -27,6 +29,7 @@ impl Process {
     /// only the parent. Unless `detached`, it dies with the parent.
     pub(crate) fn start(mut command: Command, log: &Path, detached: bool) -> io::Result<Self> {
         let out = File::options().create(true).append(true).open(log)?;
+        let log_start = out.metadata()?.len();
         command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out).process_group(0);
         if detached {
             command.env_remove(PARENT_VARIABLE);
@@ -37,11 +40,15 @@ impl Process {
         quarry_fabric::without_our_descriptors(&mut command);
         let child = spawn(command)?;
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        Ok(Self { child, pid: pid.expect("a process id is a positive i32") })
+        Ok(Self { child, pid: pid.expect("a process id is a positive i32"), log_start })
     }
 
     pub(crate) const fn pid(&self) -> Pid {
         self.pid
+    }
+
+    pub(crate) const fn log_start(&self) -> u64 {
+        self.log_start
     }
 
     /// Sends a signal. This is harmless after an exit, because the pid is not reused until the child is reaped.
