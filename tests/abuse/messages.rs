@@ -4,7 +4,10 @@
 use crate::mutants::mutants;
 use bytes::Bytes;
 use prost::Message;
-use quarry::identity::Root;
+use quarry::{
+    identity::Root,
+    local::{LocalCluster, LocalSpec},
+};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, commit_outcome::Code as Outcome},
@@ -105,12 +108,16 @@ const NODE: NodeId = NodeId(101);
 
 impl Fixture {
     async fn start() -> Self {
-        let cluster = TestCluster::start_with(|spec| {
+        Self::start_prepared(|_| ()).await
+    }
+
+    async fn start_prepared(prepare: impl FnOnce(&LocalCluster)) -> Self {
+        let change = |spec: &mut LocalSpec| {
             (spec.data_nodes, spec.plaintext) = (1, true);
             // The mutants go to fixed addresses, so a busy machine must not change the leaders.
             (spec.raft.election_ms_min, spec.raft.election_ms_max, spec.raft.balance) = (3_000, 4_000, false);
-        })
-        .await;
+        };
+        let cluster = TestCluster::start_prepared(change, prepare).await;
         let client = cluster.client().await;
         let blocks = create_namespace(&client, 1, None).await;
         blocks.put("kept", pattern(1, 5_000)).await.unwrap();
@@ -657,6 +664,27 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     send_with_mutants(node, "/quarry.v1.Origins/DeleteOrigin", &delete, seed).await;
 
     assert_object_is_unchanged(&fixture, &objects, stat).await;
+    fixture.check().await;
+}
+
+/// A rotation names the key that it replaces, so only one of all these requests adds a key.
+#[tokio::test]
+async fn mutated_rotations_add_one_data_key_and_lose_nothing() {
+    const ROTATE: &str = "/quarry.v1.Encryption/RotateDataKey";
+    let fixture = Fixture::start_prepared(|cluster| cluster.encrypt().unwrap()).await;
+    let seed = &mut Seed::draw();
+    let current = |status: v1::EncryptionStatusReply| status.data_keys.last().unwrap().id;
+    for address in [fixture.node(), &fixture.leader(SHARD).await] {
+        let first = current(expect_reply(address, "/quarry.v1.Encryption/RotateMasterKey", &()).await);
+        let rotate = v1::RotateDataKeyRequest { replaces: first };
+        let names_first =
+            |bytes: &Bytes| v1::RotateDataKeyRequest::decode(bytes.clone()).is_ok_and(|it| it.replaces == first);
+        send_mutants_matching(address, ROTATE, &rotate, seed, |bytes| !names_first(bytes)).await;
+        assert_eq!(current(expect_reply(address, "/quarry.v1.Encryption/EncryptionStatus", &()).await), first);
+        let second = current(expect_reply(address, ROTATE, &rotate).await);
+        assert_ne!(second, first);
+        assert_eq!(current(expect_reply(address, ROTATE, &rotate).await), second);
+    }
     fixture.check().await;
 }
 
