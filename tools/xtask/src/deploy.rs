@@ -4,7 +4,10 @@
 //! as local processes. It runs the systemd units in a container (`deploy/systemd/rehearse`) and the compose file under
 //! podman (`deploy/compose/rehearse`). Tests of the `quarry` crate check the alert rules and the dashboard.
 
-use crate::execute::{ExecuteError, execute};
+use crate::{
+    execute::{ExecuteError, execute},
+    prepare,
+};
 use clap::Args;
 use std::{
     fs, io,
@@ -61,7 +64,7 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
     }
     let binaries = match &args.binaries {
         Some(binaries) => binaries.clone(),
-        None => build(root)?,
+        None => prepare::dist(root, &["quarry", "raft-admin"])?,
     };
     let mut skipped = Vec::new();
     if is_installed("kubectl") {
@@ -100,15 +103,6 @@ fn summary(skipped: &[&str]) -> String {
 fn is_installed(tool: &str) -> bool {
     let found = Command::new(tool).arg("--help").stdout(Stdio::null()).stderr(Stdio::null()).status();
     !found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-}
-
-/// Builds the release binaries and returns their folder.
-fn build(root: &Path) -> Result<PathBuf, DeployError> {
-    let mut cargo = Command::new(env!("CARGO"));
-    let packages = ["--package", "quarry", "--package", "raft-admin"];
-    execute("cargo build", cargo.current_dir(root).args(["build", "--release", "--locked"]).args(packages))?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    Ok(target.join("release"))
 }
 
 /// Generates the example cluster in a copy of deploy/, renders and validates the overlays, and runs the pods.

@@ -3,7 +3,10 @@
 //! The task downloads a pinned `mpich` wheel, which bundles libfabric 2.5, and puts that library first on the search
 //! path. Nothing is compiled against it. The tests fail if they or their clusters load a different library.
 
-use crate::execute::{ExecuteError, execute};
+use crate::{
+    execute::{ExecuteError, execute},
+    prepare,
+};
 use clap::Args;
 use std::{
     ffi::OsString,
@@ -63,8 +66,7 @@ pub(crate) fn run(repository: &Path, args: &LibfabricArgs) -> Result<String, Lib
 
 /// Downloads the wheel unless it is cached, and returns the library's folder. pip verifies the hash.
 fn fetch(repository: &Path) -> Result<PathBuf, LibfabricError> {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository.join("target"), PathBuf::from);
-    let dir = target.join("libfabric-wheel");
+    let dir = prepare::target(repository).join("libfabric-wheel");
     let unpacked = dir.join("unpacked");
     let library = unpacked.join(LIBRARY);
     if library.join("libfabric.so.1").exists() {

@@ -135,8 +135,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         return Err(PeersError::Unknown { found: found.clone() });
     }
     let wanted = |name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name);
-    let target = prepare::target(repository);
-    let dir = target.join("peers");
+    let dir = prepare::target(repository).join("peers");
     fs::create_dir_all(&dir).map_err(|source| PeersError::Io { path: dir.clone(), source })?;
     let scripts = args.from.clone().unwrap_or_else(|| repository.join(SCRIPTS));
     for peer in PEERS.iter().filter(|peer| wanted(peer.name)) {
@@ -149,9 +148,8 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     if wanted(full::NAME) {
         full::prepare(repository, &dir, &scripts, &args.full)?;
     }
-    if wanted("quarry") || wanted(ETCD) {
-        prepare::dist(repository, &["quarry"])?;
-    }
+    let build = (wanted("quarry") || wanted(ETCD)).then(|| prepare::dist(repository, &["quarry"])).transpose()?;
+    let quarry = build.map(|folder| folder.join("quarry"));
     if args.prepare {
         return Ok(format!("ready in {}", dir.display()));
     }
@@ -167,17 +165,17 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         add_peer(&mut table, peer, &out)?;
     }
     let out = dir.join("quarry.json");
-    if wanted("quarry") {
+    if let Some(quarry) = quarry.as_ref().filter(|_| wanted("quarry")) {
         let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
-        let mut bench = Command::new(target.join("dist/quarry"));
+        let mut bench = Command::new(quarry);
         bench.args(["bench", "calls", "-o", "json"]).stdout(file);
         execute("quarry bench calls", &mut bench)?;
     }
     add_quarry(&mut table, &out)?;
     let out = dir.join("etcd.md");
-    if wanted(ETCD) {
+    if let Some(quarry) = quarry.as_ref().filter(|_| wanted(ETCD)) {
         let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
-        let mut bench = Command::new(target.join("dist/quarry"));
+        let mut bench = Command::new(quarry);
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
     }

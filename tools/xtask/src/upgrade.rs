@@ -1,6 +1,9 @@
 //! `cargo xtask upgrade`: builds earlier releases from git and runs the upgrade tests against their binaries.
 
-use crate::execute::{ExecuteError, execute};
+use crate::{
+    execute::{ExecuteError, execute},
+    prepare,
+};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -38,8 +41,7 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
 
 /// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.
 fn build_release(root: &Path, release: &str) -> Result<PathBuf, UpgradeError> {
-    let own_target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let folder = root.join(own_target).join("upgrade").join(release);
+    let folder = prepare::target(root).join("upgrade").join(release);
     let (archive, sources, target) = (folder.join("sources.tar"), folder.join("sources"), folder.join("target"));
     fs::create_dir_all(&sources).map_err(|source| UpgradeError::Folder { path: sources.clone(), source })?;
     execute("git archive", Command::new("git").current_dir(root).args(["archive", release, "--output"]).arg(&archive))?;
