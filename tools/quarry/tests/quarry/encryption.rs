@@ -52,7 +52,9 @@ async fn a_folder_stays_encrypted_and_a_missing_key_is_never_replaced() {
 async fn check_config_beside_a_running_node_says_whether_its_journal_has_room_for_encryption() {
     let fixture = Fixture::new().await;
     fixture.done("namespace create kept --class durable --copies 1");
-    fixture.done(&format!("put -n kept k {}", fixture.file("value", &vec![7; 2 << 20]).display()));
+    for key in ["a", "b", "c"] {
+        fixture.done(&format!("put -n kept {key} {}", fixture.file("value", &vec![7; 512 << 10]).display()));
+    }
     let (key, node) = (fixture.dir.path().join("master.key"), fixture.dir.path().join("cluster/data-101"));
     fixture.done(&format!("keys master --out {}", key.display()));
     let check = |size: &str| {
