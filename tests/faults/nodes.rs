@@ -148,3 +148,17 @@ async fn hung_data_node_fails_only_the_writes_that_need_it() {
     read_all(&blocks, "after it resumed").await;
     assert_eq!(&blocks.fresh().get("needs-both").await.unwrap().unwrap().bytes[..], b"value");
 }
+
+#[tokio::test]
+async fn a_put_that_times_out_on_a_frozen_holder_names_it_and_not_the_leader() {
+    let mut cluster = TestCluster::start_with(|spec| (spec.metas, spec.data_nodes) = (1, 2)).await;
+    let name = create_namespace(&cluster.client().await, 2, Some(2)).await.info().name.clone();
+    let options = Options { timeout: Duration::from_secs(4), attempt_timeout: TIMEOUT, ..Options::default() };
+    let blocks = cluster.client_with(options).await.namespace(&name).await.unwrap();
+    cluster.pause(Member::Data(102)).await.unwrap();
+    let error = blocks.put("k", "value").await.unwrap_err();
+    // On a busy machine, the shard may notice the silence before it grants a slab.
+    let is_noticed = matches!(error, PutError::TooFewHolders { .. });
+    assert!(is_noticed || error.to_string().contains("node-102"), "{error}");
+    cluster.resume(Member::Data(102)).await.unwrap();
+}

@@ -22,6 +22,7 @@ use crate::{
     },
 };
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
@@ -39,6 +40,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Requests for durable memory per doubling of the pause. This keeps the pause a fraction of the time already waited.
 const POLLS_PER_DOUBLING: u32 = 4;
 
+/// The holders whose reply to Arm is outstanding. A put that times out names them.
+pub(crate) type Arming = Mutex<BTreeSet<NodeId>>;
+
 /// Opens a slab of up to the requested slots. Retries shortages of memory or holders until `deadline`, and reports them to
 /// `on_shortage`.
 pub(crate) async fn open(
@@ -47,10 +51,11 @@ pub(crate) async fn open(
     pool_key: SlabPoolKey,
     SlabRequest { slots, needed }: SlabRequest,
     deadline: Instant,
+    arming: &Arming,
     on_shortage: impl Fn(&PutError),
 ) -> Result<Arc<Slab>, PutError> {
     let mut opener =
-        Opener { session, endpoints, pool_key, deadline, room: JournalRoom::new(slots), needed, attempt: 0 };
+        Opener { session, endpoints, pool_key, deadline, arming, room: JournalRoom::new(slots), needed, attempt: 0 };
     loop {
         let (after, error) = match opener.try_open().await? {
             Step::Opened(slab) => return Ok(slab),
@@ -79,6 +84,7 @@ struct Opener<'a> {
     endpoints: &'a Endpoints,
     pool_key: SlabPoolKey,
     deadline: Instant,
+    arming: &'a Arming,
     room: JournalRoom,
     /// See [`SlabRequest::needed`].
     needed: u32,
@@ -121,7 +127,14 @@ impl Opener<'_> {
     async fn arm_all(&mut self, grant: Granted, requested_at: Instant) -> Step {
         let (session, statement) = (self.session, &grant.statement);
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
-        let arms = statement.holders.iter().map(|holder| arm(session, &grant, holder.region.node, until));
+        let (arming, granted) = (self.arming, &grant);
+        let arms = statement.holders.iter().map(|holder| async move {
+            let node = holder.region.node;
+            arming.lock().insert(node);
+            let outcome = arm(session, granted, node, until).await;
+            arming.lock().remove(&node);
+            outcome
+        });
         let (mut armed, mut last, mut no_room) = (Vec::new(), String::new(), None);
         for (outcome, holder) in join_all(arms).await.into_iter().zip(&statement.holders) {
             let node = holder.region.node;

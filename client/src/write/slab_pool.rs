@@ -83,6 +83,7 @@ impl SlabPools {
 pub(crate) struct SlabPool {
     pub(crate) key: SlabPoolKey,
     state: Mutex<State>,
+    arming: open::Arming,
 }
 
 /// The result of opening a slab, shared by all waiters.
@@ -140,7 +141,7 @@ impl SlabPool {
             last_error: None,
             used: Instant::now(),
         };
-        Self { key, state: Mutex::new(state) }
+        Self { key, state: Mutex::new(state), arming: open::Arming::default() }
     }
 
     fn last_used(&self) -> Instant {
@@ -188,8 +189,13 @@ impl SlabPool {
         let timed_out = || {
             let last_error = self.state.lock().last_error.clone();
             last_error.unwrap_or_else(|| {
-                let leader = pools.session.control.leader_summary(self.key.shard.0);
-                PutError::Deadline { last: format!("waiting for a slab: {leader}") }
+                let holders: Vec<String> = self.arming.lock().iter().map(ToString::to_string).collect();
+                let cause = if holders.is_empty() {
+                    pools.session.control.leader_summary(self.key.shard.0)
+                } else {
+                    format!("it is granted, but its holder {} has not replied", holders.join(" and "))
+                };
+                PutError::Deadline { last: format!("waiting for a slab: {cause}") }
             })
         };
         loop {
@@ -276,7 +282,8 @@ impl SlabPool {
                     opener.release_unused();
                 }
             };
-            let outcome = open::open(&opener.session, &opener.endpoints, pool.key, request, deadline, on_shortage)
+            let (session, endpoints) = (&opener.session, &opener.endpoints);
+            let outcome = open::open(session, endpoints, pool.key, request, deadline, &pool.arming, on_shortage)
                 .await
                 .map(|slab| pool.add(&opener, slab));
             if let Err(error) = &outcome {
