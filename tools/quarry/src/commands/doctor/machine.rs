@@ -23,9 +23,9 @@ pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
     findings.push(huge_pages(fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").ok().as_deref()));
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     findings.push(kernel(release.trim(), Memory::populates_at_once()));
-    if software {
-        // The provider's check reports an unusable choice.
-        let chosen = CongestionControl::from_environment().ok().flatten().map(|it| it.name().to_owned());
+    // The provider's check reports an unusable choice.
+    if software && let Ok(chosen) = CongestionControl::from_environment() {
+        let chosen = chosen.map(|it| it.name().to_owned());
         findings.push(congestion(chosen.or_else(quarry::machine::congestion_control).as_deref()));
     }
 }
@@ -36,10 +36,10 @@ fn congestion(control: Option<&str>) -> Finding {
     match control {
         Some(paced @ ("bbr" | "bbr2" | "bbr3")) => Finding::warn(
             CHECK,
-            format!("{paced}: pacing slows transfers on loopback and fast networks"),
+            format!("{paced} for this process: pacing slows transfers on loopback and fast networks"),
             "export QUARRY_CONGESTION_CONTROL=reno for clients, and set fabric.congestion_control on data nodes",
         ),
-        Some(other) => Finding::ok(CHECK, other),
+        Some(other) => Finding::ok(CHECK, format!("{other} for this process")),
         None => Finding::ok(CHECK, "unknown"),
     }
 }
