@@ -46,7 +46,7 @@ pub(super) fn readme(results: &Results) -> Vec<Block> {
     let small = "put/4KiB/batch100/copies1";
     let (ours, theirs) = (whole(results.value(small)), whole(results.reference(small)));
     let text = format!(
-        "{}\n{machine}\nPython hides much of Redis's lead on small values: from Rust, a put of 100 × 4 KiB takes {ours} µs, \
+        "{}\n{machine}\nGets are cold. From Rust, Redis leads further: a put of 100 × 4 KiB takes {ours} µs in Quarry, \
          and {theirs} µs in Redis.",
         table("from Python, one copy | Quarry | Mooncake | Redis", rows)
     );

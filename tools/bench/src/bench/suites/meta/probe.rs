@@ -44,7 +44,7 @@ pub(in crate::bench) fn appends(dir: &Path, time: Duration) -> Result<Round, Ben
 pub(in crate::bench) struct Usage {
     /// User plus system CPU time.
     pub(in crate::bench) cpu: Duration,
-    /// Bytes written to storage.
+    /// Bytes of the page cache that were made dirty. With large folios, this can be far more than the disk receives.
     pub(in crate::bench) written: u64,
 }
 
