@@ -174,7 +174,7 @@ impl Cluster {
         let folder = self.rig.cluster.member_dir(FIRST).join("data/journal");
         let before = read_files(&folder);
         self.durable.put("altered", content("altered", 2 << 20)).await.unwrap();
-        let (path, at, byte) = middle_of_change(&before, &read_files(&folder));
+        let (path, at, byte) = byte_of_change(&before, &read_files(&folder));
         let address = self.rig.cluster.address(FIRST);
         let journal = async || calls::node_status(&address).await.ok()?.journal;
         let intact = journal().await.unwrap();
@@ -298,16 +298,19 @@ fn read_files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
 }
 
-/// The file that changed most, with the offset and the value of its middle changed byte.
-fn middle_of_change(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Vec<u8>>) -> (PathBuf, u64, u8) {
+/// The file that changed most, with the offset and the value of the byte that lies 1 MiB into the change.
+/// A reused file has stale records behind the new one, so the middle of the change may be dead.
+fn byte_of_change(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Vec<u8>>) -> (PathBuf, u64, u8) {
     const BLOCK: usize = 4096;
+    // A spare file becomes a segment by a rename, so a block is new only if no file had it.
+    let is_used = |block: &&[u8]| **block != [0; BLOCK];
+    let earlier: BTreeSet<&[u8]> = before.values().flat_map(|bytes| bytes.chunks(BLOCK)).filter(is_used).collect();
     let changes = after.iter().map(|(path, bytes)| {
-        let mut earlier = before.get(path).map_or(&[][..], Vec::as_slice).chunks(BLOCK);
         let blocks = bytes.chunks(BLOCK).enumerate();
-        let changed = blocks.filter(|(_, block)| earlier.next() != Some(*block) && **block != [0; BLOCK]);
+        let changed = blocks.filter(|(_, block)| is_used(block) && !earlier.contains(block));
         (path, changed.map(|(index, _)| index * BLOCK).collect::<Vec<_>>())
     });
     let (path, offsets) = changes.max_by_key(|(_, offsets)| offsets.len()).unwrap();
-    let at = offsets[offsets.len() / 2];
+    let at = offsets[(1 << 20) / BLOCK];
     (path.clone(), at as u64, after[path][at])
 }
