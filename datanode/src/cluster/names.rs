@@ -1,4 +1,4 @@
-//! The names by which limited clients are admitted, from the directory's feed.
+//! Namespace names from the directory's feed. They authorize clients that are limited to certain namespaces.
 
 use super::sync::ClusterSync;
 use crate::service::refusals::not_ready;

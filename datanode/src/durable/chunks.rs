@@ -32,6 +32,7 @@ pub(crate) fn split<P: Send + 'static>(
             room.send(Ok(take_chunk(&mut page)));
         }
     });
+    // `take` ends a complete stream before this error, so it appears only if the task has given up.
     let abandoned = stream::once(async { Err(Status::deadline_exceeded("the page was not received in time")) });
     (first, stream::poll_fn(move |context| receiver.poll_recv(context)).chain(abandoned).take(chunks))
 }

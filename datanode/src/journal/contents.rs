@@ -4,7 +4,7 @@
 //! cleaning has moved the page in the meantime.
 
 use super::{
-    disk::{Disk, Extent, buffer::Pool, is_data_loss, latency::Latency, read_extent},
+    disk::{Disk, RangeBuffer, buffer::Pool, is_data_loss, latency::Latency, read_range_mut},
     error::{JournalError, Result},
     format::{
         encrypted::Access,
@@ -204,9 +204,9 @@ impl Contents {
             // A failure counts the second time at one position: it may be transient, or the page may have moved.
             let is_repeat = suspect.replace(entry.at) == Some(entry.at);
             let file = Kind::Segment.file(entry.at.segment);
-            match read_extent(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
-                Ok(mut extent) => match self.verify(&entry, extent.bytes_mut()) {
-                    Some(payload) => return Ok(Some((entry.page.content, extent.freeze().slice(payload)))),
+            match read_range_mut(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
+                Ok(mut range) => match self.verify(&entry, range.bytes_mut()) {
+                    Some(payload) => return Ok(Some((entry.page.content, range.freeze().slice(payload)))),
                     None if is_repeat => self.mark_damaged(entry)?,
                     None => {}
                 },
@@ -252,10 +252,10 @@ impl Contents {
     }
 
     /// Reads a segment from the record of `first` through that of `last`. Lost data makes the result short.
-    pub(crate) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Extent> {
+    pub(crate) fn read_records(&self, first: &Entry, last: &Entry) -> Result<RangeBuffer> {
         let file = Kind::Segment.file(first.at.segment);
-        match read_extent(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
-            Err(error) if is_data_loss(&error) => Ok(Extent::default()),
+        match read_range_mut(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
+            Err(error) if is_data_loss(&error) => Ok(RangeBuffer::default()),
             read => read.map_err(JournalError::io("read", &file)),
         }
     }

@@ -4,7 +4,7 @@ use super::{
     contents::Contents,
     disk::{
         buffer::{ALIGN_BYTES, Pool, size},
-        read_extent,
+        read_range_mut,
     },
     index::Entry,
     log::files::Kind,
@@ -30,8 +30,8 @@ impl Located {
         drop(pool.take(size(entry.bytes()) + ALIGN_BYTES));
         let read = move || {
             let file = Kind::Segment.file(entry.at.segment);
-            let mut extent = read_extent(&*contents.disk, &pool, &file, entry.at.offset..entry.payload_end()).ok()?;
-            contents.verify(&entry, extent.bytes_mut()).map(|payload| extent.freeze().slice(payload))
+            let mut range = read_range_mut(&*contents.disk, &pool, &file, entry.at.offset..entry.payload_end()).ok()?;
+            contents.verify(&entry, range.bytes_mut()).map(|payload| range.freeze().slice(payload))
         };
         tokio::task::spawn_blocking(read).await.ok()?
     }

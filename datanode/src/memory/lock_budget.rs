@@ -21,7 +21,8 @@ impl LockBudget<'_> {
         self.idle() + self.region_bytes.iter().sum::<u64>() + lanes as u64 * self.endpoint_bytes
     }
 
-    /// How many of `wanted` lanes fit into `limit`. Below the peak, each lane is budgeted with one slab of the largest size.
+    /// How many of `wanted` lanes fit into `limit`. If the peak does not fit, each lane counts as its endpoint and one
+    /// slab of the largest size.
     ///
     /// # Errors
     /// [`FabricError::LockLimit`] with the peak, if not even one fits.

@@ -64,27 +64,27 @@ pub(crate) fn is_data_loss(error: &io::Error) -> bool {
 
 /// Reads an unaligned range, or the part of it that precedes the end of the file.
 pub(crate) fn read_range(disk: &dyn Disk, pool: &Pool, file: &str, range: Range<u64>) -> io::Result<Bytes> {
-    read_extent(disk, pool, file, range).map(Extent::freeze)
+    read_range_mut(disk, pool, file, range).map(RangeBuffer::freeze)
 }
 
 /// Like [`read_range`], for a caller that decrypts in place.
-pub(crate) fn read_extent(disk: &dyn Disk, pool: &Pool, file: &str, range: Range<u64>) -> io::Result<Extent> {
+pub(crate) fn read_range_mut(disk: &dyn Disk, pool: &Pool, file: &str, range: Range<u64>) -> io::Result<RangeBuffer> {
     let start = range.start - range.start % disk.block_bytes();
     let bytes = size(range.end.next_multiple_of(disk.block_bytes()) - start);
     let mut buffer = pool.take(bytes);
     let filled = disk.read(file, start, &mut buffer[..bytes])?;
     let within = |offset: u64| size(offset - start).min(filled);
-    Ok(Extent { buffer, range: within(range.start)..within(range.end) })
+    Ok(RangeBuffer { buffer, range: within(range.start)..within(range.end) })
 }
 
-/// Bytes of a file, in a part of a buffer.
+/// A range of a file, within the aligned buffer that it was read into.
 #[derive(Default)]
-pub(crate) struct Extent {
+pub(crate) struct RangeBuffer {
     buffer: Buffer,
     range: Range<usize>,
 }
 
-impl Extent {
+impl RangeBuffer {
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.buffer[self.range.clone()]
     }

@@ -88,10 +88,10 @@ impl Log {
     /// Afterwards each of `entries` has either moved or is known to be damaged.
     pub(super) fn copy_pages(&mut self, entries: &[Entry], reserve: Reserve) -> Result<()> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let mut extent = self.contents.read_records(first, last)?;
+        let mut records = self.contents.read_records(first, last)?;
         let mut packer = self.packer();
         for entry in entries {
-            let record = extent.bytes_mut().get_mut(size(entry.at.offset - first.at.offset)..).unwrap_or_default();
+            let record = records.bytes_mut().get_mut(size(entry.at.offset - first.at.offset)..).unwrap_or_default();
             if let Some(payload) = self.contents.verify(entry, record) {
                 packer.add_page(entry.page.clone(), &record[payload]);
             } else if let Some((_, payload)) = self.contents.read(&entry.page.name)? {

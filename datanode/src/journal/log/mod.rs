@@ -50,7 +50,7 @@ pub struct Log {
     replay_bytes: u64,
     /// Whether the periodic checkpoint found no space, and waits for the next tick.
     checkpoint_postponed: bool,
-    /// Whether the disk lacks a proof that the last group was synced.
+    /// Whether the disk lacks a proof that the last group (the batches of one sync) was synced.
     needs_sync_proof: bool,
     /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
     may_clean: bool,
@@ -79,7 +79,8 @@ impl Log {
         Self::open_with(disk, capacity_bytes, random, None)
     }
 
-    /// Like [`Self::open`]. With `keys`, the journal encrypts all that it writes, and rewrites what it finds.
+    /// Like [`Self::open`]. With `keys`, the journal encrypts its writes, and rewrites files that are plain or under an
+    /// older key.
     ///
     /// # Errors
     /// As [`Self::open`], or [`JournalError::MissingKey`].
@@ -94,9 +95,9 @@ impl Log {
         found.damage.iter().for_each(|finding| error!(%finding, "journal is damaged"));
         found.torn_tail.iter().for_each(|finding| info!(%finding, "journal has a torn tail"));
         let mut rewriting = Rewriting::default();
-        rewriting
-            .checkpoints
-            .extend(found.checkpoint.and(found.listing.checkpoint_bytes).map(|it| (found.checkpoint_key, it)));
+        if let Some(bytes) = found.checkpoint.and(found.listing.checkpoint_bytes) {
+            rewriting.checkpoints.insert(found.checkpoint_key, bytes);
+        }
         let pool = Pool::default();
         let mut files = Files::new(Arc::clone(&disk), found.listing, capacity_bytes, keys.is_some(), pool.clone())?;
         if found.salt.is_some() {
@@ -166,7 +167,7 @@ impl Log {
         self.guarded(|log| log.write(packer, Reserve::Use))
     }
 
-    /// Makes the damage that reads have found durable.
+    /// Durably records the damage that reads have found.
     ///
     /// # Errors
     /// As [`Self::forget`].
@@ -266,7 +267,7 @@ impl Log {
         state.usable_bytes = if self.shortage.is_some() { 0 } else { self.usable_bytes(&state) };
     }
 
-    /// The limit of live and reserved bytes. It leaves the room by which plain records will grow.
+    /// The limit of live and reserved bytes. It leaves room for plain records to grow when they are encrypted.
     fn usable_bytes(&self, state: &State) -> u64 {
         self.files.space.usable_bytes().saturating_sub(if self.key.is_some() { state.index.growth_bytes() } else { 0 })
     }
@@ -380,12 +381,15 @@ impl Log {
             cursor = Some(last.page.name);
         }
         encoder.add_damage(&self.contents.state.lock().index);
-        let (checkpoint, key) = (encoder.finish(), self.key_id());
+        let checkpoint = encoder.finish();
+        let key = self.key_id();
         self.rewriting.checkpoints.insert(key, checkpoint.len() as u64);
         self.files.write_checkpoint(&checkpoint, self.maintenance_bytes())?;
         self.rewriting.checkpoints.retain(|other, _| *other == key);
         self.contents.state.lock().is_blank = false;
-        (self.checkpoint, self.replay_bytes, self.needs_sync_proof) = (Some(at), 0, false);
+        self.checkpoint = Some(at);
+        self.replay_bytes = 0;
+        self.needs_sync_proof = false;
         self.may_clean = true;
         Ok(())
     }
