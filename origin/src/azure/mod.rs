@@ -122,7 +122,7 @@ impl Azure {
         if received.is_empty() || received == base64_encode(&sent.lock().finalize().to_le_bytes()) {
             return Ok(id);
         }
-        // A block cannot be removed, but one of another length does not count as staged.
+        // A block cannot be removed, so overwrite it with one of another length, which `staged` ignores.
         let filler = Bytes::from(vec![0; if length == 1 { 2 } else { 1 }]);
         let head = self.client.sign(request.header("content-length", filler.len())).await?;
         self.client.transport.send(head, filler, Delivery::Repeatable).await?.success(&self.name)?;
@@ -161,7 +161,7 @@ impl Origin for Azure {
 
     fn check_writable(&self) -> Reply<'_, ()> {
         Box::pin(async move {
-            // Azure looks for a block only after it has authorised the commit.
+            // Commits a block that does not exist. Azure reports that only after it has authorised the commit.
             let request = self.request(Method::PUT, PROBE_NAME).replacing(None);
             let unknown = base64_encode(&random::<54>());
             let end = OriginTime(self.client.transport.skew().origin_time().0 + PROBE_TTL_MS);

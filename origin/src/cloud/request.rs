@@ -45,7 +45,7 @@ impl Request {
         self
     }
 
-    /// Sets the content type in the header `name`. Signatures collapse runs of spaces, so the value has none.
+    /// Sets the content type in the header `name`. Collapses runs of spaces, as signatures do.
     pub(crate) fn content_type(self, name: &str, value: &str) -> Self {
         self.header(name, value.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
     }

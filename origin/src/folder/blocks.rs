@@ -6,8 +6,9 @@ const BLOCK_BYTES: usize = 1 << 20;
 
 /// The bytes of a part that are not written yet.
 pub(super) struct Block {
-    /// Has room for the alignment.
+    /// Padding, and then the bytes.
     memory: Vec<u8>,
+    /// The length of the padding, which aligns the address of the bytes.
     start: usize,
     capacity: usize,
     /// The position in the object.

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 /// The longest that S3 accepts.
 const SIGNATURE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// The library requires temporary credentials to outlast a signature. It renews them two minutes before they expire.
+/// A signature ends at least this long before its temporary credentials, because the library requires them to outlast
+/// it. The library renews them two minutes before they expire.
 const CREDENTIAL_MARGIN_MS: u64 = 20_000;
 /// Limits how often refusals make the client look for new keys.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,10 +29,17 @@ pub(super) struct Client {
     bucket: String,
     context: Context,
     transport: Arc<Transport>,
-    /// The signer, which caches the credentials, and when a refusal last emptied that cache.
-    signer: Mutex<(Signer<Credential>, Option<Instant>)>,
+    signing: Mutex<Signing>,
     /// Set by the first request, and again when S3 names another region.
     place: Mutex<Option<Place>>,
+}
+
+#[derive(Debug)]
+struct Signing {
+    /// Caches the credentials.
+    signer: Signer<Credential>,
+    /// When a refusal last emptied that cache.
+    reloaded_at: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -58,8 +66,9 @@ impl Client {
         chain.push("the container's role", ECSCredentialProvider::default());
         chain.push_guess("the instance's role", IMDSv2CredentialProvider::default());
         // Each request replaces the region.
-        let signer = Mutex::new((Signer::new(context.clone(), chain, RequestSigner::new("s3", "")), None));
-        Self { bucket: bucket.to_owned(), context, transport, signer, place: Mutex::new(None) }
+        let signer = Signer::new(context.clone(), chain, RequestSigner::new("s3", ""));
+        let signing = Mutex::new(Signing { signer, reloaded_at: None });
+        Self { bucket: bucket.to_owned(), context, transport, signing, place: Mutex::new(None) }
     }
 
     /// Sends a request that has no body and is safe to repeat. It is sent again if the region or the keys change.
@@ -78,7 +87,8 @@ impl Client {
     pub(super) async fn send_part(&self, request: &Request, part: CheckedPart) -> Result<Response, OriginError> {
         let (head, signed) = self.sign(request, None).await?;
         let sent = self.transport.send_part(head, part, |_| {}).await;
-        // S3 may cut off a part with the wrong region or keys before it replies. A short request gets that reply.
+        // If the region or the keys are wrong, S3 may close the connection before it replies. A short request gets the
+        // refusal, which corrects them for the next attempt.
         if sent.as_ref().is_err_and(|no_reply| no_reply.maybe_sent) {
             let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
         }
@@ -99,19 +109,19 @@ impl Client {
     async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, Signed), OriginError> {
         let place = self.place().await?;
         let mut head = request.head(&place.bucket_url(&self.bucket))?;
-        let signer = self.signer.lock().0.clone().with_request_signer(RequestSigner::new("s3", &place.region));
+        let signer = self.signing.lock().signer.clone().with_request_signer(RequestSigner::new("s3", &place.region));
         let credential = signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
-        // A signature runs from this host's time to `end` by S3's clock, so a slow clock here only makes it longer.
         let expiry = credential.expires_in.map(|at| OriginTime::of(at.as_system_time()).0);
         let usable_until = expiry.map_or(u64::MAX, |ms| ms.saturating_sub(CREDENTIAL_MARGIN_MS));
-        // The spare second covers the time until the library reads the clock.
-        let left = |end: OriginTime| match end.0.min(usable_until).saturating_sub(OriginTime::local().0) / 1_000 {
+        // S3 adds the TTL to the signature's date, which is this host's time. A slow clock here thus raises the TTL
+        // but does not move the end. The spare second covers the time until the library reads the clock.
+        let ttl = |end: OriginTime| match end.0.min(usable_until).saturating_sub(OriginTime::local().0) / 1_000 {
             0 | 1 => Err(self.too_late()),
             seconds => Ok(SIGNATURE_TTL_MAX.min(Duration::from_secs(seconds - 1))),
         };
-        let signing = signer.sign_with_credential(&mut head, &credential, not_after.map(left).transpose()?);
-        signing.await.map_err(|error| credential_error(&error))?;
-        // This process may have been paused for longer.
+        let pending = signer.sign_with_credential(&mut head, &credential, not_after.map(ttl).transpose()?);
+        pending.await.map_err(|error| credential_error(&error))?;
+        // This process may have been paused for longer than the spare second.
         if not_after.is_some_and(|end| signature_end(&head).is_none_or(|signed| signed > end)) {
             return Err(too_late());
         }
@@ -150,11 +160,13 @@ impl Client {
             return false;
         }
         let signer = {
-            let mut cached = self.signer.lock();
-            if cached.1.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
-                *cached = (cached.0.clone().with_context(self.context.clone()), Some(Instant::now()));
+            let mut signing = self.signing.lock();
+            if signing.reloaded_at.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
+                // `with_context` empties the cache.
+                signing.signer = signing.signer.clone().with_context(self.context.clone());
+                signing.reloaded_at = Some(Instant::now());
             }
-            cached.0.clone()
+            signing.signer.clone()
         };
         let keys = |it: &Credential| (it.access_key_id.clone(), it.secret_access_key.clone(), it.session_token.clone());
         signer.credential_for(None).await.is_ok_and(|now| keys(&now) != keys(refused))
@@ -190,7 +202,7 @@ impl Place {
     }
 }
 
-/// The library takes a missing profile for an empty one, and would go on to another identity and endpoint.
+/// Fails if `AWS_PROFILE` names no profile. The library would treat it as empty, and use another identity and endpoint.
 async fn check_profile(context: &Context) -> Result<(), OriginError> {
     let Some(name) = context.env_var("AWS_PROFILE").filter(|name| name != "default") else { return Ok(()) };
     let config = context.env_var("AWS_CONFIG_FILE").unwrap_or_else(|| "~/.aws/config".to_owned());

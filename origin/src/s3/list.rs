@@ -12,10 +12,11 @@ use crate::{
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-/// Precedes a continuation token that belongs to a shortened prefix.
+/// Precedes the continuation token of a *wide* listing: one whose prefix lacks its last character.
 const WIDE: char = '\0';
-/// Of a longer run of names that are left out, the rest is only counted, so that the reply fits in a message.
-const PASSED_MAX: usize = 1_000;
+/// A call reports at most this many left-out names from pages without keys, so that the reply fits in a message. It
+/// only counts the rest.
+const SKIPPED_MAX: usize = 1_000;
 
 impl S3 {
     pub(super) async fn list_keys(&self, request: ListRequest<'_>) -> Result<Listing, OriginError> {
@@ -25,30 +26,32 @@ impl S3 {
         let is_in_byte_order = self.client.is_amazon().await;
         let mut cursors = request.resume.filter(|_| is_in_byte_order).map(|marker| cloud::token_at(&prefix, marker));
         // The caller's `after` never passes a name that is left out, so such names do not end a call either.
-        let (mut passed, mut unnamed) = (Vec::new(), 0);
+        let mut skipped = Vec::new();
+        let mut unreported = 0;
         loop {
             let request = ListRequest { resume: cursors.as_deref(), ..request };
             let Listing { entries, mut left_out, resume } = cloud::list(self, &self.prefix, request).await?;
+            let may_return_empty = is_in_byte_order && left_out.is_empty() && skipped.is_empty();
             let resume = match resume {
-                Some(next) if entries.is_empty() && !(is_in_byte_order && left_out.is_empty() && passed.is_empty()) => {
-                    passed.append(&mut left_out);
-                    unnamed += passed.len().saturating_sub(PASSED_MAX);
-                    passed.truncate(PASSED_MAX);
+                Some(next) if entries.is_empty() && !may_return_empty => {
+                    skipped.append(&mut left_out);
+                    unreported += skipped.len().saturating_sub(SKIPPED_MAX);
+                    skipped.truncate(SKIPPED_MAX);
                     cursors = Some(next);
                     continue;
                 }
                 Some(next) => self.store_token(&next, &prefix).await?,
                 None => None,
             };
-            if let Some(last) = passed.last_mut().filter(|_| unnamed > 0) {
-                last.why = format!("{}; the next {unnamed} names are left out too", last.why);
+            if let Some(last) = skipped.last_mut().filter(|_| unreported > 0) {
+                last.why = format!("{}; the next {unreported} names are left out too", last.why);
             }
-            passed.append(&mut left_out);
-            return Ok(Listing { entries, left_out: passed, resume });
+            skipped.append(&mut left_out);
+            return Ok(Listing { entries, left_out: skipped, resume });
         }
     }
 
-    /// The store's token for the position of `cursors`, or else for the one after its first name.
+    /// The store's token for the position of `cursors`. If there is none, the token after the first name of `prefix`.
     async fn store_token(&self, cursors: &str, prefix: &str) -> Result<Option<String>, OriginError> {
         match cloud::marker_of(cursors, prefix).filter(|marker| !marker.starts_with(WIDE)) {
             Some(marker) => Ok(Some(marker)),

@@ -31,8 +31,9 @@ use std::{ops::Range, sync::Arc};
 
 const VERSION: &str = "x-amz-meta-quarry-version";
 const CHECKSUM: &str = "x-amz-meta-quarry-crc32c";
-/// Hadoop names the stub of a folder with this suffix. Other programs give it one of these content types.
+/// Hadoop names the stub of a folder with this suffix.
 const FOLDER_SUFFIX: &str = "_$folder$";
+/// Other programs give the stub one of these content types.
 const FOLDER_TYPES: [&str; 2] = ["application/x-directory", "httpd/unix-directory"];
 /// The upload ID and the receipt of an empty object.
 const EMPTY: &str = "empty";
@@ -50,7 +51,8 @@ pub(crate) struct S3 {
 
 impl S3 {
     pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
-        let (client, encryption) = (Client::new(url.container(), settings), Encryption::new(settings)?);
+        let client = Client::new(url.container(), settings);
+        let encryption = Encryption::new(settings)?;
         Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Arc::new(client), encryption })
     }
 
@@ -210,7 +212,7 @@ impl Origin for S3 {
                 return Ok(Vec::new());
             }
             let request = self.upload_request(Method::GET, upload.key.as_str(), &upload.id)?;
-            let whole = |part: &Element| {
+            let complete_part = |part: &Element| {
                 let number = part.get("PartNumber").parse::<u32>().ok()?.checked_sub(1)?;
                 let receipt = format!("{} {}", part.get("ChecksumCRC32C"), unquoted(part.get("ETag")));
                 upload.has_part(number, part.get("Size")).then_some((number, receipt))
@@ -220,7 +222,7 @@ impl Origin for S3 {
             loop {
                 let request = request.clone().query("part-number-marker", after);
                 let page = self.call(&request).await?.document("ListParts").await?;
-                staged.extend(page.all("Part").filter_map(whole));
+                staged.extend(page.all("Part").filter_map(complete_part));
                 match page.get("NextPartNumberMarker").parse::<u16>() {
                     Ok(next) if page.get("IsTruncated") == "true" && next > after => after = next,
                     _ => break,
@@ -277,7 +279,8 @@ impl Origin for S3 {
 
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            // An older release sent the HEAD. The leader would not wait for this request, although ETags can repeat.
+            // Only the HEAD of an older release reports a version ID. The shard leader then does not wait out an
+            // unanswered delete, which could remove a later object with the same ETag.
             if found.version_id.is_some() {
                 return Change::ConditionFailed;
             }
