@@ -49,7 +49,7 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // The next start replaces a file that stays.
+        // If this fails, the next start replaces the file.
         let _: io::Result<()> = fs::remove_file(&self.path);
     }
 }

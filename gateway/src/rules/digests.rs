@@ -83,7 +83,7 @@ struct Check {
 }
 
 impl Verifier {
-    /// Covers `Content-MD5`, with `checksums` also `x-amz-checksum-*`, and with `payload` the SHA-256 of the signature.
+    /// Always checks `Content-MD5`. `checksums` adds `x-amz-checksum-*`, and `payload` adds `x-amz-content-sha256`.
     pub(crate) fn new(headers: &HeaderMap, checksums: bool, payload: bool) -> S3Result<Self> {
         let mut checks = Vec::new();
         let mut add = |header: &'static str, hasher: Box<dyn Hasher>, expected: Option<Vec<u8>>| {

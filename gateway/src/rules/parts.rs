@@ -16,7 +16,7 @@ use s3s::{
     dto::{CompletedPart, ETag},
 };
 
-/// `sent` is the part's checksum of the client's choice.
+/// The ETag of a part. `sent` is the checksum that the client sent with it.
 pub(crate) fn etag(crc32c: u32, sent: Option<&Verified>) -> ETag {
     let sent = sent.map(|(algorithm, digest)| format!("{:02x}{}", *algorithm as u8, hex::encode(digest)));
     ETag::Strong(format!("{crc32c:08x}{}{SUFFIX}", sent.unwrap_or_default()))
@@ -106,7 +106,7 @@ pub(crate) fn check_whole(headers: &HeaderMap, parts: &[Named], lengths: &[u64])
     Ok(())
 }
 
-/// The CRC of the parts' bytes in a row.
+/// The CRC of the concatenated parts, or `None` if `algorithm` is no CRC.
 fn combined(algorithm: Algorithm, digests: &[Vec<u8>], lengths: &[u64]) -> Option<Vec<u8>> {
     let (kind, bytes) = match algorithm {
         Algorithm::Crc32 => (CrcAlgorithm::Crc32IsoHdlc, 4),

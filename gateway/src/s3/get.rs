@@ -1,6 +1,6 @@
 //! Gets, heads and persists.
 
-use super::{Reply, Store, signed};
+use super::{Reply, Store, s3_number};
 use crate::{
     metrics::BROKEN_READS,
     rules::{
@@ -58,7 +58,7 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
         }
         let output = dto::GetObjectOutput {
             body: Some(dto::StreamingBlob::wrap(body)),
-            content_length: signed(range.end - range.start),
+            content_length: s3_number(range.end - range.start),
             content_range,
             last_modified: Some(attributes::modified(stat)),
             ..Default::default()
@@ -72,7 +72,7 @@ pub(super) async fn head(store: &Store, request: S3Request<dto::HeadObjectInput>
     let stat = stat(&store.bucket(&input.bucket).await?, &input.key).await?;
     let Selection { range, content_range, headers } = select(&stat, &request.headers, input.range, input.part_number)?;
     let output = dto::HeadObjectOutput {
-        content_length: signed(range.end - range.start),
+        content_length: s3_number(range.end - range.start),
         content_range,
         last_modified: Some(attributes::modified(&stat)),
         ..Default::default()

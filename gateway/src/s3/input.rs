@@ -44,13 +44,15 @@ impl Input {
         if let Some(found) = length.filter(|length| *length > OBJECT_BYTES_MAX) {
             return Err(failed(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found }));
         }
-        // The front reports its own refusals of the body. Any other error comes from this check of `s3s`.
+        // `front` reports its own refusals of the body. Any other stream error means that a check in `s3s` has failed,
+        // and the kind of payload tells which.
         let (status, code, why) = match payload.strip_prefix("STREAMING-") {
             Some(kind) if kind.starts_with("UNSIGNED-") => (400, "IncompleteBody", "the trailers are malformed"),
             Some(_) => (403, "SignatureDoesNotMatch", "a chunk does not match its signature"),
             None => (400, "XAmzContentSHA256Mismatch", "the body does not match x-amz-content-sha256"),
         };
         let chunks = futures::stream::iter(body).flatten().map_err(move |_| refuse(status, code, why)).boxed();
+        // `s3s` checks the payload's SHA-256 only in a signed request.
         let verifier = Some(Verifier::new(headers, true, request.credentials.is_none())?);
         let trailers = request.trailing_headers.clone();
         Ok(Self { chunks, length, received: 0, verifier, trailers, verified: Vec::new() })
@@ -62,7 +64,7 @@ impl Input {
         Self { chunks, length, received: 0, verifier: None, trailers: None, verified: Vec::new() }
     }
 
-    /// Lets the put reserve its room.
+    /// Adds the announced length to `options`, so that the put can reserve its room.
     pub(super) fn announce(&self, options: ObjectOptions) -> ObjectOptions {
         self.length.into_iter().fold(options, ObjectOptions::expected_length)
     }

@@ -1,6 +1,6 @@
 //! Listings of objects, uploads and parts.
 
-use super::{Reply, Store, multipart, signed};
+use super::{Reply, Store, multipart, s3_number};
 use crate::rules::{
     attributes,
     errors::{failed, invalid, unsupported},
@@ -28,7 +28,7 @@ pub(super) async fn version_1(
         delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
         marker: Some(encode(marker)),
         next_marker: page.is_truncated.then(|| encode(&page.last)),
-        max_keys: signed(most as u64),
+        max_keys: s3_number(most as u64),
         is_truncated: Some(page.is_truncated),
         contents: Some(contents(&page, encode)),
         common_prefixes: Some(prefixes(&page, encode)),
@@ -55,8 +55,8 @@ pub(super) async fn version_2(
         start_after: input.start_after.as_deref().map(encode),
         continuation_token: input.continuation_token.clone(),
         next_continuation_token: page.is_truncated.then(|| hex::encode(&page.last)),
-        max_keys: signed(most as u64),
-        key_count: signed((page.entries.len() + page.folders.len()) as u64),
+        max_keys: s3_number(most as u64),
+        key_count: s3_number((page.entries.len() + page.folders.len()) as u64),
         is_truncated: Some(page.is_truncated),
         contents: Some(contents(&page, encode)),
         common_prefixes: Some(prefixes(&page, encode)),
@@ -82,7 +82,7 @@ async fn fetch(
 fn contents(page: &Listing<ObjectStat>, encode: Encode) -> Vec<dto::Object> {
     let object = |stat: &ObjectStat| dto::Object {
         key: Some(encode(stat.key.as_str())),
-        size: signed(stat.length),
+        size: s3_number(stat.length),
         e_tag: Some(etag::of(stat)),
         last_modified: Some(attributes::modified(stat)),
         storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
@@ -102,8 +102,8 @@ pub(super) async fn parts(store: &Store, request: S3Request<dto::ListPartsInput>
     let mut recorded = upload.parts().await.map_err(failed)?;
     recorded.retain(|part| i64::from(part.number) > i64::from(input.part_number_marker.unwrap_or(0)));
     let part = |part: &Part| dto::Part {
-        part_number: signed(part.number.into()),
-        size: signed(part.length),
+        part_number: s3_number(part.number.into()),
+        size: s3_number(part.length),
         e_tag: Some(parts::etag(part.checksum, None)),
         last_modified: Some(part.modified.into()),
         ..Default::default()
@@ -113,7 +113,7 @@ pub(super) async fn parts(store: &Store, request: S3Request<dto::ListPartsInput>
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),
-        max_parts: signed(most as u64),
+        max_parts: s3_number(most as u64),
         is_truncated: Some(most > 0 && recorded.len() > most),
         part_number_marker: input.part_number_marker,
         next_part_number_marker: parts.last().and_then(|last| last.part_number),
@@ -147,7 +147,7 @@ pub(super) async fn uploads(
         prefix: Some(encode(prefix)),
         key_marker: Some(encode(marker)),
         upload_id_marker: input.upload_id_marker.clone(),
-        max_uploads: signed(most as u64),
+        max_uploads: s3_number(most as u64),
         is_truncated: Some(last.key.is_some()),
         next_key_marker: last.key,
         next_upload_id_marker: last.upload_id,

@@ -33,8 +33,10 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(client: Client, settings: &Settings, budget: Budget) -> Result<Self, String> {
-        let (bucket_origin, bucket_copies) = (settings.bucket_origin.clone(), settings.bucket_copies);
+        let bucket_origin = settings.bucket_origin.clone();
+        let bucket_copies = settings.bucket_copies;
         let store = Self { client, budget, bucket_origin, bucket_copies, handles: Arc::default() };
+        // An invalid `bucket_origin` fails the start, and not the first new bucket.
         store.origin_of("name")?;
         Ok(store)
     }
@@ -45,12 +47,14 @@ impl Store {
         url.parse().map(Some).map_err(|error| format!("invalid origin of new buckets: {error}"))
     }
 
-    /// The client answers from its cache. An unchanged handle is kept, because it remembers the origin's outages and
-    /// the tokens of its listings.
+    /// Opens a bucket, usually from the client's cache. Reuses the previous handle if the settings are unchanged,
+    /// because it remembers the origin's outages and the tokens of its listings.
     async fn bucket(&self, name: &str) -> S3Result<Objects> {
         let opened = self.client.objects(name).await;
         let mut handles = self.handles.lock();
-        let (kept, fresh) = (handles.remove(name), opened.map_err(failed)?);
+        // A failed open also drops the previous handle.
+        let kept = handles.remove(name);
+        let fresh = opened.map_err(failed)?;
         let is_current = |it: &Objects| {
             it.info() == fresh.info() && it.policy() == fresh.policy() && it.overwrites() == fresh.overwrites()
         };
@@ -67,7 +71,7 @@ fn require<T>(request: &S3Request<T>, role: Role, bucket: &str) -> S3Result {
 }
 
 /// A length or count in the signed type of S3's messages.
-fn signed<T: TryFrom<u64> + Default>(number: u64) -> Option<T> {
+fn s3_number<T: TryFrom<u64> + Default>(number: u64) -> Option<T> {
     Some(T::try_from(number).unwrap_or_default())
 }
 
