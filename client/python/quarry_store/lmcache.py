@@ -125,21 +125,21 @@ class _Names:
         self._layouts: OrderedDict[tuple[str, int, int], str] = OrderedDict()
 
     def record_layouts(self, keys: list[ObjectKey], layouts: Mapping[int, MemoryLayoutDesc]) -> None:
-        for shard, group in {_shard(key): key.object_group_id for key in keys}.items():
+        for layout_key, group in {_layout_key(key): key.object_group_id for key in keys}.items():
             if group in layouts:
-                self._layouts[shard] = _describe(layouts[group].shapes, layouts[group].dtypes)
-                self._layouts.move_to_end(shard)
+                self._layouts[layout_key] = _describe(layouts[group].shapes, layouts[group].dtypes)
+                self._layouts.move_to_end(layout_key)
         while len(self._layouts) > _LAYOUTS_MAX:
             self._layouts.popitem(last=False)
 
     def layout(self, key: ObjectKey, chunk: MemoryObj | None) -> str | None:
         if chunk is None or _is_serialized(chunk):
-            return self._layouts.get(_shard(key))
+            return self._layouts.get(_layout_key(key))
         return _describe(chunk.get_shapes(), chunk.get_dtypes())
 
     def of(self, key: ObjectKey, chunk: MemoryObj | None = None) -> str:
         layout = self.layout(key, chunk)
-        return json.dumps(["lmcache", *_shard(key), layout, key.cache_salt, key.chunk_hash.hex(), *self._salt])
+        return json.dumps(["lmcache", *_layout_key(key), layout, key.cache_salt, key.chunk_hash.hex(), *self._salt])
 
 
 class _BitmapTasks:
@@ -183,7 +183,7 @@ def _salt(settings: Mapping[str, Any]) -> str:
     return str(salt)
 
 
-def _shard(key: ObjectKey) -> tuple[str, int, int]:
+def _layout_key(key: ObjectKey) -> tuple[str, int, int]:
     """The part of a key that determines its layout. The rank includes the world size."""
     return key.model_name, key.kv_rank, key.object_group_id
 

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the reads of a cancelled call may take to complete. Aborting them makes other reads retry.
+/// How long the reads of a cancelled call may take before they are aborted, which makes the client's other reads retry.
 const READ_GRACE: Duration = Duration::from_millis(20);
 /// How long an aborted task may take to finish copying a value.
 const COPY_GRACE: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ pub(crate) struct Loans(Arc<Mutex<Lent>>);
 
 #[derive(Default)]
 struct Lent {
-    /// Each source holds a clone.
+    /// Counts the live [`Source`]s, each of which holds a clone.
     sources: Arc<()>,
     targets: Vec<(Weak<Pool>, Range<usize>)>,
     reader: Option<Client>,

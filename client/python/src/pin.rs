@@ -74,7 +74,8 @@ impl Pin {
     }
 
     fn get(&self, keys: Vec<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
-        let ((pin, _), keys) = (self.open()?, arguments::keys(&keys)?);
+        let (pin, _) = self.open()?;
+        let keys = arguments::keys(&keys)?;
         Call::new(timeout, async move { Ok(items(pin.get_many(&keys).await, |it| it.map(Value::new))) })
     }
 

@@ -17,7 +17,7 @@ from ..errors import InvalidArgumentError
 CHUNK_PAGES = 8
 """The pages of a stream's chunk, and of the longest read-ahead. They are fetched in parallel."""
 WINDOW_BYTES_MIN = 256 << 10
-"""What a file reads at least after a seek."""
+"""The shortest read-ahead after a seek."""
 
 
 class Opened:
@@ -64,7 +64,7 @@ class Cursor:
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
         self.position = 0
-        self._window, self._kept = range(0), b""
+        self._window, self._window_bytes = range(0), b""
 
     def seek(self, offset: int, whence: int) -> int:
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.opened.stat.size}.get(whence)
@@ -99,13 +99,14 @@ class Cursor:
             if span.start not in self._window:
                 yield from self._load(span)
             offset = span.start - self._window.start
-            kept = memoryview(self._kept)[offset : offset + len(span)]
-            view[: (length := len(kept))] = kept
+            cached = memoryview(self._window_bytes)[offset : offset + len(span)]
+            length = len(cached)
+            view[:length] = cached
         self.position += length
         return length
 
     def release(self) -> None:
-        self._window, self._kept = range(0), b""
+        self._window, self._window_bytes = range(0), b""
 
     def _load(self, span: range) -> Steps[None]:
         """Reads little after a seek. While reads are sequential, the window doubles and ends between pages."""
@@ -116,7 +117,7 @@ class Cursor:
             end = max(span.stop, span.start + WINDOW_BYTES_MIN)
         window = self.opened.clip(span.start, end)
         self.release()
-        self._window, self._kept = window, (yield from self.opened.read(window))
+        self._window, self._window_bytes = window, (yield from self.opened.read(window))
 
 
 class _Raw(io.RawIOBase):

@@ -1,4 +1,4 @@
-"""The object of one rank. Pages go from the tensors' memory to the client, which saves a copy of each."""
+"""The object of one rank. Whole pages go straight from the tensors' memory to the client, which avoids a copy."""
 
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -29,7 +29,7 @@ class Shard:
         self._threads = ThreadPoolExecutor(_PAGES_IN_FLIGHT, "quarry-save")
         self._in_flight: deque[tuple[Future[int], memoryview | None]] = deque()
         self._free: list[memoryview] = []
-        self._buffers = 0
+        self._buffer_count = 0
         self._page: memoryview | None = None
         self._staging: Any = None
 
@@ -66,8 +66,8 @@ class Shard:
         return complete(self._put.finish())
 
     def _take_buffer(self) -> memoryview:
-        if not self._free and self._buffers < _BUFFERS_MAX:
-            self._buffers += 1
+        if not self._free and self._buffer_count < _BUFFERS_MAX:
+            self._buffer_count += 1
             return shared(torch.empty(PAGE_BYTES, dtype=torch.uint8, device="cpu"))
         while not self._free:
             self._wait_for_oldest()

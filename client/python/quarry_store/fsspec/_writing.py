@@ -34,7 +34,7 @@ def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
 
 
 class Draft:
-    """An open put. A marker waits in memory instead, because its options depend on its bytes."""
+    """An open put. A checkpoint's marker (`.metadata`) waits in memory instead: its options depend on its bytes."""
 
     def __init__(self, entry: Entry, options: PutOptions, sink: Put | bytearray) -> None:
         self._entry, self._options, self._sink = entry, options, sink
@@ -78,7 +78,8 @@ class WriteFile(io.BufferedIOBase):
     def __init__(self, fs: Any, entry: Entry, options: PutOptions, autocommit: bool) -> None:
         self.fs, self.path, self.autocommit = fs, entry.path, autocommit
         self._draft = complete(Draft.begin(entry, options))
-        self._buffer, self._size = bytearray(), 0
+        self._buffer = bytearray()
+        self._size = 0
         self._is_in_block = False
         self._handled_at_open = sys.exception()
         self._pid = os.getpid()
@@ -127,7 +128,7 @@ class WriteFile(io.BufferedIOBase):
             raise OSError(errno.EIO, "an earlier write has failed", self.path)
         if self._state in ("open", "written"):
             self._send(None)
-            self._state = "failed"
+            self._state = "failed"  # Stays if the publish raises.
             complete(self._draft.publish())
             self._state = "published"
 

@@ -36,7 +36,9 @@ impl Breaker {
             return;
         }
         *open = Some(failure.clone());
-        let (budget, pause, cause) = (self.budget, self.pause, Arc::clone(&self.cause));
+        let budget = self.budget;
+        let pause = self.pause;
+        let cause = Arc::clone(&self.cause);
         *self.prober.lock() = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 sleep(pause).await;

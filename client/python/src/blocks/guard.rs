@@ -26,7 +26,7 @@ const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
 const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
-/// Below the time in which a transfer fails by itself, which would count as an outage.
+/// The client must find a node silent before a transfer to it fails by itself, because that counts as an outage.
 const SILENCE_LIMIT_MAX: Duration = Duration::from_secs(3);
 const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// A probe may succeed on a healthy node while other puts still go to a slow one. The pause makes that cost rare.
@@ -99,8 +99,8 @@ impl Guard {
         stat.copies.iter().any(|copy| !silent.contains_key(&copy.node))
     }
 
-    /// Reports a failed read that started at `began`. A holder that is skipped, or that fails fast like a restarted
-    /// one, delays no later job.
+    /// Reports a failed read that started at `began`. The breaker stays closed if the holder is skipped or failed fast,
+    /// as a restarted one does: such a holder delays no later job.
     pub(super) fn report_read(&self, key: &Key, began: Instant, error: GetError) -> Exception {
         let is_fast = matches!(error, GetError::Unreachable { .. }) && began.elapsed() < self.silence_limit;
         if is_fast || is_skipped(&self.client, &error) {

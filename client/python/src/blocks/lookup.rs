@@ -31,7 +31,7 @@ const PIN_TTL: Duration = Duration::from_secs(30);
 /// A shard grants a client 128 pins, and each lookup takes its own. These limits keep many small lookups below that.
 const CONCURRENT_MAX: usize = 16;
 const SPARSE_PINS_MAX: usize = 16;
-/// A pin with fewer locked parts than this is *sparse*. About twice as many part keys fit into one pin of a shard.
+/// A pin with fewer locked parts than this is *sparse*. One pin of a shard holds about twice as many.
 const DENSE_PARTS: usize = 210;
 
 pub(super) struct Finder {
@@ -99,11 +99,11 @@ impl Finder {
         found: &mut [Option<Pinned>],
         outcome: &mut Outcome,
     ) -> Result<(), Exception> {
-        let pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
+        let head_pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
         let mut blocks = Vec::new();
         let mut manifests = Vec::new();
         for (index, head) in heads.iter().enumerate() {
-            match pin.payload_bytes(head).filter(|_| pin.is_reachable(head)) {
+            match head_pin.payload_bytes(head).filter(|_| head_pin.is_reachable(head)) {
                 None => {}
                 Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
                 Some(_) => blocks.push((index, None)),
@@ -111,24 +111,26 @@ impl Finder {
         }
         let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
         let began = Instant::now();
-        for ((index, head), read) in manifests.into_iter().zip(pin.get_many(&keys).await) {
+        for ((index, head), read) in manifests.into_iter().zip(head_pin.get_many(&keys).await) {
             let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, began, error))).flatten();
             blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
         }
         let manifests: Vec<_> = blocks.iter().map(|(_, manifest)| *manifest).collect();
         let accepted = accepts(&self.namespace, group, &manifests).await?;
-        let mut split = Vec::new();
+        let mut with_parts = Vec::new();
         for ((index, manifest), _) in blocks.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted) {
             match manifest {
-                Some(manifest) => split.push((index, manifest.part_keys())),
-                None => found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: [heads[index].clone()].into() }),
+                Some(manifest) => with_parts.push((index, manifest.part_keys())),
+                None => {
+                    found[index] = Some(Pinned { pin: Arc::clone(&head_pin), parts: [heads[index].clone()].into() });
+                }
             }
         }
-        let keys: Vec<Key> = split.iter().flat_map(|(_, parts)| parts.clone()).collect();
-        let pin = RenewedPin::new(&self.namespace, &keys, PIN_TTL).await?;
-        for (index, parts) in split {
-            if parts.iter().all(|part| pin.is_reachable(part)) {
-                found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: parts.into() });
+        let keys: Vec<Key> = with_parts.iter().flat_map(|(_, parts)| parts.clone()).collect();
+        let part_pin = RenewedPin::new(&self.namespace, &keys, PIN_TTL).await?;
+        for (index, parts) in with_parts {
+            if parts.iter().all(|part| part_pin.is_reachable(part)) {
+                found[index] = Some(Pinned { pin: Arc::clone(&part_pin), parts: parts.into() });
             }
         }
         Ok(())

@@ -18,7 +18,8 @@ enum Head {
     /// The head is absent, or its block is unusable. Of several writers, `mode` lets one succeed.
     Vacant {
         mode: PutMode,
-        remains: Vec<Key>,
+        /// The parts of the unusable block.
+        old_parts: Vec<Key>,
     },
 }
 
@@ -29,6 +30,7 @@ enum Written {
     No,
     /// Another engine has stored the block meanwhile.
     Preceded,
+    /// The put was indeterminate.
     Maybe,
 }
 
@@ -40,7 +42,7 @@ struct Plan {
     head: PutItem,
     parts: Vec<Key>,
     /// The parts of the block that it replaces.
-    remains: Vec<Key>,
+    old_parts: Vec<Key>,
 }
 
 /// Stores `blocks`: first their parts, then the heads of the complete ones.
@@ -58,7 +60,7 @@ pub(super) async fn store(
     let mut plans = Vec::new();
     let mut parts = Vec::new();
     for (index, (block, head)) in blocks.into_iter().zip(heads).enumerate() {
-        let Head::Vacant { mode, remains } = head else {
+        let Head::Vacant { mode, old_parts } = head else {
             outcome.ok[index] = true;
             continue;
         };
@@ -71,10 +73,11 @@ pub(super) async fn store(
             bytes,
             mode: PutMode::Create,
         }));
-        plans.push(Plan { index, head: PutItem { key: block.head, bytes, mode }, parts: keys, remains });
+        plans.push(Plan { index, head: PutItem { key: block.head, bytes, mode }, parts: keys, old_parts });
     }
 
     let mut results = write(guard, namespace, parts, &mut outcome).await.into_iter();
+    // `count` consumes all results of a plan, whereas `all` would stop early and misalign the next plan.
     let (complete, incomplete): (Vec<Plan>, Vec<Plan>) = plans
         .into_iter()
         .partition(|plan| results.by_ref().take(plan.parts.len()).filter(|it| *it != Written::Yes).count() == 0);
@@ -83,7 +86,7 @@ pub(super) async fn store(
     for (plan, written) in complete.into_iter().zip(results) {
         outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
         match written {
-            Written::Yes => unused.extend(plan.remains),
+            Written::Yes => unused.extend(plan.old_parts),
             Written::No | Written::Preceded => unused.extend(plan.parts),
             Written::Maybe => {}
         }
@@ -103,8 +106,8 @@ async fn inspect(
     keys: &[Key],
     group: Option<Group>,
 ) -> Result<Vec<Head>, Exception> {
-    let vacant = |version, remains| Head::Vacant { mode: PutMode::Compare(Some(version)), remains };
-    let mut heads = vec![Head::Vacant { mode: PutMode::Create, remains: Vec::new() }; keys.len()];
+    let vacant = |version, old_parts| Head::Vacant { mode: PutMode::Compare(Some(version)), old_parts };
+    let mut heads = vec![Head::Vacant { mode: PutMode::Create, old_parts: Vec::new() }; keys.len()];
     // The index, version and manifest of each existing block.
     let mut found = Vec::new();
     let mut unread = Vec::new();
@@ -127,7 +130,7 @@ async fn inspect(
             },
             // The shard may drop the damaged value at any time, so its version is no condition.
             Err(GetError::Corrupt { .. }) => {
-                heads[index] = Head::Vacant { mode: PutMode::Replace, remains: Vec::new() };
+                heads[index] = Head::Vacant { mode: PutMode::Replace, old_parts: Vec::new() };
             }
             Err(_) if !guard.is_reachable(&stat) => heads[index] = vacant(stat.version, Vec::new()),
             Err(error) => return Err(guard.report_manifest(&keys[index], began, error)),

@@ -7,20 +7,24 @@ use pyo3::prelude::*;
 use quarry_client::{Object, PAGE_PAYLOAD_BYTES};
 
 #[pyclass(frozen, module = "quarry_store._native")]
-pub(crate) struct Reader(ProcessLocal<Object>, ProcessLocal<Connection>);
+pub(crate) struct Reader {
+    object: ProcessLocal<Object>,
+    connection: ProcessLocal<Connection>,
+}
 
 impl Reader {
     pub(super) fn new(object: Object, connection: Connection) -> Self {
-        Self(ProcessLocal::new(object), ProcessLocal::new(connection))
+        Self { object: ProcessLocal::new(object), connection: ProcessLocal::new(connection) }
     }
 
     fn fill(&self, start: u64, mut target: Exported) -> PyResult<Call> {
-        let object = self.0.get()?.clone();
+        let object = self.object.get()?.clone();
         if (target.len() as u64) < PAGE_PAYLOAD_BYTES {
             // The client copies verified bytes only while the call is polled, so there is no loan to reclaim.
             return Call::new(None, async move { Ok(object.read_into(start, target.as_mut_slice()).await?) }.boxed());
         }
-        let (Connection { client, registry }, loans) = (self.1.get()?.clone(), Loans::default());
+        let Connection { client, registry } = self.connection.get()?.clone();
+        let loans = Loans::default();
         let lender = loans.clone();
         let read =
             async move { Ok(object.read_into_buffer(start, lender.target(&client, &registry, target)?).await.1?) };
@@ -31,7 +35,7 @@ impl Reader {
 #[pymethods]
 impl Reader {
     fn stat(&self) -> Stat {
-        self.0.inherited().stat().clone().into()
+        self.object.inherited().stat().clone().into()
     }
 
     fn read_into(&self, start: u64, buffer: &Bound<'_, PyAny>, length: usize) -> PyResult<Call> {
