@@ -254,12 +254,12 @@ impl Keyring {
         let checks = statements.iter().zip(&signers);
         let checks = checks.filter_map(|(signed, signer)| Some(signed.signature_check(self.cluster, signer.ok()?)));
         let checks: Vec<SignatureCheck<'_>> = checks.collect();
-        let all = checks.is_empty() || batch_verify::all_valid(&checks);
+        let all_valid = checks.is_empty() || batch_verify::all_valid(&checks);
         let mut checks = checks.iter();
         let verdict = |signer: Result<&VerifyingKey, TrustError>| {
             signer?;
             let check = checks.next().expect("each known signer has a check");
-            if all || check.is_valid() { Ok(()) } else { Err(TrustError::BadSignature) }
+            if all_valid || check.is_valid() { Ok(()) } else { Err(TrustError::BadSignature) }
         };
         signers.into_iter().map(verdict).collect()
     }
@@ -290,6 +290,7 @@ impl Keyring {
         Ok(key)
     }
 
+    /// Checks that the statement has the root's generation and serial, and returns the root's key.
     fn root_for<S: Statement>(&self, signed: &Signed<S>) -> Result<&VerifyingKey, TrustError> {
         if signed.generation != Generation(0) {
             return Err(TrustError::Generation { expected: Generation(0), found: signed.generation });

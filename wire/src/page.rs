@@ -32,7 +32,7 @@ pub struct PageName {
     pub key: Key,
     /// The value's version.
     pub version: Version,
-    /// Position of the page in an object; 0 for a value.
+    /// Always 0: a value has one page, and each page of an object is a value with its own key.
     pub number: u32,
     /// The write or repair grant under which the page was journaled.
     pub grant: GrantId,

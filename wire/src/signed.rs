@@ -112,7 +112,8 @@ pub struct Signed<S> {
 }
 
 impl<S: Statement> Signed<S> {
-    fn head(&self) -> Writer {
+    /// The statement's encoding, without the signature.
+    fn unsigned(&self) -> Writer {
         let mut out = Writer::new();
         out.u8(S::KIND.code());
         out.u32(self.generation.0);
@@ -124,7 +125,7 @@ impl<S: Statement> Signed<S> {
     /// Returns the wire encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = self.head();
+        let mut out = self.unsigned();
         out.bytes(&self.signature.0);
         out.finish()
     }
@@ -151,7 +152,7 @@ impl<S: Statement> Signed<S> {
         let mut out = Writer::new();
         out.bytes(DOMAIN);
         out.bytes(&cluster.0);
-        out.bytes(&self.head().finish());
+        out.bytes(&self.unsigned().finish());
         out.finish()
     }
 

@@ -11,13 +11,13 @@ pub type Named = (ObjectKey, Version);
 
 /// The most objects that one marker names.
 pub const NAMED_MAX: u32 = 100_000;
-/// The most names in a call that reads or persists them.
+/// The most named objects that one call lists or persists.
 pub const NAMED_PER_CALL_MAX: usize = 1024;
-/// The most [`named_bytes`] in a call that stores them.
+/// The most [`named_bytes`] that one call adds to a marker.
 pub const NAMED_BYTES_PER_CALL_MAX: u64 = 24 << 10;
 /// The most [`named_bytes`] of all markers and open puts of one shard.
 pub const NAMED_BYTES_PER_SHARD_MAX: u64 = 256 << 20;
-/// A name counts this much besides its key.
+/// The bytes that a named object counts besides its key.
 const OVERHEAD_BYTES: u64 = 64;
 
 // One call is one log entry, which also has the marker's key.
@@ -25,7 +25,7 @@ const _: () = assert!(NAMED_BYTES_PER_CALL_MAX + 2 * (KEY_BYTES_MAX as u64) < CO
 // The largest marker fits into an empty shard.
 const _: () = assert!(NAMED_MAX as u64 * (KEY_BYTES_MAX as u64 + OVERHEAD_BYTES) <= NAMED_BYTES_PER_SHARD_MAX);
 
-/// The bytes that a name counts against the limits.
+/// The bytes that a named object counts against the limits.
 #[must_use]
 pub fn named_bytes((key, _): &Named) -> u64 {
     key.as_ref().len() as u64 + OVERHEAD_BYTES
