@@ -106,8 +106,8 @@ impl<A, S: 'static> Incoming<A, S> {
             self.pause = Some(Box::pin(sleep_until(grace_end)));
             return false;
         }
-        if let Some((_, slowest)) = self.started.pop_front() {
-            slowest.abort();
+        if let Some((_, oldest)) = self.started.pop_front() {
+            oldest.abort();
             record_refusal(&self.last_logged, "crowded_out", "evicted by a newer handshake");
         }
         true
@@ -180,6 +180,7 @@ where
             }
             let socket = match this.poll_accept(cx) {
                 Poll::Ready(Some(socket)) => socket,
+                // The sockets have ended, and no handshake is left.
                 Poll::Ready(None) if done.is_ready() => return Poll::Ready(None),
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             };
@@ -254,6 +255,7 @@ fn record_refusal(last_logged: &Mutex<Option<Instant>>, reason: &'static str, wh
         tracing::warn!(reason, why, "client connection refused");
     }
 }
+
 /// Drains the socket so that the TLS alert reaches the client. Closing with unread data would reset the connection.
 async fn linger<S: AsyncRead + AsyncWrite + Unpin>(mut socket: S) {
     let drain = async {

@@ -6,8 +6,8 @@
 //! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>[/<namespace>[+<namespace>..]]
 //! ```
 //! A node has one role, and its name is its id. A client has one or more roles, and a name of 1 to 64 ASCII letters,
-//! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces. Builds that cannot enforce that
-//! refuse the fourth part.
+//! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces. Older builds, which cannot enforce
+//! this, refuse a name that lists namespaces.
 
 use quarry_wire::{
     certificate::Role,
@@ -33,7 +33,7 @@ pub struct Identity {
     cluster: ClusterUuid,
     roles: BTreeSet<Role>,
     name: String,
-    /// Empty: all.
+    /// Empty if the identity may use all namespaces.
     namespaces: BTreeSet<String>,
 }
 
@@ -137,7 +137,7 @@ impl Identity {
         !self.namespaces.is_empty()
     }
 
-    /// The namespaces of a limited client, sorted. None for any other identity.
+    /// The namespaces of a limited client, sorted. Empty for any other identity.
     pub fn namespaces(&self) -> impl Iterator<Item = &str> {
         self.namespaces.iter().map(String::as_str)
     }
@@ -155,7 +155,7 @@ impl Identity {
     }
 
     /// The suffix of this identity's writer ids. It survives role changes. It depends on the namespaces, so that a
-    /// limited client owns no grant or pin of a namesake with other rights.
+    /// limited client owns no grant or pin of a client with the same name and other namespaces.
     #[must_use]
     pub fn owner_hash(&self) -> [u8; 8] {
         let named = Sha256::new().chain_update(OWNER_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name);

@@ -19,8 +19,8 @@ use tonic::transport::Server;
 
 /// The access policy and limits of one listener. Created by [`crate::Trust::listener_policy`].
 ///
-/// Build a server in this order: [`Self::server`], metrics layers, [`Self::guard`], [`Self::admission`], the services.
-/// Then serve [`Self::incoming`].
+/// Build a server in this order: [`Self::server`], metrics layers, [`Self::guard`], [`Self::admission`], [`Scope`], the
+/// services. Then serve [`Self::incoming`].
 #[derive(Debug)]
 pub struct ListenerPolicy {
     credentials: Option<Arc<Credentials>>,
@@ -70,7 +70,8 @@ impl ListenerPolicy {
         scope: Scope,
         stop: CancellationToken,
     ) -> Multiplexer {
-        let (services, admission) = (Arc::new(services), self.admission());
+        let services = Arc::new(services);
+        let admission = self.admission();
         Multiplexer { services, telemetry, counters, admission, scope: Some(scope), stop }
     }
 }

@@ -83,7 +83,8 @@ impl<S> Stream<S> {
 pub(crate) enum Inner<S> {
     Plain {
         socket: S,
-        /// Where to record the failure if the server turns out to use TLS. Cleared by the first read.
+        /// On a dialled connection: the failure log and the server's address, in case the server turns out to use TLS.
+        /// Cleared by the first read.
         expects_http: Option<(Arc<TrustFailures>, String)>,
     },
     Tls {

@@ -122,7 +122,8 @@ impl Peer {
         let began = Instant::now();
         let (call_id, span) = self.server.telemetry.begin(path, &call.call_id);
         let work = async move {
-            let (id, mut permit) = (call.id, None);
+            let id = call.id;
+            let mut permit = None;
             let counter = self.server.counters.begin(path);
             counter.add_received(PREFIX_BYTES + call.body.len());
             let mut request = Request::new(call.body);
@@ -140,7 +141,7 @@ impl Peer {
             let result = match outcome {
                 Ok(Ok(result)) => result,
                 Err(_) if limit == CALL_MAX => Err(call_timed_out().into()),
-                // The metrics do not count a unary call that ends in these ways either.
+                // As for a unary call, telemetry records neither the caller's own timeout nor a panic.
                 Err(_) => return Reply::new(id, Err(multiplex::timed_out()), None),
                 Ok(Err(_)) => return Reply::new(id, Err(Status::internal("the handler panicked")), None),
             };

@@ -3,10 +3,10 @@
 /// Why a call cannot reach into another namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
-    /// The request has fields `namespace`, which must all be allowed.
+    /// The request has `namespace` fields, and the caller must be allowed to use each.
     Named,
     /// The request names a grant or a pin, and the service checks its writer ID. The caller's writer IDs are bound to
-    /// its namespaces, so a `Named` call has created all that they own.
+    /// its namespaces, so each of their grants and pins came from a `Named` call.
     Owned,
     /// The request names tickets, which are random and come only from `Named` calls.
     Ticket,

@@ -110,7 +110,7 @@ where
     }
 }
 
-/// The caller of one call.
+/// A limited client, and the checks of its calls.
 pub(crate) struct Limited {
     identity: Arc<Identity>,
     names: Arc<dyn NamespaceNames>,
@@ -163,7 +163,7 @@ impl Limited {
                 None => self.names.discover(id).await?,
             };
             if !self.identity.may_use(&name) {
-                // With the name, a caller could list all namespaces by trying their IDs.
+                // The refusal omits the name: otherwise a caller could list all namespaces by trying their IDs.
                 let expected = format!("a client with credentials for {id} (quarry keys client --namespace)");
                 return Err(self.refuse(call.path, expected));
             }
