@@ -165,6 +165,7 @@ impl LeaderSearch {
             Refusal::NotLeader(_) | Refusal::Indeterminate(_) => Step::Retry(pause),
             Refusal::NotReady(it) => Step::Retry(Duration::from_millis(it.retry_after_ms).clamp(pause, BACKOFF.max)),
             Refusal::TooManyRequests(it) => Step::Throttle(Duration::from_millis(it.retry_after_ms).max(pause)),
+            // A refusal with a name is final: that namespace was deleted or never existed.
             Refusal::UnknownNamespace(it) if it.name.is_empty() && elapsed < NAMESPACE_PROPAGATION => {
                 Step::Retry(pause)
             }

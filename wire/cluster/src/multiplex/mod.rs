@@ -23,7 +23,7 @@ use stream::Stream;
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 use tonic::{Request, Response, Status};
 
-/// The pause after a stream failed to open. An older node is thus used with a stream soon after its upgrade.
+/// The pause after a stream failed to open. Retrying gives an older node a stream soon after its upgrade.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 
 /// A generated client whose calls in [`quarry_proto::multiplexed_calls`] use the node's stream. It dereferences to the
@@ -32,6 +32,7 @@ const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 pub struct Multiplexed<C> {
     client: C,
     peer: Arc<Peer>,
+    /// Whether a call on the stream enforces its own deadline.
     sets_timer: bool,
 }
 
@@ -91,7 +92,7 @@ quarry_proto::multiplexed_calls!(clients);
 #[derive(Debug)]
 pub(crate) struct Peer {
     channel: Unary,
-    /// The runtime of the channel's own tasks. A caller's may be short-lived or stand still.
+    /// The runtime of the channel's own tasks. A caller's runtime may be short-lived or not be driven.
     runtime: Handle,
     latest: Mutex<Option<Attempt>>,
 }
@@ -122,12 +123,12 @@ impl Peer {
         request: &mut Request<Q>,
         sets_timer: bool,
     ) -> Option<Result<bytes::Bytes, Status>> {
-        let stream = self.open_stream().filter(|_| request.get_ref().encoded_len() <= BODY_BYTES_MAX)?;
+        let stream = self.stream_if_open().filter(|_| request.get_ref().encoded_len() <= BODY_BYTES_MAX)?;
         let body = request.get_ref().encode_to_vec();
         stream.call(path, request.metadata_mut(), body.into(), sets_timer).await
     }
 
-    fn open_stream(&self) -> Option<Arc<Stream>> {
+    fn stream_if_open(&self) -> Option<Arc<Stream>> {
         self.latest.lock().as_ref().filter(|it| it.stream.is_open()).map(|it| Arc::clone(&it.stream))
     }
 

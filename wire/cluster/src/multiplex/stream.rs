@@ -55,7 +55,7 @@ struct State {
     last_sent_id: u64,
     outbox: Vec<u8>,
     /// Wakes HTTP/2 when the outbox is no longer empty.
-    sender: Option<Waker>,
+    waker: Option<Waker>,
     /// A cancelled call stays until its reply, which bounds the outbox if the node stops reading.
     calls: BTreeMap<u64, Call>,
 }
@@ -84,12 +84,13 @@ impl Stream {
         state.was_opened && state.is_closed
     }
 
-    /// Sends a call and waits, with `sets_timer` only until its deadline. If it has not run, `headers` get the remaining time.
+    /// Sends a call and waits for its reply; if `sets_timer`, at most until its deadline. If the call has not run,
+    /// updates the timeout in `headers` for the unary call that follows.
     pub(super) async fn call(&self, path: &str, headers: &mut MetadataMap, body: Bytes, sets_timer: bool) -> Outcome {
         let timeout = deadline::of(headers.as_ref());
         let leader_lease = Confirmation::of(headers) == Confirmation::LeaderLease;
         if headers.len() != usize::from(timeout.is_some()) + usize::from(leader_lease) {
-            // A message has no field for any other header.
+            // Only a unary call can carry any other header.
             return None;
         }
         let call_id = CallId::current().map(|id| Bytes::copy_from_slice(id.as_str().as_bytes())).unwrap_or_default();
@@ -117,7 +118,7 @@ impl Stream {
         // Rounded up, so that the node's timeout never precedes the caller's.
         call.timeout_us = remaining.map(|it| u64::try_from(it.as_micros() + 1).unwrap_or(u64::MAX));
         let (caller, outcome) = oneshot::channel();
-        let sender = {
+        let waker = {
             let mut state = self.state.lock();
             if state.is_closed {
                 return None;
@@ -126,9 +127,9 @@ impl Stream {
             call.id = state.last_id;
             state.calls.insert(call.id, Call { caller, parts: Vec::new(), _slot: slot });
             multiplex::append(&call, &mut state.outbox);
-            state.sender.take()
+            state.waker.take()
         };
-        wake(sender);
+        wake(waker);
         let _cancel = CancelOnDrop { stream: self, id: call.id };
         drop(call);
         outcome.await.unwrap_or_else(|_| Some(Err(broken("its task ended"))))
@@ -216,10 +217,12 @@ impl Stream {
         let mut state = self.state.lock();
         state.is_closed = true;
         state.outbox = Vec::new();
-        let (calls, last_sent_id, sender) = (mem::take(&mut state.calls), state.last_sent_id, state.sender.take());
+        let calls = mem::take(&mut state.calls);
+        let last_sent_id = state.last_sent_id;
+        let waker = state.waker.take();
         drop(state);
         self.slots.close();
-        wake(sender);
+        wake(waker);
         for (id, call) in calls {
             drop(call.caller.send(failure.filter(|_| id <= last_sent_id).map(|why| Err(broken(why)))));
         }
@@ -231,9 +234,9 @@ fn broken(why: &str) -> Status {
     Status::unavailable(format!("the stream to the node broke: {why}"))
 }
 
-fn wake(sender: Option<Waker>) {
-    if let Some(sender) = sender {
-        sender.wake();
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
@@ -249,9 +252,9 @@ impl Drop for CancelOnDrop<'_> {
         if state.calls.contains_key(&self.id) {
             let cancel = v1::MultiplexRequest { id: self.id, cancel: true, ..Default::default() };
             multiplex::append(&cancel, &mut state.outbox);
-            let sender = state.sender.take();
+            let waker = state.waker.take();
             drop(state);
-            wake(sender);
+            wake(waker);
         }
     }
 }
@@ -277,7 +280,7 @@ impl http_body::Body for Outbox {
             return Poll::Ready(None);
         }
         if state.outbox.is_empty() {
-            state.sender = Some(cx.waker().clone());
+            state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         state.last_sent_id = state.last_id;

@@ -87,7 +87,8 @@ impl Rig {
             Channels::for_client(Trust::off(), TIMEOUT).to(&listener.local_addr().unwrap().to_string(), Expect::ANY);
         let node = Arc::new(Node { is_old: is_old.into(), hanging: Semaphore::new(0) });
         let services = Services { control: Some(Arc::clone(&node) as _), ..Services::default() };
-        let (scope, stop) = (Scope::new(Arc::clone(&node) as _), CancellationToken::new());
+        let scope = Scope::new(Arc::clone(&node) as _);
+        let stop = CancellationToken::new();
         let policy = Trust::off().listener_policy(Limits::default());
         let multiplexer = policy.multiplexer(services, Telemetry::new(0), Counters::default(), scope, stop.clone());
         let build = Arc::clone(&node);
@@ -114,6 +115,7 @@ impl Rig {
         }
     }
 
+    /// Waits until a call starts to hang or is cancelled.
     async fn hanging_changes(&self) {
         time::timeout(TIMEOUT, self.node.hanging.acquire()).await.unwrap().unwrap().forget();
     }
@@ -149,7 +151,8 @@ async fn a_stream_keeps_the_limits_and_deadlines_of_unary_calls_and_does_not_del
     assert_eq!(rig.client.resolve(of_bytes(MESSAGE_BYTES_MAX)).await.unwrap_err().code(), Code::OutOfRange);
 
     let hangs = v1::ResolveRequest { shard: HANGS, ..Default::default() };
-    let (mut client, abandoned) = (rig.client.clone(), request(hangs.clone()));
+    let mut client = rig.client.clone();
+    let abandoned = request(hangs.clone());
     let abandoned = tokio::spawn(async move { client.resolve(abandoned).await });
     rig.hanging_changes().await;
     abandoned.abort();
