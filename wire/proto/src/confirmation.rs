@@ -19,13 +19,13 @@ pub enum Confirmation {
 }
 
 impl Confirmation {
-    /// What a call accepts. An absent or unknown header asks for a majority.
+    /// The confirmation that a call accepts. An absent or unknown header means a majority.
     #[must_use]
     pub fn of(headers: &MetadataMap) -> Self {
         if headers.get(HEADER).is_some_and(|value| value == LEADER_LEASE) { Self::LeaderLease } else { Self::Majority }
     }
 
-    /// Adds the header to a call.
+    /// Adds the header for `LeaderLease`. `Majority` is the default and needs none.
     pub fn attach(self, headers: &mut MetadataMap) {
         if self == Self::LeaderLease {
             headers.insert(HEADER, MetadataValue::from_static(LEADER_LEASE));

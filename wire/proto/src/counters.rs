@@ -62,7 +62,7 @@ impl Counters {
     pub fn begin(&self, path: &str) -> Arc<Counter> {
         let counter = self.of(path);
         counter.calls.fetch_add(1, Ordering::Relaxed);
-        // The bytes of a multiplexed stream count for the methods of its calls.
+        // A multiplexed stream gets a throwaway counter, because each call on it counts its own bytes.
         if path == multiplex::PATH { Arc::default() } else { counter }
     }
 

@@ -11,7 +11,7 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// A lower upload rate would let the origin's timeouts end a part.
+/// In bytes per second. At a lower rate, the upload of a part could time out at the origin.
 const UPLOAD_RATE_MIN: u64 = 64 << 10;
 
 /// Validates an object's key.

@@ -50,7 +50,8 @@ impl Inbox {
     /// If the message is too large, compressed or invalid. The stream must then end.
     pub fn pop<M: Message + Default>(&mut self) -> Result<Option<M>, Refusal> {
         let Some(&[flag, ref length @ ..]) = self.0.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-        let (length, limit) = (u32::from_be_bytes(*length) as usize, BODY_BYTES_MAX + ENVELOPE_BYTES_MAX);
+        let length = u32::from_be_bytes(*length) as usize;
+        let limit = BODY_BYTES_MAX + ENVELOPE_BYTES_MAX;
         if flag != 0 {
             return Err(Refusal::malformed("a message of the stream", "uncompressed", format!("the flag {flag}")));
         }
