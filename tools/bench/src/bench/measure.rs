@@ -54,7 +54,8 @@ pub(crate) fn in_threads<T: Send>(
     inputs: impl IntoIterator<Item = T>,
     run: impl Fn(T) -> Result<Round, BenchError> + Sync,
 ) -> Result<Round, BenchError> {
-    let (run, started) = (&run, Instant::now());
+    let run = &run;
+    let started = Instant::now();
     let rounds: Result<_, _> = tokio::task::block_in_place(|| {
         thread::scope(|scope| {
             let threads: Vec<_> = inputs.into_iter().map(|input| scope.spawn(move || run(input))).collect();
@@ -122,7 +123,8 @@ pub(crate) async fn alternate(
 ) -> Result<(Measured, Measured), BenchError> {
     ours.round(timing.round()).await?;
     theirs.round(timing.round()).await?;
-    let (mut our_results, mut their_results) = (Measured::default(), Measured::default());
+    let mut our_results = Measured::default();
+    let mut their_results = Measured::default();
     for _ in 0..ROUNDS {
         our_results.add(ours.round(timing.round()).await?);
         their_results.add(theirs.round(timing.round()).await?);

@@ -16,7 +16,10 @@ from typing import Any
 os.environ.setdefault("GLOG_minloglevel", "2")
 os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
 os.environ.setdefault("MC_TCP_BIND_ADDRESS", "127.0.0.1")
-HOST, SEGMENT, KEYS, BATCH = "127.0.0.1", 512 << 20, 2000, 100
+HOST = "127.0.0.1"
+SEGMENT_BYTES = 512 << 20
+KEYS = 2000
+BATCH = 100
 
 
 def free_port() -> int:
@@ -35,7 +38,7 @@ def store(master: str, segment: int, buffer: int) -> Any:
 
 
 if sys.argv[1:2] == ["node"]:
-    node = store(sys.argv[2], SEGMENT, 0)
+    node = store(sys.argv[2], SEGMENT_BYTES, 0)
     print("ready", flush=True)
     sys.stdin.read()
     os._exit(0)
@@ -86,7 +89,8 @@ try:
         if node.poll() is not None:
             sys.exit("the store node did not start")
     client = store(master, 0, 64 << 20)
-    keys, value = [f"block-{number}" for number in range(KEYS)], os.urandom(4096)
+    keys = [f"block-{number}" for number in range(KEYS)]
+    value = os.urandom(4096)
     for key in keys:
         if client.put(key, value):
             sys.exit(f"{key} could not be put")

@@ -34,7 +34,6 @@ const TINY_REGION_BYTES: u64 = 256 << 20;
 const TINY_PUT_BYTES: u64 = 8 << 20;
 /// Once a put case has written this much, each remaining round makes only one call.
 const PUT_BYTES: u64 = 256 << 20;
-const NO_REDIS: &str = NOT_INSTALLED;
 
 const GET_WARM: &str = "get/4KiB/batch100/warm";
 const GET_COLD: &str = "get/4KiB/batch100/cold";
@@ -83,7 +82,7 @@ impl Bench<'_> {
             }
             None => {
                 let ours: Measured = alone(session.timing, ours).await?;
-                Row::alone(case, Unit::Micros, &ours)?.without_reference(NO_REDIS)
+                Row::alone(case, Unit::Micros, &ours)?.without_reference(NOT_INSTALLED)
             }
         };
         session.push(row);

@@ -1,5 +1,7 @@
-//! The p99 of single cache reads during an upload without a rate limit, and for the same time without one.
-//! A second row has the rate of that upload. A persist waits for it, so it does not yield to the reads.
+//! The p99 of single cache reads during an upload, against reads for the same time with no upload running.
+//!
+//! A second row has the upload's rate. The upload has no rate limit, and does not yield to the reads because a persist
+//! waits for it.
 
 use super::{Bench, rate_row};
 use crate::bench::{
@@ -16,7 +18,7 @@ use tokio::time::Instant;
 pub(super) const ROW: &str = "object/foreground/64KiB/p99";
 const UPLOAD_ROW: &str = "object/foreground/upload";
 const VALUES: usize = 64;
-/// The host's speed drifts, so short turns compare better.
+/// Keeps each upload short: the host's speed drifts, so the reads with and without it must be close in time.
 const OBJECT_BYTES_MAX: usize = 32 << 20;
 const TURNS_PER_ROUND: usize = 4;
 
@@ -53,7 +55,8 @@ async fn reads(
     let mut round = Round::default();
     while round.latencies.len() < VALUES || !is_done(&round) {
         let at = round.latencies.len() % VALUES;
-        let (key, started) = (key(ROW, at), Instant::now());
+        let key = key(ROW, at);
+        let started = Instant::now();
         let got = namespace.get(key).await;
         round.add(1.0, started.elapsed());
         source.check_one(ROW, ROW, at, got)?;

@@ -10,7 +10,7 @@ use crate::bench::{
 use std::{fs, io, process};
 
 pub(super) const ROWS: [&str; 2] = ["object/memory/client", "object/memory/datanode"];
-/// For each row. A data node also fills its staging area.
+/// The most growth that each of [`ROWS`] aims for. A data node also fills its staging area.
 const AIM_BYTES: [u32; 2] = [256 << 20, (256 + 128) << 20];
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
@@ -38,7 +38,7 @@ struct Peak {
 
 impl Peak {
     fn reset(pid: u32) -> Result<Self, BenchError> {
-        // 5 sets the mark to the present size.
+        // Writing 5 to `clear_refs` resets the high-water mark to the current size.
         fs::write(format!("/proc/{pid}/clear_refs"), "5").map_err(BenchError::io("resetting a memory peak"))?;
         Ok(Self { pid, start_bytes: mark(pid)? })
     }
