@@ -20,7 +20,7 @@ use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The least timeout of a rotation. It includes the master key's command and a sync.
+/// The shortest timeout of a rotation. It must cover the master key command and a sync.
 const ROTATION_TIMEOUT: Duration = MasterKeyCommand::DEADLINE.saturating_mul(2);
 
 #[derive(Subcommand, Debug)]
@@ -135,7 +135,8 @@ async fn rotate(trust: &Trust, kind: Kind, before: &[Report], timeout: Duration)
 /// A node's key before and after a rotation. `None` if it has none, or did not answer.
 type Change = Option<(String, String)>;
 
-/// Whether this rotation moved any node to `key`. Another node may have had it already, from a restart or an earlier run.
+/// Whether this rotation moved any node to `key`. If so, a node that already had it, from a restart or an earlier run,
+/// was not missed.
 fn is_new(key: &str, changes: &[Change]) -> bool {
     changes.iter().flatten().any(|(before, after)| before != after && after == key)
 }

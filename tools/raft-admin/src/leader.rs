@@ -142,7 +142,7 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
     let left = || deadline.saturating_duration_since(Instant::now());
     let mut before = None;
     let mut was_refused = false;
-    let mut last = Failure::new(Code::Unavailable, format!("group {group} has no leader"));
+    let mut last_failure = Failure::new(Code::Unavailable, format!("group {group} has no leader"));
     loop {
         if !statuses.iter().any(|(_, reply)| reply.groups.iter().any(|it| it.group == group)) {
             return Err(Failure::new(Code::NotFound, format!("there is no group {group}")));
@@ -155,8 +155,8 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
             return Err(Failure::new(Code::NotFound, what));
         }
         let replies: Vec<_> = statuses.iter().map(|(_, reply)| reply).collect();
-        let lost = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
-        if let Some(advice) = lost.and_then(|reply| admin::outsider_advice(reply, &replies)) {
+        let outsider = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
+        if let Some(advice) = outsider.and_then(|reply| admin::outsider_advice(reply, &replies)) {
             return Err(Failure::new(Code::Unavailable, advice));
         }
         before = before.or(leader);
@@ -180,12 +180,12 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
                 Err(error) if was_refused && !matches!(error, CallError::Refused { .. }) => {}
                 Err(error) => {
                     was_refused = matches!(error, CallError::Refused { .. });
-                    last = error.into();
+                    last_failure = error.into();
                 }
             }
         }
         if left() <= PAUSE {
-            return Err(last.about(|why| format!("node {to} does not lead group {group}: {why}")));
+            return Err(last_failure.about(|why| format!("node {to} does not lead group {group}: {why}")));
         }
         sleep(PAUSE).await;
         statuses = query_status_fast(&trust, &metas, target).await?;

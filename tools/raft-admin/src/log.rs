@@ -49,21 +49,20 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
             ));
         }
     };
-    // Becomes `None` when the reader closes standard output.
-    let mut wanted = Some(());
+    let mut is_stdout_open = true;
     for group in groups {
-        let seen = recovery::dump(&dir, masters, group, LogIndex(from), LogIndex(to), |entry| {
+        let purged = recovery::dump(&dir, masters, group, LogIndex(from), LogIndex(to), |entry| {
             let text = match format {
                 Format::Json => json(group, &entry),
                 Format::Text => text(group, &entry),
             };
             let out = |source| RecoveryError::Disk { operation: "write to standard output".to_owned(), source };
-            if wanted.is_some() && !stdout::part(format!("{text}\n").as_bytes()).map_err(out)? {
-                wanted = None;
+            if is_stdout_open && !stdout::part(format!("{text}\n").as_bytes()).map_err(out)? {
+                is_stdout_open = false;
             }
             Ok(())
         });
-        if let Some(cut) = seen.map_err(crate::snapshot::recovery_failure)? {
+        if let Some(cut) = purged.map_err(crate::snapshot::recovery_failure)? {
             stderr::line(format_args!("group {group}: the entries up to {cut} are only in the snapshot"));
         }
     }

@@ -108,13 +108,13 @@ pub(crate) async fn run(command: MemberCommand, format: Format) -> Result<ExitCo
         MemberCommand::List(target) => list(&target, format).await,
         MemberCommand::Status(target) => status(&target, format).await,
         MemberCommand::Add { node, address, certificate, change: args } => {
-            let certificate = read(certificate, &args.target)?;
+            let certificate = read_certificate(certificate, &args.target)?;
             change(v1::ChangeMembersRequest { address, certificate, ..request(Kind::Add, node) }, &args, format).await
         }
         MemberCommand::Promote { node, change: args } => change(request(Kind::Promote, node), &args, format).await,
         MemberCommand::Remove { node, change: args } => change(request(Kind::Remove, node), &args, format).await,
         MemberCommand::Replace { old, new, address, certificate, change: args } => {
-            let certificate = read(certificate, &args.target)?;
+            let certificate = read_certificate(certificate, &args.target)?;
             let request = v1::ChangeMembersRequest { address, certificate, old, ..request(Kind::Replace, new) };
             change(request, &args, format).await
         }
@@ -134,7 +134,7 @@ pub(crate) async fn run(command: MemberCommand, format: Format) -> Result<ExitCo
 }
 
 /// The certificate in a key file; empty if none is named.
-fn read(file: Option<PathBuf>, target: &ClusterArgs) -> Result<Bytes, Failure> {
+fn read_certificate(file: Option<PathBuf>, target: &ClusterArgs) -> Result<Bytes, Failure> {
     let Some(file) = file else { return Ok(Bytes::new()) };
     let cluster = named::cluster(&target.cluster, target.credentials.as_deref())?;
     let identity = Identity::read(&file, Role::Meta, cluster.uuid, cluster.root).map_err(Failure::of)?;
@@ -177,21 +177,22 @@ fn print_result(format: Format, state: &str, change: &str, text: &str) -> Result
 
 /// Starts the change and waits for it, reporting progress on stderr.
 async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Format) -> Result<ExitCode, Failure> {
-    let (file, trust) = crate::configured_metas(&args.target)?;
+    let (named, trust) = crate::configured_metas(&args.target)?;
     let start = Instant::now();
-    let until = start + args.wait;
+    let done_by = start + args.wait;
     // Allow one full request even if --wait is shorter.
-    let begin = start + args.wait.max(args.target.timeout);
+    let accepted_by = start + args.wait.max(args.target.timeout);
     let left = |until: Instant| until.saturating_duration_since(Instant::now());
-    let (metas, answers) = admin::status_of_present(&trust, &file, admin::PROBE_TIMEOUT.min(args.target.timeout)).await;
+    let (metas, answers) =
+        admin::status_of_present(&trust, &named, admin::PROBE_TIMEOUT.min(args.target.timeout)).await;
     admin::check_permitted(&answers)?;
     if answers.iter().all(Result::is_err) {
         // The nodes may only be slow: retry with the full timeout.
         admin::require_reply(&admin::status_all(&trust, &metas, args.target.timeout).await)?;
     }
     let mut last_message = String::new();
-    let begun = loop {
-        match members::change(&trust, &metas, &request, args.target.timeout.min(left(begin))).await {
+    let accepted = loop {
+        match members::change(&trust, &metas, &request, args.target.timeout.min(left(accepted_by))).await {
             Ok(reply) => break reply.number,
             // Removal is idempotent.
             Err(admin::CallError::Refused { refusal, .. })
@@ -204,13 +205,13 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
                 return Ok(ExitCode::SUCCESS);
             }
             Err(admin::CallError::Refused { refusal, .. })
-                if has_reason(&refusal, Reason::Behind) && left(begin) > POLL_INTERVAL =>
+                if has_reason(&refusal, Reason::Behind) && left(accepted_by) > POLL_INTERVAL =>
             {
                 print_if_new(&mut last_message, refusal.to_string());
                 sleep(POLL_INTERVAL).await;
             }
             // The directory's leader failed or is busy. A retry is safe: an identical request joins the same change.
-            Err(error) if error.is_transient() && left(begin) > POLL_INTERVAL => {
+            Err(error) if error.is_transient() && left(accepted_by) > POLL_INTERVAL => {
                 print_if_new(&mut last_message, format!("retrying: {error}"));
                 sleep(POLL_INTERVAL).await;
             }
@@ -221,17 +222,18 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
     loop {
         let (_, answers) = admin::status_of_present(&trust, &metas, admin::PROBE_TIMEOUT).await;
         let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-        if let Some(done) = replies.iter().filter_map(|it| it.change_done.as_ref()).find(|it| it.number == begun) {
-            return print_result(format, "done", &number(begun), &done.what);
+        if let Some(done) = replies.iter().filter_map(|it| it.change_done.as_ref()).find(|it| it.number == accepted) {
+            return print_result(format, "done", &number(accepted), &done.what);
         }
         let in_progress =
-            directory_view(&replies).and_then(|it| it.change_under_way.as_ref()).filter(|it| it.number == begun);
+            directory_view(&replies).and_then(|it| it.change_under_way.as_ref()).filter(|it| it.number == accepted);
         if let Some(progress) = in_progress.map(progress).filter(|progress| *progress != last_progress) {
             stderr::line(format_args!("{progress}"));
             last_progress = progress;
         }
-        if Instant::now() >= until {
-            let what = format!("change {} is not done within {}", number(begun), humantime::format_duration(args.wait));
+        if Instant::now() >= done_by {
+            let what =
+                format!("change {} is not done within {}", number(accepted), humantime::format_duration(args.wait));
             let hint =
                 "the change continues; repeat the command to wait, or check its progress with raft-admin member status";
             return Err(Failure::new(

@@ -135,31 +135,31 @@ fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingR
 async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
     let &DecommissionArgs { node, yes, force, wait, ref target } = args;
     let survey = Survey::take(target).await?;
-    let mut state = "nothing was changed";
+    let mut effect = "nothing was changed";
     if !force && survey.is_holder(node) {
         evacuation::check_orphans(&survey, node).await?;
         if evacuation::count(&survey, node).await?.pages > 0 {
             let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
             set(&survey.trust, &survey.metas, drain, target).await?;
-            state = "the node stays drained, and no value was lost";
+            effect = "the node stays drained, and no value was lost";
             let emptied = evacuation::empty(&survey, node, wait).await;
-            emptied.map_err(|failure| failure.about(|message| format!("{message}; {state}")))?;
+            emptied.map_err(|failure| failure.about(|message| format!("{message}; {effect}")))?;
         }
     }
     let Survey { trust, metas, .. } = &survey;
     let abandon_durable = force;
-    let force = force || yes;
+    let accepts_loss = force || yes;
     let request = v1::SetStandingRequest {
         node,
         standing: v1::Standing::Decommissioned.into(),
         look_only: true,
-        force,
+        force: accepts_loss,
         abandon_durable,
     };
     let held = set(trust, metas, request, target).await?;
-    if held.last_copies > 0 && !force {
+    if held.last_copies > 0 && !accepts_loss {
         let have = if held.last_copies == 1 { "has its" } else { "have their" };
-        let what = format!("{} {have} last copy on node {node}: {state}", plural(held.last_copies, "value"));
+        let what = format!("{} {have} last copy on node {node}: {effect}", plural(held.last_copies, "value"));
         let hint = "raft-admin node drain lets them age out; --yes loses them now";
         return Err(Failure::new(Code::Error, what).hint(hint));
     }

@@ -116,7 +116,8 @@ async fn visit(
     let filter =
         Filter { names: &names, namespace: selection.namespace.as_deref(), key, version: selection.version.clone() };
     let printer = Printer { names: &names, form: &selection.form, format, decision };
-    let (target, nodes) = (&selection.target, &directory.data_nodes[..]);
+    let target = &selection.target;
+    let nodes = &directory.data_nodes[..];
     let mut decider = Decider { survey: &survey, target, nodes, names: &names, into, adopter: None };
     let mut tally = Tally::default();
     for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
@@ -176,7 +177,7 @@ struct Decider<'a> {
     nodes: &'a [v1::DataNodeInfo],
     names: &'a BTreeMap<u32, String>,
     into: Option<&'a str>,
-    /// Connected for the first copy, because it needs the roles and the fabric of a writer.
+    /// Connects only when an orphan must be copied, because that needs the roles and the fabric of a writer.
     adopter: Option<Adopter>,
 }
 
@@ -189,7 +190,10 @@ impl Decider<'_> {
     }
 
     async fn adopt(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
-        let (mut copied, mut in_place, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        let mut copied = Vec::new();
+        let mut in_place = Vec::new();
+        // One per orphan; `None` stands for the shard's verdict on the next one of `in_place`.
+        let mut results = Vec::new();
         for orphan in orphans {
             let Some(into) = orphan.copy_target(self.names, self.into) else {
                 in_place.push(orphan.id());
@@ -231,7 +235,8 @@ struct Orphan {
     bytes: u64,
     nodes: Vec<u64>,
     pages: Vec<v1::HeldPage>,
-    /// Set unless it belongs to the namespace that has its number: the name that it was written to, empty if unknown.
+    /// The name of the namespace that it was written to (empty if unknown), if that may differ from the namespace that
+    /// now has its number.
     foreign: Option<String>,
 }
 
