@@ -140,7 +140,7 @@ impl Failure {
         self
     }
 
-    /// Marks it as the failure of a listing, which a count of keys leaves out.
+    /// Marks it as a failure to list a prefix or folder, so that a summary does not count it as a failed key.
     #[must_use]
     pub fn of_listing(self) -> Self {
         Self { is_of_listing: true, ..self }

@@ -58,10 +58,12 @@ impl Memory {
     /// Like [`Self::here`], with `proc` and `sys` under `root`.
     fn under(root: &Path) -> Option<Self> {
         let read = |path: &Path| fs::read_to_string(path).ok();
-        let machine = read(&root.join("proc/meminfo"))?;
-        let machine = |name| Some(1_024 * field(&machine, name)?);
-        let mut memory =
-            Self { total_bytes: machine("MemTotal:")?, available_bytes: machine("MemAvailable:").unwrap_or(u64::MAX) };
+        let meminfo = read(&root.join("proc/meminfo"))?;
+        let bytes_of = |name| Some(1_024 * field(&meminfo, name)?);
+        let mut memory = Self {
+            total_bytes: bytes_of("MemTotal:")?,
+            available_bytes: bytes_of("MemAvailable:").unwrap_or(u64::MAX),
+        };
         let groups = read(&root.join("proc/self/cgroup")).unwrap_or_default();
         for (folder, version) in groups.lines().filter_map(CgroupVersion::of).flat_map(|(version, path)| {
             // Check the cgroup and all its ancestors. A container may report the host's cgroup path but mount its own
