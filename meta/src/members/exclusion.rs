@@ -57,8 +57,8 @@ pub(crate) async fn detect(
     health.record_removal();
 }
 
-/// All peers while this node does not serve or is retired. Otherwise only the directory's leader polls, and only the
-/// peers that do not follow it.
+/// A node that does not serve or is retired polls all peers. Otherwise only the directory's leader polls, and it skips
+/// the peers that follow it.
 fn peers_to_poll(own: NodeId, directory: &Hosted<Directory>, serves: bool) -> BTreeMap<NodeId, String> {
     let polls_all = !serves || directory.read(|directory| directory.is_retired(own));
     if !polls_all && directory.group.leads().is_none() {

@@ -25,7 +25,7 @@ const EVICTED_SLABS: &str = "quarry_meta_evicted_slabs_total";
 const EVICTED_VALUES: &str = "quarry_meta_evicted_values_total";
 const EVICTED_BYTES: &str = "quarry_meta_evicted_bytes_total";
 const DAMAGED: &str = "quarry_meta_damaged_copies_total";
-const GIVEN_BACK: &str = "quarry_meta_extents_given_back_total";
+const EXTENTS_RETURNED: &str = "quarry_meta_extents_given_back_total";
 const MOVED_VALUES: &str = "quarry_meta_moved_values_total";
 const MOVED_BYTES: &str = "quarry_meta_moved_bytes_total";
 const REPLENISHED: &str = "quarry_meta_replenished_copies_total";
@@ -66,7 +66,7 @@ pub fn describe_metrics() {
     describe_counter!(EVICTED_BYTES, Unit::Bytes, "Memory freed by eviction, all copies counted.");
     describe_counter!(DAMAGED, Unit::Count, "Damaged copies that this node dropped as the shard's leader.");
     describe_counter!(
-        GIVEN_BACK,
+        EXTENTS_RETURNED,
         Unit::Count,
         "Extents that this node, as the shard's leader, returned to the directory."
     );
@@ -168,7 +168,7 @@ pub(crate) fn committed(shard: ShardId, outcomes: &[v1::CommitOutcome]) {
 
 /// Counts an extent returned to the directory.
 pub(crate) fn extent_returned(shard: ShardId) {
-    counter!(GIVEN_BACK, "shard" => shard.0.to_string()).increment(1);
+    counter!(EXTENTS_RETURNED, "shard" => shard.0.to_string()).increment(1);
 }
 
 /// Counts moved values.
@@ -242,9 +242,16 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     {
         gauge!(SLOTS, "shard" => id.clone(), "state" => state).set(slots as f64);
     }
-    for counted in
-        [EVICTED_SLABS, EVICTED_VALUES, EVICTED_BYTES, MOVED_VALUES, MOVED_BYTES, REPLENISHED, DAMAGED, GIVEN_BACK]
-    {
+    for counted in [
+        EVICTED_SLABS,
+        EVICTED_VALUES,
+        EVICTED_BYTES,
+        MOVED_VALUES,
+        MOVED_BYTES,
+        REPLENISHED,
+        DAMAGED,
+        EXTENTS_RETURNED,
+    ] {
         // Export the counter before its first event.
         counter!(counted, "shard" => id.clone()).increment(0);
     }

@@ -1,7 +1,8 @@
 //! Finds the S3 stores that ignore `If-None-Match`, where a commit replaces another writer's object.
 //!
-//! A namespace uploads only after its store has passed a check. One that is older than state version 9 keeps uploading,
-//! and health has a warning. The results are not replicated: a meta node checks each store once per start.
+//! A namespace uploads only after its store has passed a check. A namespace older than state version 9 is *exempt*: it
+//! keeps uploading, and a failed check only raises a health warning. The results are not replicated: a meta node checks
+//! each store again after a restart.
 
 use super::{
     error::{Cause, OriginError},
@@ -19,13 +20,13 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// Interval of the search for older namespaces that have uploaded.
+/// Interval of the search for exempt namespaces that have uploaded.
 const POLL: Duration = Duration::from_secs(2);
 /// How long a refusal stands. Each check writes to the store.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
-/// The interval of the checks that only lead to a warning, after a verdict and after an error.
-const WARNED_FOR: Duration = Duration::from_secs(3600);
-const FAILED_FOR: Duration = Duration::from_secs(60);
+/// The delay until an exempt namespace's store is checked again, after a verdict and after an error.
+const RECHECK_AFTER_VERDICT: Duration = Duration::from_secs(3600);
+const RECHECK_AFTER_ERROR: Duration = Duration::from_secs(60);
 const REMEDY: &str = "use another store, or set objects.allow_overwrites on the meta nodes to accept that";
 
 /// The checks of this meta node, by URL.
@@ -40,7 +41,7 @@ struct Check {
     phase: Phase,
     /// The last verdict: whether the store refuses to create an object twice.
     passed: Option<bool>,
-    /// When the last check ended, and its error. It has none and no verdict if all data nodes are too old.
+    /// When the last check ended, and its error. If all data nodes are too old, it yields no error and no verdict.
     ended: Option<(Instant, Option<OriginError>)>,
 }
 
@@ -128,7 +129,7 @@ impl Origins {
             if poll_at <= Instant::now() {
                 for (namespace, _, url) in self.exempt_namespaces() {
                     if has_uploads(&self.groups, namespace) {
-                        self.create_once.request(&url, WARNED_FOR, FAILED_FOR);
+                        self.create_once.request(&url, RECHECK_AFTER_VERDICT, RECHECK_AFTER_ERROR);
                     }
                 }
                 poll_at = Instant::now() + POLL;
@@ -149,7 +150,8 @@ impl Origins {
 
     /// One sentence for each namespace that uploads to a store which has failed its check.
     pub(crate) fn store_warnings(&self) -> Vec<String> {
-        let failed = self.exempt_namespaces().into_iter().filter(|it| self.create_once.verdict(&it.2) == Some(false));
+        let failed =
+            self.exempt_namespaces().into_iter().filter(|(_, _, url)| self.create_once.verdict(url) == Some(false));
         let risk = "which ignores If-None-Match, so an upload can replace another writer's object";
         failed.map(|(_, name, url)| format!("namespace {name} uploads to {url}, {risk}: {REMEDY}")).collect()
     }

@@ -39,7 +39,8 @@ impl Alarms {
         }
         if self.unlogged > 0 && self.log_expiry_at <= now {
             tracing::warn!(shard, values = self.unlogged, "durable values expired at the end of their hold");
-            (self.unlogged, self.log_expiry_at) = (0, now + EXPIRY_INTERVAL);
+            self.unlogged = 0;
+            self.log_expiry_at = now + EXPIRY_INTERVAL;
         }
     }
 }

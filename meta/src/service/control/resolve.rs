@@ -2,9 +2,10 @@
 //!
 //! A call that accepts the leader lease needs no message to a follower. Others share the next read-index round.
 //! Descriptors and the horizon are read at one applied index. A reply contains each batch and each Merkle hash only
-//! once. A leased reply names its slabs to the leader's record of leases.
+//! once. The leader records which slabs a leased reply describes.
 //!
-//! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
+//! A leased call loads durable values that are not in memory. If that fails or is slow, the reply lists them as found,
+//! but without copies.
 
 use crate::{
     groups::{
@@ -128,14 +129,15 @@ pub(crate) fn build_reply(
     let values = values.into_iter();
     let reply = v1::ResolveReply { items: Vec::with_capacity(values.size_hint().0), ..Default::default() };
     let batches = HashMap::new();
-    let bytes = Vec::new();
-    let mut builder = ReplyBuilder { state, trees, usage, leased: Leased::default(), batches, hashes: 0, bytes, reply };
+    let hash_bytes = Vec::new();
+    let mut builder =
+        ReplyBuilder { state, trees, usage, leased: Leased::default(), batches, hash_count: 0, hash_bytes, reply };
     for value in values {
         let item = value.map_or_else(v1::Resolved::default, |value| builder.item(&value));
         builder.reply.items.push(item);
     }
     let mut reply = builder.reply;
-    reply.hashes = builder.bytes.into();
+    reply.hashes = builder.hash_bytes.into();
     reply.applied_ms = state.log_time().0;
     (reply, builder.leased)
 }
@@ -146,9 +148,9 @@ struct ReplyBuilder<'a> {
     usage: Option<Use<'a>>,
     leased: Leased,
     batches: HashMap<BatchRef, SharedBatch>,
-    /// The number of hashes in `bytes`.
-    hashes: u32,
-    bytes: Vec<u8>,
+    hash_count: u32,
+    /// The reply's Merkle hashes, concatenated.
+    hash_bytes: Vec<u8>,
     reply: v1::ResolveReply,
 }
 
@@ -214,9 +216,9 @@ impl ReplyBuilder<'_> {
         let mut path = Vec::with_capacity(shared.tree.height());
         path.extend(shared.tree.path(copy.leaf as usize).map(|number| {
             *shared.sent[number].get_or_insert_with(|| {
-                self.bytes.extend_from_slice(shared.tree.node(number));
-                self.hashes += 1;
-                self.hashes - 1
+                self.hash_bytes.extend_from_slice(shared.tree.node(number));
+                self.hash_count += 1;
+                self.hash_count - 1
             })
         }));
         Some(v1::Copy { batch: shared.index, leaf: copy.leaf, slot: copy.slot.0, path, journaled: false })

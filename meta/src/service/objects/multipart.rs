@@ -41,7 +41,7 @@ impl ObjectsService {
         if !(1..=pages_max).contains(&request.pages.into()) {
             return Err(Refusal::malformed("pages", format_args!("1 to {pages_max}"), request.pages));
         }
-        let (shard, id) = self.upload(required("session", request.session)?, deadline).await?;
+        let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
         let done = propose(shard, &id, MultipartStep::BeginPart(request.pages), deadline).await?;
         let first_page = match done.outcome {
             Ok(ObjectOutcome::PartBegun(first_page)) => Some(first_page),
@@ -71,7 +71,7 @@ impl ObjectsService {
                 )
             }
         };
-        let (shard, id) = self.upload(required("session", session)?, deadline).await?;
+        let (shard, id) = self.parse_upload(required("session", session)?, deadline).await?;
         let done = propose(shard, &id, step, deadline).await?;
         let outcome = match done.outcome {
             Ok(ObjectOutcome::PartRecorded(recorded)) => {
@@ -100,10 +100,10 @@ impl ObjectsService {
             None if request.if_absent => Condition::Absent,
             None => Condition::Any,
         };
-        let (shard, id) = self.upload(required("session", request.session)?, deadline).await?;
+        let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
         super::overwrite::yield_to_upload(shard, &id, deadline).await;
         let done = propose(shard, &id, MultipartStep::Complete(completion), deadline).await?;
-        let number = match done.outcome {
+        let wrong_part = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,
             Err(ObjectRefusal::OtherParts) => {
                 let recorded: BTreeMap<_, _> =
@@ -119,7 +119,7 @@ impl ObjectsService {
             }
             _ => return publish_reply(shard, done),
         };
-        Ok(v1::PublishObjectReply { outcome: Some(Published::WrongPart(number)), applied_ms: done.at.0 })
+        Ok(v1::PublishObjectReply { outcome: Some(Published::WrongPart(wrong_part)), applied_ms: done.at.0 })
     }
 
     pub(crate) async fn abort_upload(
@@ -127,7 +127,7 @@ impl ObjectsService {
         session: v1::ObjectSession,
         deadline: Instant,
     ) -> Result<v1::AbortMultipartReply, Refusal> {
-        let (shard, id) = self.upload(session, deadline).await?;
+        let (shard, id) = self.parse_upload(session, deadline).await?;
         let done = propose(shard, &id, MultipartStep::Abort, deadline).await?;
         match done.outcome {
             Ok(_) => Ok(v1::AbortMultipartReply { was_open: true }),
@@ -141,7 +141,7 @@ impl ObjectsService {
         session: v1::ObjectSession,
         deadline: Instant,
     ) -> Result<v1::ListPartsReply, Refusal> {
-        let (shard, id) = self.upload(session, deadline).await?;
+        let (shard, id) = self.parse_upload(session, deadline).await?;
         let read = |state: &Shard, _| {
             let parts = state.recorded_parts(&id);
             v1::ListPartsReply { open: parts.is_some(), parts: parts.into_iter().flatten().map(part_info).collect() }
@@ -179,7 +179,7 @@ impl ObjectsService {
         session: v1::ObjectSession,
         deadline: Instant,
     ) -> Result<v1::PartTable, Refusal> {
-        let (shard, id) = self.upload(session, deadline).await?;
+        let (shard, id) = self.parse_upload(session, deadline).await?;
         let read = |state: &Shard, _| state.object_version(&id)?.extras.parts.clone();
         let table = shard.hosted.read_linearized(deadline, read).await?;
         let (first_pages, lengths) =
@@ -188,7 +188,11 @@ impl ObjectsService {
     }
 
     /// Parses the key and version of an upload, in a shard that this node leads.
-    async fn upload(&self, session: v1::ObjectSession, deadline: Instant) -> Result<(&HostedShard, ObjectId), Refusal> {
+    async fn parse_upload(
+        &self,
+        session: v1::ObjectSession,
+        deadline: Instant,
+    ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let version = Version::try_from(required("version", session.version)?)?;
         let namespace = NamespaceId(session.namespace);
         let (shard, _) = self.enter(session.shard, namespace, None, deadline).await?;
@@ -196,7 +200,8 @@ impl ObjectsService {
     }
 }
 
-/// Proposes a step. A shard before state version 9 has no upload, and must keep its version.
+/// Proposes a step. A shard before state version 9 has no multipart uploads, and the command would raise its version,
+/// so this returns `Ended` without a proposal.
 async fn propose(
     shard: &HostedShard,
     id: &ObjectId,
