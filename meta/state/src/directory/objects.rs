@@ -22,7 +22,7 @@ pub(crate) struct OriginRecords {
 
 impl Directory {
     pub(super) fn identify_folder(&mut self, name: String, identity: String) {
-        // A snapshot of an older version would lose it.
+        // Snapshots before state version 9 omit `origins`, so they would lose the identity.
         if self.is_cold_enabled {
             self.origins.folders.entry(name).or_insert(identity);
         }
@@ -34,8 +34,8 @@ impl Directory {
         self.origins.folders.get(name).map(String::as_str)
     }
 
-    /// Whether the namespace uploads only to a store that has passed a check of conditional writes. An older release
-    /// may have uploaded for the others.
+    /// Whether the namespace uploads only to a store that has passed a check of conditional writes. Namespaces older
+    /// than state version 9 are exempt, because an older release may already have uploaded for them.
     #[must_use]
     pub fn requires_create_once(&self, namespace: NamespaceId) -> bool {
         self.origins.exempt_up_to.is_some_and(|last| namespace > last)

@@ -9,7 +9,7 @@
 //! | `unuploaded` | the bytes of pages that await an upload |
 //! | `holders` | which copies each node has confirmed |
 //! | `writes` | grants and commits |
-//! | `reports` | the offer dialogue |
+//! | `reports` | deciding which offered pages a node keeps |
 //! | `orphans` | pages that a restored shard does not know |
 //! | `history` | noticing that the state was rolled back |
 //! | `names` | the namespace that an orphan was written to |

@@ -41,6 +41,7 @@ pub struct PlannedRepair {
 }
 
 impl Shard {
+    /// Takes the next grant ID, without allocating a slab.
     pub(super) const fn grant_repair(&mut self) -> GrantId {
         let grant = self.next_grant();
         self.sequence_last = grant.sequence.number;
@@ -119,6 +120,7 @@ impl Shard {
         let source =
             confirmed().filter(|it| !avoid.contains(&it.node)).max_by_key(|it| plan::score(draw, it.node, 1))?;
         let page = value.page(key, source);
+        // Wait while a possible target may still attest its own copy under the page's write grant.
         if room.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
             return None;
         }

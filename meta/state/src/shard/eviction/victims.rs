@@ -148,10 +148,11 @@ impl Shard {
 
     /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
     fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
-        let one = u64::from(slot_size.0).max(1);
+        let slot_bytes = u64::from(slot_size.0).max(1);
         for (extent, held) in self.extents.iter().filter(|(extent, _)| self.is_up(**extent)) {
             if let Some(room) = rooms.get_mut(&extent.region.node) {
-                room.contiguous += held.free_after_quarantine().iter().map(|(_, bytes)| bytes / one * one).sum::<u64>();
+                room.contiguous +=
+                    held.free_after_quarantine().iter().map(|(_, bytes)| bytes / slot_bytes * slot_bytes).sum::<u64>();
             }
         }
     }
@@ -231,13 +232,14 @@ impl Shard {
         near_quota: &[NamespaceId],
         candidates: &[Candidate<'_>],
     ) -> BTreeSet<Ordinal> {
-        let (watermarks, mut chosen) = (self.watermarks_now(need), BTreeSet::new());
+        let watermarks = self.watermarks_now(need);
+        let mut chosen = BTreeSet::new();
         for namespace in near_quota {
             self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen);
         }
         for shortage in need.shortages {
-            if let Some(one) = self.lacks_quota(*shortage) {
-                self.victims_for_quota(shortage.namespace, watermarks, one, candidates, &mut chosen);
+            if let Some(value_bytes) = self.lacks_quota(*shortage) {
+                self.victims_for_quota(shortage.namespace, watermarks, value_bytes, candidates, &mut chosen);
             }
             self.victims_for_contiguous(*shortage, candidates, need.incoming, &mut chosen);
         }
@@ -307,8 +309,8 @@ impl Shard {
     #[must_use]
     pub fn lacks_quota(&self, shortage: Shortage) -> Option<u64> {
         let (limit, copies) = self.quota_of(shortage.namespace)?;
-        let one = u64::from(shortage.slot_size.0) * u64::from(copies);
-        (one <= limit && self.admit_quota(shortage.namespace, one, 0).is_err()).then_some(one)
+        let value_bytes = u64::from(shortage.slot_size.0) * u64::from(copies);
+        (value_bytes <= limit && self.admit_quota(shortage.namespace, value_bytes, 0).is_err()).then_some(value_bytes)
     }
 
     /// The namespace's remaining quota in this shard and the headroom that `watermark` requires; `None` without a
@@ -321,24 +323,26 @@ impl Shard {
         Some((limit.saturating_sub(used), u64::try_from(share).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
     }
 
-    /// Chooses slabs of `namespace` until its remaining quota reaches both `one` and the high watermark.
+    /// Chooses slabs of `namespace` until its remaining quota reaches both `value_bytes` and the high watermark.
+    /// `value_bytes` is 0 when evicting in advance.
     fn victims_for_quota(
         &self,
         namespace: NamespaceId,
         watermarks: Watermarks,
-        one: u64,
+        value_bytes: u64,
         candidates: &[Candidate<'_>],
         chosen: &mut BTreeSet<Ordinal>,
     ) {
         let Some((left, high)) = self.quota_left(namespace, watermarks.high) else { return };
         // When evicting in advance, skip a slab larger than the target: it may be all that the namespace has.
-        let is_evictable = |candidate: &&Candidate<'_>| one > 0 || candidate.total() <= high;
+        let is_evictable = |candidate: &&Candidate<'_>| value_bytes > 0 || candidate.total() <= high;
         let own =
             || candidates.iter().filter(|candidate| candidate.slab.grant.namespace == namespace).filter(is_evictable);
-        let evictable = own().filter(|candidate| chosen.contains(&candidate.id)).map(Candidate::total);
-        let (mut left, unused) = (left.saturating_add(evictable.sum()), self.unused.of_namespace(namespace));
+        let already_chosen = own().filter(|candidate| chosen.contains(&candidate.id)).map(Candidate::total);
+        let mut left = left.saturating_add(already_chosen.sum());
+        let unused = self.unused.of_namespace(namespace);
         for candidate in own() {
-            if left >= one && headroom(left, unused) >= high {
+            if left >= value_bytes && headroom(left, unused) >= high {
                 break;
             }
             if chosen.insert(candidate.id) {
@@ -357,16 +361,17 @@ impl Shard {
         chosen: &mut BTreeSet<Ordinal>,
     ) {
         let Some(namespace) = self.namespaces.get(&shortage.namespace) else { return };
-        let (bytes, needed) = (u64::from(shortage.slot_size.0), usize::from(namespace.policy.least.max(1)));
+        let bytes = u64::from(shortage.slot_size.0);
+        let nodes_needed = usize::from(namespace.policy.least.max(1));
         let mut nodes: BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> = BTreeMap::new();
         let may_hold = |extent: &ExtentId| self.is_open(extent.region);
         for (extent, held) in self.extents.iter().filter(|(extent, held)| held.bytes >= bytes && may_hold(extent)) {
             nodes.entry(extent.region.node).or_default().insert(*extent, held.free_after_quarantine());
         }
-        let is_known = |node: &NodeId| self.regions.keys().any(|it| it.node == *node && self.is_open(*it));
+        let has_open_region = |node: &NodeId| self.regions.keys().any(|it| it.node == *node && self.is_open(*it));
         let supplied: BTreeSet<NodeId> = incoming
             .iter()
-            .filter(|(node, largest)| **largest >= bytes && is_known(node))
+            .filter(|(node, largest)| **largest >= bytes && has_open_region(node))
             .map(|(node, _)| *node)
             .collect();
         nodes.retain(|node, _| !supplied.contains(node));
@@ -382,7 +387,7 @@ impl Shard {
         let mut options: Vec<(LogTime, Vec<Ordinal>)> =
             lacking.into_iter().filter_map(|own| cheapest_victims(own, bytes, candidates, chosen)).collect();
         options.sort();
-        let missing = needed.saturating_sub(with_space.len() + supplied.len());
+        let missing = nodes_needed.saturating_sub(with_space.len() + supplied.len());
         if options.len() >= missing {
             chosen.extend(options.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
         }

@@ -101,7 +101,7 @@ fn digest(parts: impl Iterator<Item = (u32, u32)>) -> [u8; 32] {
 pub(super) struct Attempts {
     /// The page numbers handed out so far.
     taken: u32,
-    /// The open attempts: the end of their page numbers by their first.
+    /// Maps the first page number of each open attempt to its exclusive end.
     open: Map<u32, u32>,
     recorded: Map<u32, RecordedPart>,
     /// The sum of the recorded lengths.
@@ -183,7 +183,8 @@ impl Shard {
         number: u32,
         part: RecordedPart,
     ) -> Result<RecordedPart, ObjectRefusal> {
-        let (id, attempts) = (&session.id, &mut session.attempts);
+        let id = &session.id;
+        let attempts = &mut session.attempts;
         let is_repeated = |old: &&RecordedPart| (old.pages, old.checksum) == (part.pages, part.checksum);
         if let Some(old) = attempts.recorded.get(&number).filter(is_repeated) {
             return Ok(*old);
@@ -222,6 +223,7 @@ impl Shard {
         let table = Arc::new(table.map_err(|_| ObjectRefusal::TooLarge(length))?);
         let checksum = parts.iter().fold(Checksum::default(), |sum, (_, it)| sum.append(it.checksum, it.pages.length));
         let id = session.id.clone();
+        // The publish reads the chosen parts from the stored session. A refusal restores the session if it is open.
         self.objects
             .sessions
             .insert(Session { chosen: Some((Arc::clone(&table), completion.digest)), ..session.clone() });
@@ -243,7 +245,8 @@ impl Shard {
 
     /// Whether the catalog has exactly the pages of `part` among these numbers.
     fn has_part(&self, id: &ObjectId, numbers: Range<u32>, part: &RecordedPart) -> bool {
-        let (mut left, mut next) = (part.pages.length, numbers.start);
+        let mut left = part.pages.length;
+        let mut next = numbers.start;
         let mut sum = Checksum::default();
         for ((_, key), page) in self.durable.catalog.pages_in(id.put(), numbers) {
             let bytes = page.content.payload_bytes;
@@ -251,7 +254,8 @@ impl Shard {
                 return false;
             }
             sum = sum.append(page.content.payload_crc, bytes);
-            (left, next) = (left - bytes, next + 1);
+            left -= bytes;
+            next += 1;
         }
         left == 0 && sum.0 == part.checksum && part.pages.length <= OBJECT_BYTES_MAX
     }
@@ -299,8 +303,8 @@ impl Shard {
             })
     }
 
-    /// The object of which a client reads `key`, if that client has derived the key without the object's part table.
-    /// An uploaded object does not count, because such a client goes on to read it from the origin.
+    /// The multipart object that owns `key`, if `key` numbers its page as in an object without parts. Only a client
+    /// that ignores part tables asks for such a key. `None` for an uploaded object, which it reads from the origin.
     #[must_use]
     pub fn read_without_table(&self, namespace: NamespaceId, key: &Key) -> Option<&ObjectId> {
         let page = self.holds_objects(namespace).then(|| PageKey::parse(key))??;

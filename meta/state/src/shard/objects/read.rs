@@ -142,12 +142,13 @@ impl Shard {
     /// The published objects that have a page without any copy.
     pub fn objects_with_lost_pages(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
         let next = move |after: Key| PageKey::parse(self.durable.catalog.next_lost(namespace, after)?);
+        // After each lost page, skip the remaining pages of its object.
         let pages =
             std::iter::successors(next(lowest_key()), move |page| next(PageKey { number: u32::MAX, ..*page }.to_key()));
         pages.filter_map(move |page| self.objects.table.owner_of(&(namespace, page.anchor, page.version)))
     }
 
-    /// The index of a page of an object that has no copy: the one with the lowest number.
+    /// Finds the object's lowest-numbered page without a copy, and returns its index in the object.
     #[must_use]
     pub fn lost_page(&self, id: &ObjectId) -> Option<u32> {
         let first = id.key.page(id.version, 0);

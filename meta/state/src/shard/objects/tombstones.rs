@@ -18,15 +18,15 @@ use std::time::Duration;
 pub const TOMBSTONE_QUOTA_BYTES: u64 = 1024;
 
 impl Shard {
-    /// A key without a record gets a tombstone for the version `found`, if there is one. With `only`, a key that has
-    /// a record of another version stays as it is.
+    /// Deletes `keys`. With `in_origin`, a key without a record gets a tombstone for that version. With `expected`, a
+    /// record of another version refuses the whole command.
     pub(super) fn delete_objects(
         &mut self,
         request: RequestId,
         namespace: NamespaceId,
         keys: &[ObjectKey],
-        found: Option<Version>,
-        only: Option<Version>,
+        in_origin: Option<Version>,
+        expected: Option<Version>,
     ) -> ObjectResult {
         match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome.clone()),
@@ -39,12 +39,12 @@ impl Shard {
             return Err(ObjectRefusal::UnknownNamespace(namespace));
         }
         let mut records = keys.iter().filter_map(|key| self.object(namespace, key));
-        if let Some(other) = only.and_then(|version| records.find(|record| record.id.version != version)) {
+        if let Some(other) = expected.and_then(|version| records.find(|record| record.id.version != version)) {
             return Err(ObjectRefusal::VersionMismatch(other.manifest.as_ref().map(|_| other.id.version)));
         }
         let delete = |key: &ObjectKey| {
             let unknown = |version| ObjectId { namespace, key: key.clone(), version };
-            self.delete_object(namespace, key).or_else(|| found.map(|version| self.add_tombstone(unknown(version))))
+            self.delete_object(namespace, key).or_else(|| in_origin.map(|version| self.add_tombstone(unknown(version))))
         };
         let outcome = ObjectOutcome::Deleted(keys.iter().map(delete).collect());
         self.objects.requests.record(request, outcome.clone());
@@ -113,8 +113,11 @@ impl Shard {
             self.remove_record(id);
             return Ok(());
         }
-        (record.exposed, record.leases, record.upload_id) = (false, Leases::default(), String::new());
-        (record.due_at, record.failures) = (None, 0);
+        record.exposed = false;
+        record.leases = Leases::default();
+        record.upload_id = String::new();
+        record.due_at = None;
+        record.failures = 0;
         record.forget_unsettled();
         self.store(record);
         Ok(())

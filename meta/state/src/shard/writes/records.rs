@@ -119,8 +119,7 @@ impl Serialize for Records {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (slot, record) in self.iter() {
-            let Record { key, version, kind, payload_bytes, payload_crc, .. } = record;
-            let (version, kind, payload_bytes, payload_crc) = (*version, *kind, *payload_bytes, *payload_crc);
+            let Record { ref key, version, kind, payload_bytes, payload_crc, .. } = *record;
             let stored = StoredRecord { key, version, kind, payload_bytes, payload_crc, outcome: record.outcome() };
             map.serialize_entry(&slot, &stored)?;
         }
@@ -143,6 +142,7 @@ impl<'de> Deserialize<'de> for Records {
                         return Err(de::Error::custom(format_args!("no slab has a {slot}")));
                     }
                     let StoredRecord { key, version, kind, payload_bytes, payload_crc, outcome } = stored;
+                    // A record does not keep the mode, so any will do.
                     let mode = Mode::Replace;
                     let entry = CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode };
                     records.insert(Record::of(&entry, outcome));
