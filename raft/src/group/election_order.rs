@@ -1,6 +1,6 @@
 //! The order in which followers campaign after their leader fails.
 //!
-//! Voters reject other candidates until the leader's lease (the maximum election timeout) expires. openraft then adds a
+//! Voters reject other candidates until the leader has been silent for the maximum election timeout. openraft adds a
 //! random delay to avoid split votes. Here followers instead campaign in a fixed order, one heartbeat apart, and the
 //! first usually wins before the second starts.
 //!

@@ -128,11 +128,11 @@ impl Outline {
             let follows = before.map(|run| run.last).or(found.purged).is_none_or(|last| last + 1 == index);
             let head = keys::entry_head(&key, &value)
                 .filter(|head| follows && before.is_none_or(|before| before.term <= head.term));
-            let mut has_part = |part| {
+            let mut take_part = |part| {
                 items.next_if(|item| item.as_ref().is_ok_and(|(key, _)| *key == keys::log_key(group, index, part)))
             };
             match head {
-                Some(head) if (1..head.parts).all(|part| has_part(part).is_some()) => found.append(index, head.term),
+                Some(head) if (1..head.parts).all(|part| take_part(part).is_some()) => found.append(index, head.term),
                 _ => drop(flaws.insert(group, Flaw { group, index, is_torn: head.is_some() })),
             }
         }
@@ -170,9 +170,11 @@ impl Outline {
 
     /// The parts of this outline that `found` lacks. `found` may also hold later, unacknowledged writes.
     pub(super) fn losses(&self, found: &Self) -> Vec<Loss> {
-        let (mut losses, nothing) = (Vec::new(), GroupOutline::default());
+        let mut losses = Vec::new();
+        let nothing = GroupOutline::default();
         for (group, expected) in &self.0 {
-            let (group, found) = (GroupId(*group), found.0.get(group).unwrap_or(&nothing));
+            let found = found.0.get(group).unwrap_or(&nothing);
+            let group = GroupId(*group);
             if let Some((term, _)) = expected.vote.filter(|_| found.vote < expected.vote) {
                 losses.push(Loss::Vote { group, term });
             }

@@ -60,7 +60,8 @@ impl Folder {
         // Prefer tmpfs, because each start syncs several times.
         let root = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let mut folder = Self { root, model: Model::default() };
-        let (vote, truncate) = (Step::Vote(Vote::new_committed(2, 3)), Step::Truncate(Some(log_id(1, 5))));
+        let vote = Step::Vote(Vote::new_committed(2, 3));
+        let truncate = Step::Truncate(Some(log_id(1, 5)));
         folder.run(vec![append(1, 0..=7), vote, truncate, append(2, 6..=8)]).await;
         let snapshots = Snapshots::open(folder.path("whole/snapshots/group-2"), GROUP, None).unwrap();
         for index in [1, 3] {
@@ -78,7 +79,8 @@ impl Folder {
 
     /// Starts the node, performs the steps and kills it.
     async fn run(&mut self, steps: Vec<Step>) {
-        let (whole, killed) = (self.path("whole"), self.path("killed"));
+        let whole = self.path("whole");
+        let killed = self.path("killed");
         let store = Arc::new(Store::open(&config(&whole)).unwrap());
         let mut log = GroupLog::open(&store, GROUP).unwrap();
         for step in steps {
@@ -104,7 +106,8 @@ impl Folder {
     /// Opens a folder as a node does. Panics if it opens with other contents than the acknowledged ones.
     fn start(&self, dir: &Path, case: &str) -> Result<(), RaftError> {
         let store = Arc::new(retry_locked(|| Store::open(&config(dir)))?);
-        let (mark, log) = (Mark::default(), GroupLog::open(&store, GROUP).unwrap());
+        let mark = Mark::default();
+        let log = GroupLog::open(&store, GROUP).unwrap();
         mark.require(dir, NODE, FolderId([2; 16]), store.holds_log().unwrap()).unwrap();
         assert_eq!(mark.status(), MarkStatus::Marked, "{case}");
         let (vote, purged, last) = log.summary();
@@ -119,7 +122,8 @@ impl Folder {
     fn salvage(&self, dir: &Path, case: &str) -> (u64, Vec<String>) {
         let offline = retry_locked(|| Offline::open(dir, None)).unwrap_or_else(|error| panic!("{case}: {error}"));
         let found = offline.group(GROUP).unwrap();
-        let (mut next, last) = (found.snapshot.unwrap().index.0 + 1, found.last.unwrap().index.0);
+        let mut next = found.snapshot.unwrap().index.0 + 1;
+        let last = found.last.unwrap().index.0;
         let visited = offline.entries(GROUP, LogIndex(next), LogIndex(last), |entry| -> Result<(), RaftError> {
             assert_eq!((entry.place.index.0, entry.place.term.0), (next, if next <= 5 { 1 } else { 2 }), "{case}");
             next += 1;
@@ -169,16 +173,19 @@ fn assert_names(refusal: &RaftError, file: &Path, case: &str) {
 #[tokio::test]
 async fn no_flipped_bit_lets_a_node_start_with_less_than_it_acknowledged() {
     let (times, seed) = sampling();
-    let (folder, mut rng) = (Folder::new().await, TestRng(seed));
+    let folder = Folder::new().await;
+    let mut rng = TestRng(seed);
     let mut refusing = std::collections::BTreeSet::new();
     for whole in files(&folder.path("whole")) {
         let name = whole.strip_prefix(folder.path("whole")).unwrap();
-        let (used, mut refusals) = (used(&whole), 0);
+        let used = used(&whole);
+        let mut refusals = 0;
         // One byte from each stretch of the file.
         let stretch = used.div_ceil(SAMPLE * times).max(1);
         for from in (0..used).step_by(stretch) {
             let at = (from + usize::try_from(rng.below(stretch as u64)).unwrap()).min(used - 1);
-            let (dir, bit) = (folder.copy(), rng.below(8));
+            let dir = folder.copy();
+            let bit = rng.below(8);
             let case = format!("seed {seed}, {}, byte {at}, bit {bit}", name.display());
             flip(&dir.join(name), at, bit);
             match folder.start(&dir, &case) {
@@ -202,15 +209,18 @@ async fn no_flipped_bit_lets_a_node_start_with_less_than_it_acknowledged() {
 /// sled skips the rest of a damaged segment and continues with the next, if it has to scan without its page table.
 #[tokio::test]
 async fn a_flipped_bit_in_a_database_of_many_segments_loses_nothing_silently() {
-    let (mut folder, (times, seed)) = (Folder::new().await, sampling());
+    let mut folder = Folder::new().await;
+    let (times, seed) = sampling();
     let payload = EntryPayload::Normal(Command(Bytes::from(vec![7; 3_000])));
     let entry = |index| Entry { log_id: log_id(2, index), payload: payload.clone() };
     folder.run((14..414).map(|index| Step::Append(vec![entry(index)])).collect()).await;
     folder.run(Vec::new()).await;
-    let (length, mut rng) = (used(&folder.path("whole/log/db")), TestRng(seed));
+    let length = used(&folder.path("whole/log/db"));
+    let mut rng = TestRng(seed);
     assert!(length > 2 << 20, "{length} bytes");
     for round in 0..4 * times {
-        let (dir, at) = (folder.copy(), usize::try_from(rng.below(length as u64)).unwrap());
+        let dir = folder.copy();
+        let at = usize::try_from(rng.below(length as u64)).unwrap();
         let case = format!("seed {seed}, round {round}, byte {at}");
         flip(&dir.join("log/db"), at, 0);
         if round % 2 == 0 {
@@ -289,7 +299,8 @@ async fn a_folder_opens_after_runs_of_a_build_without_watermarks_and_checkpoints
         let mut folder = Folder::new().await;
         let whole = folder.path("whole");
         let read = |name: &str| fs::read(whole.join(name)).unwrap();
-        let (outdated, headers) = (read(checkpoint::FILE), ["journal-0", "journal-1"].map(|name| (name, read(name))));
+        let outdated = read(checkpoint::FILE);
+        let headers = ["journal-0", "journal-1"].map(|name| (name, read(name)));
         for run in 0..runs {
             folder.run(vec![Step::Truncate(Some(log_id(2, 9 - run))), append(3 + run, 10 - run..=10 - run)]).await;
         }

@@ -62,7 +62,7 @@ fn bytes_of(entry: &Entry) -> usize {
 
 impl GroupLog {
     pub(crate) fn open(store: &Arc<Store>, group: GroupId) -> io::Result<Self> {
-        let keys = store.data_keys.as_deref();
+        let data_keys = store.data_keys.as_deref();
         let state = store.with(|open| {
             let vote = read_meta::<VoteRecord>(open, group, MetaKind::Vote)?.map(Vote::from);
             let purged = read_meta::<PositionRecord>(open, group, MetaKind::Purged)?.map(LogId::from);
@@ -77,7 +77,7 @@ impl GroupLog {
                 None => None,
             };
             let last = match last.filter(|last| purged.as_ref().is_none_or(|purged| *last > purged.index())) {
-                Some(index) => Some(read_database(open, keys, group, index, index)?.remove(0).log_id),
+                Some(index) => Some(read_database(open, data_keys, group, index, index)?.remove(0).log_id),
                 None => purged,
             };
             Ok(State { vote, purged, first_index, last, tail: BTreeMap::new(), tail_bytes: 0 })
@@ -104,7 +104,8 @@ impl GroupLog {
 
     /// Writes a record to the database and returns the journal body for the committer.
     fn write_meta(&self, kind: MetaKind, record: &impl serde::Serialize) -> io::Result<Body> {
-        let (key, value) = (keys::meta_key(self.group, kind), keys::encode_meta(record)?);
+        let key = keys::meta_key(self.group, kind);
+        let value = keys::encode_meta(record)?;
         let body = Body::of(Kind::Meta, &key, &value);
         self.store.with(|open| open.meta.insert(key, value))?;
         Ok(body)
@@ -115,7 +116,8 @@ impl GroupLog {
         // Hold the lock throughout for a consistent view.
         let state = self.state.read();
         let first = state.purged.as_ref().map_or(state.first_index, |purged| purged.index() + 1);
-        let (from, to) = (from.max(first), state.last.as_ref().map(LogId::index).map_or(0, |last| last.min(to)));
+        let from = from.max(first);
+        let to = state.last.as_ref().map(LogId::index).map_or(0, |last| last.min(to));
         if from > to || state.last.is_none() {
             return Ok(Vec::new());
         }
@@ -126,8 +128,8 @@ impl GroupLog {
         while next < tail_from && next <= to && bytes < limit {
             // Read in chunks to bound memory use.
             let upto = to.min(tail_from - 1).min(next.saturating_add(255));
-            let keys = self.store.data_keys.as_deref();
-            for entry in self.store.with(|open| read_database(open, keys, self.group, next, upto))? {
+            let data_keys = self.store.data_keys.as_deref();
+            for entry in self.store.with(|open| read_database(open, data_keys, self.group, next, upto))? {
                 if bytes < limit {
                     bytes += bytes_of(&entry);
                     entries.push(entry);
@@ -203,6 +205,7 @@ fn read_database(
         }
     }
     match reader {
+        // `finish` fails for an entry that lacks parts.
         Some(incomplete) => incomplete.finish(group, data_keys).map(|_| entries),
         None => Ok(entries),
     }
@@ -278,7 +281,7 @@ impl RaftLogStorage<Types> for GroupLog {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut batch = Batch::default();
         let mut bodies = Vec::with_capacity(entries.len());
-        // Held until the committer has the entries: a rewrite waits for that.
+        // Hold the key until the committer has the entries: a key is retired only once nothing holds it.
         let data_key = self.store.data_keys.as_deref().map(DataKeys::current);
         for entry in &entries {
             let mut body = Body::default();
@@ -329,8 +332,8 @@ impl RaftLogStorage<Types> for GroupLog {
     /// may follow a gap, so the purge record must be durable before that entry reaches the database.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let body = self.write_meta(MetaKind::Purged, &PositionRecord::from(&upto))?;
-        let whole = self.state.read().last.as_ref().is_none_or(|last| last.index() <= upto.index());
-        if whole {
+        let empties_log = self.state.read().last.as_ref().is_none_or(|last| last.index() <= upto.index());
+        if empties_log {
             self.store.committer().durable(body).await?;
         } else {
             self.store.committer().submit(Job::Lazy(body));
@@ -339,7 +342,7 @@ impl RaftLogStorage<Types> for GroupLog {
         let keep = state.tail.split_off(&(upto.index() + 1));
         state.tail = keep;
         state.tail_bytes = state.tail.values().map(bytes_of).sum();
-        if whole {
+        if empties_log {
             state.last = Some(upto);
         }
         state.purged = Some(upto);

@@ -162,15 +162,16 @@ impl Reader {
 
     fn call(&mut self, began: usize, text: &[u8], dir: &Path) {
         let Some(at) = text.iter().position(|byte| *byte == b'(') else { return };
-        let (name, rest) = (std::str::from_utf8(&text[..at]).unwrap(), &text[at + 1..]);
+        let name = std::str::from_utf8(&text[..at]).unwrap();
+        let rest = &text[at + 1..];
         let failed = rest.windows(6).rev().take(200).any(|it| it == b") = -1");
         if failed && name != "ioctl" {
             return;
         }
         let texts = between(rest, b'"', b'"');
         let files = between(rest, b'<', b'>');
-        let named = |at: usize| Some(path(files.get(at)?)).filter(|path| path.starts_with(dir));
-        let given = |at: usize| Some(path(texts.get(at)?)).filter(|path| path.starts_with(dir));
+        let fd_path = |at: usize| Some(path(files.get(at)?)).filter(|path| path.starts_with(dir));
+        let path_argument = |at: usize| Some(path(texts.get(at)?)).filter(|path| path.starts_with(dir));
         let number = |from_end: usize| -> usize {
             let end = rest.iter().rposition(|byte| *byte == b')').unwrap_or(rest.len());
             let number = rest[..end].rsplit(|byte| *byte == b',').nth(from_end).unwrap();
@@ -195,11 +196,11 @@ impl Reader {
                     Effect::Created(path, self.ends.len() - 1)
                 }
             }
-            "mkdir" => match given(0) {
+            "mkdir" => match path_argument(0) {
                 Some(path) => Effect::Folder(path),
                 None => return,
             },
-            "rename" => match (given(0), given(1)) {
+            "rename" => match (path_argument(0), path_argument(1)) {
                 (Some(from), Some(to)) => {
                     let file = self.names.remove(&from).unwrap();
                     self.names.insert(to.clone(), file);
@@ -207,7 +208,7 @@ impl Reader {
                 }
                 _ => return,
             },
-            "unlink" => match given(0) {
+            "unlink" => match path_argument(0) {
                 Some(path) => {
                     self.names.remove(&path);
                     Effect::Removed(path)
@@ -215,7 +216,7 @@ impl Reader {
                 None => return,
             },
             "pwrite64" | "write" | "ftruncate" | "fdatasync" | "fsync" | "ioctl" => {
-                let Some(path) = named(0) else { return };
+                let Some(path) = fd_path(0) else { return };
                 if path.ends_with("acks") && name == "write" {
                     let number = unhex(texts[0]).try_into().unwrap();
                     self.calls.push(Call {
@@ -290,7 +291,8 @@ impl Survival {
 /// Builds a disk image for a power cut at this trace line.
 fn build(calls: &[Call], line: usize, survival: Survival, rng: &mut TestRng, from: &Path, to: &Path) {
     // Per file: the line of its last sync, and the line from which its writes are synchronous.
-    let (mut synced, mut writes_synced): (BTreeMap<usize, usize>, BTreeMap<usize, usize>) = Default::default();
+    let mut synced: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut writes_synced: BTreeMap<usize, usize> = BTreeMap::new();
     let mut folders: BTreeMap<&Path, usize> = BTreeMap::new();
     for call in calls.iter().filter(|call| call.ended < line) {
         match &call.effect {
@@ -415,9 +417,9 @@ async fn check_group(store: &Arc<Store>, group: GroupId, model: &Model, step: Op
         None => {}
     }
     let fits = |model: &Model| {
-        let behind =
+        let unpurged =
             found.iter().filter(|entry| model.purged.is_none_or(|purged| entry.log_id.index() > purged.index()));
-        vote == model.vote && purged <= model.purged && last == model.last() && behind.eq(model.entries.values())
+        vote == model.vote && purged <= model.purged && last == model.last() && unpurged.eq(model.entries.values())
     };
     if candidates.iter().any(fits) {
         return Ok(());
@@ -436,7 +438,8 @@ async fn check_group(store: &Arc<Store>, group: GroupId, model: &Model, step: Op
 #[tokio::test]
 async fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
     let number = |name: &str, usual: u64| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
-    let (cuts, seed) = (number("QUARRY_POWER_CUTS", 40), number("QUARRY_POWER_SEED", 5));
+    let cuts = number("QUARRY_POWER_CUTS", 40);
+    let seed = number("QUARRY_POWER_SEED", 5);
     let started = Instant::now();
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().canonicalize().unwrap();
@@ -454,7 +457,8 @@ async fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
         reader.read(&fs::read(&trace).unwrap(), &root);
         fs::remove_file(&trace).unwrap();
     }
-    let (calls, lines) = (reader.calls, reader.line);
+    let calls = reader.calls;
+    let lines = reader.line;
     let acks: Vec<(usize, usize)> = calls
         .iter()
         .filter_map(|call| match call.effect {

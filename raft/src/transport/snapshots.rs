@@ -64,15 +64,15 @@ pub(super) async fn send(
         digest: Bytes::copy_from_slice(&snapshot_id.digest),
         ..to.links.snapshot_start(to.peer)
     };
-    let mut before = None;
+    let mut previous = None;
     loop {
-        let attempt = timeout_at(deadline, send_once(to, &snapshot, start.clone(), before)).await;
+        let attempt = timeout_at(deadline, send_once(to, &snapshot, start.clone(), previous)).await;
         match attempt.map_err(|_| network(&format!("the snapshot was not sent within {limit:?}")))? {
             Ok(answer) => return Ok(answer),
             Err(AttemptError { error, retry_offset: None }) => return Err(error),
             Err(AttemptError { error, retry_offset: Some(offset) }) => {
                 tracing::debug!(group = %to.group, peer = %to.peer, offset, %error, "snapshot transfer interrupted");
-                before = Some((offset, error));
+                previous = Some((offset, error));
             }
         }
     }
@@ -91,13 +91,13 @@ impl From<StreamingError<Types>> for AttemptError {
     }
 }
 
-/// Sends over one connection. `before` holds the start offset and error of the previous attempt. If the receiver has
+/// Sends over one connection. `previous` holds the start offset and error of the previous attempt. If the receiver has
 /// not advanced beyond that offset, this attempt returns that error and sends no chunks.
 async fn send_once(
     to: &PeerNetwork,
     snapshot: &SnapshotFile,
     mut start: pb::SnapshotStart,
-    before: Option<(u64, StreamingError<Types>)>,
+    previous: Option<(u64, StreamingError<Types>)>,
 ) -> Result<SnapshotResponse<Types>, AttemptError> {
     let dialled = to.links.dial(to.peer, &to.addr).await;
     let mut client = dialled.map_err(|error| unreachable(&root_cause(&error)))?;
@@ -106,7 +106,7 @@ async fn send_once(
         return Err(unreachable(&refusal.explain()).into());
     }
     let offset = progress.offset.min(start.length);
-    if let Some((last, error)) = before
+    if let Some((last, error)) = previous
         && offset <= last
     {
         return Err(error.into());
@@ -197,7 +197,7 @@ pub(super) async fn receive(
             return Err(pb::Reason::Damaged);
         }
         metrics::snapshot_received(group, part.chunk.len() as u64);
-        let (back, fits) = blocking(move || {
+        let (returned, fits) = blocking(move || {
             let fits = transfer.append(&part.chunk)?;
             Ok((transfer, fits))
         })
@@ -206,7 +206,7 @@ pub(super) async fn receive(
         if !fits {
             return Err(pb::Reason::Damaged);
         }
-        transfer = back;
+        transfer = returned;
     }
     let checked = blocking(move || transfer.check().map(|snapshot| (transfer, snapshot))).await;
     let (transfer, Some(snapshot)) = checked.map_err(stopped)? else { return Err(pb::Reason::Damaged) };
