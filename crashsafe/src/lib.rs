@@ -141,6 +141,7 @@ fn step(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StepE
     move |source| StepError { operation, path: path.to_owned(), source }
 }
 
+/// Writes and syncs a temporary file beside `path`, has `publish` move it there, and syncs the directory.
 fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     static WRITES: AtomicU64 = AtomicU64::new(0);
     let number = WRITES.fetch_add(1, Ordering::Relaxed);
@@ -150,14 +151,14 @@ fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let write = || {
+    let steps = || {
         let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         publish(&temp)?;
         sync_dir(parent_dir(path))
     };
-    write().inspect_err(|_| drop(fs::remove_file(&temp)))
+    steps().inspect_err(|_| drop(fs::remove_file(&temp)))
 }
 
 #[cfg(test)]
