@@ -8,7 +8,7 @@ use std::io;
 #[error("the encrypted bytes fail their authentication")]
 pub struct Altered;
 
-/// A key is missing or unusable. This is never damage of the data, and must drop none.
+/// A key is missing or unusable. The records are not at fault, so the caller must not drop any.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {

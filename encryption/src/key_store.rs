@@ -129,7 +129,8 @@ impl KeyStore {
         Ok(wrapped_by(&key_file::decode(&file, &storage.to_string())?[0]))
     }
 
-    /// Completes [`Self::inspect`] to [`Self::open`], once the owner knows that these are its folder's keys.
+    /// Rewrites the file if a copy is damaged or an earlier master key wraps it, as [`Self::open`] does. Call it after
+    /// [`Self::inspect`], once the keys are known to belong to the folder.
     ///
     /// # Errors
     /// The file failed. The store still works.
@@ -205,14 +206,14 @@ impl KeyStore {
         Ok(key.id())
     }
 
-    /// Destroys the older keys that no writer holds and `is_in_use` denies, and returns them. `is_in_use` must count
-    /// every record that a start after a power cut could need.
+    /// Destroys the older keys that no writer holds and no record uses, and returns them. `is_in_use` must count every
+    /// record that a start after a power cut could need.
     ///
     /// # Errors
     /// The file failed. The keys remain.
     pub fn destroy_unused(&self, mut is_in_use: impl FnMut(DataKeyId) -> bool) -> Result<Vec<DataKeyId>, KeyError> {
         let _changing = self.changing.lock();
-        // The holders are checked first. A writer cannot get an older key again, so it adds no record after that.
+        // Check for writers before records: a writer cannot get an older key again, so no record can appear in between.
         let mut unused = self.unheld_older_keys();
         unused.retain(|id| !is_in_use(*id));
         if !unused.is_empty() {

@@ -92,7 +92,7 @@ impl MasterKeys {
                 continue;
             }
             let secret = decode(word).ok_or_else(|| format!("line {number} is not a key; {EXPECTED}"))?;
-            // As an earlier key it only unwraps, so that a folder under it can be rotated.
+            // A zero key may follow the first one: it then only unwraps, so that a folder can rotate away from it.
             if keys.is_empty() && secret.expose() == &[0; KEY_BYTES] {
                 return Err(format!("line {number} is all zeros, which protects nothing; put a random key in front"));
             }

@@ -46,6 +46,7 @@ impl StreamHeader {
     pub fn read(file: &File, at: u64) -> io::Result<Option<Self>> {
         let mut bytes = [0; HEADER_LEN];
         match file.read_exact_at(&mut bytes, at) {
+            // A short header fails the check of the magic or the checksum below.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             read => read?,
         }
@@ -204,6 +205,7 @@ impl Stream {
         let last_bytes = (stored % STORED_CHUNK_BYTES).checked_sub(ENVELOPE_BYTES as u64).ok_or_else(altered)?;
         let length = whole_chunks * CHUNK_BYTES + last_bytes;
         let stream = Self { file, start, length, encryption: Some((header, key)) };
+        // Decrypting the last chunk proves the length.
         stream.chunk(whole_chunks)?;
         Ok(stream)
     }

@@ -18,7 +18,7 @@ pub fn describe_metrics() {
 pub struct Usage {
     /// The bytes under each data key that has any.
     pub by_key: BTreeMap<DataKeyId, u64>,
-    /// 0 only when no file holds a user's key or value in plain.
+    /// The unencrypted bytes. 0 only when no file holds a user's key or value in plain.
     pub plain_bytes: u64,
     /// Why the rewriting makes no progress.
     pub stalled: Option<String>,
