@@ -8,7 +8,7 @@
 
 use crate::{
     Access, FabricAddress, FabricError, Memory, OperationError, Provider, RemoteSpan,
-    raw::{self, BindAddress, Completion, Direction, Domain, Piece, PostRequest, RawEndpoint, WaitObject},
+    backend::raw::{self, BindAddress, Completion, Direction, Domain, Piece, PostRequest, RawEndpoint, WaitObject},
 };
 use libfabric_sys::fi_context2;
 use std::{cell::UnsafeCell, net::IpAddr, sync::Arc, time::Duration};

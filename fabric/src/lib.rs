@@ -25,47 +25,33 @@
 mod address;
 mod backend;
 pub mod baseline;
-mod cards;
-mod child;
-mod client;
-mod congestion;
 mod endpoint;
 mod error;
-#[cfg(feature = "fake")]
-mod fake;
-mod heap;
-mod library;
-mod locked;
 mod memory;
 mod metrics;
-mod operation;
-mod pieces;
-mod poller;
-mod pool;
-mod provider;
-mod raw;
-mod registration;
-mod shared_domains;
-mod signals;
-mod wait;
+mod process;
 
 pub use address::FabricAddress;
-pub use child::without_our_descriptors;
-pub use client::{ClientEndpoint, LocalBuffer};
-pub use congestion::CongestionControl;
-pub use endpoint::{Endpoint, EndpointConfig, Peer};
-pub use error::{FabricError, OperationError};
 #[cfg(feature = "fake")]
-pub use fake::{FakeNetwork, Faults};
-pub use heap::keep_freed_memory;
-pub use library::{has_card, prepare_environment};
-pub use locked::lock_limit;
-pub use memory::{Memory, inherit_memory_on_fork};
+pub use backend::fake::{FakeNetwork, Faults};
+pub use backend::{
+    library::{has_card, prepare_environment},
+    provider::{Provider, library_version},
+};
+pub use endpoint::{
+    Endpoint, EndpointConfig, Peer,
+    client::{ClientEndpoint, LocalBuffer},
+    congestion::CongestionControl,
+    shared_domains::SharedDomains,
+    wait::Wait,
+};
+pub use error::{FabricError, OperationError};
+pub use memory::{
+    Memory, inherit_memory_on_fork,
+    locked::lock_limit,
+    pieces::{PIECES_MAX, Pieces},
+    pool::{Pool, SPAN_ALIGN, SoleSpan, Span},
+    registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
+};
 pub use metrics::describe_metrics;
-pub use pieces::{PIECES_MAX, Pieces};
-pub use pool::{Pool, SPAN_ALIGN, SoleSpan, Span};
-pub use provider::{Provider, library_version};
-pub use registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan};
-pub use shared_domains::SharedDomains;
-pub use signals::reclaim_signals;
-pub use wait::Wait;
+pub use process::{child::without_our_descriptors, heap::keep_freed_memory, signals::reclaim_signals};

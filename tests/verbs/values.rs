@@ -64,7 +64,7 @@ async fn a_client_pins_each_window_once_for_all_nodes() {
     assert!((window..=window + 2 * 34).contains(&pinned), "{pinned} MiB");
 }
 
-/// A card completes a write before its bytes are in memory, unless they are read back (`fabric/src/cards.rs`).
+/// A card completes a write before its bytes are in memory, unless they are read back (`fabric/src/backend/cards.rs`).
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an RDMA card: run tools/test-verbs"]
 async fn a_commit_never_precedes_its_bytes() {

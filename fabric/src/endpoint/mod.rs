@@ -1,24 +1,32 @@
 //! Endpoints and their peers.
 //!
-//! `post` starts operations and limits their number and duration. `progress` polls and closes an endpoint. Outside this
-//! module, `poller.rs` waits for network events, `client.rs` reopens endpoints, and callers retry failed operations.
+//! `post` starts operations and limits their number and duration. `progress` polls and closes an endpoint. `poller`
+//! waits for network events, and `client` reopens endpoints. Callers retry failed operations.
 //!
 //! Calls on the endpoint hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
 //! close. Code that could re-enter (wakers, peer destructors) never runs while `gate` is held.
 
+pub(crate) mod client;
+pub(crate) mod congestion;
+pub(crate) mod operation;
+pub(crate) mod poller;
 mod post;
 mod progress;
+pub(crate) mod shared_domains;
+pub(crate) mod wait;
 
 use crate::{
     Access, CongestionControl, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool,
     PoolRegistration, Provider, Registration, RemoteSpan, SharedDomains, Wait,
-    backend::{Domain, RawEndpoint},
+    backend::{
+        Domain, RawEndpoint,
+        raw::{BindAddress, Direction},
+    },
     metrics::Meters,
-    operation::Pending,
-    poller::Poller,
-    raw::{BindAddress, Direction},
 };
+use operation::Pending;
 use parking_lot::{Mutex, RwLock};
+use poller::Poller;
 use std::{
     collections::HashMap,
     fmt,
@@ -463,7 +471,7 @@ mod tests {
         reader.read(&peer, local, remote, Instant::now() + Duration::from_secs(60)).await.unwrap();
         for endpoint in [target, reader] {
             let queue = endpoint.core().gate.read().as_ref().unwrap().descriptor();
-            assert_eq!(crate::congestion::in_use(queue), ["reno", "reno"]);
+            assert_eq!(congestion::in_use(queue), ["reno", "reno"]);
         }
     }
 

@@ -2,9 +2,10 @@
 
 use super::{Core, Peer, PeerEntry};
 use crate::{
-    FabricError, LocalSpan, OperationError, Pieces, RemoteSpan, Wait, locked,
-    operation::{Op, Outcome, Permits},
-    raw::{self, Direction, PostRequest},
+    FabricError, LocalSpan, OperationError, Pieces, RemoteSpan, Wait,
+    backend::raw::{self, Direction, PostRequest},
+    endpoint::operation::{Op, Outcome, Permits},
+    memory::locked,
 };
 use std::{
     sync::{Arc, atomic::Ordering},

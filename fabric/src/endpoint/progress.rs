@@ -3,7 +3,7 @@
 use super::Core;
 use crate::{
     backend::RawEndpoint,
-    poller::{WakeReason, Watch},
+    endpoint::poller::{WakeReason, Watch},
 };
 use std::sync::{Arc, atomic::Ordering};
 use tokio::time::Instant;

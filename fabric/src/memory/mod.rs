@@ -3,6 +3,11 @@
 //! Mappings are anonymous, zeroed, page-aligned and not inherited by children, and large ones use huge pages. A peer
 //! may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and validate the copy.
 
+pub(crate) mod locked;
+pub(crate) mod pieces;
+pub(crate) mod pool;
+pub(crate) mod registration;
+
 use crate::FabricError;
 use bytes::Bytes;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};

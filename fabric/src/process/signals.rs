@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn no_library_holds_a_signal_once_libfabric_is_loaded() {
-        crate::library::library().unwrap();
+        crate::backend::library::library().unwrap();
         assert!(TAKEN.into_iter().all(|signal| !is_taken(signal)));
         assert_eq!(reclaim_signals(), 0);
     }

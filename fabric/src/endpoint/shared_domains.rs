@@ -5,8 +5,10 @@
 
 use crate::{
     Access, FabricError, Memory, Registration,
-    backend::Domain,
-    raw::{self, Info},
+    backend::{
+        Domain,
+        raw::{self, Info},
+    },
 };
 use parking_lot::Mutex;
 use std::{

@@ -12,8 +12,8 @@
 
 use crate::{
     Access, FabricAddress, FabricError,
+    backend::raw::{BindAddress, Completion, CompletionError, Direction, Piece, PostRequest, strerror},
     memory::copy_opaque,
-    raw::{BindAddress, Completion, CompletionError, Direction, Piece, PostRequest, strerror},
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::{

@@ -5,9 +5,9 @@
 
 use crate::{
     LocalSpan, OperationError, Pieces,
+    backend::raw::{Completion, CompletionError},
     endpoint::PeerEntry,
     metrics::InFlight,
-    raw::{Completion, CompletionError},
 };
 use libfabric_sys::fi_context2;
 use parking_lot::Mutex;

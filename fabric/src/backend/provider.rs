@@ -5,11 +5,13 @@
 use crate::FakeNetwork;
 use crate::{
     Access, CongestionControl, FabricError, Memory,
-    cards::{self, ProviderVersion, Traits, VERBS},
-    library::{SHARED_RECEIVE, cache_monitor, library},
-    locked,
-    poller::STRIPES_MAX,
-    raw::{self, BindAddress, Info},
+    backend::{
+        cards::{self, ProviderVersion, Traits, VERBS},
+        library::{SHARED_RECEIVE, cache_monitor, library},
+        raw::{self, BindAddress, Info},
+    },
+    endpoint::poller::STRIPES_MAX,
+    memory::locked,
 };
 use std::{
     net::{IpAddr, Ipv4Addr},

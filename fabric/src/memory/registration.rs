@@ -5,9 +5,8 @@
 
 use crate::{
     FabricError, Memory, Pool, Span,
-    backend::{Domain, Region},
-    pieces::Pieces,
-    raw,
+    backend::{Domain, Region, raw},
+    memory::pieces::Pieces,
 };
 use libfabric_sys::flags;
 use parking_lot::Mutex;

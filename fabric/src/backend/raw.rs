@@ -13,10 +13,12 @@
 use crate::{
     FabricAddress, FabricError, OperationError, PIECES_MAX,
     address::ADDRESS_BYTES_MAX,
-    cards::{self, ProviderVersion},
+    backend::{
+        cards::{self, ProviderVersion},
+        library::{library, loaded},
+    },
     error::{errno_hint, errno_name},
-    library::{library, loaded},
-    locked,
+    memory::locked,
 };
 use libfabric_sys as ffi;
 use parking_lot::{Mutex, MutexGuard};

@@ -3,7 +3,7 @@
 //! This module limits the side effects of loading. Debian's build takes 0.2 s to initialise and installs signal
 //! handlers. The library takes its settings only from the environment, and reads most of them once, on first use.
 
-use crate::{FabricError, signals};
+use crate::{FabricError, process::signals};
 use libfabric_sys::{FILE, Library};
 use std::{
     env,
@@ -27,7 +27,7 @@ struct Loaded {
 
 /// Settings that libfabric and its dependencies accept only from the environment.
 const SETTINGS: [(&str, &str); 4] = [
-    // Stops libinfinipath and libpsm2 from installing signal handlers (see `signals.rs`).
+    // Stops libinfinipath and libpsm2 from installing signal handlers (see `process/signals.rs`).
     ("IPATH_NO_BACKTRACE", "1"),
     ("HFI_NO_BACKTRACE", "1"),
     // Disables the registration cache, so that a hardware registration has the requested access and ends on close.

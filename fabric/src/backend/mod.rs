@@ -1,11 +1,14 @@
 //! Dispatches between the two backends: libfabric and the in-memory fake.
 
+pub(crate) mod cards;
 #[cfg(feature = "fake")]
-use crate::fake;
-use crate::{
-    Access, FabricAddress, FabricError, Provider, SharedDomains, locked,
-    raw::{self, BindAddress, Completion, Piece, PostRequest, WaitObject},
-};
+pub(crate) mod fake;
+pub(crate) mod library;
+pub(crate) mod provider;
+pub(crate) mod raw;
+
+use crate::{Access, FabricAddress, FabricError, Provider, SharedDomains, memory::locked};
+use raw::{BindAddress, Completion, Piece, PostRequest, WaitObject};
 use std::{os::fd::RawFd, sync::Arc};
 
 /// A protection domain: the scope in which memory keys are valid.
