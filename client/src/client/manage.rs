@@ -3,7 +3,7 @@
 use super::Client;
 use crate::{
     error::{CallError, NamespaceError, untrusted},
-    objects::limit::poll_pause,
+    objects::limits::poll_pause,
     session::{Session, calls, control::DIRECTORY, request_ids::Duplicate, view::NamespaceInfo},
 };
 use bytes::Bytes;

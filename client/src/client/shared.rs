@@ -6,7 +6,7 @@
 
 use crate::{
     endpoints::{Endpoints, provider::LazyProvider},
-    objects::resources::Resources,
+    objects::limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::Session,
     write::Writer,

@@ -3,10 +3,10 @@
 use super::{
     Objects,
     error::ObjectError,
-    limit::poll_pause,
+    limits::poll_pause,
     options::ObjectOptions,
     overwrite::mismatch,
-    shards::Target,
+    requests::shards::Target,
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
 use crate::error::CallError;

@@ -7,30 +7,25 @@
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
 //! | `overwrite` | the conditions of a put |
-//! | `markers`, `run` | objects that are uploaded after others; the checkpoints of a training run |
+//! | `run` | the checkpoints of a training run, and their markers: objects that are uploaded after others |
 //! | `batch` | sharing requests among concurrent calls |
-//! | `turns` | limiting the commands in flight to what the shards answer in time |
-//! | `shards` | requests to the shards, which hold the manifests |
-//! | `origin` | requests to the origin, through the data nodes |
+//! | `limits` | deadlines, memory budgets, and the number of commands in flight |
+//! | `requests` | requests to the shards and the origin |
 
 mod batch;
 mod delete;
 mod error;
 mod get;
-pub(crate) mod limit;
+pub(crate) mod limits;
 mod list;
-mod markers;
 mod multipart;
 mod namespaces;
 mod options;
-mod origin;
 mod overwrite;
 mod persist;
 mod put;
-pub(crate) mod resources;
+mod requests;
 mod run;
-mod shards;
-mod turns;
 mod types;
 
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
@@ -52,16 +47,17 @@ use crate::{
 use batch::Batches;
 use bytes::Bytes;
 use get::page_reader::PageReader;
-use limit::Limit;
+use limits::{Limit, turns::Queues};
 use list::Bookmarks;
-use origin::Origin;
 use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
-use shards::{Lookup, Shards};
+use requests::{
+    origin::Origin,
+    shards::{Lookup, Shards},
+};
 use std::{fs::File, ops::Range, sync::Arc, time::Duration};
 use tokio::{io::AsyncRead, task::JoinError, time::Instant};
-use turns::Queues;
 use types::Record;
 
 /// A handle to a namespace of objects. Cloning is cheap; clones share all state with their [`Client`](crate::Client).

@@ -4,7 +4,7 @@ use super::{
     Objects,
     error::{ObjectError, OriginFailure, refuse_unimplemented},
     options::ObjectsSpec,
-    origin::failover::{Miss, ask, no_live_node},
+    requests::origin::failover::{Miss, ask, no_live_node},
     types::{OriginCheck, OriginStep},
 };
 use crate::{

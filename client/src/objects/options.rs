@@ -1,6 +1,6 @@
 //! The settings of a namespace of objects, and the options of its puts.
 
-use super::{error::ObjectError, markers};
+use super::{error::ObjectError, run::markers};
 use crate::client::NamespaceSpec;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{

@@ -3,8 +3,8 @@
 use super::{
     Objects,
     error::ObjectError,
-    limit::{Limit, poll_pause},
-    shards::{Lookup, Query},
+    limits::{Limit, poll_pause},
+    requests::shards::{Lookup, Query},
     types::{ObjectStat, Record},
 };
 use crate::error::CallError;

@@ -8,7 +8,7 @@ use crate::{
     error::CallError,
     objects::{
         error::refuse_unimplemented,
-        shards::{Lookup, Query, Shards},
+        requests::shards::{Lookup, Query, Shards},
     },
     session::{control, request_ids::Duplicate},
     write::page::slot_bytes,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     namespace::buffers::Buffer,
-    objects::{error::ObjectError, limit::Limit},
+    objects::{error::ObjectError, limits::Limit},
     read::Access,
 };
 use futures::{StreamExt as _, stream::FuturesOrdered};

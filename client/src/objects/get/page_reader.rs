@@ -10,8 +10,8 @@ use crate::{
     objects::{
         Objects,
         error::ObjectError,
-        limit::Limit,
-        shards::Lookup,
+        limits::Limit,
+        requests::shards::Lookup,
         types::{ObjectStat, Record},
     },
     read::{Access, Located, PageBytes, PageGet},

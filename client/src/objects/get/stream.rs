@@ -4,7 +4,7 @@
 
 use super::{page_reader::PageReader, plan::ReadPlan, tally::Tally};
 use crate::{
-    objects::{error::ObjectError, limit::Limit},
+    objects::{error::ObjectError, limits::Limit},
     read::PageBytes,
     session::calls::Scope,
 };

@@ -6,9 +6,8 @@ pub(crate) mod merge;
 use super::{
     Objects,
     error::{ObjectError, OriginFailure, OriginFailureKind},
-    limit::Limit,
-    origin::OriginPage,
-    shards::key_bytes,
+    limits::Limit,
+    requests::{origin::OriginPage, shards::key_bytes},
     types::{LeftOut, ObjectPage, Record},
 };
 use crate::error::{CallError, untrusted};

@@ -3,7 +3,7 @@
 use super::wall_time;
 use crate::{
     error::{CallError, untrusted},
-    objects::{Objects, error::ObjectError, shards::key_bytes},
+    objects::{Objects, error::ObjectError, requests::shards::key_bytes},
     session::control,
 };
 use bytes::Bytes;

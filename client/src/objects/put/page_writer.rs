@@ -16,7 +16,7 @@ use crate::{
     objects::{
         batch,
         error::ObjectError,
-        limit::Limit,
+        limits::Limit,
         options::{ObjectOptions, Progress},
     },
     session::{calls::Scope, retry},

@@ -7,7 +7,7 @@ use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
         error::{ObjectError, is_transient, is_unimplemented, refuse_unimplemented},
-        limit::Limit,
+        limits::Limit,
     },
     session::control::{self, DIRECTORY},
 };

@@ -8,7 +8,7 @@ use super::{
     source::{FileWindow, Source},
 };
 use crate::{
-    objects::{Objects, error::ObjectError, limit::Limit, markers, persist, types::ObjectStat},
+    objects::{Objects, error::ObjectError, limits::Limit, persist, run::markers, types::ObjectStat},
     session::calls::Scope,
 };
 use bytes::{BufMut as _, Bytes};

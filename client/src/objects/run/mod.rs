@@ -7,8 +7,10 @@
 //! | `folder` | judging that: whether it loads, and from where |
 //! | `retention` | choosing the folders to keep |
 //! | `prune` | deleting the others |
+//! | `markers` | the list of objects that must be uploaded before a marker |
 
 mod folder;
+pub(super) mod markers;
 mod names;
 mod prune;
 mod retention;

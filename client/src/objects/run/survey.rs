@@ -10,8 +10,8 @@ use crate::{
         Objects,
         error::ObjectError,
         list::blame_origin,
-        markers,
-        shards::{Query, key_bytes},
+        requests::shards::{Query, key_bytes},
+        run::markers,
         types::{ObjectStat, Record},
     },
 };

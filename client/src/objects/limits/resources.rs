@@ -1,6 +1,6 @@
 //! What all object handles of one client share. The budgets bound its memory however many transfers run.
 
-use super::{limit::Limit, turns::Queues};
+use super::{Limit, turns::Queues};
 use crate::error::PutError;
 use parking_lot::Mutex;
 use quarry_wire::{

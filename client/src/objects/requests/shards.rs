@@ -1,13 +1,13 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
-use super::{
-    batch::Batches,
-    error::{OriginFailure, unimplemented},
-    turns::Queues,
-    types::Record,
-};
 use crate::{
     error::{CallError, untrusted},
+    objects::{
+        batch::Batches,
+        error::{OriginFailure, unimplemented},
+        limits::turns::Queues,
+        types::Record,
+    },
     session::{
         Session,
         control::{self, Control},

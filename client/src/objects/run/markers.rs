@@ -1,12 +1,15 @@
 //! Stores and reads the list of objects that a marker names.
 
-use super::{
-    Objects,
-    error::{ObjectError, refuse_unimplemented},
-    limit::Limit,
-    put::session::PutSession,
+use crate::{
+    error::untrusted,
+    objects::{
+        Objects,
+        error::{ObjectError, refuse_unimplemented},
+        limits::Limit,
+        put::session::PutSession,
+    },
+    session::control,
 };
-use crate::{error::untrusted, session::control};
 use quarry_proto::{objects, v1};
 use quarry_wire::{
     ids::ShardId,
@@ -27,7 +30,7 @@ impl Objects {
 }
 
 /// Validates the list of a put.
-pub(super) fn check(names: &[Named]) -> Result<(), ObjectError> {
+pub(crate) fn check(names: &[Named]) -> Result<(), ObjectError> {
     if names.len() > NAMED_MAX as usize {
         return Err(ObjectError::invalid("after", "a list of at most 100,000 objects", names.len()));
     }
@@ -36,7 +39,7 @@ pub(super) fn check(names: &[Named]) -> Result<(), ObjectError> {
 }
 
 /// Sends the list of an open session.
-pub(super) async fn store(session: &PutSession, mut names: &[Named], limit: Limit) -> Result<(), ObjectError> {
+pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Limit) -> Result<(), ObjectError> {
     let mut offset = 0;
     while !names.is_empty() {
         let (batch, rest) = names.split_at(fitting(names));
@@ -57,7 +60,7 @@ pub(super) async fn store(session: &PutSession, mut names: &[Named], limit: Limi
 }
 
 /// The version of an object and its list.
-pub(super) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(Version, Vec<Named>)>, ObjectError> {
+pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(Version, Vec<Named>)>, ObjectError> {
     let (shards, limit) = (&objects.shards(), objects.limit()?);
     let (mut first, mut names) = (None, Vec::new());
     loop {
@@ -84,7 +87,7 @@ pub(super) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
     }
 }
 
-pub(super) fn count(names: &[Named]) -> u32 {
+pub(crate) fn count(names: &[Named]) -> u32 {
     u32::try_from(names.len()).unwrap_or(u32::MAX)
 }
 

@@ -4,7 +4,7 @@
 //! the latency of the replies, like a congestion window, so the clients of an overloaded shard all send less. A call
 //! that waits for its turn does not use up its timeout while earlier calls are answered.
 
-use super::limit::Limit;
+use super::Limit;
 use crate::error::CallError;
 use parking_lot::Mutex;
 use quarry_wire::object::OBJECTS_PER_CALL_MAX;

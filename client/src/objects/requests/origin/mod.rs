@@ -3,15 +3,15 @@
 pub(crate) mod failover;
 pub(crate) mod rendezvous;
 
-use super::{
-    error::{ObjectError, refuse_unimplemented},
-    shards::key_bytes,
-    types::{LeftOut, ObjectStat},
-};
+use super::shards::key_bytes;
 use crate::{
     checksum,
     client::shared::Shared,
     error::untrusted,
+    objects::{
+        error::{ObjectError, refuse_unimplemented},
+        types::{LeftOut, ObjectStat},
+    },
     read::{PageBytes, staged::StagedRead},
     session::{control, retry::Fault},
 };

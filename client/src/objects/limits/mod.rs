@@ -1,4 +1,7 @@
-//! The deadlines of a call that consists of many steps.
+//! The deadlines of a call that consists of many steps. `resources` and `turns` limit what all calls use together.
+
+pub(crate) mod resources;
+pub(super) mod turns;
 
 use crate::options::{Options, scoped_deadline};
 use std::time::Duration;
