@@ -3,15 +3,12 @@
 //! Every call has a deadline. Pure functions ([`leader_of`], [`Health::judge`]) interpret the replies.
 
 pub mod backups;
-mod checkup;
 pub mod durability;
 pub mod durable;
 pub mod encryption;
 mod health;
 pub mod lag;
 pub mod members;
-mod objects;
-mod outsiders;
 pub mod perf;
 mod plan;
 pub mod reach;
@@ -20,10 +17,9 @@ pub mod replicas;
 pub mod revocations;
 pub mod scrape;
 
-pub use checkup::Checkup;
-pub use health::{Health, State, Support, late_after_ms};
-pub use objects::ObjectCounts;
-pub use outsiders::outsider_advice;
+pub use health::{
+    Health, State, Support, checkup::Checkup, late_after_ms, objects::ObjectCounts, outsiders::outsider_advice,
+};
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
 use crate::exit::{Code as Exit, Failure};

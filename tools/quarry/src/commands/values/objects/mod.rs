@@ -3,7 +3,6 @@
 mod checkpoints;
 mod copy;
 mod delete;
-mod existing;
 mod input;
 mod listing;
 mod location;
@@ -12,7 +11,6 @@ mod moves;
 mod multipart;
 mod origin;
 mod output;
-mod requested;
 mod sync;
 mod transfer;
 mod value_commands;

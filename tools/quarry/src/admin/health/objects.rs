@@ -1,7 +1,10 @@
 //! Fetches and interprets the counts of objects: their states, the upload backlog and the tombstones.
 
-use super::{CallError, call};
-use crate::{machine::size, output::plural};
+use crate::{
+    admin::{CallError, call},
+    machine::size,
+    output::plural,
+};
 use futures::future::join_all;
 use quarry_proto::v1::{self, objects_client::ObjectsClient};
 use quarry_trust::{Expect, Trust};

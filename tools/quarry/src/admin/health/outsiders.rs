@@ -30,7 +30,8 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::reply, *};
+    use super::*;
+    use crate::admin::tests::reply;
 
     #[test]
     fn a_bootstrap_is_advised_only_while_no_node_has_a_cluster() {

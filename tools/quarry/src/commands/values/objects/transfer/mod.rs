@@ -1,5 +1,8 @@
 //! Runs transfers concurrently and reports them in order. A signal aborts the unfinished ones.
 
+mod existing;
+mod requested;
+
 use super::{
     super::{
         close,
@@ -7,19 +10,19 @@ use super::{
         progress::{Progress, REFRESH_INTERVAL},
         tally::Tally,
     },
-    existing::confirm,
     input::{Input, SMALL_BYTES, Source},
     output::{Output, prepare},
-    requested::Requested,
     state_name,
 };
 use crate::{
     cli::{ByteRange, UploadArgs},
     exit::{Code, Failure},
 };
+use existing::confirm;
 use futures::{StreamExt as _, stream};
 use quarry::stdout::line;
 use quarry_client::{Client, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
+use requested::Requested;
 use std::{
     cell::Cell,
     path::{Path, PathBuf},

@@ -1,5 +1,9 @@
 //! Derives the cluster's health and a list of problems from the meta nodes' status replies.
 
+pub(super) mod checkup;
+pub(super) mod objects;
+pub(super) mod outsiders;
+
 use super::{
     CallError, DIRECTORY,
     durable::{self, DurableShard},
@@ -194,7 +198,7 @@ impl Health {
         self.problems.push(note);
     }
 
-    pub(super) fn add(&mut self, state: State, problem: String) {
+    fn add(&mut self, state: State, problem: String) {
         self.state = self.state.max(state);
         self.problems.push(problem);
     }

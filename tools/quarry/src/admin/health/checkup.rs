@@ -3,11 +3,13 @@
 //! Heartbeats use established connections, which stay open after a certificate expires. Only a new connection shows
 //! whether clients can still call a node.
 
-use super::{
-    CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, leader_of, node_status,
-    replicas::{self, Verdict},
+use crate::{
+    admin::{
+        CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, leader_of, node_status,
+        replicas::{self, Verdict},
+    },
+    output::plural,
 };
-use crate::output::plural;
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
