@@ -246,16 +246,15 @@ impl Shard {
     /// Whether the catalog has exactly the pages of `part` among these numbers.
     fn has_part(&self, id: &ObjectId, numbers: Range<u32>, part: &RecordedPart) -> bool {
         let mut left = part.pages.length;
-        let mut next = numbers.start;
         let mut sum = Checksum::default();
-        for ((_, key), page) in self.durable.catalog.pages_in(id.put(), numbers) {
+        let pages = self.durable.catalog.pages_in(id.put(), numbers.clone());
+        for (((_, key), page), next) in pages.zip(numbers.start..) {
             let bytes = page.content.payload_bytes;
             if PageKey::parse(key).is_none_or(|it| it.number != next) || bytes != left.min(PAGE_PAYLOAD_BYTES) {
                 return false;
             }
             sum = sum.append(page.content.payload_crc, bytes);
             left -= bytes;
-            next += 1;
         }
         left == 0 && sum.0 == part.checksum && part.pages.length <= OBJECT_BYTES_MAX
     }
