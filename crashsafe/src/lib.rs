@@ -113,7 +113,8 @@ pub fn create_dir_all(dir: &Path) -> io::Result<()> {
         create_dir_all(parent)?;
     }
     match fs::create_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        // Another process may have created it meanwhile. This fails for a file or a dangling link.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => drop(fs::read_dir(dir)?),
         result => result?,
     }
     sync_dir(parent_dir(dir))
@@ -216,6 +217,15 @@ mod tests {
         rename(&dir.path().join("a"), &dir.path().join("c")).unwrap();
         assert_eq!(names(dir.path()), ["c"]);
         assert!(dir.path().join("c/b").is_dir());
+    }
+
+    #[test]
+    fn a_file_or_a_dangling_link_does_not_count_as_a_created_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        std::os::unix::fs::symlink("missing", dir.path().join("link")).unwrap();
+        assert_eq!(create_dir_all(&dir.path().join("file")).unwrap_err().kind(), io::ErrorKind::NotADirectory);
+        assert_eq!(create_dir_all(&dir.path().join("link")).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
