@@ -57,10 +57,12 @@ impl KeyStorage for KeyStoreFile {
     }
 
     fn replace(&self, bytes: &[u8]) -> io::Result<()> {
-        // The temporary file of an interrupted change would preserve the keys that this one destroys.
-        let leftover = self.0.with_added_extension("new-");
+        // The temporary file of an interrupted change would preserve the keys that this one destroys. It lies
+        // beside the target of a link.
+        let path = fs::canonicalize(&self.0).unwrap_or_else(|_| self.0.clone());
+        let leftover = path.with_added_extension("new-");
         let prefix = leftover.file_name().unwrap_or_default().as_encoded_bytes();
-        for item in fs::read_dir(quarry_crashsafe::parent_dir(&self.0))? {
+        for item in fs::read_dir(quarry_crashsafe::parent_dir(&path))? {
             let item = item?;
             if item.file_name().as_encoded_bytes().starts_with(prefix) {
                 fs::remove_file(item.path())?;
@@ -330,6 +332,18 @@ mod tests {
         KeyStoreFile(dir.path().join("keys")).replace(b"keys").unwrap();
         let names: Vec<_> = fs::read_dir(&dir).unwrap().map(|item| item.unwrap().file_name()).collect();
         assert_eq!(names, ["keys"]);
+    }
+
+    #[test]
+    fn a_change_through_a_link_removes_the_leftover_beside_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
+        fs::write(elsewhere.path().join("node-1"), "old keys").unwrap();
+        fs::write(elsewhere.path().join("node-1.new-77-0"), "older keys").unwrap();
+        std::os::unix::fs::symlink(elsewhere.path().join("node-1"), dir.path().join("keys")).unwrap();
+        KeyStoreFile::in_folder(dir.path()).replace(b"keys").unwrap();
+        let names: Vec<_> = fs::read_dir(&elsewhere).unwrap().map(|item| item.unwrap().file_name()).collect();
+        assert_eq!(names, ["node-1"]);
     }
 
     #[test]
