@@ -18,14 +18,21 @@ pub fn congestion_control() -> Option<String> {
 /// # Errors
 /// If the mount table cannot be read.
 pub fn file_system(dir: &Path) -> io::Result<String> {
-    let mounts = fs::read_to_string("/proc/self/mounts")?;
+    let mounts = fs::read("/proc/self/mounts")?;
+    Ok(file_system_in(&String::from_utf8_lossy(&mounts), dir).to_owned())
+}
+
+fn file_system_in<'a>(mounts: &'a str, dir: &Path) -> &'a str {
+    // The kernel escapes these characters in a mount point.
+    let escapes = [('\\', r"\134"), (' ', r"\040"), ('\t', r"\011"), ('\n', r"\012")];
+    let dir = escapes.iter().fold(dir.to_string_lossy().into_owned(), |dir, (plain, code)| dir.replace(*plain, code));
     let found = mounts.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let (_, point, kind) = (words.next()?, words.next()?, words.next()?);
-        dir.starts_with(point).then_some((Path::new(point).components().count(), kind))
+        let mut words = line.split(' ').skip(1);
+        let point = Path::new(words.next()?);
+        Path::new(&dir).starts_with(point).then_some((point.components().count(), words.next()?))
     });
     // The last mount on a mount point hides the earlier ones.
-    Ok(found.max_by_key(|(depth, _)| *depth).map_or("unknown", |(_, kind)| kind).to_owned())
+    found.max_by_key(|(depth, _)| *depth).map_or("unknown", |(_, kind)| kind)
 }
 
 /// Formats a byte count with a binary unit.
@@ -156,6 +163,13 @@ mod tests {
     #[test]
     fn sizes_are_shown_in_the_largest_unit_that_fits() {
         assert_eq!([size(512), size(8 << 20), size(3 << 29)], ["512 bytes", "8.0 MiB", "1.5 GiB"]);
+    }
+
+    #[test]
+    fn the_file_system_is_that_of_the_deepest_mount_point_even_if_it_has_a_space() {
+        let mounts = "/dev/vda / ext4 rw 0 0\n/dev/vdb /mnt/fast\\040disk xfs rw 0 0\n";
+        assert_eq!(file_system_in(mounts, Path::new("/mnt/fast disk/journal")), "xfs");
+        assert_eq!(file_system_in(mounts, Path::new("/mnt/fast")), "ext4");
     }
 
     /// Reads the memory of a fake host that has these files and 24 GiB, of which 20 GiB are available.
