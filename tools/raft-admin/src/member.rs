@@ -218,12 +218,29 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
             Err(error) => return Err(failure(error)),
         }
     };
+    wait_for_change(&trust, &metas, accepted, done_by, args.wait, format).await
+}
+
+/// Polls the meta nodes until the change ends, and reports progress on stderr.
+async fn wait_for_change(
+    trust: &Trust,
+    metas: &[String],
+    accepted: Option<v1::Ordinal>,
+    done_by: Instant,
+    wait: Duration,
+    format: Format,
+) -> Result<ExitCode, Failure> {
     let mut last_progress = String::new();
+    let mut sightings = Sightings::default();
     loop {
-        let (_, answers) = admin::status_of_present(&trust, &metas, admin::PROBE_TIMEOUT).await;
+        let (_, answers) = admin::status_of_present(trust, metas, admin::PROBE_TIMEOUT).await;
         let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
         if let Some(done) = replies.iter().filter_map(|it| it.change_done.as_ref()).find(|it| it.number == accepted) {
             return print_result(format, "done", &number(accepted), &done.what);
+        }
+        if replies.iter().any(|reply| sightings.has_vanished(accepted, reply)) {
+            let what = format!("change {} was cancelled, or a later change has followed it", number(accepted));
+            return Err(Failure::new(Code::Conflict, what).hint("check the members with raft-admin member list"));
         }
         let in_progress =
             directory_view(&replies).and_then(|it| it.change_under_way.as_ref()).filter(|it| it.number == accepted);
@@ -232,8 +249,7 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
             last_progress = progress;
         }
         if Instant::now() >= done_by {
-            let what =
-                format!("change {} is not done within {}", number(accepted), humantime::format_duration(args.wait));
+            let what = format!("change {} is not done within {}", number(accepted), humantime::format_duration(wait));
             let hint =
                 "the change continues; repeat the command to wait, or check its progress with raft-admin member status";
             return Err(Failure::new(
@@ -243,6 +259,22 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
             .hint(hint));
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The directory's applied index at which each meta node last showed a change in progress.
+#[derive(Default)]
+struct Sightings(BTreeMap<u64, u64>);
+
+impl Sightings {
+    /// Whether the node has shown `change` in progress and no longer does. A restarted node must first catch up.
+    fn has_vanished(&mut self, change: Option<v1::Ordinal>, reply: &v1::StatusReply) -> bool {
+        let Some((_, directory)) = newest_view(&[reply], admin::DIRECTORY) else { return false };
+        if reply.change_under_way.as_ref().is_some_and(|it| it.number == change) {
+            self.0.insert(reply.node, directory.applied);
+            return false;
+        }
+        self.0.get(&reply.node).is_some_and(|seen| directory.applied >= *seen)
     }
 }
 
@@ -449,6 +481,22 @@ mod tests {
             let answers = [reply(1, stale_leader, &[1, 2, 4], &[4]), newest, reply(4, 0, &[1, 2, 4], &[4])];
             assert_eq!(rows(&answers).iter().map(|row| row.role(2)).collect::<Vec<_>>(), ["voter"; 3]);
         }
+    }
+
+    #[test]
+    fn a_cancelled_change_vanishes_but_not_on_a_node_that_lags_or_has_restarted() {
+        let number = Some(v1::Ordinal { generation: 1, number: 2 });
+        let status = |node, applied, in_progress: bool| v1::StatusReply {
+            node,
+            groups: vec![v1::GroupStatus { group: admin::DIRECTORY, applied, ..Default::default() }],
+            change_under_way: in_progress.then(|| v1::MemberChange { number, ..Default::default() }),
+            ..Default::default()
+        };
+        let mut sightings = Sightings::default();
+        assert!(!sightings.has_vanished(number, &status(1, 10, true)));
+        assert!(!sightings.has_vanished(number, &status(2, 9, false)));
+        assert!(!sightings.has_vanished(number, &status(1, 4, false)));
+        assert!(sightings.has_vanished(number, &status(1, 11, false)));
     }
 
     #[test]
