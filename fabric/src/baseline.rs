@@ -93,7 +93,7 @@ struct Context(UnsafeCell<fi_context2>);
 
 /// One operation in flight.
 struct Flight {
-    begun: Instant,
+    posted: Instant,
 }
 
 impl RawClient {
@@ -153,12 +153,12 @@ impl RawClient {
         let mut latencies = Vec::with_capacity(1 << 20);
         // Timing starts at the first accepted post, which excludes connection setup.
         let called = Instant::now();
-        let mut begun = None;
-        let mut last = called;
+        let mut first_post = None;
+        let mut last_completion = called;
         let mut slot = 0;
         loop {
             let now = Instant::now();
-            let posting = begun.is_none_or(|begun| now < begun + time);
+            let posting = first_post.is_none_or(|first_post| now < first_post + time);
             while let Some(flight) = idle.pop_if(|_| posting) {
                 let offset = slot * bytes;
                 let request = PostRequest {
@@ -174,8 +174,8 @@ impl RawClient {
                 let rc = raw_endpoint.post(&request, std::iter::once(piece));
                 match rc {
                     0 => {
-                        begun.get_or_insert(posted);
-                        flights[flight] = Some(Flight { begun: posted });
+                        first_post.get_or_insert(posted);
+                        flights[flight] = Some(Flight { posted });
                     }
                     _ if rc == -libc::EAGAIN => {
                         idle.push(flight);
@@ -192,26 +192,26 @@ impl RawClient {
                 if idle.len() == depth && !posting {
                     break;
                 }
-                if now >= last + STALL_TIMEOUT {
-                    let never = begun.is_none();
+                if now >= last_completion + STALL_TIMEOUT {
+                    let never = first_post.is_none();
                     return Err(if never { OperationError::NotStarted } else { OperationError::Deadline });
                 }
                 continue;
             }
-            last = Instant::now();
+            last_completion = Instant::now();
             for Completion { context, outcome } in completions {
                 let ended = self.contexts[..depth].iter().position(|own| own.0.get().addr() == context);
-                let Some((flight, Flight { begun })) = ended.and_then(|at| Some((at, flights[at].take()?))) else {
+                let Some((flight, Flight { posted })) = ended.and_then(|at| Some((at, flights[at].take()?))) else {
                     continue;
                 };
                 outcome.map_err(raw::CompletionError::into_error)?;
-                latencies.push(last - begun);
+                latencies.push(last_completion - posted);
                 idle.push(flight);
             }
         }
         let bytes = bytes as u64 * latencies.len() as u64;
         latencies.sort_unstable();
-        Ok(Run { latencies, elapsed: last - begun.unwrap_or(called), bytes })
+        Ok(Run { latencies, elapsed: last_completion - first_post.unwrap_or(called), bytes })
     }
 
     /// Closes the endpoint, after which libfabric no longer accesses the memory or the contexts.

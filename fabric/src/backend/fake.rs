@@ -275,7 +275,8 @@ impl State {
 
     /// Fails `first` and all other operations in flight on its connection.
     fn tear_down(&mut self, first: Transfer) {
-        let (from, to) = (first.from, first.to.clone());
+        let from = first.from;
+        let to = first.to.clone();
         let same_connection = |transfer: &Transfer| {
             transfer.from == from && transfer.to == to && transfer.delivery != Delivery::NeverArrives
         };
@@ -313,12 +314,12 @@ impl State {
             // All bytes arrived, but the completion is lost.
             return self.put(now + IDLE_INTERVAL, transfer);
         }
-        let there = self.addresses.get(&transfer.to).copied();
-        let remote = match (transfer.begun, there) {
-            (Some((target, memory)), Some(there)) if target == there => memory,
-            (None, Some(there)) => match self.accept(&transfer, self.endpoints[&there].domain) {
+        let listener = self.addresses.get(&transfer.to).copied();
+        let remote = match (transfer.begun, listener) {
+            (Some((target, memory)), Some(listener)) if target == listener => memory,
+            (None, Some(listener)) => match self.accept(&transfer, self.endpoints[&listener].domain) {
                 Some(memory) => {
-                    transfer.begun = Some((there, memory));
+                    transfer.begun = Some((listener, memory));
                     memory
                 }
                 None => return self.tear_down(transfer),
@@ -397,7 +398,8 @@ impl Domain {
 
     pub(crate) fn open_endpoint(&self, source: &BindAddress) -> Result<RawEndpoint, FabricError> {
         let IpAddr::V4(ip) = source.ip else {
-            let (expected, found) = ("an IPv4 address".to_owned(), source.ip.to_string());
+            let expected = "an IPv4 address".to_owned();
+            let found = source.ip.to_string();
             return Err(FabricError::BadAddress { expected, found });
         };
         let system =

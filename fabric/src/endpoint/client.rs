@@ -81,12 +81,14 @@ struct State {
     kept: HashMap<usize, Arc<Memory>>,
     live: Option<Live>,
     opened: u64,
+    /// Counts operations, to find the least recently used peer.
     uses: u64,
 }
 
 struct Live {
     endpoint: Endpoint,
     registrations: HashMap<usize, Arc<Registration>>,
+    /// Each peer, with the value of `State::uses` at its last use.
     peers: HashMap<FabricAddress, (Peer, u64)>,
 }
 
@@ -199,11 +201,12 @@ impl ClientEndpoint {
         remote: RemoteSpan,
         wait: impl Into<Wait>,
     ) -> Result<(), OperationError> {
-        let (local, wait): (Pieces<LocalBuffer>, Wait) = (local.into(), wait.into());
+        let local: Pieces<LocalBuffer> = local.into();
+        let wait: Wait = wait.into();
         loop {
-            let (endpoint, known, spans) = self.prepare(peer, local.clone())?;
+            let (endpoint, target, spans) = self.prepare(peer, local.clone())?;
             let handshake = self.handshake_timeout();
-            let outcome = endpoint.read(&known, spans, remote, Wait { handshake, ..wait }).await;
+            let outcome = endpoint.read(&target, spans, remote, Wait { handshake, ..wait }).await;
             let has_time = || Instant::now() < wait.deadline;
             match outcome {
                 Ok(()) => {
@@ -319,7 +322,7 @@ impl ClientEndpoint {
     }
 }
 
-/// Ends a write that still holds its payload when its future is dropped.
+/// Lends a payload to a write. On drop, it closes the endpoint if the write still holds the payload.
 struct Loan<'a> {
     endpoint: &'a Endpoint,
     /// Only the pieces of the operation hold clones.

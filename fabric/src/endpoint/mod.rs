@@ -113,9 +113,9 @@ pub(crate) struct Core {
     polls: AtomicU64,
     /// Completions that the poller found by a periodic sweep rather than a wake-up.
     found_by_sweep: AtomicU64,
-    /// Set once memory is registered for peers. The poller must then watch the endpoint permanently.
+    /// Set once memory is registered for peers. The poller then never clears `watched`.
     serves: AtomicBool,
-    /// Whether it spins or has had a peer. The poller cannot watch it permanently then.
+    /// Whether it spins or has had a peer. If so, its mode is `Watch::OnRequest` instead of `Watch::Always`.
     initiates: AtomicBool,
     poller: &'static Poller,
     pending: Pending,
@@ -144,7 +144,7 @@ pub(crate) struct PeerEntry {
     number: u64,
     address: FabricAddress,
     depth: Arc<Semaphore>,
-    /// Since when no post has been accepted. It outlasts cancelled operations, as the handshake does.
+    /// When the provider began to refuse posts to this peer. Like the handshake, it outlasts cancelled operations.
     connecting_since: Mutex<Option<Instant>>,
 }
 

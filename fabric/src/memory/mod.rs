@@ -1,7 +1,8 @@
 //! Memory that the network may read and write.
 //!
-//! Mappings are anonymous, zeroed, page-aligned and not inherited by children, and large ones use huge pages. A peer
-//! may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and validate the copy.
+//! Mappings are anonymous, zeroed and page-aligned, and large ones use huge pages. By default, children do not inherit
+//! them. A peer may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and
+//! validate the copy.
 
 pub(crate) mod locked;
 pub(crate) mod pieces;
@@ -235,7 +236,9 @@ pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
         // SAFETY: the caller guarantees both ranges, and `done` is a multiple of the block size within them.
         unsafe { copy_blocks(from, to, done) };
     }
-    let (from, to, length) = (from.wrapping_add(done), to.wrapping_add(done), length - done);
+    let from = from.wrapping_add(done);
+    let to = to.wrapping_add(done);
+    let length = length - done;
     // SAFETY: the caller guarantees both ranges, and the ABI guarantees that the direction flag is clear.
     unsafe {
         std::arch::asm!(
