@@ -45,7 +45,7 @@ pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32
         Refusal::StaleRequest(it) if attempts.is_ambiguous && !was_stale_when_sent(it, attempts) => IdStep::Unknown,
         Refusal::StaleRequest(it) if restamps.is_multiple_of(2) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
         // First-release meta nodes report the lower end of the outcome retention window. It keeps advancing, so a stamp
-        // just above it is stale on arrival. Use the middle of the window instead.
+        // just above it is stale on arrival. Every second restamp therefore uses the middle of the window.
         Refusal::StaleRequest(it) => IdStep::Restamp(it.floor_ms.saturating_add(millis(OUTCOME_KEPT / 2))),
         _ if is_invalid_id && attempts.is_ambiguous => IdStep::Unknown,
         // The group was restored from a backup and counts from an earlier log time.

@@ -92,7 +92,8 @@ impl Writer {
         }
         let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
         for (index, (key, bytes)) in pages.into_iter().enumerate() {
-            let (pool, length) = (self.page_pool(namespace, copies, &key, bytes.len()), bytes.len() as u64);
+            let pool = self.page_pool(namespace, copies, &key, bytes.len());
+            let length = bytes.len() as u64;
             let page =
                 PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), length, PutMode::Create);
             by_pool.entry(pool).or_default().push(page);

@@ -14,7 +14,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The first calls of many clients must not outlast an attempt together. Quick replies double the limit each round trip.
+/// Small, so that a shard answers the first calls of many clients within one attempt timeout. Quick replies double the
+/// limit each round trip.
 const LIMIT_FIRST: usize = 16;
 const LIMIT_MIN: usize = 4;
 const LIMIT_MAX: usize = 6 * OBJECTS_PER_CALL_MAX;
@@ -46,7 +47,7 @@ pub(crate) struct Turns {
 #[derive(Debug)]
 struct Window {
     limit: usize,
-    /// The turns that end without a successor, because the limit has shrunk.
+    /// The permits to withhold as turns end, because the limit has shrunk.
     excess: usize,
     shrunk_at: Instant,
     answered_at: Instant,
@@ -67,13 +68,14 @@ impl Turns {
         Self { permits: Semaphore::new(LIMIT_FIRST), window: Mutex::new(window), attempt_timeout }
     }
 
-    /// Waits for a turn. Moves `deadline` by the time from the start of the wait to the last answer to another call.
+    /// Waits for a turn. The wait up to the last answer to another call is added to `deadline`.
     pub(crate) async fn take(&self, limit: Limit, deadline: &mut Instant) -> Result<Turn<'_>, CallError> {
-        let (began, first) = (Instant::now(), *deadline);
+        let began = Instant::now();
+        let original = *deadline;
         let mut permit = pin!(self.permits.acquire());
         loop {
             let result = timeout_at(*deadline, &mut permit).await;
-            *deadline = limit.extend(first, self.window.lock().answered_at.saturating_duration_since(began));
+            *deadline = limit.extend(original, self.window.lock().answered_at.saturating_duration_since(began));
             if let Ok(permit) = result {
                 permit.expect("the semaphore is never closed").forget();
                 return Ok(Turn { turns: self, began: Instant::now(), is_answered: false });
@@ -101,8 +103,10 @@ impl Turn<'_> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let Turns { permits, window, attempt_timeout } = self.turns;
-        let (now, mut window) = (Instant::now(), window.lock());
-        let (took, mut freed) = (now - self.began, 1);
+        let now = Instant::now();
+        let mut window = window.lock();
+        let took = now - self.began;
+        let mut freed = 1;
         if self.is_answered {
             window.answered_at = now;
         }
@@ -111,7 +115,8 @@ impl Drop for Turn<'_> {
             // A call that has timed out shows that half would still be too many.
             let limit = (window.limit / if took < *attempt_timeout { 2 } else { 8 }).max(LIMIT_MIN);
             window.excess += window.limit - limit;
-            (window.limit, window.shrunk_at) = (limit, now);
+            window.limit = limit;
+            window.shrunk_at = now;
             window.excess -= permits.forget_permits(window.excess);
         } else if self.is_answered
             && took < *attempt_timeout / 6

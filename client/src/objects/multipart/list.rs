@@ -49,8 +49,10 @@ pub(super) async fn list(
     entries: usize,
 ) -> Result<MultipartPage, ObjectError> {
     let limit = u32::try_from(entries).unwrap_or(u32::MAX).clamp(1, ENTRIES_MAX);
-    let (shards, deadline) = (&objects.shards(), objects.limit()?.step());
-    let (control, prefix) = (shards.control(), &prefix);
+    let shards = &objects.shards();
+    let deadline = objects.limit()?.step();
+    let control = shards.control();
+    let prefix = &prefix;
     let of_shard = |shard: u32| async move {
         let list = v1::ListRequest {
             shard,

@@ -42,7 +42,7 @@ pub struct ObjectWriter {
     keeper: Option<Keeper>,
     /// Runs [`room::report`] until all pages are stored. A part has none.
     reporter: Option<AbortOnDropHandle<()>>,
-    /// The start of page `next`; shorter than a page between calls.
+    /// The bytes of page `next` so far; shorter than a page between calls.
     buffer: Vec<u8>,
     next: u32,
     /// Set during a write. If it stays set, that write took an unknown part of its bytes.
@@ -63,7 +63,7 @@ impl ObjectWriter {
         let halt = Arc::clone(&pages.halt);
         let keeper = pages.session.keep(move |error| halt.fail(error));
         Box::pin(markers::store(&pages.session, &options.after, objects.limit()?)).await?;
-        // A put of one page holds no room while it waits, so it saves the round trip.
+        // A put of one page holds no journal room while it waits, so it skips the reservation.
         let reserved = length.filter(|length| *length > PAGE_PAYLOAD_BYTES);
         if let Some(length) = reserved {
             pages.halt.guard(Box::pin(room::reserve(&pages, length, objects.limit()?))).await??;
@@ -121,7 +121,7 @@ impl ObjectWriter {
         self.is_interrupted = true;
         while !bytes.is_empty() {
             let (taken, rest) = bytes.split_at(bytes.len().min(PAGE_BYTES - self.buffer.len()));
-            self.make_room(taken.len());
+            self.grow_buffer(taken.len());
             self.buffer.extend_from_slice(taken);
             bytes = rest;
             if self.buffer.len() == PAGE_BYTES {
@@ -182,7 +182,7 @@ impl ObjectWriter {
     pub(crate) async fn append_reader(&mut self, mut reader: impl AsyncRead + Unpin) -> Result<(), ObjectError> {
         let limit = self.usable()?;
         loop {
-            self.make_room(1);
+            self.grow_buffer(1);
             let room = PAGE_BYTES - self.buffer.len();
             match self.pages.halt.guard(reader.read_buf(&mut (&mut self.buffer).limit(room))).await? {
                 Ok(0) => return Ok(()),
@@ -217,7 +217,7 @@ impl ObjectWriter {
         drop(self.reporter.take());
         let result = self.pages.session.publish(length, checksum, limit).await;
         let result = result.map_err(|error| self.objects.after_publish(error));
-        // A publish that is still on its way may succeed.
+        // Do not abort after `Indeterminate` either: that publish may still succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {
             self.release();
         }
@@ -238,7 +238,7 @@ impl ObjectWriter {
     }
 
     /// Grows the buffer in at most two steps to a whole page.
-    fn make_room(&mut self, bytes: usize) {
+    fn grow_buffer(&mut self, bytes: usize) {
         let is_small = self.next == 0 && self.buffer.len() + bytes <= BUFFER_BYTES_FIRST;
         self.buffer.reserve_exact(if is_small { BUFFER_BYTES_FIRST } else { PAGE_BYTES } - self.buffer.len());
     }

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `names` | the steps in folder names, and the files that a `.metadata` of PyTorch refers to |
 //! | `survey` | collecting what the shards and the origin have in a folder |
-//! | `folder` | judging that: whether it loads, and from where |
+//! | `folder` | deciding from a survey whether a checkpoint loads, and from where |
 //! | `retention` | choosing the folders to keep |
 //! | `prune` | deleting the others |
 //! | `markers` | the list of objects that must be uploaded before a marker |
@@ -33,8 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The checkpoints in the folders `step-N`, `step_N`, `checkpoint-N` and `N` below one prefix. It keeps no state.
 ///
-/// The parts of a checkpoint are the objects that its `.metadata` names as a marker. Without such a list, they are the
-/// `.distcp` files that its bytes refer to, or else all objects in the folder.
+/// If `.metadata` was put as a marker, the checkpoint's parts are the objects on the marker's list. Otherwise they are
+/// the `.distcp` files that the contents of `.metadata` refer to, or else all objects in the folder.
 ///
 /// The handle's [`timeout`](crate::ObjectOptions::timeout), [`cluster_only`](crate::ObjectOptions::cluster_only) and
 /// [`include_origin_only`](crate::ObjectOptions::include_origin_only) apply. An origin that is down delays a call by
@@ -106,11 +106,13 @@ impl Run {
     pub async fn wait_for(&self, step: u64, timeout: Duration) -> Result<Checkpoint, ObjectError> {
         let Objects { shared, options, .. } = &self.objects;
         let session = &shared.session;
-        let (began, end) = (Instant::now(), self.objects.limit()?.after(timeout));
+        let began = Instant::now();
+        let end = self.objects.limit()?.after(timeout);
         // An origin that is down must leave time to look at the cluster.
         let patience = (timeout / 2).max(session.options.attempt_timeout);
         let patience = patience.min(options.timeout.unwrap_or(session.options.timeout));
         let objects = self.objects.with_options((**options).clone().timeout(patience));
+        // The error text of the last poll, which may be empty. `None` until the first poll has ended.
         let mut last = None;
         loop {
             let poll_began = Instant::now();

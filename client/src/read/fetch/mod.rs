@@ -72,7 +72,7 @@ impl Fetcher {
         gets: &mut [PendingGet],
         deadline: Instant,
     ) -> FailedRegions {
-        let mut refused = FailedRegions::new();
+        let mut failed_regions = FailedRegions::new();
         let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
         if gets.iter_mut().any(|get| is_found(&get))
             && let Err(error) = self.endpoints.ready(deadline).await
@@ -80,7 +80,7 @@ impl Fetcher {
             for get in gets.iter_mut().filter(is_found) {
                 get.state = State::Done(Err(error.clone().into()));
             }
-            return refused;
+            return failed_regions;
         }
         let mut is_retry = false;
         // The nodes that were late in this call. The hedge policy may stop avoiding them before the next round.
@@ -104,11 +104,11 @@ impl Fetcher {
                 if gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
                     continue;
                 }
-                return refused;
+                return failed_regions;
             }
             let has_journals = self.session.control.view().read().is_durable(namespace);
             let gets = Mutex::new(&mut *gets);
-            let failed = Mutex::new(&mut refused);
+            let failed = Mutex::new(&mut failed_regions);
             let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
             let execution = Execution::new(&batch, &plan);
             execution.run().await;
