@@ -74,8 +74,8 @@ pub fn compare(seen: &[Seen]) -> Verdict {
 #[must_use]
 pub fn outliers(states: &[(Vec<u8>, BTreeSet<u64>)]) -> BTreeSet<u64> {
     let most = states.first().map_or(0, |(_, nodes)| nodes.len());
-    let clear = states.get(1).is_none_or(|(_, nodes)| nodes.len() < most);
-    states.iter().skip(usize::from(clear)).flat_map(|(_, nodes)| nodes.iter().copied()).collect()
+    let has_winner = states.get(1).is_none_or(|(_, nodes)| nodes.len() < most);
+    states.iter().skip(usize::from(has_winner)).flat_map(|(_, nodes)| nodes.iter().copied()).collect()
 }
 
 /// Requests the hashes from all `metas` concurrently; one reply or error each, in order.
@@ -105,9 +105,9 @@ pub async fn hash_all(
 pub(super) async fn sample(
     trust: &Trust,
     metas: &[(&String, &v1::StatusReply)],
-    deadline: Duration,
+    timeout: Duration,
 ) -> BTreeMap<u32, Option<Verdict>> {
-    let until = Instant::now() + deadline;
+    let until = Instant::now() + timeout;
     // Indices of different generations name different entries.
     let generation = metas.iter().map(|(_, reply)| reply.generation).max();
     let members = metas.iter().filter(|(_, reply)| !reply.cluster.is_empty() && Some(reply.generation) == generation);
@@ -123,7 +123,7 @@ pub(super) async fn sample(
         if pending.is_empty() || left.is_zero() {
             break;
         }
-        // A node waits for an index that it lacks, which an idle log never reaches.
+        // A node waits until it reaches the requested index. An idle log never does, so such rounds are cut short.
         let limit = if pending.values().all(|index| *index == 0) { left } else { left.min(PROBE_TIMEOUT) };
         let target = |(group, index): (u32, u64)| v1::GroupIndex { group, index: index + lead };
         let at: Vec<_> = std::mem::take(&mut pending).into_iter().map(target).collect();

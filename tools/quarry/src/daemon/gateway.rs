@@ -87,7 +87,7 @@ fn settings(args: &GatewayArgs) -> Settings {
     }
 }
 
-/// A gateway is ready while it listens. An outage of the cluster concerns all gateways, so it removes none.
+/// A gateway is ready while it listens. Readiness ignores cluster outages, which would affect all gateways at once.
 async fn open_admin_port(
     address: SocketAddr,
     is_ready: &Arc<AtomicBool>,
@@ -98,11 +98,13 @@ async fn open_admin_port(
     let address = listener.local_addr().map_err(failed)?;
     // A gateway has neither a node number nor a data folder, so it reports no disk.
     let exporter = Exporter::install("gateway", NodeId(0), "".into()).map_err(Failure::error)?;
-    let (ready, also_ready, rendering) = (Arc::clone(is_ready), Arc::clone(is_ready), exporter.clone());
+    let ready = Arc::clone(is_ready);
+    let rendering = exporter.clone();
     let metrics =
         move || async move { ([(CONTENT_TYPE, EXPOSITION)], rendering.render(ready.load(Ordering::Relaxed))) };
+    let ready = Arc::clone(is_ready);
     let readiness = move || async move {
-        if also_ready.load(Ordering::Relaxed) {
+        if ready.load(Ordering::Relaxed) {
             (StatusCode::OK, "ready\n")
         } else {
             (StatusCode::SERVICE_UNAVAILABLE, "the gateway is starting or draining\n")

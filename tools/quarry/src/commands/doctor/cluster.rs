@@ -21,8 +21,9 @@ const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Measurement tolerance: HTTP dates have a resolution of one second, and the network adds delay.
 const SKEW_TOLERANCE_MS: u64 = 3000;
 
-pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Duration, findings: &mut Vec<Finding>) {
-    let cluster = match quarry::named::cluster(named, credentials) {
+/// `locator` is the path of a cluster file, or a cluster URL.
+pub(super) async fn check(locator: &str, credentials: Option<&Path>, timeout: Duration, findings: &mut Vec<Finding>) {
+    let cluster = match quarry::named::cluster(locator, credentials) {
         Ok(cluster) => cluster,
         Err(error) => {
             let remedy = "pass the path of the cluster file with --cluster or QUARRY_CLUSTER";
@@ -37,7 +38,7 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
             return;
         }
     };
-    findings.push(of_trust(&trust, Path::new(named)));
+    findings.push(of_trust(&trust, Path::new(locator)));
     if trust.identity().is_some_and(|it| !it.is(Role::Admin) && (it.is(Role::Reader) || it.is(Role::Writer))) {
         return Box::pin(as_client::check(&cluster, &trust, timeout, findings)).await;
     }

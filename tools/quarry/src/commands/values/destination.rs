@@ -34,9 +34,9 @@ pub(super) trait SignalGate {
     fn defer_signals<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T;
 }
 
-/// Writes a value to `path`. With `durable` the data is synced before it replaces an existing file, so that a power cut
+/// Writes a value to `path`. With `sync` the data is synced before it replaces an existing file, so that a power cut
 /// leaves the old or the new contents. A sync takes milliseconds, which is too slow for thousands of files.
-pub(super) fn write(path: &Path, bytes: &[u8], durable: bool, gate: &impl SignalGate) -> Result<(), Failure> {
+pub(super) fn write(path: &Path, bytes: &[u8], sync: bool, gate: &impl SignalGate) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => in_the_way(path, "a folder"),
         _ => Failure::of_file(path, &error),
@@ -45,7 +45,7 @@ pub(super) fn write(path: &Path, bytes: &[u8], durable: bool, gate: &impl Signal
         Target::StandardOutput => Ok(stdout::bytes(bytes)?),
         Target::Stream(mut stream) => stream.write_all(bytes).map_err(failed),
         Target::New(target) => write_and_rename(&target, None, bytes, false, gate).map_err(failed),
-        Target::Old(target, old) => match write_and_rename(&target, Some(&old), bytes, durable, gate) {
+        Target::Old(target, old) => match write_and_rename(&target, Some(&old), bytes, sync, gate) {
             Err(error) if prevents_rename(&error) => {
                 gate.defer_signals(|_| write_in_place(&old, bytes)).map_err(failed)
             }
@@ -126,17 +126,17 @@ fn write_and_rename(
     target: &Path,
     old: Option<&File>,
     bytes: &[u8],
-    durable: bool,
+    sync: bool,
     gate: &impl SignalGate,
 ) -> io::Result<()> {
     let metadata = old.map(File::metadata).transpose()?;
-    // After a rename the other hard links would keep the old contents.
+    // After a rename the other hard links would keep the old contents. `PERM` makes the caller write in place.
     if metadata.as_ref().is_some_and(|metadata| metadata.nlink() > 1) {
         return Err(Errno::PERM.into());
     }
-    let (path, mut file) = gate.defer_signals(|open| {
+    let (path, mut file) = gate.defer_signals(|temporary| {
         let made = create(folder_of(target), if old.is_some() { 0o600 } else { 0o666 })?;
-        *open = Some(made.0.clone());
+        *temporary = Some(made.0.clone());
         io::Result::Ok(made)
     })?;
     let written = (|| {
@@ -145,13 +145,13 @@ fn write_and_rename(
         }
         file.write_all(bytes)?;
         // NFS may report a full disk only on sync.
-        if durable || fstatfs(&file)?.f_type == NFS_SUPER_MAGIC {
+        if sync || fstatfs(&file)?.f_type == NFS_SUPER_MAGIC {
             file.sync_data()?;
         }
         Ok(())
     })();
-    gate.defer_signals(|open| {
-        *open = None;
+    gate.defer_signals(|temporary| {
+        *temporary = None;
         written.and_then(|()| fs::rename(&path, target)).inspect_err(|_| {
             // Report the original error, not a failed cleanup.
             let _ = fs::remove_file(&path);

@@ -74,7 +74,7 @@ async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<Opened
         return Ok(Opened::Values(client, namespace));
     }
     if scope == DeadlineScope::One {
-        // A client keeps its overall deadline, which would cut a long transfer.
+        // Reconnect, because this client's overall deadline would cut a long transfer short.
         close(client).await;
         client = connect(&args.connect, DeadlineScope::Series).await?;
     }

@@ -35,7 +35,7 @@ impl Scope {
         }
     }
 
-    /// Whether any key is long enough to be in the folder.
+    /// Whether the folder's name is short enough to be the prefix of a key.
     pub(super) const fn has_room(&self) -> bool {
         self.folder.len() <= quarry_wire::limits::KEY_BYTES_MAX
     }
@@ -51,8 +51,8 @@ pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
         true => (Vec::new(), args.keys.iter().map(|it| Scope::of(&args.form.bytes(it)?)).collect::<Result<_, _>>()?),
         false => (args.form.read_all(&args.keys)?, Vec::new()),
     };
-    let deadline = if args.recursive { DeadlineScope::Series } else { DeadlineScope::One };
-    let (client, namespace) = match in_namespace(&args.namespace, deadline).await? {
+    let deadline_scope = if args.recursive { DeadlineScope::Series } else { DeadlineScope::One };
+    let (client, namespace) = match in_namespace(&args.namespace, deadline_scope).await? {
         Opened::Values(client, namespace) => (client, namespace),
         Opened::Objects(opened) => return objects::rm(opened, &args, keys, &scopes, format).await,
     };

@@ -66,6 +66,7 @@ impl Output {
         // On NFS each direct write would wait for the server's disk.
         let large = output.file.clone().filter(|_| length >= DIRECT_BYTES_MIN && !is_nfs);
         output.direct = large.and_then(DirectWriter::new).map(|writer| Arc::new(Mutex::new(writer)));
+        // Fail only now, so that dropping `output` removes the temporary file.
         copied.map(|()| output)
     }
 
