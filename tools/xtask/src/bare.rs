@@ -48,6 +48,7 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
     if args.fresh && root.exists() {
         fs::remove_dir_all(&root).map_err(io(&root))?;
     }
+    // This file marks a root that mmdebstrap has completed.
     let made = args.dir.join("made");
     if !root.exists() || !made.exists() {
         fs::create_dir_all(&args.dir).map_err(io(&args.dir))?;

@@ -130,7 +130,7 @@ fn measure(repository: &Path, file: &Path, args: &FiguresArgs) -> Result<Vec<Str
             }
         }
     }
-    // Without one result, the file is still that of an earlier run.
+    // If every part failed, nothing was saved, and the file of an earlier run must not be rendered.
     if results.parts.is_empty() { Err(FiguresError::Incomplete(failed)) } else { Ok(failed) }
 }
 

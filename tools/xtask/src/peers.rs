@@ -172,9 +172,9 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         execute("quarry bench calls", &mut bench)?;
     }
     add_quarry(&mut table, &out)?;
-    let out = dir.join("etcd.md");
+    let etcd_out = dir.join("etcd.md");
     if let Some(quarry) = quarry.as_ref().filter(|_| wanted(ETCD)) {
-        let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
+        let file = fs::File::create(&etcd_out).map_err(|source| PeersError::Io { path: etcd_out.clone(), source })?;
         let mut bench = Command::new(quarry);
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
@@ -186,7 +186,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     }
     let tables = [
         ("peers", (!table.is_empty()).then(|| render(&table))),
-        (ETCD, read_if_exists(&out)?),
+        (ETCD, read_if_exists(&etcd_out)?),
         (full::TABLE, read_if_exists(&full_out)?),
     ];
     let mut parts = Vec::new();

@@ -42,7 +42,9 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
 /// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.
 fn build_release(root: &Path, release: &str) -> Result<PathBuf, UpgradeError> {
     let folder = prepare::target(root).join("upgrade").join(release);
-    let (archive, sources, target) = (folder.join("sources.tar"), folder.join("sources"), folder.join("target"));
+    let archive = folder.join("sources.tar");
+    let sources = folder.join("sources");
+    let target = folder.join("target");
     fs::create_dir_all(&sources).map_err(|source| UpgradeError::Folder { path: sources.clone(), source })?;
     execute("git archive", Command::new("git").current_dir(root).args(["archive", release, "--output"]).arg(&archive))?;
     execute("tar", Command::new("tar").current_dir(&sources).arg("xf").arg(&archive))?;

@@ -44,7 +44,8 @@ pub(super) fn readme(results: &Results) -> Vec<Block> {
         |it| format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
     );
     let small = "put/4KiB/batch100/copies1";
-    let (ours, theirs) = (whole(results.value(small)), whole(results.reference(small)));
+    let ours = whole(results.value(small));
+    let theirs = whole(results.reference(small));
     let text = format!(
         "{}\n{machine}\nGets are cold. From Rust, Redis leads further: a put of 100 × 4 KiB takes {ours} µs in Quarry, \
          and {theirs} µs in Redis.",
@@ -69,7 +70,7 @@ fn run(results: &Results) -> String {
 
 const FULL_HEADER: &str = "empty, GiB/s | full, GiB/s | hit rate | slowest call, ms | memory with values";
 
-/// The cells of [`FULL_HEADER`]. `case` returns the case of a figure.
+/// The cells of [`FULL_HEADER`]. `case` maps a figure, such as `hits`, to the name of its row in the results.
 fn full_cells(results: &Results, case: impl Fn(&str) -> String) -> [String; 5] {
     let value = |figure| results.value(&case(figure));
     let empty = results.reference(&case("put"));
@@ -105,8 +106,8 @@ fn full_traces(results: &Results) -> String {
     let row = |(load, label)| {
         let value = |figure| results.value(&format!("full/{load}/{figure}"));
         let ideal = results.reference(&format!("full/{load}/hits")).map_or_else(String::new, |it| percent(Some(it)));
-        let stores = whole(value("put").map(|gib| gib * 1024.0));
-        line(label, [stores, percent(value("hits")), ideal, millis(value("slowest")), percent(value("memory"))])
+        let puts = whole(value("put").map(|gib| gib * 1024.0));
+        line(label, [puts, percent(value("hits")), ideal, millis(value("slowest")), percent(value("memory"))])
     };
     table("paced load | puts, MiB/s | hit rate | ideal LRU | slowest call, ms | memory with values", loads.map(row))
 }

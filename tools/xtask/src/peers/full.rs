@@ -82,7 +82,8 @@ fn render(rows: &[(&str, Figures)], args: &FullArgs) -> String {
                     memory with values |\n| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n"
             .to_owned();
     for (store, it) in rows {
-        let (empty, full) = (it.empty_gib_s, it.full_gib_s);
+        let empty = it.empty_gib_s;
+        let full = it.full_gib_s;
         let shares = [it.refused_share, it.hit_share, it.held_share].map(|share| format!("{:.1} %", 100.0 * share));
         let rates = format!("{empty:.2} | {full:.2} | {:.2}", full / empty);
         let _ = writeln!(text, "| {store} | {rates} | {:.0} | {} |", it.slowest_ms, shares.join(" | "));
