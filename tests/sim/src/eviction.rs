@@ -28,16 +28,17 @@ pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
         let shard = key.shard(NAMESPACE, SHARDS);
         // A short deadline leaves the entry in doubt.
         let patience = sim::chance(200).then(|| sim::between(Duration::ZERO, Duration::from_millis(5)));
-        let (key, world) = (&key, &world);
+        let key = &key;
+        let world = &world;
         let call = client.call_with_retry(shard, |meta, deadline| async move {
             let Meta::Replica(meta) = meta else { unreachable!("this scenario has Raft") };
-            let resting = || meta.read_shard(shard, |state| state.space().total.resting_bytes);
+            let quarantined = || meta.read_shard(shard, |state| state.space().total.resting_bytes);
             let victims = Vec::from_iter(meta.read_shard(shard, |state| Some(state.place_of(NAMESPACE, key)?.grant)));
-            let before = resting();
+            let before = quarantined();
             let done = meta.evict(shard, &victims, patience.map_or(deadline, |it| Instant::now() + it)).await;
             match done.as_ref().map(|done| &done.outcome) {
                 Ok(ShardOutcome::Evict(outcomes)) if outcomes.iter().any(Result::is_ok) => {
-                    world.checks.count(if resting() > before { "leased victim" } else { "cold victim" });
+                    world.checks.count(if quarantined() > before { "leased victim" } else { "cold victim" });
                 }
                 Err(quarry_proto::refusal::Refusal::Indeterminate(_)) => world.checks.count("eviction in doubt"),
                 Ok(_) | Err(_) => {}

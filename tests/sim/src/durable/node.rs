@@ -167,7 +167,8 @@ impl DataNode {
     }
 
     async fn register(&self, ended: &CancellationToken) -> Option<Rc<Session>> {
-        let (node, contents) = (self.id, self.store.borrow().contents()?);
+        let node = self.id;
+        let contents = self.store.borrow().contents()?;
         let is_admitted = self.store.borrow().is_replacement || self.world.mutant() == Some(Mutant::EmptyFolderJoins);
         if contents.status().is_blank && !is_admitted && self.lacks_pages().await? {
             self.world.checks.count("waited for the disk");
@@ -191,7 +192,7 @@ impl DataNode {
         Some(Rc::new(Session { incarnation, contents, dialogues, sequence: Cell::new(0), ended: ended.clone() }))
     }
 
-    /// The check of a blank journal by the directory's leader; `None` if a shard does not reply.
+    /// Whether a shard expects pages in this blank journal, as the directory's leader checks. `None` without a reply.
     async fn lacks_pages(&self) -> Option<bool> {
         let node = self.id;
         let lacks = move |state: &Shard| state.pages_expected_on(node).pages + state.open_writes_on(node) > 0;
@@ -229,7 +230,8 @@ impl DataNode {
             let region = state.region(RegionId { node, index: RegionIndex(0) });
             let has_ended = region.is_some_and(|it| it.incarnation > own || (it.incarnation == own && !it.up));
             let is_behind = held.is_some_and(|held| state.awaits_position(node, held));
-            (has_ended, is_behind || state.is_inventory_due(node) || state.orders(node).next().is_some())
+            let awaits_report = is_behind || state.is_inventory_due(node) || state.orders(node).next().is_some();
+            (has_ended, awaits_report)
         };
         loop {
             sleep(HEARTBEAT).await;

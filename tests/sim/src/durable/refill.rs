@@ -22,7 +22,7 @@ pub(super) fn check(log: &mut Log, disk: &SimDisk, keys: Option<&KeyStore>) -> R
     cycle(log, 1)?;
     if let Some(keys) = keys {
         rotate(log, keys, || {})?;
-        // Encrypting evidence again needs free space.
+        // Remove the damaged files that the journal keeps as evidence: encrypting them again would need free space.
         for file in disk.list().expect("listing never fails").keys().filter(|file| file.contains(".damaged")) {
             disk.remove(file).map_err(|error| error.to_string())?;
         }

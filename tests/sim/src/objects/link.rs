@@ -1,4 +1,4 @@
-//! The way to the origin. A request can be refused, delayed, cut short, or take effect after its caller gave up.
+//! The link to the origin. A request can be refused, delayed, cut short, or take effect after its caller gave up.
 //! A folder is also unmounted from time to time.
 
 use super::{origin::Origin, pause};
@@ -14,7 +14,7 @@ use tokio::task::spawn_local;
 
 /// The longest delay of a request whose caller gave up. It exceeds the life of a lease and the clock margin.
 const LATE_MS_MAX: u64 = 5_000;
-/// A folder is unmounted in the last second of each period of this many.
+/// A folder is unmounted during the last second of each period.
 const MOUNT_PERIOD_SECONDS: u64 = 7;
 
 /// Why a request has no result.

@@ -28,7 +28,7 @@ pub(super) struct Blob {
     pub(super) etag: String,
     pub(super) version_id: String,
     pub(super) bytes: Bytes,
-    /// The version and checksum in its metadata; `None` for the stranger's.
+    /// The version and checksum in its metadata; `None` if the stranger, a writer other than Quarry, created it.
     pub(super) uploaded_as: Option<(Version, u32)>,
 }
 
@@ -55,6 +55,7 @@ pub(super) struct Origin {
     pub(super) rules: OriginRules,
     /// Whether it is an S3 bucket with versioning behind data nodes of older releases, which delete by version ID.
     versioned: bool,
+    /// Set for the mutant whose block IDs lack the object's version. Unrelated to `versioned`.
     unversioned_blocks: bool,
     blobs: BTreeMap<ObjectKey, Blob>,
     /// The staged parts by block ID.

@@ -1,7 +1,7 @@
 //! Starts the production attempt for each due object, as the shard's leader does.
 //!
-//! A deposed leader's attempts keep running beside those of its successor, and their proposals still arrive. That is
-//! more than Raft allows, except when a leader is elected again.
+//! A deposed leader's attempts keep running beside those of its successor, and their proposals still arrive. Raft
+//! allows that only if the old leader is elected again, so the simulation is harsher than production.
 
 use super::{OBJECTS, attempt_io::SimIo, link::Link, pause, propose};
 use crate::{client::Client, world::World};
