@@ -1,5 +1,5 @@
-//! Compiles the services without a `protoc` binary, and generates the traits of `src/fakes.rs` and the table of
-//! `src/calls.rs`.
+//! Compiles the services without a `protoc` binary, and generates the traits of `src/services.rs` and `src/fakes.rs`,
+//! and the table of `src/calls.rs`.
 
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 use std::{env, error::Error, fs, path::Path};
@@ -10,7 +10,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files =
         ["quarry", "objects", "namespaces", "encryption", "multiplex"].map(|name| format!("proto/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
-    fs::write(Path::new(&env::var("OUT_DIR")?).join("fakes.rs"), fakes(&descriptors))?;
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("services.rs"), services(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("calls.rs"), calls(&pool))?;
     let secrets = [".quarry.v1.NewBackupKeyReply"];
@@ -18,12 +18,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// One invocation of the `fake!` macro per service.
-fn fakes(descriptors: &FileDescriptorSet) -> String {
+/// One invocation of the `service!` macro per service.
+fn services(descriptors: &FileDescriptorSet) -> String {
     let mut code = String::new();
-    // `Multiplex` has no fake: it carries the calls of other services.
+    // `Multiplex` needs no trait: it carries the calls of other services.
     for service in descriptors.file.iter().flat_map(|file| &file.service).filter(|it| it.name() != "Multiplex") {
-        code += &format!("fake! {{ {}_server::{};\n", snake_case(service.name()), service.name());
+        code += &format!("service! {{ {}_server::{};\n", snake_case(service.name()), service.name());
         for method in &service.method {
             let name = snake_case(method.name());
             let request = rust_type(method.input_type());

@@ -15,7 +15,10 @@ use super::{
 use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline, staging::Staging};
 use futures::{StreamExt as _, stream};
 use quarry_origin::Settings;
-use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
+use quarry_proto::{
+    services::Origins,
+    v1::{self, stage_part_reply::Outcome},
+};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -58,10 +61,7 @@ impl OriginService {
     }
 }
 
-#[tonic::async_trait]
 impl Origins for OriginService {
-    type ReadOriginStream = PageStream;
-
     async fn stat_origin(&self, request: Request<v1::StatOriginRequest>) -> Reply<v1::LookReply> {
         let deadline = call_deadline(request.metadata());
         let result = self.read_through.stat(&self.namespaces, request.into_inner(), deadline).await;

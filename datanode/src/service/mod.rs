@@ -29,16 +29,12 @@ use quarry_proto::{
     multiplex::Services,
     protocol::Check,
     refusal::Refusal,
+    services::{self, DataNode, Fabric, Replenish, Stripes},
     telemetry::Telemetry,
     v1::{
-        self,
-        data_node_server::{DataNode, DataNodeServer},
-        encryption_server::EncryptionServer,
-        fabric_server::{Fabric, FabricServer},
-        journal_server::{self, JournalServer},
-        origins_server::OriginsServer,
-        replenish_server::{Replenish, ReplenishServer},
-        stripes_server::{Stripes, StripesServer},
+        self, data_node_server::DataNodeServer, encryption_server::EncryptionServer, fabric_server::FabricServer,
+        journal_server::JournalServer, origins_server::OriginsServer, replenish_server::ReplenishServer,
+        stripes_server::StripesServer,
     },
 };
 use quarry_trust::{Caller, EncryptionService, Limits, Scope, Trust};
@@ -156,7 +152,6 @@ async fn report_health(store: Arc<Store>, health: HealthReporter, drain: Cancell
     }
 }
 
-#[tonic::async_trait]
 impl DataNode for Service {
     async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
         let deadline = call_deadline(request.metadata());
@@ -266,7 +261,6 @@ impl DataNode for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Stripes for Service {
     async fn open_stripes(
         &self,
@@ -279,7 +273,6 @@ impl Stripes for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Fabric for Service {
     async fn describe_fabric(
         &self,
@@ -291,7 +284,6 @@ impl Fabric for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Replenish for Service {
     async fn fetch_copies(
         &self,
@@ -309,11 +301,7 @@ impl Replenish for Service {
     }
 }
 
-#[tonic::async_trait]
-impl journal_server::Journal for Service {
-    type ReadPageStream = PageStream;
-    type FetchPageStream = PageStream;
-
+impl services::Journal for Service {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Client, deadline).await?))

@@ -15,6 +15,7 @@ use crate::{
     settings::Settings,
 };
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quarry_client::{Client, Objects, OriginUrl};
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
@@ -81,7 +82,11 @@ macro_rules! operations {
         #[async_trait]
         impl S3 for Store {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> Reply<dto::$output> {
-                Box::pin($function(self, request)).await
+                // Outside the bounds of `async_trait`, the compiler reuses its proofs of `Send`.
+                fn boxed(store: &Store, request: S3Request<dto::$input>) -> BoxFuture<'_, Reply<dto::$output>> {
+                    Box::pin($function(store, request))
+                }
+                boxed(self, request).await
             })*
         }
     };

@@ -25,7 +25,8 @@ use quarry_meta_state::{
 use quarry_proto::{
     convert, objects,
     refusal::Refusal,
-    v1::{self, delete_progress_reply::Phase, namespaces_server::Namespaces},
+    services::Namespaces,
+    v1::{self, delete_progress_reply::Phase},
 };
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
@@ -188,7 +189,6 @@ fn changed_objects(change: &SettingsChange, policy: Option<&ObjectPolicy>) -> Re
     }
 }
 
-#[tonic::async_trait]
 impl Namespaces for NamespacesService {
     async fn set_namespace(
         &self,

@@ -2,20 +2,16 @@
 //! `Unimplemented`. A new call therefore changes no fake.
 //!
 //! Each trait has the name of its service, and a type that implements it also implements that service. Production code
-//! implements the traits of [`v1`] directly, so it does not compile while it lacks a call.
+//! implements the traits of [`services`], so it does not compile while it lacks a call.
 
-use crate::v1;
+pub use crate::services::{Reply, Stream};
+
+use crate::{services, v1};
 use std::future::ready;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
-/// The result of a call.
-pub type Reply<T> = Result<Response<T>, Status>;
-
-/// The reply of a streaming call.
-pub type Stream<T> = tonic::codegen::BoxStream<T>;
-
-/// Defines the trait of one service. A streaming call also names its associated type in the service's trait.
-macro_rules! fake {
+/// Defines the trait of one service.
+macro_rules! service {
     ($module:ident::$service:ident; $($call:ident($request:ty) -> $reply:ty $(, $stream:ident)?;)*) => {
         #[doc = concat!("A fake of the `", stringify!($service), "` service.")]
         pub trait $service: Send + Sync + 'static {
@@ -24,25 +20,20 @@ macro_rules! fake {
             })*
         }
 
-        #[tonic::async_trait]
-        impl<T: $service> v1::$module::$service for T {
-            $(
-                $(type $stream = $reply;)?
-
-                async fn $call(&self, request: Request<$request>) -> Reply<$reply> {
-                    <T as $service>::$call(self, request).await
-                }
-            )*
+        impl<T: $service> services::$service for T {
+            $(fn $call(&self, request: Request<$request>) -> impl Future<Output = Reply<$reply>> + Send {
+                <T as $service>::$call(self, request)
+            })*
         }
     };
 }
 
-include!(concat!(env!("OUT_DIR"), "/fakes.rs"));
+include!(concat!(env!("OUT_DIR"), "/services.rs"));
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tonic::Code;
+    use tonic::{Code, Response};
 
     struct OnlySeals;
 

@@ -15,6 +15,7 @@ pub mod objects;
 pub mod protocol;
 pub mod refusal;
 pub mod request_id;
+pub mod services;
 pub mod telemetry;
 
 /// The generated messages and services of the files in `proto`.

@@ -1,10 +1,7 @@
 //! The `Encryption` service, which meta nodes and data nodes both serve for their own folder.
 
 use quarry_encryption::{DataKeyId, KeyError, KeyStore, Usage};
-use quarry_proto::{
-    refusal::Refusal,
-    v1::{self, encryption_server::Encryption},
-};
+use quarry_proto::{refusal::Refusal, services::Encryption, v1};
 use std::{fmt, sync::Arc};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
@@ -61,7 +58,6 @@ impl fmt::Debug for EncryptionService {
     }
 }
 
-#[tonic::async_trait]
 impl Encryption for EncryptionService {
     async fn encryption_status(&self, _: Request<v1::EncryptionStatusRequest>) -> Reply {
         self.status_after(&self.reporting, |_| Ok(())).await

@@ -14,16 +14,17 @@ use crate::{
     node::status::StatusReporter,
 };
 use bootstrap::bootstrap;
+use futures::StreamExt;
 use quarry_meta_state::SNAPSHOT_VERSION;
 use quarry_proto::{
     convert::required,
     refusal::Refusal,
-    v1::{self, admin_server::Admin},
+    services::{Admin, Stream},
+    v1,
 };
 use quarry_raft::{Host, RaftNodeId};
 use std::sync::Arc;
 use tokio::{sync::Semaphore, time::Instant};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 /// The gRPC service for operators.
@@ -53,7 +54,6 @@ impl AdminService {
     }
 }
 
-#[tonic::async_trait]
 impl Admin for AdminService {
     async fn bootstrap(&self, request: Request<v1::BootstrapRequest>) -> Result<Response<v1::BootstrapReply>, Status> {
         let deadline = self.gate.deadline(&request);
@@ -94,19 +94,18 @@ impl Admin for AdminService {
         self.gate.call(backup::stamp(&self.groups, request.into_inner(), deadline)).await
     }
 
-    type SaveGroupStream = ReceiverStream<Result<v1::SavedPart, Status>>;
-
     async fn save_group(
         &self,
         request: Request<v1::SaveGroupRequest>,
-    ) -> Result<Response<Self::SaveGroupStream>, Status> {
+    ) -> Result<Response<Stream<v1::SavedPart>>, Status> {
         let deadline = self.gate.deadline(&request);
-        let (Self { config, host, groups, gate, saving, .. }, request) = (self, request.into_inner());
+        let Self { config, host, groups, gate, saving, .. } = self;
+        let request = request.into_inner();
         let save = async {
             backup_key::check_destination(config, host, groups, request, deadline).await?;
             backup::save(config, groups, gate, saving, request, deadline).await
         };
-        gate.call(save).await
+        Ok(gate.call(save).await?.map(StreamExt::boxed))
     }
 
     async fn new_backup_key(

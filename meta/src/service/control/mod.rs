@@ -32,7 +32,8 @@ use quarry_proto::{
     confirmation::{Confirmation, is_majority_demanded},
     convert,
     refusal::Refusal,
-    v1::{self, control_server::Control},
+    services::Control,
+    v1,
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -74,7 +75,6 @@ impl ControlService {
     }
 }
 
-#[tonic::async_trait]
 impl Control for ControlService {
     async fn describe(&self, request: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
         let deadline = self.gate.deadline(&request);

@@ -26,7 +26,8 @@ use quarry_meta_state::{
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
-    v1::{self, durability_server::Durability, located::State},
+    services::Durability,
+    v1::{self, located::State},
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -121,7 +122,6 @@ impl DurabilityService {
     }
 }
 
-#[tonic::async_trait]
 impl Durability for DurabilityService {
     async fn grant_with(&self, request: Request<v1::GrantWithRequest>) -> Result<Response<v1::GrantReply>, Status> {
         let deadline = self.gate.deadline(&request);

@@ -38,7 +38,8 @@ use quarry_meta_state::shard::objects::{MULTIPARTS_MAX, ObjectRefusal};
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
-    v1::{self, objects_server::Objects},
+    services::Objects,
+    v1,
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -188,7 +189,6 @@ fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
     }
 }
 
-#[tonic::async_trait]
 impl Objects for ObjectsService {
     async fn create_object_namespace(
         &self,

@@ -25,7 +25,8 @@ use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, r
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
-    v1::{self, registry_server::Registry},
+    services::Registry,
+    v1,
 };
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -132,7 +133,6 @@ impl RegistryService {
     }
 }
 
-#[tonic::async_trait]
 impl Registry for RegistryService {
     async fn register_region(
         &self,
