@@ -358,6 +358,28 @@ async fn cancelling_a_get_does_not_fail_others_that_share_its_resolve() {
     client.close().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_get_does_not_wait_for_the_resolve_of_a_later_one() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let keys = put(&blocks, 1, SMALL).await;
+    fake.faults().silent = true;
+    let mut first = Box::pin(blocks.get(keys[0].as_bytes()));
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while !client.stats().control_calls.contains_key("Resolve") {
+        assert!((&mut first).now_or_never().is_none() && Instant::now() < deadline);
+        yield_now().await;
+    }
+    // This get queues behind the first one, and then stalls because it is not polled.
+    let mut later = Box::pin(blocks.get(keys[0].as_bytes()));
+    for _ in 0..10 {
+        assert!((&mut later).now_or_never().is_none());
+    }
+    fake.faults().silent = false;
+    assert!(first.await.unwrap().unwrap().bytes == content(0, SMALL));
+    drop(later);
+    client.close().await.unwrap();
+}
+
 #[tokio::test]
 async fn only_a_resolve_without_a_fresh_get_accepts_the_leader_lease() {
     let (fake, client, blocks) = cluster(2, Options { cache_entries: 0, ..Options::default() }).await;

@@ -82,7 +82,8 @@ impl ResolveBatcher {
         loop {
             let Ok(_guard) = timeout_at(deadline, queue.send_lock.lock()).await else {
                 let timed_out = || GetError::Deadline { last: "waiting for another call to the same shard".to_owned() };
-                return request.keys.iter().map(|_| Err(timed_out())).collect();
+                let answer = request.answer.lock().take();
+                return answer.unwrap_or_else(|| request.keys.iter().map(|_| Err(timed_out())).collect());
             };
             if let Some(answer) = request.answer.lock().take() {
                 return answer;
@@ -93,6 +94,11 @@ impl ResolveBatcher {
             match resolve::call(session, namespace, shard, &keys, options, deadline).await {
                 Ok(resolved) => batch.answer(&resolved, &indexes),
                 Err(error) => batch.fail(&error, &request),
+            }
+            drop(batch);
+            // Queuing for the lock again would make the sender wait for the call of a later request.
+            if let Some(answer) = request.answer.lock().take() {
+                return answer;
             }
         }
     }
