@@ -45,12 +45,15 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
         let path = path.to_owned();
         move |source| BareError::Io { path, source }
     };
+    // This file marks a root that mmdebstrap has completed.
+    let made = args.dir.join("made");
+    if made.exists() && (args.fresh || !root.exists()) {
+        fs::remove_file(&made).map_err(io(&made))?;
+    }
     if args.fresh && root.exists() {
         fs::remove_dir_all(&root).map_err(io(&root))?;
     }
-    // This file marks a root that mmdebstrap has completed.
-    let made = args.dir.join("made");
-    if !root.exists() || !made.exists() {
+    if !made.exists() {
         fs::create_dir_all(&args.dir).map_err(io(&args.dir))?;
         // Add no packages: the task tests that tools/setup installs them.
         let mut make = Command::new("mmdebstrap");

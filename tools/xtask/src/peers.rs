@@ -10,7 +10,7 @@
 pub(crate) mod full;
 
 use crate::{
-    execute::{ExecuteError, execute},
+    execute::{ExecuteError, execute, output},
     page::{self, FileError},
     prepare::{self, MOONCAKE, PrepareError, SCRIPTS},
 };
@@ -166,18 +166,12 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     }
     let out = dir.join("quarry.json");
     if let Some(quarry) = quarry.as_ref().filter(|_| wanted("quarry")) {
-        let file = fs::File::create(&out).map_err(|source| PeersError::Io { path: out.clone(), source })?;
-        let mut bench = Command::new(quarry);
-        bench.args(["bench", "calls", "-o", "json"]).stdout(file);
-        execute("quarry bench calls", &mut bench)?;
+        save_bench(quarry, &["calls", "-o", "json"], &out)?;
     }
     add_quarry(&mut table, &out)?;
     let etcd_out = dir.join("etcd.md");
     if let Some(quarry) = quarry.as_ref().filter(|_| wanted(ETCD)) {
-        let file = fs::File::create(&etcd_out).map_err(|source| PeersError::Io { path: etcd_out.clone(), source })?;
-        let mut bench = Command::new(quarry);
-        bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
-        execute("quarry bench meta --peers", &mut bench)?;
+        save_bench(quarry, &["meta", "--peers", "--filter", "etcd/", "--markdown"], &etcd_out)?;
     }
     let full_out = dir.join("full.md");
     if wanted(full::NAME) {
@@ -274,6 +268,12 @@ fn bytes(size: &str) -> Option<u64> {
         None => (size.strip_suffix("MiB")?, 20),
     };
     Some(number.parse::<u64>().ok()? << shift)
+}
+
+/// Runs `quarry bench` and saves its output. A failed run keeps the previous file.
+fn save_bench(quarry: &Path, arguments: &[&str], path: &Path) -> Result<(), PeersError> {
+    let text = output(&format!("quarry bench {}", arguments[0]), Command::new(quarry).arg("bench").args(arguments))?;
+    fs::write(path, text + "\n").map_err(|source| PeersError::Io { path: path.to_owned(), source })
 }
 
 fn read_if_exists(path: &Path) -> Result<Option<String>, PeersError> {
