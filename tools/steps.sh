@@ -11,8 +11,10 @@ minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 # step NAME COMMAND...: keeps the output in $logs/NAME.log. A failure is recorded, and does not end the script.
 step() {
     local name=$1 began=$SECONDS result=ok TIMEFORMAT='%0U + %0S' log=$logs/$1.log
-    # `wait` lets the trap below run at once. Bash makes background jobs ignore SIGINT, which some tests send.
-    if ! { time { env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null & wait $!; }; } 2>"$log.time"; then
+    # Bash makes background jobs ignore SIGINT, which some tests send. The subshell keeps other steps out of the CPU time.
+    (time env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null) 2>"$log.time" &
+    # `wait` lets the trap below run at once.
+    if ! wait $!; then
         result=FAILED
         echo "$name" >>"$logs/failed"
     fi
@@ -22,9 +24,10 @@ step() {
     rm "$log.time"
 }
 
-# Prints the output of the failed steps, and exits if there are any.
+# If a step has failed: waits for the others, prints the output of the failed ones, and exits.
 stop_if_failed() {
     [ -e "$logs/failed" ] || return 0
+    wait
     local name
     while read -r name; do
         echo "==> $name"
