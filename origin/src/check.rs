@@ -38,7 +38,8 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
         return steps.0;
     }
     let key = random_key();
-    let (mut first, mut second) = (probe(&key, PROBE), probe(&key, PROBE));
+    let mut first = probe(&key, PROBE);
+    let mut second = probe(&key, PROBE);
     let upload = async {
         origin.check_writable().await?;
         stage(origin, &mut first).await

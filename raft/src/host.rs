@@ -191,7 +191,8 @@ impl Host {
         if inner.registry.contains(id) {
             return Err(RaftError::AlreadyStarted { group: id });
         }
-        let (dir, keys) = (inner.store.snapshot_dir(id), inner.store.data_keys());
+        let dir = inner.store.snapshot_dir(id);
+        let keys = inner.store.data_keys();
         let snapshots = blocking(move || Snapshots::open(dir, id, keys))
             .await
             .context(|| format!("open the snapshots of group {id}"))?;

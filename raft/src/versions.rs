@@ -36,7 +36,8 @@ impl Span {
     /// The newest version that is in both.
     #[must_use]
     pub fn common(self, other: Self) -> Option<u32> {
-        let (since, until) = (self.since.max(other.since), self.until.min(other.until));
+        let since = self.since.max(other.since);
+        let until = self.until.min(other.until);
         (since < until).then(|| until - 1)
     }
 }

@@ -14,7 +14,8 @@ const POOL_BYTES: usize = 100 << 20;
 async fn main() -> Result<()> {
     let file = env::args_os().nth(1).ok_or("usage: rust_contender CLUSTER_FILE")?;
     let client = Client::connect(Cluster::from_file(file)?, Options::default()).await?;
-    let (namespace, pool) = (client.namespace("bench").await?, client.buffers(POOL_BYTES)?);
+    let namespace = client.namespace("bench").await?;
+    let pool = client.buffers(POOL_BYTES)?;
     let data: Bytes = (0..251).cycle().take(POOL_BYTES).collect();
     for (number, line) in io::stdin().lines().enumerate() {
         let case = line?.split(' ').map(|word| Ok(word.parse()?)).collect::<Result<Vec<usize>>>()?;
@@ -25,7 +26,8 @@ async fn main() -> Result<()> {
                 .map(|at| Ok(PutItem::create(Key::new(format!("rust/{number}/{set}/{at}"))?, value(at))))
                 .collect()
         };
-        let (first, second) = (items("a")?, items("b")?);
+        let first = items("a")?;
+        let second = items("b")?;
         let puts = put(&namespace, &first, batch).await? + put(&namespace, &second, batch).await?;
         let times =
             [puts / 2, get(&namespace, &first, batch).await?, get_into(&namespace, &pool, &second, batch).await?];
@@ -54,7 +56,8 @@ async fn put(namespace: &Namespace, items: &[PutItem], batch: usize) -> Result<D
 async fn get(namespace: &Namespace, items: &[PutItem], batch: usize) -> Result<Duration> {
     let mut time = Duration::ZERO;
     for items in items.chunks(batch) {
-        let (keys, began) = (keys(items), Instant::now());
+        let keys = keys(items);
+        let began = Instant::now();
         let values = namespace.get_many(&keys).await;
         time += began.elapsed();
         for (item, value) in items.iter().zip(values) {
@@ -65,10 +68,12 @@ async fn get(namespace: &Namespace, items: &[PutItem], batch: usize) -> Result<D
 }
 
 async fn get_into(namespace: &Namespace, pool: &Buffers, items: &[PutItem], batch: usize) -> Result<Duration> {
-    let (mut time, mut read) = (Duration::ZERO, Vec::new());
+    let mut time = Duration::ZERO;
+    let mut read = Vec::new();
     for items in items.chunks(batch) {
         let targets = items.iter().map(|item| Some((item.key.clone(), pool.try_take(item.bytes.len())?)));
-        let (targets, began) = (targets.collect::<Option<_>>().ok_or("the pool is full")?, Instant::now());
+        let targets = targets.collect::<Option<_>>().ok_or("the pool is full")?;
+        let began = Instant::now();
         read.extend(namespace.get_into_many(targets).await);
         time += began.elapsed();
     }

@@ -34,7 +34,8 @@ impl Connection {
     {
         let targets = buffers.iter().map(Exported::writable).collect::<PyResult<Vec<_>>>()?;
         check_disjoint(&targets)?;
-        let (Self { client, registry }, loans) = (self.clone(), Loans::default());
+        let Self { client, registry } = self.clone();
+        let loans = Loans::default();
         Call::lending(loans.clone(), timeout, async move {
             let lend = |(key, target)| Ok((key, loans.target(&client, &registry, target)?));
             let lent = keys.into_iter().zip(targets).map(lend).collect::<Result<_, Exception>>()?;

@@ -329,7 +329,9 @@ async fn clear_shard(
     namespace: NamespaceId,
     drop_unuploaded: bool,
 ) -> Result<(u64, u64), NamespaceError> {
-    let (mut dropped, mut kept, mut after) = (0, 0, Bytes::new());
+    let mut dropped = 0;
+    let mut kept = 0;
+    let mut after = Bytes::new();
     loop {
         let make = |request| v1::ClearNamespaceRequest {
             shard,

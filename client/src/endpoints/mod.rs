@@ -162,7 +162,8 @@ impl Endpoints {
         wait: Wait,
     ) -> Result<(), OperationError> {
         let bytes = bytes as u64;
-        let (local, remote) = (pieces.clone(), RemoteSpan { address: target.at, key: target.key, len: bytes });
+        let local = pieces.clone();
+        let remote = RemoteSpan { address: target.at, key: target.key, len: bytes };
         let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, target.stripe)
         {
             Ok(endpoint) => {

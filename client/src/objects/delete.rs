@@ -35,7 +35,9 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
     if prefix.is_empty() {
         return Err(ObjectError::invalid("the prefix", "at least one byte", "an empty one"));
     }
-    let (mut keys, mut left_out, mut after) = (Vec::new(), Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut left_out = Vec::new();
+    let mut after = None;
     loop {
         let page = objects.list(prefix, after.as_ref(), usize::MAX).await?;
         keys.extend(page.entries.into_iter().map(|stat| stat.key));
@@ -118,13 +120,15 @@ fn admit_found(objects: &Objects, stat: ObjectStat) -> Result<v1::OriginObject, 
     if !objects.options.include_origin_only {
         return Err(ObjectError::OnlyInOrigin { key: stat.key });
     }
-    let (etag, version) = (stat.etag.unwrap_or_default(), stat.version.map(Into::into));
+    let etag = stat.etag.unwrap_or_default();
+    let version = stat.version.map(Into::into);
     Ok(v1::OriginObject { etag, version, ..Default::default() })
 }
 
 /// Sends one delete, and waits for its tombstone to end.
 async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> Result<Deletion, ObjectError> {
-    let (shards, limit) = (objects.shards(), objects.limit()?);
+    let shards = objects.shards();
+    let limit = objects.limit()?;
     let mut deadline = limit.step();
     let turn = shards.queues.changes.take(limit, &mut deadline).await?;
     let began = Instant::now();

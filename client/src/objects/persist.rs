@@ -61,7 +61,8 @@ pub(crate) async fn await_upload(
 async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Limit) {
     let session = &objects.shared.session;
     let shards = objects.shards();
-    let (began, end) = (Instant::now(), limit.after(timeout));
+    let began = Instant::now();
+    let end = limit.after(timeout);
     loop {
         let round_began = Instant::now();
         // Even a zero timeout leaves time to start the uploads and to report their states.

@@ -118,7 +118,8 @@ impl Reader {
     ) -> Self {
         let damage = DamageReporter::new(Arc::clone(session), Arc::clone(cache));
         let fetcher = Fetcher::new(Arc::clone(session), Arc::clone(endpoints), window, values, damage);
-        let (window, values) = (Arc::clone(&fetcher.window), Arc::clone(&fetcher.values));
+        let window = Arc::clone(&fetcher.window);
+        let values = Arc::clone(&fetcher.values);
         let staged = StagedReader::new(Arc::clone(session), Arc::clone(endpoints), window, values);
         Self {
             session: Arc::clone(session),

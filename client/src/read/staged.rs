@@ -51,14 +51,14 @@ pub(crate) struct StagedRead<'a> {
 }
 
 #[derive(PartialEq, Debug)]
-enum Failure {
+enum ReadFailure {
     NoMemory,
     Fabric(OperationError),
     Mismatch,
     Expired,
 }
 
-impl From<FabricError> for Failure {
+impl From<FabricError> for ReadFailure {
     fn from(error: FabricError) -> Self {
         Self::Fabric(error.into())
     }
@@ -112,13 +112,13 @@ impl StagedReader {
         let result = Box::pin(self.fetch(read, into)).await;
         self.release(read.node, read.staged.ticket);
         metrics::record_staged_read(result.is_ok());
-        if let Err(Failure::Fabric(OperationError::Invalid(_))) = result {
+        if let Err(ReadFailure::Fabric(OperationError::Invalid(_))) = result {
             self.local_faults.lock().insert(read.node, Instant::now());
         }
         result.inspect_err(|failure| tracing::debug!(node = %read.node, ?failure, "staged read failed")).ok()
     }
 
-    async fn fetch(&self, read: &StagedRead<'_>, into: Option<&mut Buffer>) -> Result<Bytes, Failure> {
+    async fn fetch(&self, read: &StagedRead<'_>, into: Option<&mut Buffer>) -> Result<Bytes, ReadFailure> {
         let clock = &*self.session.options.clock;
         if let Some(buffer) = into {
             self.transfer(read, buffer.span()).await?;
@@ -126,7 +126,7 @@ impl StagedReader {
         }
         let pooled = self.values.try_take(read.len);
         let is_pooled = pooled.is_some();
-        let span = Arc::new(pooled.or_else(|| self.window.try_take(read.len)).ok_or(Failure::NoMemory)?);
+        let span = Arc::new(pooled.or_else(|| self.window.try_take(read.len)).ok_or(ReadFailure::NoMemory)?);
         self.transfer(read, &span).await?;
         let span = Arc::into_inner(span).expect("an operation releases its span before it reports completion");
         let bytes = span.into_bytes();
@@ -135,13 +135,13 @@ impl StagedReader {
         Ok(if is_pooled { bytes } else { Bytes::copy_from_slice(&bytes) })
     }
 
-    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>) -> Result<(), Failure> {
+    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>) -> Result<(), ReadFailure> {
         let source = self.endpoints.staged_source(read.node, read.staged)?;
         let local = Pieces::one(LocalBuffer::of_span(span, 0..read.len)?);
         // A read from an origin has a long deadline, and a dead fabric must not take half of it.
         let usual = self.session.options.attempt_timeout + transfer_time(read.len);
         let wait = Wait::until(halfway_to(read.until).min(Instant::now() + usual));
-        self.endpoints.read(&source, 0, 0, read.len as u64, local, wait).await.map_err(Failure::Fabric)
+        self.endpoints.read(&source, 0, 0, read.len as u64, local, wait).await.map_err(ReadFailure::Fabric)
     }
 
     fn release(self: &Arc<Self>, node: NodeId, ticket: u64) {
@@ -156,7 +156,8 @@ impl StagedReader {
         let _ = timeout(RELEASE_DELAY, self.session.closing()).await;
         let Some(tickets) = self.finished.lock().remove(&node).filter(|tickets| !tickets.is_empty()) else { return };
         let send = |link, request| async move { control::journal(link).release_tickets(request).await };
-        let (request, until) = (v1::ReleaseTicketsRequest { tickets }, Instant::now() + RELEASE_TIMEOUT);
+        let request = v1::ReleaseTicketsRequest { tickets };
+        let until = Instant::now() + RELEASE_TIMEOUT;
         if let Err(fault) = self.session.control.try_node_over(node, "ReleaseTickets", request, until, send).await {
             tracing::debug!(%node, ?fault, "tickets not released");
         }
@@ -164,14 +165,14 @@ impl StagedReader {
 }
 
 impl StagedRead<'_> {
-    fn check(&self, bytes: &[u8], clock: &dyn Clock) -> Result<(), Failure> {
+    fn check(&self, bytes: &[u8], clock: &dyn Clock) -> Result<(), ReadFailure> {
         let is_intact = checksum::of(bytes) == self.crc;
         let duration = Duration::from_millis(self.staged.duration_ms);
         // After the duration the buffer may have been reused, so the bytes are invalid even if they match.
         if clock.boot().saturating_sub(self.sent) >= duration - duration / 100 {
-            return Err(Failure::Expired);
+            return Err(ReadFailure::Expired);
         }
-        if is_intact { Ok(()) } else { Err(Failure::Mismatch) }
+        if is_intact { Ok(()) } else { Err(ReadFailure::Mismatch) }
     }
 }
 
@@ -203,7 +204,7 @@ mod tests {
         let (sent, crc) = (Duration::from_secs(1), checksum::of(b"page"));
         let read = StagedRead { node: NodeId(1), staged, sent, len: 4, crc, until: Instant::now() };
         assert_eq!(read.check(b"page", &StoppedClock(5_949)), Ok(()));
-        assert_eq!(read.check(b"pagf", &StoppedClock(5_949)), Err(Failure::Mismatch));
-        assert_eq!(read.check(b"page", &StoppedClock(5_950)), Err(Failure::Expired));
+        assert_eq!(read.check(b"pagf", &StoppedClock(5_949)), Err(ReadFailure::Mismatch));
+        assert_eq!(read.check(b"page", &StoppedClock(5_950)), Err(ReadFailure::Expired));
     }
 }

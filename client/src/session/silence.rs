@@ -102,7 +102,9 @@ impl Detector {
         if !is_new {
             return;
         }
-        let (suspects, pause, ping_timeout) = (self.suspects.clone(), self.pause, self.ping_timeout);
+        let suspects = self.suspects.clone();
+        let pause = self.pause;
+        let ping_timeout = self.ping_timeout;
         session.tasks.clone().spawn(async move {
             let examine = async {
                 if answers(&session.control, node, ping_timeout).await {

@@ -213,7 +213,8 @@ async fn send_to(
     let until = deadline.min(Instant::now() + limit);
     let send = |mut node: Node, request| async move { node.commit(request).await };
     let reply = session.control.try_node(node, "Commit", request.clone(), until, send).await?;
-    let (expected, found) = (request.entries.len(), reply.outcomes.len());
+    let expected = request.entries.len();
+    let found = reply.outcomes.len();
     if found != expected {
         return Err(Fault::Transport(format!("expected {expected} outcomes from {node}, found {found}")));
     }

@@ -138,7 +138,8 @@ pub(crate) fn build(
         return Ok(Frames { pieces, lent: Some(lent.clone()), bytes: head + lent.len() });
     }
     if let Payload::Kept { span: kept, at } = &last.payload {
-        let (head, payload) = (last.header_bytes(), last.payload_range(*at));
+        let head = last.header_bytes();
+        let payload = last.payload_range(*at);
         let length = head + payload.len();
         let head = LocalBuffer::of_span(&span, 0..head)?;
         let pieces = if payload.is_empty() { head.into() } else { [head, LocalBuffer::of_span(kept, payload)?].into() };

@@ -125,9 +125,11 @@ impl Opener<'_> {
 
     /// Arms the grant on all holders concurrently. Releases it if a journal lacks room or too few holders are armed.
     async fn arm_all(&mut self, grant: Granted, requested_at: Instant) -> Step {
-        let (session, statement) = (self.session, &grant.statement);
+        let session = self.session;
+        let statement = &grant.statement;
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
-        let (arming, granted) = (self.arming, &grant);
+        let arming = self.arming;
+        let granted = &grant;
         let arms = statement.holders.iter().map(|holder| async move {
             let node = holder.region.node;
             arming.lock().insert(node);
@@ -135,7 +137,9 @@ impl Opener<'_> {
             arming.lock().remove(&node);
             outcome
         });
-        let (mut armed, mut last, mut no_room) = (Vec::new(), String::new(), None);
+        let mut armed = Vec::new();
+        let mut last = String::new();
+        let mut no_room = None;
         for (outcome, holder) in join_all(arms).await.into_iter().zip(&statement.holders) {
             let node = holder.region.node;
             let Err(why) = outcome.map(|holder| armed.push(holder)) else { continue };
@@ -156,7 +160,8 @@ impl Opener<'_> {
             release_grant(session, statement, nodes.into_iter(), SlabUsage::default()).await;
             return Step::Retry(pause, error);
         }
-        let (needed, reached) = (usize::from(statement.least).max(1), armed.len());
+        let needed = usize::from(statement.least).max(1);
+        let reached = armed.len();
         if reached < needed {
             spawn_release(session, grant.statement, armed);
             return Step::Retry(pause, PutError::TooFewHolders { needed, reached, last });
@@ -184,7 +189,9 @@ impl Opener<'_> {
             (Some(error @ PutError::NoSpace { retry_after: None, .. }), _) => Err(error),
             (Some(error), _) => Ok(Step::Retry(backoff, error)),
             (None, Refusal::TooFewNodes(it)) => {
-                let (needed, reached, last) = (it.needed as usize, it.found as usize, refusal.to_string());
+                let needed = it.needed as usize;
+                let reached = it.found as usize;
+                let last = refusal.to_string();
                 Ok(Step::Retry(requested(it.retry_after_ms), PutError::TooFewHolders { needed, reached, last }))
             }
             (None, Refusal::NoSpace(it)) if may_end => {

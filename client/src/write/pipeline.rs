@@ -204,7 +204,8 @@ impl PutPipeline<'_> {
     ) {
         let mut written: Vec<WrittenPart> = Vec::new();
         let mut parts = FuturesUnordered::new();
-        let (mut done, mut turn) = (0, 0);
+        let mut done = 0;
+        let mut turn = 0;
         let is_striped = values.len() * self.pool.key.slot_size as usize >= STRIPED_BYTES_MIN;
         while done < values.len() {
             let count = frames::part_len(&values[done..], self.pool.key.slot_size);
@@ -286,7 +287,9 @@ impl PutPipeline<'_> {
             [only] => vec![write(only).await],
             several => join_all(several.iter().map(|holder| write(holder))).await,
         };
-        let (mut written, mut last, mut local) = (Vec::with_capacity(holders.len()), None, None);
+        let mut written = Vec::with_capacity(holders.len());
+        let mut last = None;
+        let mut local = None;
         for (node, outcome) in holders.iter().map(|holder| holder.node).zip(outcomes) {
             match outcome {
                 Ok(()) => written.push(node),

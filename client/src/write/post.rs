@@ -150,7 +150,8 @@ impl HolderWriter<'_> {
 /// Probes the holder whenever it has been quiet for too long. Returns only if the write must be abandoned.
 async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duration, until: Instant) -> WriteFailure {
     let begun = Instant::now();
-    let (mut interval, mut failed_probes) = (PROBE_INTERVALS.first, 0);
+    let mut interval = PROBE_INTERVALS.first;
+    let mut failed_probes = 0;
     loop {
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
         let probe_at = quiet_since + interval + transfer;

@@ -262,14 +262,16 @@ impl SlabPool {
         if let Some(opening) = &state.opening {
             return (opening.clone(), false);
         }
-        let (size, most) = (self.key.slot_size, pools.session.options.slab_bytes_max);
+        let size = self.key.slot_size;
+        let most = pools.session.options.slab_bytes_max;
         let slots = slots_to_request(state.usage, state.demand, size, most, shards);
         let request = SlabRequest { slots, needed: state.demand };
         let (sender, receiver) = oneshot::channel();
         let opening = receiver.shared();
         state.opening = Some(opening.clone());
         drop(state);
-        let (pool, opener) = (Arc::clone(self), Arc::clone(pools));
+        let pool = Arc::clone(self);
+        let opener = Arc::clone(pools);
         pools.session.tasks.spawn(Scope::current().run(async move {
             // Other callers may join, so a short deadline of this one does not limit the attempt.
             let deadline = deadline.max(Instant::now() + opener.session.options.timeout);
@@ -282,7 +284,8 @@ impl SlabPool {
                     opener.release_unused();
                 }
             };
-            let (session, endpoints) = (&opener.session, &opener.endpoints);
+            let session = &opener.session;
+            let endpoints = &opener.endpoints;
             let outcome = open::open(session, endpoints, pool.key, request, deadline, &pool.arming, on_shortage)
                 .await
                 .map(|slab| pool.add(&opener, slab));

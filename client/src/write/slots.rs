@@ -61,7 +61,8 @@ pub(crate) fn slot_size_for(key_bytes: usize, payload_bytes: u64) -> Result<u32,
 /// The largest payload whose rounded slot size is at most `slot_max`.
 pub(crate) fn max_payload(key_bytes: usize, slot_max: u64) -> u64 {
     let fits = |payload| slot_size_for(key_bytes, payload).is_ok_and(|slot| u64::from(slot) <= slot_max);
-    let (mut most, mut above) = (0, slot_max);
+    let mut most = 0;
+    let mut above = slot_max;
     while most + 1 < above {
         let middle = most + (above - most) / 2;
         if fits(middle) { most = middle } else { above = middle }

@@ -115,7 +115,8 @@ impl State {
     pub(crate) fn reserve(&mut self, bytes: u64, source: Option<&Reservation>) -> Result<Reservation> {
         self.check_writable()?;
         let covered = source.map_or(0, Reservation::remaining_bytes).min(bytes);
-        let (wanted_bytes, free_bytes) = (bytes - covered, self.free_bytes());
+        let wanted_bytes = bytes - covered;
+        let free_bytes = self.free_bytes();
         if wanted_bytes > free_bytes {
             return Err(JournalError::NoSpace { wanted_bytes, free_bytes });
         }

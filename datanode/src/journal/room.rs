@@ -19,7 +19,8 @@ pub fn check_room_for_encryption(disk: Arc<dyn Disk>, capacity_bytes: u64, keys:
     let file_system = disk.space().map_err(JournalError::io("measure", "the file system"))?;
     let mut files = Files::new(disk, found.listing, capacity_bytes, false, Pool::default())?;
     files.space.checkpoint_bytes = found.index.checkpoint_bytes();
-    let (growth_bytes, usable_bytes) = (found.index.growth_bytes(), files.space.usable_bytes());
+    let growth_bytes = found.index.growth_bytes();
+    let usable_bytes = files.space.usable_bytes();
     let grown_bytes = found.index.live_bytes() + growth_bytes;
     if growth_bytes == 0 || grown_bytes <= usable_bytes {
         return Ok(());

@@ -121,7 +121,8 @@ async fn wait_for_write(network: &FakeNetwork, region: &WriteRegion) {
 async fn a_late_write_never_lands_in_regranted_memory() {
     for seed in 0..30 {
         let network = FakeNetwork::new(seed).unwrap();
-        let (delay_most, step_gap) = (Duration::from_micros(500), Duration::from_micros(20));
+        let delay_most = Duration::from_micros(500);
+        let step_gap = Duration::from_micros(20);
         network.set(Faults { delay_most, step_bytes: 1_000, step_gap, ..Faults::default() });
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun(&network, &memory);
@@ -153,7 +154,8 @@ async fn a_late_write_never_lands_in_regranted_memory() {
 #[test]
 fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
     for is_open_at_the_fence in [false, true] {
-        let (network, memory) = (FakeNetwork::new(1).unwrap(), Memory::allocate(REGION_BYTES).unwrap());
+        let network = FakeNetwork::new(1).unwrap();
+        let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun(&network, &memory);
         let old = holdings.arm(at(1), &grant(1), grant(1).writer).unwrap();
         let early = is_open_at_the_fence.then(|| old.open());
@@ -169,7 +171,8 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
     let network = FakeNetwork::new(1).unwrap();
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
-    let (mut claims, mut lanes) = (Claims::new(REGION.node, 8), Lanes::new(config(&network)));
+    let mut claims = Claims::new(REGION.node, 8);
+    let mut lanes = Lanes::new(config(&network));
     claims.begin(REGION.index, INCARNATION, REGION_BYTES as u64);
     let mut arm = |sequence| {
         let grant = grant(sequence);

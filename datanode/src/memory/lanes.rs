@@ -70,8 +70,8 @@ pub(crate) struct Opening {
 impl Opening {
     /// Opens the lane and registers the slab under a random key, or waits for the call that does.
     pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
-        let (LaneEndpoint { config, poller, opened }, Slab { memory, span, registered }) =
-            (&*self.endpoint, &*self.slab);
+        let LaneEndpoint { config, poller, opened } = &*self.endpoint;
+        let Slab { memory, span, registered } = &*self.slab;
         let endpoint = opened.get_or_init(|| {
             let endpoint = Endpoint::open_stripe(config.clone(), *poller)?;
             tracing::debug!(lane = self.lane.0, address = %endpoint.address(), poller, "lane opened");

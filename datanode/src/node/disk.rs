@@ -88,7 +88,8 @@ fn claim(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(PathBuf, 
         return Ok((path, owner));
     };
     let owner = decode(&path, &bytes)?;
-    let (found_cluster, found_node) = (owner.cluster, owner.node);
+    let found_cluster = owner.cluster;
+    let found_node = owner.node;
     if (found_cluster, found_node) != (cluster, node) {
         return Err(DataNodeError::Foreign { path, node, cluster, found_node, found_cluster });
     }

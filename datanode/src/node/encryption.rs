@@ -39,7 +39,8 @@ impl FolderEncryption {
         let Some(keys) = self.keys.clone() else { return };
         loop {
             sleep(CHECK_INTERVAL).await;
-            let (folder, keys) = (Arc::clone(&self), Arc::clone(&keys));
+            let folder = Arc::clone(&self);
+            let keys = Arc::clone(&keys);
             if keys.ids().len() > 1 && spawn_blocking(move || folder.destroy_unused(&keys)).await.is_err() {
                 return;
             }

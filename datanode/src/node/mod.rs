@@ -137,7 +137,8 @@ impl DataNode {
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
         let Prepared { config, folder, scrub_rate, origins, page_cache, provider, memories, staging } = prepared;
-        let (journal, positions) = (folder.journal().clone(), Arc::clone(&folder.positions));
+        let journal = folder.journal().clone();
+        let positions = Arc::clone(&folder.positions);
         let encryption = Arc::new(FolderEncryption::new(
             folder.keys.clone(),
             journal.clone(),

@@ -51,7 +51,8 @@ pub(crate) async fn find(
 /// The common prefix of `keys`, and a name just before the first of them. That is empty if the prefix implies it.
 fn bounds(keys: &[ObjectKey]) -> (&str, &str) {
     let names = || keys.iter().map(ObjectKey::as_str);
-    let (first, last) = (names().min().unwrap_or_default(), names().max().unwrap_or_default());
+    let first = names().min().unwrap_or_default();
+    let last = names().max().unwrap_or_default();
     let common = first.bytes().zip(last.bytes()).take_while(|(one, other)| one == other).count();
     let prefix = &first[..first.floor_char_boundary(common)];
     let after = &first[..first.floor_char_boundary(first.len().saturating_sub(1))];

@@ -67,7 +67,8 @@ pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
     let mut reply = v1::LookReply { origin_ms: head.at.0, ..Default::default() };
     if let Some(Stored { etag, version_id, length, content_type, uploaded_as, metadata, modified }) = head.object {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
-        let (metadata, modified_ms) = (metadata.into(), modified.map_or(0, |time| time.0));
+        let metadata = metadata.into();
+        let modified_ms = modified.map_or(0, |time| time.0);
         reply.object = Some(v1::OriginObject { etag, length, content_type, version, checksum, metadata, modified_ms });
         reply.version_id = version_id.unwrap_or_default();
     }

@@ -45,7 +45,8 @@ impl OriginService {
         stop: CancellationToken,
     ) -> Self {
         metrics::register();
-        let (reads, uploads) = (TransferMemory::of(config.reads), TransferMemory::of(config.uploads));
+        let reads = TransferMemory::of(config.reads);
+        let uploads = TransferMemory::of(config.uploads);
         let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
             inspector: Inspector::new(Arc::clone(&settings)),
@@ -111,7 +112,8 @@ impl Origins for OriginService {
     async fn put_origin(&self, request: Request<v1::PutOriginRequest>) -> Reply<v1::PutOriginReply> {
         let deadline = call_deadline(request.metadata());
         let reply = self.stager.put_whole(&self.namespaces, request.into_inner(), deadline).await?;
-        let (change, etag) = (Some(change_reply(reply.change)), reply.etag.unwrap_or_default());
+        let change = Some(change_reply(reply.change));
+        let etag = reply.etag.unwrap_or_default();
         Ok(Response::new(v1::PutOriginReply { change, etag }))
     }
 

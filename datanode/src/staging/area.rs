@@ -86,7 +86,8 @@ impl Area {
 }
 
 fn issue(table: &mut BufferTable<PageKey>, key: &PageKey) -> Option<Held> {
-    let (ticket, issued) = (Ticket(entropy::key()), Instant::now());
+    let ticket = Ticket(entropy::key());
+    let issued = Instant::now();
     Some(Held { ticket, issued, placed: table.issue(issued, key, ticket)? })
 }
 

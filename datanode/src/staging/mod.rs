@@ -138,7 +138,8 @@ impl Staging {
         if access.is_some() || failed.is_some_and(|at| at.elapsed() < REGISTER_PAUSE) {
             return access;
         }
-        let (store, memory) = (Arc::clone(&self.store), Arc::clone(memory));
+        let store = Arc::clone(&self.store);
+        let memory = Arc::clone(memory);
         let register = move || {
             if let Err(error) = store.register_staging(&memory) {
                 tracing::warn!(%error, "the staging area cannot be registered, so pages are streamed");
@@ -164,7 +165,9 @@ impl ReadPlan {
         let (range_crc, bytes) = match self.range.clone() {
             None => (None, Bytes::new()),
             Some(range) => {
-                let (shared, page_bytes, is_copied) = (Arc::clone(area), self.page_bytes, self.access.is_none());
+                let shared = Arc::clone(area);
+                let page_bytes = self.page_bytes;
+                let is_copied = self.access.is_none();
                 let verify = move || shared.verify_range(held.placed, page_bytes, &range, is_copied);
                 let Some((crc, bytes)) = spawn_blocking(verify).await.ok().flatten() else {
                     let mut table = area.table.lock();
@@ -183,7 +186,9 @@ impl ReadPlan {
     pub(crate) async fn answer(&self, page: Bytes, page_crc: u32) -> Delivery {
         let mut staged = None;
         if let Some(area) = &self.area {
-            let (shared, key, page) = (Arc::clone(area), self.key.clone(), page.clone());
+            let shared = Arc::clone(area);
+            let key = self.key.clone();
+            let page = page.clone();
             let held = spawn_blocking(move || shared.insert(&key, &page, page_crc)).await.ok().flatten();
             metrics::looked_up(if held.is_some() { Lookup::Miss } else { Lookup::Full });
             staged = held.and_then(|held| self.hand_over(area, held));

@@ -58,7 +58,8 @@ impl Card {
         let memory = Memory::allocate(1)?;
         let domain = Arc::new(raw::Domain::open(info)?);
         let register = || domain.register(memory.start(), memory.len(), Access::RemoteRead.flags(), 0);
-        let (first, second) = (register()?, register()?);
+        let first = register()?;
+        let second = register()?;
         if first.key() == second.key() {
             let found = "that the program has already used libfabric without it".to_owned();
             return Err(FabricError::RegistrationCache { name: name.to_owned(), found });

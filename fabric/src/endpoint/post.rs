@@ -161,7 +161,8 @@ impl Core {
         if local.iter().any(|piece| !piece.registration.belongs_to(&self.domain)) {
             return Err(FabricError::WrongEndpoint { what: "registration" }.into());
         }
-        let (found, limit) = (local.count(), self.domain.pieces_max());
+        let found = local.count();
+        let limit = self.domain.pieces_max();
         if found > limit {
             return Err(FabricError::TooManyPieces { limit, found }.into());
         }

@@ -60,7 +60,8 @@ impl FreeRanges {
     /// # Panics
     /// If part of `range` is already free.
     fn release(&mut self, range: Range<usize>) {
-        let (mut start, mut end) = (range.start, range.end);
+        let mut start = range.start;
+        let mut end = range.end;
         if let Some((before, length)) = self.0.range(..start).next_back().map(|(start, length)| (*start, *length)) {
             assert!(before + length <= start, "double free of a span");
             if before + length == start {

@@ -138,7 +138,8 @@ impl Registration {
 
     fn check(&self, range: &Range<usize>) -> Result<(), FabricError> {
         if range.start > range.end || range.end > self.range.len() {
-            let (start, end) = (range.start, range.end);
+            let start = range.start;
+            let end = range.end;
             return Err(FabricError::OutOfRange { start, end, length: self.range.len() });
         }
         Ok(())

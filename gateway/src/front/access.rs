@@ -92,7 +92,8 @@ impl S3Auth for Access {
 impl S3Access for Access {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result {
         let exchange = exchange_of(context.extensions_mut());
-        let (name, bucket) = (context.s3_op().name(), context.s3_path().get_bucket_name());
+        let name = context.s3_op().name();
+        let bucket = context.s3_path().get_bucket_name();
         let rights = self.admit(name, bucket, context.credentials(), context.headers(), &exchange)?;
         // Operations on the bytes of objects reserve their own buffers.
         let bytes = match name {

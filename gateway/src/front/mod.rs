@@ -124,7 +124,9 @@ fn describe_error(response: &mut Response<Body>, operation: &str) {
     let xml = response.body().bytes().unwrap_or_default();
     let xml = String::from_utf8_lossy(&xml);
     let element = |name: &str| xml.split_once(&format!("<{name}>"))?.1.split('<').next();
-    let (status, code, why) = (response.status(), element("Code"), element("Message"));
+    let status = response.status();
+    let code = element("Code");
+    let why = element("Message");
     if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
         warn!(operation, code, why, "request failed");
     } else {

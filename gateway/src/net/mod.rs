@@ -101,8 +101,11 @@ impl Gateway {
     /// Serves until `stop` completes. Then closes the listeners, and gives running requests `grace` to finish.
     pub async fn serve(self, stop: impl Future<Output = ()>, grace: Duration) {
         let Self { tcp, tls, socket, connections, server, .. } = self;
-        let (remote, local) = (Slots::new("tcp", connections), Slots::new("unix", connections));
-        let (graceful, mut tasks, mut stop) = (GracefulShutdown::new(), JoinSet::new(), pin!(stop));
+        let remote = Slots::new("tcp", connections);
+        let local = Slots::new("unix", connections);
+        let graceful = GracefulShutdown::new();
+        let mut tasks = JoinSet::new();
+        let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
                 () = &mut stop => break,
@@ -217,7 +220,8 @@ impl Server {
     {
         let Self { front, timeout } = self;
         let service = service_fn(move |request| {
-            let (front, files) = (Arc::clone(&front), passed.as_ref().map(Passed::take));
+            let front = Arc::clone(&front);
+            let files = passed.as_ref().map(Passed::take);
             Box::pin(async move { Ok::<_, Infallible>(front.serve(request, files).await) })
         });
         let connection = http1::Builder::new()

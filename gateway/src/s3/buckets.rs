@@ -15,7 +15,8 @@ use s3s::{S3Request, S3Response, S3Result, dto};
 pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput>) -> Reply<dto::ListBucketsOutput> {
     let input = &request.input;
     let room = input.max_buckets.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(0).max(1));
-    let (mut names, mut continuation_token) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut continuation_token = None;
     for name in store.client.list_namespaces().await.map_err(failed)?.into_iter().map(|info| info.name) {
         let is_wanted = name.starts_with(input.prefix.as_deref().unwrap_or_default())
             && Some(&name) > input.continuation_token.as_ref()

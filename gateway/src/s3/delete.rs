@@ -51,13 +51,15 @@ pub(super) async fn many(
         (Some(it.key), result)
     };
     let results: Vec<_> = stream::iter(named).map(attempt).buffered(DELETES_AT_ONCE).collect().await;
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     for (key, result) in results {
         match result {
             Ok(_) if quiet == Some(true) => {}
             Ok(_) => deleted.push(dto::DeletedObject { key, ..Default::default() }),
             Err(error) => {
-                let (code, message) = (Some(error.code().as_str().to_owned()), error.message().map(str::to_owned));
+                let code = Some(error.code().as_str().to_owned());
+                let message = error.message().map(str::to_owned);
                 errors.push(dto::Error { code, key, message, version_id: None });
             }
         }

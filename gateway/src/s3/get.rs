@@ -128,7 +128,8 @@ struct Selection {
 }
 
 fn select(stat: &ObjectStat, sent: &HeaderMap, range: Option<dto::Range>, part: Option<i32>) -> S3Result<Selection> {
-    let (etag, mut headers) = (etag::of(stat), attributes::of_state(stat));
+    let etag = etag::of(stat);
+    let mut headers = attributes::of_state(stat);
     match judge(sent, "", &etag, &attributes::modified_second(stat))? {
         Verdict::Proceed => {}
         Verdict::Failed => return Err(precondition_failed()),

@@ -18,8 +18,11 @@ pub(super) async fn version_1(
     request: S3Request<dto::ListObjectsInput>,
 ) -> Reply<dto::ListObjectsOutput> {
     let input = &request.input;
-    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_keys)?);
-    let (prefix, delimiter, marker) = (text(&input.prefix), text(&input.delimiter), text(&input.marker));
+    let encode = encoding(input.encoding_type.as_ref())?;
+    let most = most(input.max_keys)?;
+    let prefix = text(&input.prefix);
+    let delimiter = text(&input.delimiter);
+    let marker = text(&input.marker);
     let page = fetch(store, &input.bucket, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
     Ok(S3Response::new(dto::ListObjectsOutput {
         name: Some(input.bucket.clone()),
@@ -42,8 +45,10 @@ pub(super) async fn version_2(
     request: S3Request<dto::ListObjectsV2Input>,
 ) -> Reply<dto::ListObjectsV2Output> {
     let input = &request.input;
-    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_keys)?);
-    let (prefix, delimiter) = (text(&input.prefix), text(&input.delimiter));
+    let encode = encoding(input.encoding_type.as_ref())?;
+    let most = most(input.max_keys)?;
+    let prefix = text(&input.prefix);
+    let delimiter = text(&input.delimiter);
     let token = hex::decode(text(&input.continuation_token)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let token = token.ok_or_else(|| invalid("the continuation token is not one of this gateway"))?;
     let marker = if token.is_empty() { text(&input.start_after) } else { token.as_str() };
@@ -130,9 +135,12 @@ pub(super) async fn uploads(
     if !text(&input.delimiter).is_empty() {
         return Err(unsupported("a listing of uploads with a delimiter"));
     }
-    let (encode, most) = (encoding(input.encoding_type.as_ref())?, most(input.max_uploads)?.max(1));
-    let (prefix, marker) = (text(&input.prefix), text(&input.key_marker));
-    let (key, version) = (key_at_or_before(marker), etag::parse_upload_id(text(&input.upload_id_marker)));
+    let encode = encoding(input.encoding_type.as_ref())?;
+    let most = most(input.max_uploads)?.max(1);
+    let prefix = text(&input.prefix);
+    let marker = text(&input.key_marker);
+    let key = key_at_or_before(marker);
+    let version = etag::parse_upload_id(text(&input.upload_id_marker));
     let objects = store.bucket(&input.bucket).await?;
     let page = objects.list_multiparts(prefix, key.as_ref().map(|key| (key, version)), most).await.map_err(failed)?;
     let upload = |it: &MultipartStat| dto::MultipartUpload {

@@ -62,7 +62,8 @@ pub(super) async fn copy_part(
     };
     let mut input = Input::of_object(&source, range);
     let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
-    let (e_tag, last_modified) = (Some(parts::etag(part.checksum, None)), Some(part.modified.into()));
+    let e_tag = Some(parts::etag(part.checksum, None));
+    let last_modified = Some(part.modified.into());
     let copy_part_result = Some(dto::CopyPartResult { e_tag, last_modified, ..Default::default() });
     Ok(S3Response::new(dto::UploadPartCopyOutput { copy_part_result, ..Default::default() }))
 }

@@ -29,7 +29,8 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
     let body = request.input.body.take();
     let mut input = Input::of_body(&request, body)?;
     let objects = store.bucket(&request.input.bucket).await?;
-    let (key, headers) = (request.input.key.as_str(), &request.headers);
+    let key = request.input.key.as_str();
+    let headers = &request.headers;
     let host_range = options::host_range(headers)?;
     if let Some(folder) = key.strip_suffix('/').filter(|_| input.length == Some(0) && host_range.is_none()) {
         ObjectKey::new(folder).map_err(failed)?;
@@ -75,7 +76,8 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
         put.options = put.options.if_version(version);
     }
     let stat = put.store(store, &mut Input::of_object(&source, 0..source.stat().length)).await?;
-    let (e_tag, last_modified) = (Some(etag::of(&stat)), Some(attributes::modified(&stat)));
+    let e_tag = Some(etag::of(&stat));
+    let last_modified = Some(attributes::modified(&stat));
     let copy_object_result = Some(dto::CopyObjectResult { e_tag, last_modified, ..Default::default() });
     let output = dto::CopyObjectOutput { copy_object_result, ..Default::default() };
     Ok(S3Response::with_headers(output, attributes::of_state(&stat)))
@@ -161,7 +163,8 @@ impl<'a> Put<'a> {
             Ok(None) | Err(ObjectError::Expired { .. }) => return Ok(None),
             Err(error) => return Err(failed(error)),
         };
-        let (stat, policy) = (object.stat(), self.objects.policy());
+        let stat = object.stat();
+        let policy = self.objects.policy();
         let is_alike = input.length.is_none_or(|length| length == stat.length)
             && Attributes::of_object(stat) == self.attributes
             && is_as_safe(stat.state, policy.upload)
@@ -169,7 +172,8 @@ impl<'a> Put<'a> {
         if !is_alike {
             return Ok(None);
         }
-        let (mut stored, mut old) = (object.stream(0..stat.length), Bytes::new());
+        let mut stored = object.stream(0..stat.length);
+        let mut old = Bytes::new();
         let mut compared = 0;
         while let Some(mut new) = input.next().await? {
             while !new.is_empty() {

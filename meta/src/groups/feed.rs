@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 /// Keeps a shard up to date while this node leads it. Returns when either group stops.
 pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
-    let (mut source, mut sink) = (directory.watch(), shard.watch());
+    let mut source = directory.watch();
+    let mut sink = shard.watch();
     loop {
         source.mark_unchanged();
         sink.mark_unchanged();

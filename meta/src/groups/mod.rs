@@ -112,7 +112,8 @@ impl Groups {
             }
         }
         let made = self.directory.read(|directory| {
-            let (unlent, lent) = (Arc::new(directory.unlent()), Arc::new(directory.lent_to()));
+            let unlent = Arc::new(directory.unlent());
+            let lent = Arc::new(directory.lent_to());
             (directory.feed_position(), Lendings { unlent, lent })
         });
         *self.lendings.write() = made.clone();

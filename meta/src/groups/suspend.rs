@@ -42,7 +42,8 @@ impl SuspendWatch {
     /// Whether the leader lease is void at these clock readings.
     fn observe(&self, boot: Duration, monotonic: Duration) -> bool {
         let Some(lease) = self.lease else { return true };
-        let (mut seen, suspended) = (self.seen.lock(), boot.saturating_sub(monotonic));
+        let mut seen = self.seen.lock();
+        let suspended = boot.saturating_sub(monotonic);
         if suspended > seen.suspended + TOLERANCE {
             *seen = Seen { suspended, unsafe_until: monotonic + lease };
         }

@@ -128,7 +128,8 @@ pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
         }
         MemberChange::Remove { node } => removal_step(RaftNodeId(node.0), view),
         MemberChange::Replace { old, new, address } => {
-            let (old, new) = (RaftNodeId(old.0), RaftNodeId(new.0));
+            let old = RaftNodeId(old.0);
+            let new = RaftNodeId(new.0);
             let votes = |node| view.members.get(&node).map(|member| member.voter);
             match (votes(new), votes(old)) {
                 (None, _) => Step::AddLearner { node: new, address: address.clone() },

@@ -311,7 +311,9 @@ impl MetaNode {
         let policy = config.trust.listener_policy(config.limits);
         let telemetry = Telemetry::new(config.wall.now_ms() << 20);
         let scope = quarry_trust::Scope::new(Arc::clone(&groups) as _);
-        let (control, durability, objects) = (Arc::new(control), Arc::new(durability), Arc::new(objects));
+        let control = Arc::new(control);
+        let durability = Arc::new(durability);
+        let objects = Arc::new(objects);
         let services = Services {
             control: Some(Arc::clone(&control) as _),
             durability: Some(Arc::clone(&durability) as _),

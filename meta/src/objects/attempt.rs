@@ -130,7 +130,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
             self.io.abort(target(&record)).await?;
         }
         for (version, upload_id) in record.inherited_uploads() {
-            let (version, upload_id) = (Some(version.into()), upload_id.to_owned());
+            let version = Some(version.into());
+            let upload_id = upload_id.to_owned();
             self.io.abort(v1::UploadTarget { version, upload_id, ..target(&record) }).await?;
         }
         let sent_at = self.io.log_now().ok_or(Stop::Outdated)?;

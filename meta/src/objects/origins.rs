@@ -74,7 +74,8 @@ impl Origins {
     ) -> Self {
         let unuploaded_percent = objects.unuploaded_percent;
         let holders = Holders::new(config, Arc::clone(&groups));
-        let (folders, create_once) = (Folders::default(), CreateOnce::new(objects.allow_overwrites));
+        let folders = Folders::default();
+        let create_once = CreateOnce::new(objects.allow_overwrites);
         Self {
             groups,
             folders,

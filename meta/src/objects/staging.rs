@@ -211,7 +211,8 @@ impl Staging<'_> {
         let sliced = |(index, page)| {
             let mut source = source(index, page)?;
             let held = map.page(index);
-            let (start, end) = (bytes.start.max(held.start) - held.start, bytes.end.min(held.end) - held.start);
+            let start = bytes.start.max(held.start) - held.start;
+            let end = bytes.end.min(held.end) - held.start;
             source.slice = map.table().map(|_| Slice { page: map.number(index), start, end });
             source.holders.truncate(holders_max);
             Ok(source)

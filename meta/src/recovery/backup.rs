@@ -495,7 +495,9 @@ impl Backup {
         let manifest: Manifest =
             serde_json::from_slice(&text).map_err(|error| damaged("the manifest", error.to_string()))?;
         manifest.check().map_err(|why| damaged("the manifest", why))?;
-        let (mut next, mut at, mut lock) = (HEAD_BYTES, at, None);
+        let mut next = HEAD_BYTES;
+        let mut at = at;
+        let mut lock = None;
         if version == VERSION_ENCRYPTED {
             next += WRAPPED_KEY_BYTES as u64;
             let envelope_at = at.checked_sub(ENVELOPE_BYTES as u64).filter(|at| *at >= next);
@@ -565,7 +567,8 @@ impl Backup {
 
     /// The plain bytes of a group's state.
     pub(crate) fn state(&self, part: &Part) -> Result<impl io::Read + use<>, BackupError> {
-        let (file, range) = (Arc::clone(&self.file), part.offset..part.offset + part.length);
+        let file = Arc::clone(&self.file);
+        let range = part.offset..part.offset + part.length;
         let stream = match &self.lock {
             None => Stream::plain(file, range),
             Some(Lock { key: Some(key), .. }) => {

@@ -118,6 +118,7 @@ fn check_unique(metas: &[NewMeta]) -> Result<(), RecoveryError> {
 }
 
 fn check_same<T: ToString>(what: &'static str, expected: impl fmt::Display, found: T) -> Result<(), RecoveryError> {
-    let (expected, found) = (expected.to_string(), found.to_string());
+    let expected = expected.to_string();
+    let found = found.to_string();
     if expected == found { Ok(()) } else { Err(RecoveryError::OtherCluster { what, expected, found }) }
 }

@@ -175,7 +175,8 @@ impl Evictor {
         recent: &RecentShortages,
         waits: &mut ReclaimWaits,
     ) -> Duration {
-        let (watermarks, lendable) = (self.watermarks, self.groups.lendable());
+        let watermarks = self.watermarks;
+        let lendable = self.groups.lendable();
         let began = Instant::now();
         // Selection may visit every slot, so it uses a copy and does not block applies.
         let state: Shard = shard.hosted.frozen();

@@ -94,7 +94,8 @@ pub(crate) fn plan(
         .map(|plan_request| {
             let planner =
                 planners.entry(&plan_request.bounds).or_insert_with(|| state.planner_within(at, &plan_request.bounds));
-            let (meta, request) = (plan_request.meta, plan_request.request.clone());
+            let meta = plan_request.meta;
+            let request = plan_request.request.clone();
             let planned = match plan_request.terms {
                 Some(terms) if state.is_durable(request.namespace) => planner.grant_durable(meta, request, terms),
                 None if durable_policy(state, request.namespace).is_none() => planner.grant(meta, request),
@@ -117,7 +118,8 @@ pub(crate) fn durable_policy(state: &Shard, namespace: NamespaceId) -> Option<Po
 /// Signs and encodes a grant. The replying node signs, because an earlier leader may have proposed the grant.
 pub(crate) fn sign(config: &MetaConfig, mut grant: Grant) -> Vec<u8> {
     grant.meta = config.node;
-    let (generation, serial) = (grant.id.sequence.generation, config.certificate.statement.serial);
+    let generation = grant.id.sequence.generation;
+    let serial = config.certificate.statement.serial;
     config.key.sign(config.cluster, generation, serial, grant).encode()
 }
 

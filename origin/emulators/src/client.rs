@@ -46,7 +46,8 @@ pub(crate) fn encode(path: &str) -> String {
 /// The headers of an AWS signature. The path must be encoded, and the parameters of the query sorted.
 pub(crate) fn sign(address: SocketAddr, method: &str, path: &str, query: &str) -> String {
     let now = Timestamp::now();
-    let (time, scope) = (now.format_iso8601(), format!("{}/us-east-1/s3/aws4_request", now.format_date()));
+    let time = now.format_iso8601();
+    let scope = format!("{}/us-east-1/s3/aws4_request", now.format_date());
     let query = if query.is_empty() || query.contains('=') { query.to_owned() } else { format!("{query}=") };
     let (names, payload) = ("host;x-amz-content-sha256;x-amz-date", "UNSIGNED-PAYLOAD");
     let values = format!("host:{address}\nx-amz-content-sha256:{payload}\nx-amz-date:{time}\n");

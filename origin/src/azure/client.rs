@@ -38,7 +38,8 @@ impl Client {
         let (account_url, chain) = account::find(url.account(), settings)?;
         let transport = Transport::new(settings);
         let signer = Signer::new(context(settings, &transport), chain, RequestSigner::new());
-        let (account, container) = (url.account().to_owned(), url.container().to_owned());
+        let account = url.account().to_owned();
+        let container = url.container().to_owned();
         Ok(Self { transport, account, container, account_url, signer, delegation: Mutex::new(None) })
     }
 
@@ -57,7 +58,8 @@ impl Client {
         (blob, permission): (&str, &str),
         not_after: OriginTime,
     ) -> Result<Parts, OriginError> {
-        let (now, end) = (timestamp(self.transport.skew().origin_time())?, timestamp(not_after)?);
+        let now = timestamp(self.transport.skew().origin_time())?;
+        let end = timestamp(not_after)?;
         // An account with an expiry policy refuses a SAS without a start.
         let start = now.min(end) - SKEW_MAX;
         let fields = match self.signer.credential_for(None).await.map_err(|error| credential_error(&error))? {
@@ -101,7 +103,8 @@ impl Client {
             return Ok(Arc::clone(key));
         }
         let key_end = end.max(now).saturating_add(KEY_SPAN);
-        let (start, expiry) = ((now - KEY_SPAN).format_rfc3339_zulu(), key_end.format_rfc3339_zulu());
+        let start = (now - KEY_SPAN).format_rfc3339_zulu();
+        let expiry = key_end.format_rfc3339_zulu();
         let body = format!("<KeyInfo><Start>{start}</Start><Expiry>{expiry}</Expiry></KeyInfo>");
         let request = Request::new(Method::POST, "/".to_owned()).query("restype", "service");
         let request = request.query("comp", "userdelegationkey").header("content-type", "application/xml");

@@ -83,7 +83,8 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
     let after = format!("{root}{after_key}");
     let limit = request.limit.max(1);
 
-    let (mut found, mut visits) = (BTreeMap::new(), Vec::new());
+    let mut found = BTreeMap::new();
+    let mut visits = Vec::new();
     // The name up to which `found` is complete; `None` if it has all keys.
     let mut bound: Option<String> = None;
     let is_within = |bound: &Option<String>, name: &str| bound.as_deref().is_none_or(|bound| name <= bound);

@@ -32,7 +32,8 @@ impl Response {
     /// Reads the body only if it describes a failure.
     pub(super) async fn new(response: http::Response<Incoming>, round_trip: Duration) -> Self {
         let (head, body) = response.into_parts();
-        let (code, region) = (String::new(), String::new());
+        let code = String::new();
+        let region = String::new();
         let mut response = Self { head, body, round_trip, skew: Skew::default(), code, region };
         response.skew = response.date().map(Skew::of).unwrap_or_default();
         if !response.status().is_success() {
@@ -164,7 +165,8 @@ impl Response {
     pub(crate) fn error(&self, origin: &str) -> OriginError {
         let (kind, advice) = classify(self.status().as_u16(), &self.code);
         let reply = format!("{} {}", self.status().as_u16(), self.code);
-        let (answer, skew) = (format!("{origin} answered {}", reply.trim_end()), self.skew);
+        let answer = format!("{origin} answered {}", reply.trim_end());
+        let skew = self.skew;
         match self.code.as_str() {
             // Azure has one code for a wrong date and a wrong key.
             "RequestTimeTooSkewed" | "AuthenticationFailed" if skew.size() >= SKEW_MAX => {

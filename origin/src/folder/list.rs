@@ -38,7 +38,8 @@ impl Walk<'_> {
                 (Ok(name), _) => (name.to_owned(), Some("it is not a regular file")),
             };
             // With its slash, a directory sorts like the keys in it.
-            let (key, folder) = (format!("{path}{name}"), format!("{path}{name}/"));
+            let key = format!("{path}{name}");
+            let folder = format!("{path}{name}/");
             let found = match kind {
                 _ if is_own(&folder) && kind != FileType::RegularFile => None,
                 // Only root can read the `lost+found` of a mounted file system.

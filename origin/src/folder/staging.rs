@@ -95,7 +95,8 @@ impl Staging {
 
     /// Bypasses the page cache if possible. Filling it would evict other data for bytes that are not read again.
     pub(super) fn write(&self, block: &Block) -> Result<()> {
-        let (bytes, offset) = (block.bytes(), block.offset());
+        let bytes = block.bytes();
+        let offset = block.offset();
         let failed = |error| self.dir.failure("write", DATA, error);
         let aligned = &bytes[..bytes.len() / ALIGN_BYTES * ALIGN_BYTES];
         let written = match self.direct.as_ref().map(|file| file.write_all_at(aligned, offset)) {

@@ -207,7 +207,8 @@ impl Tree {
             return Ok(Change::ConditionFailed);
         }
         let (path, name) = self.metadata_place(key);
-        let (dir, next) = (container.ensure(&path)?, next_name(&name));
+        let dir = container.ensure(&path)?;
+        let next = next_name(&name);
         let promote = || fs::renameat(&dir.file, &next, &dir.file, &name).map_err(|it| dir.failure("write", &name, it));
         if describes(&dir.read(&next)?, expected) {
             // The commit of the present object has not finished.

@@ -348,7 +348,8 @@ pub fn create_folder(
 }
 
 fn write_seed(store: &Store, first: RaftNodeId, members: &BTreeMap<RaftNodeId, String>, seed: Seed) -> io::Result<()> {
-    let (term, index) = (seed.last.term.0 + 1, seed.last.index.0 + 1);
+    let term = seed.last.term.0 + 1;
+    let index = seed.last.index.0 + 1;
     let voters: BTreeSet<u64> = members.keys().map(|node| node.0).collect();
     let nodes: BTreeMap<u64, BasicNode> =
         members.iter().map(|(id, addr)| (id.0, BasicNode { addr: addr.clone() })).collect();

@@ -124,7 +124,8 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
         fn answer<T: Serialize, E>(answer: Result<T, E>) -> Result<Bytes, pb::Reason> {
             encode(&answer.map_err(|_| pb::Reason::Stopped)?).map_err(|_| pb::Reason::Malformed)
         }
-        let (raft, cell) = (self.raft.clone(), Arc::clone(&self.cell));
+        let raft = self.raft.clone();
+        let cell = Arc::clone(&self.cell);
         if kind == pb::Kind::Append {
             self.leader_contact.record();
         }
@@ -184,7 +185,8 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
     }
 
     fn install(&self, vote: Vote, snapshot: SnapshotFile) -> Boxed<Result<Bytes, pb::Reason>> {
-        let (raft, cell) = (self.raft.clone(), Arc::clone(&self.cell));
+        let raft = self.raft.clone();
+        let cell = Arc::clone(&self.cell);
         Box::pin(async move {
             check_history(&raft, &cell, &vote, snapshot.meta().last_log_id)?;
             let snapshot = Snapshot { meta: snapshot.meta().clone(), snapshot };

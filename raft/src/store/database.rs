@@ -93,8 +93,8 @@ impl Tree {
         match self {
             Self::Sled(tree) => Range::Sled(tree.range(keys)),
             Self::Salvaged(tree) => {
-                let (tree, keys) =
-                    (tree.lock(), (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..])));
+                let tree = tree.lock();
+                let keys = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
                 let items = tree.range::<[u8], _>(keys).map(|(key, value)| Ok((key.clone(), value.clone())));
                 Range::Memory(items.collect::<Vec<_>>().into_iter())
             }

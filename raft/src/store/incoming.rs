@@ -95,7 +95,8 @@ impl IncomingSnapshots {
             return Ok(None);
         }
         let Some(file) = Output::resume(file, self.keys.as_deref(), offset)? else { return Ok(None) };
-        let (group, keys) = (self.group, self.keys.clone());
+        let group = self.group;
+        let keys = self.keys.clone();
         Ok(Some(IncomingSnapshot { group, keys, snapshot_id, path, file, received: offset, _guard: guard }))
     }
 

@@ -210,7 +210,8 @@ struct Database {
 impl Database {
     /// `has_journal` is false for a folder of the format without one.
     fn open(config: &HostConfig, has_journal: bool, keys: Option<&DataKeys>) -> io::Result<Self> {
-        let (dir, path) = (&config.dir, config.dir.join("log"));
+        let dir = &config.dir;
+        let path = config.dir.join("log");
         unfinished::clear(dir)?;
         disk::create_dir_all(&path)?;
         // sled treats `sync_file_range` as a sync: its space reuse and recovery assume that earlier writes are
@@ -234,7 +235,8 @@ impl Database {
         File::open(path.join("db"))?.sync_all()?;
         disk::sync_dir(&path)?;
         disk::sync_dir(dir)?;
-        let (log, meta) = (Tree::Sled(log), Tree::Sled(meta));
+        let log = Tree::Sled(log);
+        let meta = Tree::Sled(meta);
         // Sync through a second handle: sled's `flush` only starts write-out, which a power loss can undo.
         let file = File::open(path.join("db"))?;
         let flushed = db.clone();
@@ -482,7 +484,8 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
 
 /// Checks the folder's owner and returns its format. Initializes an unused folder.
 fn check_format(config: &HostConfig) -> Result<FormatRecord, RaftError> {
-    let (dir, node) = (&config.dir, config.node);
+    let dir = &config.dir;
+    let node = config.node;
     match read_format(dir)? {
         None => {
             let key_list = config.keys.as_deref().map(|store| KeyList::new(store, false));

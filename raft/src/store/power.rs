@@ -143,7 +143,8 @@ impl Reader {
         for line in trace.split(|byte| *byte == b'\n') {
             self.line += 1;
             let Some(space) = line.iter().position(|byte| *byte == b' ') else { continue };
-            let (thread, text) = (&line[..space], line[space..].trim_ascii_start());
+            let thread = &line[..space];
+            let text = line[space..].trim_ascii_start();
             if let Some(begun) = text.strip_suffix(b" <unfinished ...>") {
                 unfinished.insert(thread.to_vec(), (self.line, begun.to_vec()));
             } else if text.starts_with(b"<... ") {

@@ -59,7 +59,8 @@ async fn a_copy_of_an_open_store_holds_all_acknowledged_writes() {
     let mut models = GROUPS.map(|_| Model::default());
     for run in 0..12 {
         // Each run starts from the files of the previous one.
-        let (name, left) = (format!("run-{run}"), format!("run-{}", run + 1));
+        let name = format!("run-{run}");
+        let left = format!("run-{}", run + 1);
         let store = Arc::new(Store::open(&config(&name)).unwrap());
         let mut logs = GROUPS.map(|group| GroupLog::open(&store, group).unwrap());
         for _ in 0..rng.below(150) {

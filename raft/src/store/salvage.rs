@@ -34,7 +34,8 @@ pub(super) fn read(config: &HostConfig, data_keys: Option<&Arc<DataKeys>>) -> io
     let [log, meta] = copy_database(config)?;
     let journal = Contents::read(&config.dir)?;
     let (expected, is_whole) = journal.salvage(|kind, key, value| merge(&log, &meta, kind, key, value))?;
-    let (mut known, mut losses) = (expected.ends(), Vec::new());
+    let mut known = expected.ends();
+    let mut losses = Vec::new();
     for (group, dir) in snapshot_dirs(&config.dir)? {
         let snapshots = Snapshots::open(dir, group, data_keys.cloned())?;
         let known = known.entry(group).or_default();

@@ -73,7 +73,8 @@ impl Model {
             3 if rng.below(4) == 0 => Step::Purge(log_id(self.term, self.next() + rng.below(500))),
             4 => Step::Committed(self.last()),
             _ => {
-                let (count, bytes) = (1 + rng.below(sizes.entries), rng.below(sizes.bytes));
+                let count = 1 + rng.below(sizes.entries);
+                let bytes = rng.below(sizes.bytes);
                 let entry = |index| {
                     let command = vec![u8::try_from(index % 251).unwrap(); usize::try_from(bytes).unwrap()];
                     let payload = EntryPayload::Normal(Command(Bytes::from(command)));

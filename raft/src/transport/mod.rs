@@ -108,7 +108,8 @@ impl pb::Refusal {
             let since = if since == 0 { *newest } else { since };
             if since == *newest { newest.to_string() } else { format!("{since} to {newest}") }
         };
-        let (theirs, ours) = (span(self.expected_since, expected), span(self.found_since, found));
+        let theirs = span(self.expected_since, expected);
+        let ours = span(self.found_since, found);
         match self.reason() {
             pb::Reason::Protocol => format!(
                 "the peer speaks raft protocol {theirs}, this node {ours}: run builds with a common protocol version"

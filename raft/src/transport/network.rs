@@ -69,7 +69,8 @@ impl PeerNetwork {
         request: &Q,
         limit: Duration,
     ) -> impl Future<Output = Result<A, RPCError<Types>>> + Send + use<Q, A> {
-        let (from, to) = (self.links.node(), self.peer);
+        let from = self.links.node();
+        let to = self.peer;
         let sent = encode(request).map(|body| self.link.call(self.group, kind, body, limit));
         async move {
             let answer = match sent {

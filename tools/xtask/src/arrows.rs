@@ -213,7 +213,8 @@ fn allows_unsafe(source: &str) -> bool {
 }
 
 fn rust_files(root: &Path) -> Result<Vec<PathBuf>, CheckError> {
-    let (mut files, mut folders) = (Vec::new(), vec![root.to_owned()]);
+    let mut files = Vec::new();
+    let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
         let io = |source| CheckError::Io { path: folder.clone(), source };
         for entry in fs::read_dir(&folder).map_err(io)? {

@@ -52,7 +52,8 @@ fn format_versions(min: u32, max: u32) -> AsciiMetadataValue {
 fn parse_versions(value: &AsciiMetadataValue) -> Option<(u32, u32)> {
     let text = value.to_str().ok()?;
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    let (min, max) = (min.parse().ok()?, max.parse().ok()?);
+    let min = min.parse().ok()?;
+    let max = max.parse().ok()?;
     (min <= max).then_some((min, max))
 }
 

@@ -91,7 +91,8 @@ impl Kind {
     /// Encodes the refusal as a gRPC status.
     #[must_use]
     pub fn into_status(self) -> Status {
-        let (code, message) = (self.code(), self.to_string());
+        let code = self.code();
+        let message = self.to_string();
         let details = v1::Refusal { kind: Some(self) }.encode_to_vec();
         Status::with_details(code, message, details.into())
     }

@@ -304,7 +304,8 @@ impl RequestLimits {
             {
                 let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
                 if length > MESSAGE_BYTES_MAX {
-                    let (limit, found) = (MESSAGE_BYTES_MAX as u64, length as u64);
+                    let limit = MESSAGE_BYTES_MAX as u64;
+                    let found = length as u64;
                     return Err(Refusal::TooLarge(v1::TooLarge { what: "the message".to_owned(), limit, found }));
                 }
                 call.reserve_request(length)?;

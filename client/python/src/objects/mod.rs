@@ -154,24 +154,29 @@ impl Objects {
     }
 
     fn put_many(&self, keys: Vec<Bound<'_, PyAny>>, data: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
-        let (objects, keys, loans) = (self.0.get()?.clone(), key_bytes(&keys)?, Loans::default());
+        let objects = self.0.get()?.clone();
+        let keys = key_bytes(&keys)?;
+        let loans = Loans::default();
         let sources = data.iter().map(|data| Ok(loans.source(Exported::readable(data)?)));
         let pairs: Vec<_> = keys.into_iter().zip(sources.collect::<PyResult<Vec<_>>>()?).collect();
         Call::lending(loans, None, async move { Ok(items(objects.put_many(pairs).await, Stat::from)) }.boxed())
     }
 
     fn get_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
-        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        let objects = self.0.get()?.clone();
+        let keys = key_bytes(&keys)?;
         Call::new(None, async move { Ok(items(objects.get_many(keys).await, |it| it.map(Contents))) }.boxed())
     }
 
     fn stat_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
-        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        let objects = self.0.get()?.clone();
+        let keys = key_bytes(&keys)?;
         Call::new(None, async move { Ok(items(objects.stat_many(keys).await, |it| it.map(Stat::from))) }.boxed())
     }
 
     fn delete_many(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
-        let (objects, keys) = (self.0.get()?.clone(), key_bytes(&keys)?);
+        let objects = self.0.get()?.clone();
+        let keys = key_bytes(&keys)?;
         Call::new(None, async move { Ok(items(objects.delete_many(keys).await, deletion_name)) }.boxed())
     }
 

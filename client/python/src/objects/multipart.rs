@@ -55,7 +55,8 @@ impl Multipart {
     }
 
     fn put_part(&self, part: i128, data: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let (upload, loans) = (self.0.get()?.clone(), Loans::default());
+        let upload = self.0.get()?.clone();
+        let loans = Loans::default();
         let part = number("the part's number", part)?;
         let bytes = loans.source(Exported::readable(data)?);
         Call::lending(loans, None, async move { Ok(part_fields(upload.put_part(part, bytes).await?)) }.boxed())

@@ -44,7 +44,8 @@ impl Run {
     }
 
     fn wait_for(&self, step: u64, timeout: f64) -> PyResult<Call> {
-        let (run, timeout) = (self.0.get()?.clone(), span("timeout", timeout)?);
+        let run = self.0.get()?.clone();
+        let timeout = span("timeout", timeout)?;
         Call::new(None, async move { Ok(Fields::from(run.wait_for(step, timeout).await?)) }.boxed())
     }
 

@@ -42,7 +42,8 @@ impl Writer {
 
     /// Stores a page from the caller's memory, without a copy in between. Calls may overlap.
     fn write_page(&self, number: u32, data: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let (slot, loans) = (Arc::clone(self.0.get()?), Loans::default());
+        let slot = Arc::clone(self.0.get()?);
+        let loans = Loans::default();
         let bytes = loans.source(Exported::readable(data)?);
         let write = async move {
             let slot = slot.read().await;

@@ -42,7 +42,8 @@ impl Objects {
         &self,
         items: impl IntoIterator<Item = (K, B)>,
     ) -> Vec<Result<ObjectStat, ObjectError>> {
-        let (objects, budget) = (&self.batched(), &Semaphore::new(TRANSFER_BYTES as usize));
+        let objects = &self.batched();
+        let budget = &Semaphore::new(TRANSFER_BYTES as usize);
         let put = |(key, bytes): (Vec<u8>, Bytes)| async move {
             let _permit = admit(budget, bytes.len() as u64).await;
             objects.put(key, bytes).await
@@ -56,7 +57,8 @@ impl Objects {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Vec<Result<Option<Bytes>, ObjectError>> {
-        let (objects, budget) = (&self.batched(), &Semaphore::new(TRANSFER_BYTES as usize));
+        let objects = &self.batched();
+        let budget = &Semaphore::new(TRANSFER_BYTES as usize);
         let get = |key: Vec<u8>| {
             objects.call("get_object", async move {
                 let key = ObjectKey::for_reading(key)?;
@@ -103,11 +105,14 @@ async fn admit(budget: &Semaphore, length: u64) -> SemaphorePermit<'_> {
 /// that a slow cluster or origin gets no queue that outlasts the timeout.
 async fn each<T, F: Future>(items: Vec<T>, width: usize, call: impl Fn(T) -> F) -> Vec<F::Output> {
     let start = |(index, item): (usize, T)| {
-        let (call, began) = (Box::pin(call(item)), Instant::now());
+        let call = Box::pin(call(item));
+        let began = Instant::now();
         async move { (index, call.await, began) }
     };
-    let (mut waiting, mut running) = (items.into_iter().enumerate(), FuturesUnordered::new());
-    let (mut results, mut window) = (Vec::new(), OBJECTS_PER_CALL_MAX);
+    let mut waiting = items.into_iter().enumerate();
+    let mut running = FuturesUnordered::new();
+    let mut results = Vec::new();
+    let mut window = OBJECTS_PER_CALL_MAX;
     loop {
         running.extend(waiting.by_ref().take(window - running.len()).map(&start));
         let Some((index, result, began)) = running.next().await else { break };

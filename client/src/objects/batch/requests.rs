@@ -44,7 +44,8 @@ impl Shards {
         make: impl FnOnce(v1::RequestId) -> v1::OpenObjectRequest,
         deadline: Instant,
     ) -> Option<v1::OpenObjectReply> {
-        let (batcher, this) = (&self.batches.as_ref()?.opens, self.clone());
+        let batcher = &self.batches.as_ref()?.opens;
+        let this = self.clone();
         let send = move |items: Vec<v1::OpenObjectRequest>, deadline| async move {
             let make = |first: v1::RequestId| {
                 let id = |index| Some(v1::RequestId { random: first.random.wrapping_add(index), ..first });
@@ -74,7 +75,8 @@ impl Shards {
         deadline: Instant,
     ) -> bool {
         let Some(batches) = &self.batches else { return false };
-        let (writer, namespace) = (Arc::clone(&shared.writer), self.namespace);
+        let writer = Arc::clone(&shared.writer);
+        let namespace = self.namespace;
         let pool = (page.0.shard(namespace, self.control().shards()), slot_bytes(page.1.len()), copies);
         let send = move |pages, deadline| async move { writer.put_pages(namespace, copies, pages, deadline).await };
         batches.pages.submit(&self.session.tasks, pool, (page, halfway(deadline)), send).await.unwrap_or(false)
@@ -86,7 +88,8 @@ impl Shards {
         request: &v1::PublishObjectRequest,
         deadline: Instant,
     ) -> Option<v1::PublishObjectReply> {
-        let (batcher, this) = (&self.batches.as_ref()?.publishes, self.clone());
+        let batcher = &self.batches.as_ref()?.publishes;
+        let this = self.clone();
         let send = move |items, deadline| async move {
             let request = v1::PublishObjectsRequest { items };
             let send = |link, request| async move {
@@ -101,7 +104,9 @@ impl Shards {
 
     /// The batch leaves after this call has begun, so its result is as fresh as that of a single stat.
     pub(crate) async fn stat_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Lookup> {
-        let (batcher, this, shard) = (&self.batches.as_ref()?.stats, self.clone(), self.shard_of(key));
+        let batcher = &self.batches.as_ref()?.stats;
+        let this = self.clone();
+        let shard = self.shard_of(key);
         let send = move |keys: Vec<ObjectKey>, deadline| async move {
             let keys: Vec<&ObjectKey> = keys.iter().collect();
             this.look_up(shard, &keys, Query::Stat, deadline).await.unwrap_or_default()
@@ -110,7 +115,9 @@ impl Shards {
     }
 
     pub(crate) async fn delete_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Deleted> {
-        let (batcher, this, shard) = (&self.batches.as_ref()?.deletes, self.clone(), self.shard_of(key));
+        let batcher = &self.batches.as_ref()?.deletes;
+        let this = self.clone();
+        let shard = self.shard_of(key);
         let send = move |keys: Vec<ObjectKey>, deadline| async move {
             let keys: Vec<&ObjectKey> = keys.iter().collect();
             match this.delete_keys(shard, &keys, deadline).await {

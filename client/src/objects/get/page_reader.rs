@@ -115,7 +115,8 @@ impl PageReader {
         is_patient: bool,
         deadline: Instant,
     ) -> Result<PageBytes, ObjectError> {
-        let (key, number) = (&self.stat.key, page.number);
+        let key = &self.stat.key;
+        let number = page.number;
         let get = PageGet {
             namespace: self.objects.info().id,
             key: self.page_key(number),
@@ -185,7 +186,8 @@ impl PageReader {
 
     fn check_length(&self, number: u32, page: PageBytes) -> Result<PageBytes, ObjectError> {
         let range = self.layout.page(number);
-        let (expected, found) = (range.end - range.start, page.page_bytes);
+        let expected = range.end - range.start;
+        let found = page.page_bytes;
         if found != expected {
             let what = format!("page {number} has {found} bytes, not {expected}");
             return Err(ObjectError::Corrupt { key: self.stat.key.clone(), what });

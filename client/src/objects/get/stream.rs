@@ -64,7 +64,9 @@ impl ObjectStream {
                 return;
             }
             let page = self.plan.next().expect("a page is left");
-            let (reader, number, wanted) = (Arc::clone(&self.reader), page.number, page.wanted.clone());
+            let reader = Arc::clone(&self.reader);
+            let number = page.number;
+            let wanted = page.wanted.clone();
             let task =
                 shared.runtime.spawn(Scope::current().run(async move { reader.read(&page, &mut None, limit).await }));
             self.ahead.push_back(PageTask { number, wanted, task: AbortOnDropHandle::new(task), permit });
@@ -76,7 +78,8 @@ impl ObjectStream {
         self.read_ahead(limit);
         let first = self.ahead.front_mut().expect("a page is in flight");
         let page = crate::objects::joined(ready!(first.task.poll_unpin(context)))??;
-        let (number, wanted) = (first.number, page.indices(&first.wanted));
+        let number = first.number;
+        let wanted = page.indices(&first.wanted);
         self.ahead.pop_front();
         self.read_ahead(limit);
         self.reader.verify(self.tally.as_mut(), number, page.page_crc)?;

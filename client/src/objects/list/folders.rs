@@ -21,7 +21,8 @@ pub(crate) fn fold(page: ObjectPage, prefix_bytes: usize, after: Option<&ObjectK
         let skip = folder_of(last.as_str()).and_then(|it| ObjectKey::for_reading(format!("{it}{}", char::MAX)).ok());
         skip.into_iter().fold(last, Ord::max)
     });
-    let (mut entries, mut folders) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut folders = Vec::new();
     for stat in page.entries {
         match folder_of(stat.key.as_str()) {
             None => entries.push(stat),

@@ -143,7 +143,8 @@ impl Drop for PartWriter {
         if !self.is_open {
             return;
         }
-        let (session, first_page) = (self.upload.session.clone(), self.first_page);
+        let session = self.upload.session.clone();
+        let first_page = self.first_page;
         let abandon = Scope::current().run(async move {
             if let Err(error) = send_end(&session, first_page, None, Instant::now() + ABANDON_TIMEOUT).await {
                 tracing::debug!(key = %session.key, %error, "attempt at a part not abandoned");

@@ -189,7 +189,8 @@ impl PageWriter {
         first_crc: &mut Option<u32>,
         deadline: Instant,
     ) -> Result<(), ObjectError> {
-        let (writer, PutSession { shards, key, version }) = (&self.shared.writer, &self.session);
+        let writer = &self.shared.writer;
+        let PutSession { shards, key, version } = &self.session;
         if self.shared.session.is_closing() {
             return Err(CallError::Closed.into());
         }

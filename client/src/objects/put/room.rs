@@ -24,7 +24,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Waits until the put may store `length` bytes. The timeout starts anew while the puts and uploads ahead advance.
 pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: Limit) -> Result<(), ObjectError> {
-    let (began, mut deadline) = (Instant::now(), limit.step());
+    let began = Instant::now();
+    let mut deadline = limit.step();
     let mut last = None;
     loop {
         let wait = match send(pages, length, Phase::Waiting, deadline).await {
@@ -55,7 +56,8 @@ pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
     let client = &session.shards.session;
     let deadline = || Instant::now() + client.options.attempt_timeout;
     let resource = loop {
-        let (stored_bytes, was_busy) = (pages.stored_bytes(), pages.is_busy());
+        let stored_bytes = pages.stored_bytes();
+        let was_busy = pages.is_busy();
         if pages.halt.guard(sleep(REPORT_PERIOD)).await.is_err() {
             return;
         }
@@ -79,7 +81,8 @@ pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
 }
 
 async fn send(pages: &PageWriter, length: u64, phase: Phase, deadline: Instant) -> Result<Outcome, CallError> {
-    let (shards, key) = (&pages.session.shards, &pages.session.key);
+    let shards = &pages.session.shards;
+    let key = &pages.session.key;
     let session = Some(pages.session.message(shards.shard_of(key)));
     let request = v1::ReserveRoomRequest { session, length, stored_bytes: pages.stored_bytes(), phase: phase.into() };
     let send =

@@ -57,9 +57,11 @@ impl PutSession {
     /// Opens the session. Waits until the timeout for a pending delete of the key, and for an unavailable origin as long
     /// as `outage` says.
     pub(crate) async fn open(&self, options: &ObjectOptions, outage: &Outage, limit: Limit) -> Result<(), ObjectError> {
-        let (began, mut deadline) = (Instant::now(), limit.step());
+        let began = Instant::now();
+        let mut deadline = limit.step();
         let attempt_timeout = self.shards.session.options.attempt_timeout;
-        let (mut wait_end, mut last) = (None, None);
+        let mut wait_end = None;
+        let mut last = None;
         loop {
             let attempt = async {
                 let mut turn = self.shards.queues.opens.take(limit, &mut deadline).await?;
@@ -209,7 +211,8 @@ impl PutSession {
         send: impl Fn(Instant) -> F,
     ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;
-        let (began, mut deadline) = (Instant::now(), limit.step());
+        let began = Instant::now();
+        let mut deadline = limit.step();
         let key = self.key.clone();
         loop {
             let turn = self.shards.queues.changes.take(limit, &mut deadline).await?;

@@ -119,7 +119,8 @@ impl Shards {
         let method = if persist { "PersistObjects" } else { "StatObjects" };
         // A shard never has a key that only other programs can write, and refuses it.
         let writable: Vec<&ObjectKey> = keys.iter().copied().filter(|key| key.is_writable()).collect();
-        let (recheck, awaited) = (query == Query::Recheck, query == Query::Await);
+        let recheck = query == Query::Recheck;
+        let awaited = query == Query::Await;
         let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &writable) };
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);

@@ -139,9 +139,10 @@ impl Facts {
         if parts.is_empty() {
             parts.extend(files.iter().filter(|it| it.key != *metadata).map(|it| (it.key.clone(), None)));
         }
-        let (mut in_cluster, mut in_origin) = (true, true);
-        let (mut state, mut detail) =
-            (Complete, self.visible(metadata).map(|it| it.detail.clone()).unwrap_or_default());
+        let mut in_cluster = true;
+        let mut in_origin = true;
+        let mut state = Complete;
+        let mut detail = self.visible(metadata).map(|it| it.detail.clone()).unwrap_or_default();
         for (key, version) in [&(metadata.clone(), None)].into_iter().chain(&parts) {
             let places = self.locate(key, *version);
             in_cluster &= places.in_cluster;

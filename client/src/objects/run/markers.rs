@@ -61,8 +61,10 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Limi
 
 /// The version of an object and its list.
 pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(Version, Vec<Named>)>, ObjectError> {
-    let (shards, limit) = (&objects.shards(), objects.limit()?);
-    let (mut first, mut names) = (None, Vec::new());
+    let shards = &objects.shards();
+    let limit = objects.limit()?;
+    let mut first = None;
+    let mut names = Vec::new();
     loop {
         let offset = count(&names);
         let call = |shard: ShardId| async move {

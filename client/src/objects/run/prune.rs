@@ -156,9 +156,11 @@ impl Pruner<'_> {
     }
 
     async fn has_open_puts(&self, folder: &str) -> Result<bool, ObjectError> {
-        let (shards, limit) = (self.objects.shards(), self.objects.limit()?);
+        let shards = self.objects.shards();
+        let limit = self.objects.limit()?;
         for shard in 1..=shards.control().shards() {
-            let (namespace, prefix) = (shards.namespace.0, format!("{folder}/").into());
+            let namespace = shards.namespace.0;
+            let prefix = format!("{folder}/").into();
             let request = v1::ListRequest { shard, namespace, prefix, seen: shards.seen(), ..Default::default() };
             let send = |link, request| async move {
                 control::objects(link).count_puts(request).await.map_err(refuse_unimplemented)

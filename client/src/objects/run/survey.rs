@@ -64,7 +64,8 @@ impl Survey {
 
     /// The steps and folders below `prefix`, in ascending order.
     pub(super) async fn folders(&self, prefix: &str) -> Result<Vec<(u64, String)>, ObjectError> {
-        let (mut found, mut after) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut after = None;
         loop {
             let objects = if self.asks_origin() { &self.objects } else { &self.cluster };
             let listed = objects.list_folder(prefix, after.as_ref(), usize::MAX).await;
@@ -100,7 +101,8 @@ impl Survey {
     }
 
     async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
-        let (start, metadata) = (format!("{key}/"), metadata_key(&key)?);
+        let start = format!("{key}/");
+        let metadata = metadata_key(&key)?;
         let mut facts = Facts::default();
         // First of all, so that the listings have every object that was put before it.
         self.look_up(&mut facts, vec![metadata.clone()]).await?;
@@ -159,7 +161,8 @@ impl Survey {
     }
 
     async fn list_cluster(&self, start: &str) -> Result<Vec<ObjectKey>, ObjectError> {
-        let (mut keys, mut after) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut after = None;
         loop {
             let page = self.cluster.list(start, after.as_ref(), usize::MAX).await?;
             keys.extend(page.entries.into_iter().map(|stat| stat.key));
@@ -176,7 +179,8 @@ impl Survey {
         if self.objects.policy().origin.is_none() {
             return Ok(found);
         }
-        let (origin, limit) = (self.objects.origin(), self.objects.limit()?);
+        let origin = self.objects.origin();
+        let limit = self.objects.limit()?;
         let mut request = v1::ListOriginRequest {
             namespace: self.objects.info().id.0,
             prefix: start.to_owned().into(),

@@ -191,7 +191,8 @@ impl<'e, 'a> Execution<'e, 'a> {
     /// value pools are full.
     async fn read_direct(&self, run: &Run, window: &mut Option<Arc<Span>>, worker: Worker) -> Result<(), CopyError> {
         let frame = self.plan.frames[run.frames.start];
-        let (header, payload) = (length(frame.header), length(frame.payload));
+        let header = length(frame.header);
+        let payload = length(frame.payload);
         let buffered = self.batch.gets.lock()[frame.get].into.is_some();
         let pooled = if buffered { None } else { self.batch.fetcher.values.try_take(payload) };
         if !buffered && pooled.is_none() {
@@ -296,7 +297,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             timeout = timeout.min(self.batch.deadline.saturating_duration_since(Instant::now()) / 3);
         }
         let until = self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
-        let (Fetcher { endpoints, stripes, .. }, wait) = (self.batch.fetcher, (worker.wait)(until));
+        let Fetcher { endpoints, stripes, .. } = self.batch.fetcher;
+        let wait = (worker.wait)(until);
         endpoints.read(source, worker.number, run.offset, run.bytes, local, wait).await.map_err(|error| {
             if let Some(cause) = error.local_cause() {
                 return CopyError::Local(Box::new(cause.clone()));

@@ -100,7 +100,8 @@ impl SimDisk {
             }
             file.sync();
         }
-        let (total_bytes, garbles) = (state.total_bytes, state.garbles);
+        let total_bytes = state.total_bytes;
+        let garbles = state.garbles;
         Self(Arc::new(State { files, random, total_bytes, garbles, ..State::default() }.into()))
     }
 

@@ -82,7 +82,8 @@ impl Batch {
         synced: Position,
         block_bytes: u64,
     ) -> (Vec<Header>, &[u8]) {
-        let (padded, layout) = (self.padded_bytes(block_bytes), self.layout());
+        let padded = self.padded_bytes(block_bytes);
+        let layout = self.layout();
         let mut headers = Vec::with_capacity(self.records.len());
         let mut start = 0;
         for record in self.records.drain(..) {

@@ -111,14 +111,16 @@ impl Cipher {
 
 /// Writes the fields of `record` from offset 56 of `place` on, and encrypts the payload that `place` already has.
 pub(super) fn encrypt(key: &DataKey, record: &Record, place: &mut [u8]) {
-    let (mut open, mut secret) = (Writer::new(), Writer::new());
+    let mut open = Writer::new();
+    let mut secret = Writer::new();
     open.u8(record.kind());
     match record {
         Record::Page(page) => write_page(page, &mut open, &mut secret),
         Record::Forget(name) | Record::Damaged(name) => write_name(name, &mut open, &mut secret),
         Record::SyncProof => return,
     }
-    let (associated, mut secret) = (open.finish(), secret.finish());
+    let associated = open.finish();
+    let mut secret = secret.finish();
     let mut encryptor = key.encryptor();
     let mut out = Writer::new();
     out.u32(key.id().get());
@@ -154,7 +156,8 @@ pub(super) fn read(kind: u8, body: &[u8], access: Access<'_>) -> Result<Option<(
         Some(_) => {}
         None => secret.fill(HIDDEN),
     }
-    let (mut open, mut secret) = (Reader::new("journal record", fields.open), Reader::new("journal record", &secret));
+    let mut open = Reader::new("journal record", fields.open);
+    let mut secret = Reader::new("journal record", &secret);
     let record = match kind {
         PAGE => Record::Page(read_page(&mut open, &mut secret)?),
         FORGET => Record::Forget(read_name(&mut open, &mut secret)?),
@@ -182,7 +185,9 @@ impl<'a> Fields<'a> {
         let (head, rest) = body.split_at_checked(ENVELOPE_BYTES + usize::from(is_page) * size(PAYLOAD_CHECK_BYTES))?;
         let (open, secret) = rest.split_at_checked(size(NAME_BYTES + u64::from(is_page) * OPEN_CONTENT_BYTES))?;
         let mut from = Reader::new("journal record", head);
-        let (key, salt, tag) = (DataKeyId::new(from.u32().ok()?)?, from.array().ok()?, from.array().ok()?);
+        let key = DataKeyId::new(from.u32().ok()?)?;
+        let salt = from.array().ok()?;
+        let tag = from.array().ok()?;
         let (payload_crc, payload_tag) =
             if is_page { (from.u32().ok()?, from.array().ok()?) } else { (0, [0; TAG_BYTES]) };
         Some(Self { key, salt, tag, payload_crc, payload_tag, open, secret })

@@ -250,7 +250,8 @@ impl Files {
 
     /// Wipes one more step of `spare`, from its end. Only the last step changes its name, so a restart repeats all.
     fn wipe(&mut self, spare: Spare) -> Result<Spare> {
-        let (file, block_bytes) = (spare.file(), self.space.block_bytes);
+        let file = spare.file();
+        let block_bytes = self.space.block_bytes;
         if !spare.bytes.is_multiple_of(block_bytes) {
             return self.resize_spare(spare, spare.bytes - spare.bytes % block_bytes);
         }
@@ -375,7 +376,8 @@ impl Files {
 
     fn resize_spare(&mut self, spare: Spare, bytes: u64) -> Result<Spare> {
         self.resize(&spare.file(), bytes)?;
-        let (written_bytes, unwiped_bytes) = (spare.written_bytes.min(bytes), spare.unwiped_bytes.min(bytes));
+        let written_bytes = spare.written_bytes.min(bytes);
+        let unwiped_bytes = spare.unwiped_bytes.min(bytes);
         let resized = Spare { bytes, written_bytes, unwiped_bytes, ..spare };
         self.listing.spares.remove(&spare);
         self.listing.spares.insert(resized);

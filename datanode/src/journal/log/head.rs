@@ -67,7 +67,8 @@ impl Head {
     /// Writes and syncs batches that fit in the segment, then applies them to the index. Returns their size.
     pub(crate) fn write(&mut self, contents: &Contents, group: &mut [Batch]) -> Result<u64> {
         let Contents { disk, pool, salt, state, .. } = contents;
-        let (start, mut end) = (self.next, self.next);
+        let start = self.next;
+        let mut end = self.next;
         let mut headers = Vec::new();
         let mut parts = Vec::new();
         for batch in group {

@@ -468,7 +468,8 @@ impl Claims {
         let RegionId { index, .. } = holder.region;
         let region = self.regions.get(&index).ok_or(ArmRefusal::NoIncarnation { region: holder.region })?;
         if holder.incarnation != region.incarnation {
-            let (current, found) = (region.incarnation, holder.incarnation);
+            let current = region.incarnation;
+            let found = holder.incarnation;
             return Err(ArmRefusal::Incarnation { region: holder.region, current, found });
         }
         let unit = extent_bytes(region.length);

@@ -162,8 +162,10 @@ impl ReadThrough {
         }
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         let range = layout.page(request.page);
-        let (offset, bytes) = (range.start, range.end - range.start);
-        let (scope, etag) = (namespace.scope, request.etag);
+        let offset = range.start;
+        let bytes = range.end - range.start;
+        let scope = namespace.scope;
+        let etag = request.etag;
         let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
         let plan = self.staging.plan(PageKey::Origin { scope, key, etag, offset, bytes }, &options, deadline).await?;
         if let Some(delivery) = plan.answer_cached(&mut None).await {

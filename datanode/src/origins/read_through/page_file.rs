@@ -16,7 +16,9 @@ const PART_BYTES: usize = 256 << 10;
 /// Writes a page. Returns its salt if there is a `key`.
 pub(super) fn write(mut file: impl Write, key: Option<&DataKey>, page: &[u8]) -> io::Result<Option<Salt>> {
     let Some(key) = key else { return file.write_all(page).map(|()| None) };
-    let (mut encryptor, mut part, mut tags) = (key.encryptor(), Vec::new(), Vec::new());
+    let mut encryptor = key.encryptor();
+    let mut part = Vec::new();
+    let mut tags = Vec::new();
     for plain in page.chunks(PART_BYTES) {
         plain.clone_into(&mut part);
         tags.extend(encryptor.encrypt(&[], &mut part));

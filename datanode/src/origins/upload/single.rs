@@ -57,7 +57,8 @@ impl Stager {
         not_after: OriginTime,
         deadline: Instant,
     ) -> Result<PutReply, OriginError> {
-        let (upload, length) = (plan.upload.clone(), plan.bytes());
+        let upload = plan.upload.clone();
+        let length = plan.bytes();
         let ready_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         let Some(_permits) = self.admit(namespace, length, ready_by).await else {
             metrics::deferred();

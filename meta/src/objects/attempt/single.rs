@@ -52,7 +52,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
     /// Has `node` send the request, under a lease that counts from `origin_ms`.
     async fn put(&self, target: v1::UploadTarget, layout: Layout, node: NodeId, origin_ms: u64) -> Result<Phase, Stop> {
         let turn = self.io.wait_for_turn(node, layout).await?;
-        let (object, upload_id) = (|| self.id.clone(), self.single_id());
+        let object = || self.id.clone();
+        let upload_id = self.single_id();
         let not_after_ms = self.rules.not_after_ms(origin_ms);
         let begin = ObjectCommand::BeginUpload { object: object(), upload_id: upload_id.clone() };
         let take =

@@ -246,8 +246,8 @@ async fn check_quorum(
         return Ok(());
     }
     let members = groups.directory.group.status().members;
-    let (joining, leaving) =
-        (change.joining_node().map(|it| RaftNodeId(it.0)), change.leaving_node().map(|it| RaftNodeId(it.0)));
+    let joining = change.joining_node().map(|it| RaftNodeId(it.0));
+    let leaving = change.leaving_node().map(|it| RaftNodeId(it.0));
     if let Some(node) = leaving
         && !members.contains_key(&node)
     {
@@ -321,7 +321,8 @@ pub(crate) async fn set_standing(
     if guards_last_copies || guards_journal {
         crate::members::change::wait_until_applied(config, groups, deadline).await?;
     }
-    let (mut copies, mut last_copies) = (0, 0);
+    let mut copies = 0;
+    let mut last_copies = 0;
     for shard in groups.shards.iter() {
         let (all, last) = shard.hosted.frozen().copies_on(node);
         (copies, last_copies) = (copies + all, last_copies + last);

@@ -219,7 +219,8 @@ impl Allocator {
         let request = GrantRequest { slots: admission.slots, ..grant_request.clone() };
         let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
         let fits = |state: &Shard| {
-            let (bytes, draining) = (request.slot_size.0.into(), shard.reclaim.draining());
+            let bytes = request.slot_size.0.into();
+            let draining = shard.reclaim.draining();
             admission.nodes.iter().filter(|node| state.has_place_on(**node, bytes, &draining)).count() >= least
         };
         let may_fit = |state: &Shard| admission.nodes.len() >= least && (state.is_written() || fits(state));
@@ -340,7 +341,8 @@ impl Allocator {
         }
         let full_nodes = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
         lending::request_extents(shard, &full_nodes, bytes, deadline).await?;
-        let (lendable, mut expected) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
+        let lendable = self.groups.lendable();
+        let mut expected = lending::expected_extents(&self.groups, shard);
         if shard.hosted.read(Shard::is_evicting) {
             // Its own cold slabs are free sooner than a donor's extent.
             expected.clear();

@@ -102,7 +102,8 @@ pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, dead
         state.session_overwrite(object).is_none()
             || !state.object(object.namespace, &object.key).is_some_and(|record| may_finish(record))
     };
-    let (now, left) = (Instant::now(), shard.hosted.log_now().map_or(Duration::ZERO, pause_left));
+    let now = Instant::now();
+    let left = shard.hosted.log_now().map_or(Duration::ZERO, pause_left);
     if !left.is_zero() {
         shard.hosted.wait_for(now + left.min(deadline.saturating_duration_since(now) / 2), may_publish).await;
     }

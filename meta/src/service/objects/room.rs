@@ -49,7 +49,8 @@ impl ObjectsService {
         let until = deadline.min(Instant::now() + SESSION_TIMEOUT);
         shard.hosted.wait_for(until, |state| state.session_end(&id).is_some()).await;
         let read = |state: &Shard| {
-            let (terms, policy) = (state.session_terms(&id)?, durable_policy(state, id.namespace)?);
+            let terms = state.session_terms(&id)?;
+            let policy = durable_policy(state, id.namespace)?;
             let policy = Terms { copies: terms.copies, ..Terms::default() }.applied_to(policy);
             Some((policy, terms.upload != UploadMode::Never, state.namespace(id.namespace)?.name.clone()))
         };

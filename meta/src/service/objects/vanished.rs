@@ -35,7 +35,9 @@ impl ObjectsService {
             && let Some(command) = record.judge_absent(sent_at, reply.origin_ms, &rules)
             && shard.propose_object(command, deadline).await?.outcome.is_ok()
         {
-            let (namespace, version, has_pages) = (id.namespace, id.version, record.has_pages());
+            let namespace = id.namespace;
+            let version = id.version;
+            let has_pages = record.has_pages();
             tracing::info!(shard = shard.id.0, %namespace, %version, has_pages, "object is gone from the origin");
             shard.objects.request(has_pages.then(|| id.clone()));
         }

@@ -65,7 +65,8 @@ impl Budget {
 
     /// Whether the free room and `extra_bytes` hold all these numbers of pages, each with its copies.
     pub(super) fn holds(&self, demands: impl IntoIterator<Item = (u64, u8)>, extra_bytes: u64) -> bool {
-        let (mut pages, mut copies) = (0, 0);
+        let mut pages = 0;
+        let mut copies = 0;
         for (count, each) in demands {
             pages += count;
             copies += count * u64::from(each).min(self.places.len() as u64);
@@ -81,7 +82,8 @@ pub(crate) fn check_fits(budgets: &[Budget], namespace: &str, length: u64) -> Re
     let Some((most, budget)) = tightest.filter(|(most, _)| length > *most) else { return Ok(()) };
     let why = format!("an object of {length} bytes can never fit: the largest that does has {most}");
     let resource = budget.limit.resource(namespace, &why);
-    let (needed_bytes, free_bytes) = (length, most);
+    let needed_bytes = length;
+    let free_bytes = most;
     Err(Refusal::NoSpace(v1::NoSpace { resource, retry_after_ms: 0, needed_bytes, free_bytes, terminal: true }))
 }
 

@@ -388,7 +388,8 @@ impl Planner<'_> {
     fn count_nodes(&self, bytes: u64, least: usize) -> NodeCounts {
         let drained = |region: &RegionState| self.shard.drained.contains(&region.region.node);
         let is_large = |region: &&RegionState| extent_bytes(region.bytes) >= bytes && !drained(region);
-        let (mut all, mut up) = (BTreeSet::new(), BTreeSet::new());
+        let mut all = BTreeSet::new();
+        let mut up = BTreeSet::new();
         for region in self.shard.regions.values().filter(is_large) {
             all.insert(region.region.node);
             if region.up {

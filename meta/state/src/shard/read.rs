@@ -285,7 +285,8 @@ impl Shard {
     #[must_use]
     pub fn copies_on(&self, node: NodeId) -> (u64, u64) {
         let durable = self.pages_on(node);
-        let (mut copies, mut last) = (durable.pages, durable.last);
+        let mut copies = durable.pages;
+        let mut last = durable.last;
         for slab in self.slabs.values().filter(|slab| !self.is_durable(slab.grant.namespace)) {
             let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
             let is_copy = |holder: usize, slot: usize| matches!(slab.slots[holder][slot], Slot::Committed { .. });

@@ -63,12 +63,14 @@ fn copy(config: &HostConfig, from: &Database, keys: &DataKeys) -> io::Result<()>
     // Opening the database under its final name warns if this is not supported.
     disk::sync_each_write(&path.join("db"))?;
     let db = open_database(&path, config.log_cache_bytes)?;
-    let (log, meta) = (Tree::Sled(db.open_tree("log")?), Tree::Sled(db.open_tree("meta")?));
+    let log = Tree::Sled(db.open_tree("log")?);
+    let meta = Tree::Sled(db.open_tree("meta")?);
     for item in from.meta.all() {
         let (key, value) = item?;
         meta.insert(key, value)?;
     }
-    let (key, mut next) = (keys.current(), Some(LOG_START));
+    let key = keys.current();
+    let mut next = Some(LOG_START);
     while let Some(start) = next {
         let step = read_step(&from.log, &from.meta, start)?;
         let mut batch = Batch::default();

@@ -114,7 +114,8 @@ struct Step {
 
 /// Reads the complete entries that are not purged, from the key `from` on.
 fn read_step(log: &Tree, meta: &Tree, from: [u8; 13]) -> io::Result<Step> {
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     let mut reading: Option<(GroupId, EntryReader)> = None;
     let mut purged: Option<(GroupId, Option<u64>)> = None;
     for item in log.range(from..=[u8::MAX; 13]) {
@@ -146,7 +147,8 @@ fn purged_index(meta: &Tree, group: GroupId) -> io::Result<Option<u64>> {
 
 /// The first entry of each group that does not decrypt.
 pub(super) fn altered_entries(log: &Tree, meta: &Tree, data_keys: &DataKeys) -> io::Result<Vec<Flaw>> {
-    let (mut flaws, mut next) = (Vec::<Flaw>::new(), Some(LOG_START));
+    let mut flaws = Vec::<Flaw>::new();
+    let mut next = Some(LOG_START);
     while let Some(from) = next {
         let step = read_step(log, meta, from)?;
         for (group, reader) in step.entries {

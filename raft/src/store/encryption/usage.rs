@@ -26,7 +26,8 @@ pub fn needed_keys(dir: &Path) -> Result<Vec<DataKeyId>, RaftError> {
 pub fn folder_usage(dir: &Path) -> Result<Usage, RaftError> {
     let key_list = read_format(dir)?.and_then(|format| format.key_list);
     let log_key = key_list.filter(|list| !list.has_plain_log).map(|list| list.ids[0]);
-    let (mut usage, snapshots) = (Usage::default(), dir.join("snapshots"));
+    let mut usage = Usage::default();
+    let snapshots = dir.join("snapshots");
     let mut count = |path: &Path, bytes| {
         if !path.starts_with(&snapshots) {
             usage.add(log_key, bytes);

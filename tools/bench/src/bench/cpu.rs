@@ -55,7 +55,8 @@ impl CpuMeter {
 
     pub(super) async fn call<T>(&mut self, call: impl Future<Output = T>) -> T {
         let own = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
-        let (before, result) = (own(), call.await);
+        let before = own();
+        let result = call.await;
         self.client += own().saturating_sub(before);
         self.calls += 1;
         result

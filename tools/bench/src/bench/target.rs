@@ -35,7 +35,8 @@ pub fn run(args: &TargetArgs) -> Result<(), Failure> {
     let endpoint = Endpoint::open(config).map_err(Failure::error)?;
     let memory = Memory::allocate_populated(args.bytes).map_err(Failure::error)?;
     let register = |access| endpoint.register(&memory, 0..args.bytes, access, None).map_err(Failure::error);
-    let (readable, writable) = (register(Access::RemoteRead)?, register(Access::RemoteWrite)?);
+    let readable = register(Access::RemoteRead)?;
+    let writable = register(Access::RemoteWrite)?;
     let info = TargetInfo {
         address: hex::encode(endpoint.address().as_bytes()),
         base: readable.base(),

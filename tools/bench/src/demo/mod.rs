@@ -81,7 +81,8 @@ async fn execute(
     launcher: Launcher,
     interrupted: LocalBoxFuture<'_, ()>,
 ) -> Result<(), Failure> {
-    let (folder, settings) = (Folder::new(args)?, args.fabric.settings()?);
+    let folder = Folder::new(args)?;
+    let settings = args.fabric.settings()?;
     let spec = ClusterSpec { data_nodes: 2, region_bytes: region_bytes(args)?, shards: None, detached: args.keep };
     let mut cluster = (launcher.create)(&folder.dir, spec)?;
     for (key, value) in &settings {
@@ -172,7 +173,8 @@ async fn write_all(cluster: &dyn ClusterHandle, content: Content, blocks: u32) -
     let client = connect(cluster).await?;
     let namespace = client.namespace(NAMESPACE).await?;
     let step = verify::per_call(content.size as u64);
-    let (mut seconds, mut unacknowledged) = (0.0, 0);
+    let mut seconds = 0.0;
+    let mut unacknowledged = 0;
     for first in (0..blocks).step_by(step as usize) {
         let items = items(content, 1, first..blocks.min(first.saturating_add(step)));
         let started = Instant::now();
@@ -194,7 +196,9 @@ async fn write_with_failover(
     let namespace = client.namespace(NAMESPACE).await?;
     let bounds: Vec<u32> = (0..=BATCHES.min(blocks)).map(|n| share(blocks, n, BATCHES.min(blocks))).collect();
     let middle = bounds.len() / 2;
-    let (mut killed_at, mut recovery_time, mut unacknowledged) = (None, None, 0);
+    let mut killed_at = None;
+    let mut recovery_time = None;
+    let mut unacknowledged = 0;
     for (number, bound) in bounds.windows(2).enumerate() {
         let items = items(content, 2, bound[0]..bound[1]);
         if number + 1 == middle {

@@ -223,7 +223,8 @@ impl BackupSession<'_> {
         let name = |it: &Origin| format!("generation {} of {}", it.generation, it.cluster);
         match &self.origin {
             Some(before) if (name(before), before.shards) != (name(&origin), origin.shards) => {
-                let (expected, found) = (name(before), name(&origin));
+                let expected = name(before);
+                let found = name(&origin);
                 return Err(FetchError::Final(SaveError::Mixed { address: address.to_owned(), expected, found }));
             }
             Some(_) => {}

@@ -225,7 +225,8 @@ pub fn quantile(share: f64, before: &[(f64, f64)], now: &[(f64, f64)]) -> Option
         return None;
     }
     let rank = share * all;
-    let (mut low, mut below) = (0.0, 0.0);
+    let mut low = 0.0;
+    let mut below = 0.0;
     for (bound, count) in between {
         if count >= rank {
             if bound.is_infinite() {

@@ -240,7 +240,8 @@ fn range(text: &str) -> Result<ByteRange, String> {
         Some(("", count)) => Some(ByteRange::Last(size::parse(count)?)),
         Some((first, "")) => Some(ByteRange::Between(size::parse(first)?, u64::MAX)),
         Some((first, last)) => {
-            let (first, last) = (size::parse(first)?, size::parse(last)?);
+            let first = size::parse(first)?;
+            let last = size::parse(last)?;
             (first <= last).then_some(ByteRange::Between(first, last))
         }
     };
@@ -253,7 +254,8 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 
 fn version(text: &str) -> Result<Version, String> {
     let parse = |(clock, writer): (&str, &str)| {
-        let (clock, id) = (u64::from_str_radix(clock, 16).ok()?, u128::from_str_radix(writer, 16).ok()?);
+        let clock = u64::from_str_radix(clock, 16).ok()?;
+        let id = u128::from_str_radix(writer, 16).ok()?;
         (writer.len() == 32).then(|| Version { clock: HybridClock(clock), writer: WriterId(id.to_be_bytes()) })
     };
     text.split_once('@').and_then(parse).ok_or_else(|| "expected a version as put and stat print it".to_owned())

@@ -59,7 +59,8 @@ fn resolve(namespace: &mut String, is_literal: bool, keys: Vec<&mut OsString>) -
     let missing = || {
         Failure::usage("the namespace is missing").hint("use quarry://NAMESPACE/KEY, --namespace or QUARRY_NAMESPACE")
     };
-    let (mut named, mut has_url) = (None::<String>, false);
+    let mut named = None::<String>;
+    let mut has_url = false;
     for key in keys.into_iter().filter(|_| !is_literal) {
         let own = match split(key) {
             Some(_)

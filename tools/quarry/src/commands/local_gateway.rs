@@ -26,7 +26,8 @@ impl LocalGateway {
     /// The access key stays the same across restarts.
     pub(super) async fn start(cluster: &LocalCluster, port: u16) -> Result<Self, Failure> {
         descriptors::raise();
-        let (keys, socket) = (cluster.dir().join("access-keys.toml"), cluster.dir().join("gateway.sock"));
+        let keys = cluster.dir().join("access-keys.toml");
+        let socket = cluster.dir().join("gateway.sock");
         let (access_key, key) =
             match access_keys::read_or_empty(&keys)?.keys.into_iter().find(|it| it.1.name == KEY_NAME) {
                 Some(found) => found,

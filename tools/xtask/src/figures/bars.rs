@@ -53,10 +53,12 @@ impl Chart {
         }
         for (index, group) in self.groups.iter().enumerate() {
             let top = HEAD + index * (group_height + GROUP_GAP);
-            let (x, y) = (AXIS_X - 10, top + group_height / 2 + 3);
+            let x = AXIS_X - 10;
+            let y = top + group_height / 2 + 3;
             let _ = writeln!(svg, r#"<text x="{x}" y="{y}" text-anchor="end">{}</text>"#, group.label);
             for (index, (bar, (_, colour))) in group.bars.iter().zip(&self.series).enumerate() {
-                let (y, length) = (top + index * BAR_PITCH, BAR_LENGTH_MAX * bar.value.unwrap_or(0.0) / largest);
+                let y = top + index * BAR_PITCH;
+                let length = BAR_LENGTH_MAX * bar.value.unwrap_or(0.0) / largest;
                 let _ =
                     writeln!(svg, r#"<rect x="{AXIS_X}" y="{y}" width="{length:.1}" height="15" fill="{colour}"/>"#);
                 let x = AXIS_X as f64 + length + 6.0;

@@ -153,7 +153,8 @@ print('hiredis', version('hiredis'))";
 
     /// Runs a part. Only `quarry bench` describes the machine.
     pub(super) fn measure(&self, part: &Part) -> Result<(Option<Machine>, Measured), FiguresError> {
-        let (command, started) = (part.to_string(), now()?);
+        let command = part.to_string();
+        let started = now()?;
         let text = self.run(part)?;
         let Report { machine, rows } = match part.kind {
             Kind::Bench | Kind::PythonCalls => parse(&command, &text)?,
@@ -172,7 +173,8 @@ print('hiredis', version('hiredis'))";
             command.arg(self.stage.join("quarry")).args(part.arguments.split(' ')).args(["-o", "json"]);
             return Ok(output(&part.to_string(), &mut command)?);
         }
-        let (mut path, file) = (self.stage.clone().into_os_string(), self.stage.join("part.json"));
+        let mut path = self.stage.clone().into_os_string();
+        let file = self.stage.join("part.json");
         path.push(":");
         path.push(env::var_os("PATH").unwrap_or_default());
         command.env("PATH", path).env("PYTHONPATH", &self.stage).arg(self.environment.join("bin/python"));

@@ -23,7 +23,8 @@ fn bar(value: Option<f64>) -> Bar {
 
 fn full_cache(results: &Results) -> Chart {
     let group = |store: Store| {
-        let (case, hits) = (store.full("put"), percent(results.value(&store.full("hits"))));
+        let case = store.full("put");
+        let hits = percent(results.value(&store.full("hits")));
         let value = results.value(&case);
         let full = Bar { value, label: format!("{}, hit rate {hits}", rate(value)) };
         Group { label: store.name().to_owned(), bars: vec![bar(results.reference(&case)), full] }

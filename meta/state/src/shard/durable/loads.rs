@@ -127,6 +127,7 @@ fn size_class(size: SlotSize) -> u64 {
 
 fn load_entry(slot: SlotIndex, Page { name, content }: &Page) -> CommitEntry {
     let Content { kind, payload_bytes, payload_crc } = *content;
-    let (key, version) = (name.key.clone(), name.version);
+    let key = name.key.clone();
+    let version = name.version;
     CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode: Mode::Replace }
 }

@@ -187,7 +187,8 @@ impl Shard {
     fn supplies(&self, soon: LogTime, slot: u64, draining: &BTreeSet<ExtentId>) -> BTreeMap<NodeId, Supply> {
         let mut nodes: BTreeMap<NodeId, Supply> = BTreeMap::new();
         for (extent, held) in self.extents.iter().filter(|(it, _)| self.is_up(**it) && !draining.contains(it)) {
-            let (supply, free) = (nodes.entry(extent.region.node).or_default(), held.free_by(soon));
+            let supply = nodes.entry(extent.region.node).or_default();
+            let free = held.free_by(soon);
             supply.lent += held.bytes;
             supply.soon += free.total();
             supply.usable += free.iter().map(|(_, bytes)| bytes / slot * slot).sum::<u64>();

@@ -125,7 +125,8 @@ impl Shard {
 
     /// The grants of `writer` that are open or sealed.
     pub fn grants_of(&self, writer: WriterId) -> impl Iterator<Item = crate::shard::GrantView<'_>> {
-        let (first, last) = (Ordinal::default(), Ordinal { generation: Generation(u32::MAX), number: u64::MAX });
+        let first = Ordinal::default();
+        let last = Ordinal { generation: Generation(u32::MAX), number: u64::MAX };
         let ids = self.writers.range((writer, first)..=(writer, last));
         ids.filter_map(|(_, id)| self.slabs.get(id))
             .map(|slab| slab.view())

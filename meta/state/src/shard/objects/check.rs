@@ -55,7 +55,8 @@ impl Shard {
     }
 
     fn has_only_its_pages(&self, record: &ObjectRecord, manifest: &Manifest) -> bool {
-        let (id, table) = (&record.id, record.extras.parts.as_ref());
+        let id = &record.id;
+        let table = record.extras.parts.as_ref();
         self.verify_pages(id, manifest.length, manifest.checksum, table) == Ok(manifest.quota_bytes)
             && self.chosen_pages(id, table).count() == self.durable.catalog.pages_of(id.put()).count()
     }

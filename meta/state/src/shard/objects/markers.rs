@@ -102,7 +102,8 @@ impl Shard {
     #[must_use]
     pub fn judge_named(&self, namespace: NamespaceId, names: &[Named], restart: bool) -> (NamedStatus, Vec<ObjectId>) {
         use UploadState::{Conflict, Failed, Manual, Pending, Uploaded, Uploading};
-        let (mut status, mut stopped) = (NamedStatus::Uploaded, Vec::new());
+        let mut status = NamedStatus::Uploaded;
+        let mut stopped = Vec::new();
         for (key, version) in names {
             let id = ObjectId { namespace, key: key.clone(), version: *version };
             let current = self.object(namespace, key).filter(|record| record.manifest.is_some());
@@ -141,7 +142,8 @@ impl Shard {
     pub(super) fn name_objects(&mut self, id: &ObjectId, offset: u32, names: Vec<Named>) -> Result<(), ObjectRefusal> {
         let mut session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?.clone();
         let list = &mut session.extra.named;
-        let (stored, end) = (list.names.len(), offset as usize + names.len());
+        let stored = list.names.len();
+        let end = offset as usize + names.len();
         if end <= stored {
             return Ok(());
         }

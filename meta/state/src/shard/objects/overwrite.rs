@@ -64,7 +64,9 @@ impl Inherited {
         let up_to = in_origin.max(earlier.map(|it| it.up_to)).max(exposed.map(|old| old.id.version.clock))?;
         let mut unsettled = earlier.map(|it| it.unsettled.clone()).unwrap_or_default();
         if let Some(old) = exposed.filter(|old| !old.upload_id.is_empty() || !old.leases.is_empty()) {
-            let (version, upload_id, leases) = (old.id.version, old.upload_id.clone(), old.leases.clone());
+            let version = old.id.version;
+            let upload_id = old.upload_id.clone();
+            let leases = old.leases.clone();
             unsettled.push(Unsettled { version, upload_id, leases });
         }
         if unsettled.len() > UNSETTLED_MAX {

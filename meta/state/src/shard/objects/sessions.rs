@@ -334,7 +334,8 @@ impl Shard {
         id: &ObjectId,
         table: Option<&Arc<PartTable>>,
     ) -> impl Iterator<Item = (&ValueKey, &Value)> {
-        let (catalog, put) = (&self.durable.catalog, id.put());
+        let catalog = &self.durable.catalog;
+        let put = id.put();
         let all = table.is_none().then(|| catalog.pages_of(put)).into_iter().flatten();
         let parts = table.into_iter().flat_map(|table| table.parts()).filter_map(PartPages::numbers);
         all.chain(parts.flat_map(move |numbers| catalog.pages_in(put, numbers)))

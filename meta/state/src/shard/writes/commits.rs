@@ -147,7 +147,10 @@ impl Shard {
             let batch = BatchRef(self.batch_last);
             let Attested { node, generation, serial, signature, .. } = attested;
             let root = merkle::root(&leaves);
-            let (node, generation, serial, signature) = (*node, *generation, *serial, *signature);
+            let node = *node;
+            let generation = *generation;
+            let serial = *serial;
+            let signature = *signature;
             let made = Batch { node, generation, serial, signature, root, leaves, live: 1 };
             self.batches.insert(batch, CowArc::new(made));
             accepted.push(AttestedBatch { holder, batch, leaf_of });

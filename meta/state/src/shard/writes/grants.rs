@@ -226,7 +226,8 @@ impl Shard {
             if !held.free.contains(base.0, bytes) {
                 return Err(GrantRefusal::NotFree { extent, base });
             }
-            let (incarnation, lend) = (region.incarnation, held.lend);
+            let incarnation = region.incarnation;
+            let lend = held.lend;
             chosen.push(GrantHolder { region: extent.region, incarnation, extent: extent.index, lend, base });
         }
         Ok(chosen)
@@ -266,7 +267,8 @@ impl Shard {
         self.deadlines.insert((expires_at, Deadline::Expire(id)));
         let row = Row::new(vec![Slot::Granted; grant.slots.0 as usize]);
         let slots = vec![row; grant.holders.len()];
-        let (fill, records) = (grant.slots, CowArc::new(Records::default()));
+        let fill = grant.slots;
+        let records = CowArc::new(Records::default());
         self.slabs.insert(id, CowArc::new(Slab { grant, expires_at, phase: Phase::Open, fill, slots, records }));
     }
 
@@ -304,7 +306,8 @@ impl Shard {
     ) -> Result<(), GrantRefusal> {
         let GrantRequest { namespace, slot_size, slots, ttl, .. } = *requested;
         let policy = terms.applied_to(self.admit_slab(MoveRequest { namespace, slot_size, slots, ttl })?);
-        let (least, most) = (policy.least.max(1), policy.copies);
+        let least = policy.least.max(1);
+        let most = policy.copies;
         if holders < usize::from(least) || holders > usize::from(most) {
             let found = u32::try_from(holders).unwrap_or(u32::MAX);
             return Err(GrantRefusal::Holders { least, most, found });
@@ -392,7 +395,9 @@ impl Shard {
         slab.phase = phase;
         slab.records.shrink();
         self.warm.ended(slab, self.now);
-        let (expires_at, writer, holders) = (slab.expires_at, slab.grant.writer, slab.grant.holders.len());
+        let expires_at = slab.expires_at;
+        let writer = slab.grant.writer;
+        let holders = slab.grant.holders.len();
         self.deadlines.remove(&(expires_at, Deadline::Expire(id)));
         self.deadlines.insert((self.now.after(self.settings.outcome_kept), Deadline::Forget(id)));
         self.writers.remove(&(writer, id));

@@ -63,7 +63,9 @@ impl Etcd {
         let initial_cluster = initial_cluster.join(",");
         let mut members = Vec::with_capacity(MEMBERS);
         for (name, (client, peer)) in names.iter().zip(clients.iter().zip(peers)) {
-            let (client, peer, data) = (url(client), url(peer), dir.join(name));
+            let client = url(client);
+            let peer = url(peer);
+            let data = dir.join(name);
             let log = dir.join(format!("{name}.log"));
             let output = File::create(&log).map_err(|source| BenchError::Folder { path: log, source })?;
             let data = data.to_string_lossy();

@@ -46,7 +46,8 @@ impl Mooncake {
         quarry_fabric::without_our_descriptors(&mut command);
         let named = python.display();
         let mut child = Command::from(command).spawn().map_err(BenchError::io(named.to_string()))?;
-        let (stdin, stdout) = (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
+        let stdin = child.stdin.take().expect("it is piped");
+        let stdout = child.stdout.take().expect("it is piped");
         let mut pipes = Pipes { stdin, stdout: BufReader::new(stdout).lines() };
         let line = pipes.read_line(READY_TIMEOUT).await?;
         let version = line.strip_prefix("ready ").ok_or_else(|| unexpected("ready and its version", &line))?.to_owned();

@@ -61,7 +61,8 @@ impl Redis {
             Err(error) => return Err(BenchError::io("redis-server")(error)),
         };
         let ports = free_ports(1).map_err(BenchError::io("a port for redis-server"))?;
-        let (address, port) = (ports[0], ports[0].port().to_string());
+        let address = ports[0];
+        let port = ports[0].port().to_string();
         let dir = dir.to_string_lossy();
         let arguments = ["--bind", "127.0.0.1", "--port", &*port, "--save", "", "--maxmemory", MEMORY, "--dir", &*dir];
         let arguments = arguments.iter().chain(persistence.arguments()).copied();

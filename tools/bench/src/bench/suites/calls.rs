@@ -106,14 +106,16 @@ struct Calls<'a> {
 impl Workload for Calls<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.round += 1;
-        let (prefix, count) = (format!("{}/{}", self.case, self.round), self.count);
+        let prefix = format!("{}/{}", self.case, self.round);
+        let count = self.count;
         if self.kind != Kind::Put {
             self.source.write(self.writer, &prefix, 0..count).await?;
         }
         if self.kind == Kind::Warm {
             self.source.check(self.case, &prefix, 0..count, self.reader.get_many(&keys(&prefix, 0..count)).await)?;
         }
-        let (mut round, mut done) = (Round::default(), 0);
+        let mut round = Round::default();
+        let mut done = 0;
         self.cpu.begin();
         let until = Instant::now() + time;
         while done < count && (done == 0 || Instant::now() < until) {
@@ -146,7 +148,8 @@ impl Calls<'_> {
 }
 
 async fn timed<T>(call: impl Future<Output = T>) -> (T, Duration) {
-    let (started, result) = (Instant::now(), call.await);
+    let started = Instant::now();
+    let result = call.await;
     (result, started.elapsed())
 }
 

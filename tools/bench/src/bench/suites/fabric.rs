@@ -247,7 +247,8 @@ impl Workload for Puts<'_> {
         if one {
             self.run_calls(items, until, &mut round, &mut written).await?;
         } else {
-            let (mut other, mut written_by_other) = (Round::default(), Vec::new());
+            let mut other = Round::default();
+            let mut written_by_other = Vec::new();
             let half = items.split_off(calls / 2);
             let started = Instant::now();
             tokio::try_join!(

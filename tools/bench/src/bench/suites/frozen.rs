@@ -32,19 +32,23 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
         return Ok(());
     }
     let cluster = BenchCluster::start(&session.env, 2, REGION_BYTES).await?;
-    let (writer, source) = (cluster.client().await?, ValueSource::new(64 << 10));
+    let writer = cluster.client().await?;
+    let source = ValueSource::new(64 << 10);
     source.write(&cluster.namespace(&writer, "frozen", 2).await?, ROW, 0..VALUES).await?;
     writer.close().await?;
     let pids = cluster.handle().data_nodes().into_iter().filter_map(|node| cluster.handle().pid(node));
     let pids: Vec<Pid> = pids.filter_map(|pid| Pid::from_raw(pid.cast_signed())).collect();
     let wanted = FREEZES_MIN.max(session.timing.duration.as_secs_f64() * FREEZES_PER_SECOND);
-    let (mut frozen, mut healthy, mut random) = (Round::default(), Round::default(), 1);
+    let mut frozen = Round::default();
+    let mut healthy = Round::default();
+    let mut random = 1;
     for pid in pids.into_iter().cycle().take(CLIENTS_MAX as usize) {
         let client = cluster.client().await?;
         let batch = Batch { namespace: client.namespace("frozen").await?, client: &client, source: &source };
         let mut misses = 0;
         while misses < MISSES_MAX && frozen.amount < wanted {
-            let (until, mut usual) = (Instant::now() + RECOVERY, Duration::ZERO);
+            let until = Instant::now() + RECOVERY;
+            let mut usual = Duration::ZERO;
             while Instant::now() < until {
                 usual = batch.read().await?;
                 healthy.add(1.0, usual);
@@ -64,7 +68,8 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
         }
     }
     let has_verdict = frozen.amount >= VERDICT_FREEZES_MIN;
-    let (mut ours, mut reference) = (Measured::default(), Measured::default());
+    let mut ours = Measured::default();
+    let mut reference = Measured::default();
     ours.add(frozen);
     reference.add(healthy);
     let row = Row { value: ours.percentile_us(0.999), ..Row::alone(ROW, Unit::Micros, &ours)? };
@@ -83,7 +88,8 @@ impl Batch<'_> {
     /// Reads and checks all values, and returns the time of the call.
     async fn read(&self) -> Result<Duration, BenchError> {
         let keys: Vec<Key> = (0..VALUES).map(|at| key(ROW, at)).collect();
-        let (started, got) = (Instant::now(), self.namespace.get_many(&keys).await);
+        let started = Instant::now();
+        let got = self.namespace.get_many(&keys).await;
         let took = started.elapsed();
         self.source.check(ROW, ROW, 0..VALUES, got).map(|()| took)
     }

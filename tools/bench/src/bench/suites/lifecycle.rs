@@ -84,7 +84,8 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
                 }
             }
             PINNED => {
-                let (mut pins, mut resolves) = (calls(Operation::Pin), calls(Operation::Resolve(LEASE_MAX)));
+                let mut pins = calls(Operation::Pin);
+                let mut resolves = calls(Operation::Resolve(LEASE_MAX));
                 let (pins, resolves) = alternate(session.timing, &mut pins, &mut resolves).await?;
                 session.push(Row::compared(case, Unit::Micros, &pins, "a resolve with a lease", &resolves)?);
             }
@@ -213,7 +214,8 @@ struct Signatures {
 
 impl Workload for Signatures {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let (until, mut round) = (Instant::now() + time, Round::default());
+        let until = Instant::now() + time;
+        let mut round = Round::default();
         while round.latencies.is_empty() || Instant::now() < until {
             let started = Instant::now();
             if self.checks {
@@ -250,7 +252,8 @@ impl Workload for Calls<'_> {
             self.writer = Some(self.harness.writer(1).await?);
         }
         let writer = self.writer.as_mut().expect("set above");
-        let (until, mut round) = (Instant::now() + time, Round::default());
+        let until = Instant::now() + time;
+        let mut round = Round::default();
         while round.latencies.is_empty() || Instant::now() < until {
             self.next = (self.next + 1) % self.key_batches.len();
             let keys = self.key_batches[self.next].clone();

@@ -96,7 +96,8 @@ struct Bench {
 impl Bench {
     async fn start(session: &Session) -> Result<Self, BenchError> {
         let (bytes, rounds) = if session.tiny { (8 * MIB, 1) } else { (session.object.object_size, ROUNDS) };
-        let (origin, region_bytes) = (session.object.origin()?, 256 * MIB);
+        let origin = session.object.origin()?;
+        let region_bytes = 256 * MIB;
         let shape = Shape { copies: COPIES, region_bytes, journal_bytes: 2 * bytes + 4 * region_bytes };
         let store = Store::start(&session.env, shape).await?;
         let spec = ObjectsSpec::new("objects").copies(COPIES).origin(origin.clone()).upload(UploadMode::Manual);
@@ -144,7 +145,8 @@ fn key(case: &str, number: usize) -> ObjectKey {
 
 /// Reads an object as a stream, which verifies its checksums.
 pub(super) async fn read(objects: &Objects, key: ObjectKey, expected: usize) -> Result<(), BenchError> {
-    let (case, name) = ("object".to_owned(), key.to_string());
+    let case = "object".to_owned();
+    let name = key.to_string();
     let Some(object) = objects.open(key).await? else { return Err(BenchError::Lost { case, key: name }) };
     let length = object.stream(0..u64::MAX).try_fold(0, async |length, page| Ok(length + page.len())).await?;
     if length == expected { Ok(()) } else { Err(BenchError::Different { case, key: name }) }

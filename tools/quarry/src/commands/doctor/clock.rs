@@ -11,7 +11,8 @@ pub(super) async fn check(limit: Duration, findings: &mut Vec<Finding>) {
 }
 
 fn boot() -> Finding {
-    let (one, other) = (SystemClock.boot(), SystemClock.boot());
+    let one = SystemClock.boot();
+    let other = SystemClock.boot();
     if one > Duration::ZERO && other >= one {
         let up = Duration::from_secs(one.as_secs());
         return Finding::ok("clock", format!("boot-time clock at {}", humantime::format_duration(up)));

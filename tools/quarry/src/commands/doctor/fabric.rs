@@ -98,8 +98,10 @@ async fn round_trip(provider: Provider, bind: IpAddr, deadline: Instant) -> Resu
         Ok::<_, FabricError>((endpoint, writable, readable))
     })();
     let (target, writable, readable) = registered.map_err(|error| describe(&error))?;
-    let (from, into) = (Memory::allocate_populated(bytes), Memory::allocate_populated(bytes));
-    let (from, into) = (from.map_err(|error| describe(&error))?, into.map_err(|error| describe(&error))?);
+    let from = Memory::allocate_populated(bytes);
+    let into = Memory::allocate_populated(bytes);
+    let from = from.map_err(|error| describe(&error))?;
+    let into = into.map_err(|error| describe(&error))?;
     // All blocks differ, so that a misplaced block is detected.
     let pattern: Vec<u8> = (0..bytes).map(|at| (at / 251 + at).to_le_bytes()[0]).collect();
     from.copy_in(0, &pattern).map_err(|error| describe(&error))?;

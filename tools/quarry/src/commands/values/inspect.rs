@@ -31,7 +31,8 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
                 Some(folder) if matches!(rows.last(), Some(Row::Folder(last)) if *last == folder) => {}
                 Some(folder) => rows.push(Row::Folder(folder)),
                 None => {
-                    let (key, bytes) = (entry.key.clone(), entry.payload_bytes);
+                    let key = entry.key.clone();
+                    let bytes = entry.payload_bytes;
                     let modified = std::time::UNIX_EPOCH
                         .checked_add(std::time::Duration::from_millis(entry.version.clock.wall_ms()));
                     rows.push(Row::Key { key, bytes, modified, row: row(&args, entry, format) });

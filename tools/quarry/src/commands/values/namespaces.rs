@@ -25,7 +25,8 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let class = class.unwrap_or(implied);
             let small = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
             let stored = if class == ClassArg::Cache { Class::Cache } else { Class::Durable };
-            let (copies, least) = (small(copies), least.map(small));
+            let copies = small(copies);
+            let least = least.map(small);
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
             let objects = (class == ClassArg::Objects).then(|| objects_spec(&spec, &policy)).transpose()?;
             if objects.is_none() && *policy != PolicyArgs::default() {

@@ -34,9 +34,11 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         churn.grow_to(capacity * percent / 100).await?;
         let replaces = turns * (capacity - churn.values);
         churn.replace(replaces).await?;
-        let (before, started) = (store.journal().await?, Instant::now());
+        let before = store.journal().await?;
+        let started = Instant::now();
         let bytes = (churn.replace(replaces).await? * VALUE_BYTES) as f64;
-        let (elapsed, after) = (started.elapsed(), store.journal().await?);
+        let elapsed = started.elapsed();
+        let after = store.journal().await?;
 
         let written = (after.written_bytes - before.written_bytes) as f64 / bytes;
         let cleaned = (after.cleaned_bytes - before.cleaned_bytes) as f64 / bytes;

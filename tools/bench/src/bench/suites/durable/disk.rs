@@ -48,7 +48,8 @@ impl Appends<'_> {
             let buffer = self.aligned_values(&mut memory);
             self.append(&path, buffer, Duration::MAX)?;
             drop_from_page_cache(&path)?;
-            let (mut file, started) = (direct(File::open(&path)?), Instant::now());
+            let mut file = direct(File::open(&path)?);
+            let started = Instant::now();
             while file.read(buffer)? > 0 {}
             Ok(started.elapsed())
         };
@@ -71,7 +72,8 @@ impl Appends<'_> {
         let mut file = direct(File::create_new(path)?);
         let mut round = Round::default();
         for first in (0..self.values_max).step_by(self.group) {
-            let (values, started) = (first..self.values_max.min(first + self.group), Instant::now());
+            let values = first..self.values_max.min(first + self.group);
+            let started = Instant::now();
             let bytes = values.len() * self.source.size();
             for done in (0..bytes).step_by(buffer.len()) {
                 file.write_all(&buffer[..buffer.len().min(bytes - done)])?;

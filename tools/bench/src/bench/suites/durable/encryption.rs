@@ -20,7 +20,8 @@ const WRITERS: usize = 64;
 const RATIO: f64 = 0.85;
 
 pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
-    let (wants_put, wants_get) = (session.wants(PUT), session.wants(GET));
+    let wants_put = session.wants(PUT);
+    let wants_get = session.wants(GET);
     if !wants_put && !wants_get {
         return Ok(());
     }
@@ -77,7 +78,8 @@ impl Gets {
 
 impl Workload for Gets {
     async fn round(&mut self, _: Duration) -> Result<Round, BenchError> {
-        let (mut round, started) = (Round::default(), Instant::now());
+        let mut round = Round::default();
+        let started = Instant::now();
         read(&self.objects, self.key.clone(), self.bytes).await?;
         round.add(self.bytes as f64, started.elapsed());
         Ok(round)

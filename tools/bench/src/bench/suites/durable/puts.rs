@@ -47,7 +47,8 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let writers: &[usize] = if session.tiny { &[2] } else { &WRITERS };
     let region_bytes = if session.tiny { 128 * MIB } else { 1024 * MIB };
     for copies in [1, 2] {
-        let (best, redis) = (copies == 1 && session.wants(BEST), copies == 1 && session.wants(REDIS));
+        let best = copies == 1 && session.wants(BEST);
+        let redis = copies == 1 && session.wants(REDIS);
         let of_size = |size| writers.iter().map(move |&writers| Case { size, copies, writers, batch: 1 });
         let mut cases: Vec<Case> = SIZES.into_iter().flat_map(of_size).collect();
         cases.extend((copies == BATCHES.copies).then_some(BATCHES));
@@ -87,7 +88,8 @@ async fn against_disk(session: &mut Session, store: &Store, case: Case) -> Resul
 }
 
 async fn against_redis(session: &Session, store: &Store, writers: &[usize]) -> Result<Row, BenchError> {
-    let (mut contest, mut label) = (Contest::default(), String::new());
+    let mut contest = Contest::default();
+    let mut label = String::new();
     // The order matters only without Redis, when the row shows the first case alone.
     for &count in writers.iter().rev() {
         let mut puts = Puts::new(store, Case::contender(count), session.tiny);
@@ -136,7 +138,8 @@ impl<'a> Puts<'a> {
     fn new(store: &'a Store, case: Case, tiny: bool) -> Self {
         let Case { size: (_, size), writers: count, batch, .. } = case;
         let values_max = if tiny { 2 } else { 1024 * MIB / size };
-        let (namespace, source) = (store.namespace.clone(), ValueSource::new(size));
+        let namespace = store.namespace.clone();
+        let source = ValueSource::new(size);
         Self { store, name: case.name(), writers: Writers { namespace, source, count, batch, values_max } }
     }
 }

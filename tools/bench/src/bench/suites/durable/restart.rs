@@ -31,7 +31,8 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         return Ok(());
     }
     let (region_bytes, values) = if session.tiny { (64 * MIB, 8) } else { (1024 * MIB, 2048) };
-    let (source, bytes) = (ValueSource::new(MIB), values * MIB);
+    let source = ValueSource::new(MIB);
+    let bytes = values * MIB;
     let appends = Appends { dir: &session.env.dir, source: &source, copies: 1, group: values, values_max: values };
     let raw = gib_per_second(bytes as f64, appends.read_back()?);
 

@@ -20,9 +20,11 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         return Ok(());
     }
     let (region_bytes, bytes) = if session.tiny { (32 * MIB, 48 * MIB) } else { (256 * MIB, session.stream_bytes) };
-    let (source, values_max) = (ValueSource::new(MIB), bytes.div_ceil(MIB));
+    let source = ValueSource::new(MIB);
+    let values_max = bytes.div_ceil(MIB);
     let mut appends = Appends { dir: &session.env.dir, source: &source, copies: 1, group: WRITERS, values_max };
-    let (raw, label) = (appends.round(Duration::MAX).await?, appends.label());
+    let raw = appends.round(Duration::MAX).await?;
+    let label = appends.label();
 
     // The journal keeps a part of its size for cleaning, and open grants reserve up to the size of the memory.
     let journal_bytes = bytes + bytes / 4 + 2 * region_bytes;

@@ -29,10 +29,13 @@ pub(super) struct Writers {
 impl Writers {
     /// Creates the keys of `prefix` from index 0 for about `time`. Returns the round and the number of values.
     pub(super) async fn run(&self, prefix: &str, time: Duration) -> Result<(Round, usize), BenchError> {
-        let (next, started) = (Arc::new(AtomicUsize::new(0)), Instant::now());
+        let next = Arc::new(AtomicUsize::new(0));
+        let started = Instant::now();
         let mut tasks = JoinSet::new();
         for _ in 0..self.count {
-            let (writer, prefix, next) = (self.clone(), prefix.to_owned(), Arc::clone(&next));
+            let writer = self.clone();
+            let prefix = prefix.to_owned();
+            let next = Arc::clone(&next);
             tasks.spawn(async move { writer.write(&prefix, &next, time).await });
         }
         let rounds = tasks.join_all().await.into_iter().collect::<Result<_, _>>()?;
@@ -47,7 +50,8 @@ impl Writers {
             if items.is_empty() {
                 break;
             }
-            let (bytes, started) = (items.len() * self.source.size(), Instant::now());
+            let bytes = items.len() * self.source.size();
+            let started = Instant::now();
             let results = self.namespace.put_many(items).await;
             round.add(bytes as f64, started.elapsed());
             check_puts(prefix, results)?;

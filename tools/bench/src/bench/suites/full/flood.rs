@@ -37,7 +37,8 @@ impl Flood {
     /// Starts a cache and fills it to [`EMPTY_PERCENT`]. Also returns the rate of that, after the hot values.
     async fn fill(session: &Session, case: &'static str, shape: Shape) -> Result<(Self, f64), BenchError> {
         let cache = Cache::start(&session.env, case, shape).await?;
-        let (batch, hot) = ((shape.values() / BATCH_DIVISOR).min(BATCH_MAX), shape.values() / HOT_DIVISOR);
+        let batch = (shape.values() / BATCH_DIVISOR).min(BATCH_MAX);
+        let hot = shape.values() / HOT_DIVISOR;
         let mut flood = Self { cache, batch, hot, next: 0, next_hot: 0 };
         flood.run_while(|next| next < hot).await?;
         flood.cache.tally = Tally::default();
@@ -47,7 +48,8 @@ impl Flood {
 
     /// Returns the rate of new values. `goes_on` gets the number of values so far.
     async fn run_while(&mut self, goes_on: impl Fn(usize) -> bool) -> Result<f64, BenchError> {
-        let (began, first) = (Instant::now(), self.next);
+        let began = Instant::now();
+        let first = self.next;
         while self.next == first || goes_on(self.next) {
             for _ in 0..PUTS_PER_GET {
                 self.cache.put(&Vec::from_iter(self.next..self.next + self.batch)).await?;
@@ -67,9 +69,11 @@ pub(super) async fn run(session: &mut Session, case: &'static str, shape: Shape)
     let until = Instant::now() + session.timing.duration * WARM_UP;
     flood.run_while(|next| Instant::now() < until || next < 2 * shape.values()).await?;
     let slowest_filling = mem::take(&mut flood.cache.tally).slowest;
-    let (until, grants) = (Instant::now() + session.timing.duration * MEASURED, flood.cache.grants());
+    let until = Instant::now() + session.timing.duration * MEASURED;
+    let grants = flood.cache.grants();
     let full = flood.run_while(|_| Instant::now() < until).await?;
-    let (tally, held) = (flood.cache.tally, flood.cache.held().await);
+    let tally = flood.cache.tally;
+    let held = flood.cache.held().await;
     let slab_bytes = (tally.stored * shape.value_bytes) as f64 / (flood.cache.grants() - grants).max(1) as f64;
     flood.cache.stop().await?;
     for _ in 0..if session.tiny { 0 } else { 2 } {

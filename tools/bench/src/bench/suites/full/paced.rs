@@ -48,7 +48,8 @@ impl Paced {
         shape: Shape,
         turnover: Duration,
     ) -> Result<Self, BenchError> {
-        let (cache, values) = (Cache::start(&session.env, case, shape).await?, shape.values());
+        let cache = Cache::start(&session.env, case, shape).await?;
+        let values = shape.values();
         let (turnover, stores) =
             if session.tiny { (TINY_TURNOVER, values / 4) } else { (turnover, TURNOVERS * values) };
         Ok(Self { cache, values, turnover, stores })
@@ -59,7 +60,8 @@ impl Paced {
         mut step: impl AsyncFnMut(&mut Cache) -> Result<(), BenchError>,
     ) -> Result<Phase, BenchError> {
         self.cache.tally = Tally::default();
-        let (began, mut held) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut held = Vec::new();
         while self.cache.tally.stored < self.stores {
             step(&mut self.cache).await?;
             let stored = self.cache.tally.stored;

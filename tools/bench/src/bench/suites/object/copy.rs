@@ -20,7 +20,8 @@ pub(super) const ROWS: [&str; 3] = ["object/cp/in", "object/cp/out", "object/cp/
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let folder = Folder::new(&session.env.dir)?;
-    let (source, target) = (folder.path().join("source"), folder.path().join("target"));
+    let source = folder.path().join("source");
+    let target = folder.path().join("target");
     block_in_place(|| fs::write(&source, &bench.data)).map_err(BenchError::io("writing the file to copy"))?;
     sync(&source)?;
     let program = env::current_exe().map_err(BenchError::io("finding the quarry command"))?;

@@ -33,8 +33,11 @@ const GET_CPU: f64 = 1.2;
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let mut raw = Raw::start(128 * MIB)?;
-    let (write_depth, read_depth) = (raw.best_depth(Write, OPERATION_BYTES)?, raw.best_depth(Read, OPERATION_BYTES)?);
-    let (dir, source, time) = (session.env.dir.clone(), ValueSource::new(MIB), session.timing.round());
+    let write_depth = raw.best_depth(Write, OPERATION_BYTES)?;
+    let read_depth = raw.best_depth(Read, OPERATION_BYTES)?;
+    let dir = session.env.dir.clone();
+    let source = ValueSource::new(MIB);
+    let time = session.timing.round();
     let values_max = bench.data.len() / MIB;
     let mut disk = Appends { dir: &dir, source: &source, copies: COPIES, group: GROUP, values_max };
 
@@ -42,9 +45,11 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
         if !session.wants(put_row) && !session.wants(get_row) {
             continue;
         }
-        let (mut put, mut get) = (Sides::default(), Sides::default());
+        let mut put = Sides::default();
+        let mut get = Sides::default();
         let cluster = bench.store.cluster.handle();
-        let (mut put_cpu, mut get_cpu) = (CpuMeter::new(cluster).await?, CpuMeter::new(cluster).await?);
+        let mut put_cpu = CpuMeter::new(cluster).await?;
+        let mut get_cpu = CpuMeter::new(cluster).await?;
         for round in 0..bench.rounds {
             let keys: Vec<_> = (0..streams).map(|stream| key(put_row, round * streams + stream)).collect();
             put.ours.add(metered(&mut put_cpu, bench.timed(put_all(bench, &keys))).await?);
@@ -90,14 +95,16 @@ fn cpu_row(bench: &Bench, case: &str, meter: &CpuMeter, aim: f64) -> Option<Row>
 async fn put_all(bench: &Bench, keys: &[ObjectKey]) -> Result<(), BenchError> {
     let mut tasks = JoinSet::new();
     for (key, share) in keys.iter().cloned().zip(bench.data.chunks(bench.data.len() / keys.len())) {
-        let (objects, share) = (bench.objects.clone(), bench.data.slice_ref(share));
+        let objects = bench.objects.clone();
+        let share = bench.data.slice_ref(share);
         tasks.spawn(async move { objects.put(key, share).await.map(drop) });
     }
     Ok(tasks.join_all().await.into_iter().collect::<Result<(), _>>()?)
 }
 
 async fn get_all(bench: &Bench, keys: &[ObjectKey]) -> Result<(), BenchError> {
-    let (mut tasks, length) = (JoinSet::new(), bench.data.len() / keys.len());
+    let mut tasks = JoinSet::new();
+    let length = bench.data.len() / keys.len();
     for key in keys.iter().cloned() {
         let objects = bench.objects.clone();
         tasks.spawn(async move { read(&objects, key, length).await });

@@ -20,7 +20,8 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
     // As many parts at once as all holders together.
     let at_once = bench.objects.policy().upload_parts as usize * usize::from(COPIES);
     let plain = PlainClient::new(&*origin, &bench.data, at_once);
-    let (mut ours, mut theirs) = (Measured::default(), Measured::default());
+    let mut ours = Measured::default();
+    let mut theirs = Measured::default();
     for round in 0..bench.rounds {
         let stored = bench.put(ROW, round).await?;
         ours.add(bench.timed(bench.upload(&stored)).await?);
@@ -58,13 +59,15 @@ impl<'a> PlainClient<'a> {
             let bytes = data.slice(offset(range.start)..offset(range.end));
             (bytes.clone(), crc32c::crc32c(&bytes))
         };
-        let (checksum, parts) = (Checksum(crc32c::crc32c(data)), (0..layout.parts()).map(part).collect());
+        let checksum = Checksum(crc32c::crc32c(data));
+        let parts = (0..layout.parts()).map(part).collect();
         Self { origin, layout, checksum, parts, at_once }
     }
 
     async fn upload(&self, key: ObjectKey) -> Result<(), BenchError> {
         let Self { origin, layout, checksum, .. } = *self;
-        let (version, content_type) = (Version::default(), String::new());
+        let version = Version::default();
+        let content_type = String::new();
         let mut upload = Upload {
             key,
             version,

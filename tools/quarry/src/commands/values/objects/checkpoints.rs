@@ -94,7 +94,8 @@ impl Report {
                 }
                 Ok(Pruning::Deleted) => (json!({ "action": "deleted" }), "deleted".to_owned(), Ok(())),
                 Ok(pruning) => {
-                    let (action, why) = (pruning.name(), pruning.why());
+                    let action = pruning.name();
+                    let why = pruning.why();
                     let unfinished = || Failure::new(Code::Unavailable, why).hint("repeat the command later");
                     let result = if matches!(pruning, Pruning::Kept(_)) { Ok(()) } else { Err(unfinished()) };
                     (json!({ "action": action, "why": why }), format!("{action}: {why}"), result)

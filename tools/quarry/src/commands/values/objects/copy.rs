@@ -243,7 +243,8 @@ pub(super) async fn objects_in(
     let failed =
         |key: &str, failure| Entry { name: name(key), relative: relative(key), source: Err(failure), stat: None };
     let mut listing = Listing::new(objects, prefix.as_bytes(), None, cluster_only);
-    let (mut stats, mut entries) = (Vec::new(), Vec::new());
+    let mut stats = Vec::new();
+    let mut entries = Vec::new();
     while let Some(page) = listing.next(usize::MAX).await? {
         stats.extend(page.entries);
         entries.extend(page.left_out.iter().map(|it| failed(&it.name, left_out_failure(it))));
@@ -258,7 +259,8 @@ pub(super) async fn objects_in(
     }
     for stat in stats {
         let key = stat.key.as_str();
-        let (name, relative) = (name(key), relative(key));
+        let name = name(key);
+        let relative = relative(key);
         let needs_origin = !stat.cached && matches!(stat.state, None | Some(UploadState::Uploaded));
         let source = match &listing.origin_failure {
             // Each attempt would take a whole timeout.

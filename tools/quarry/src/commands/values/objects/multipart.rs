@@ -71,7 +71,8 @@ fn describe(upload: &MultipartStat) -> (Value, String) {
     let MultipartStat { key, version, parts, length, .. } = upload;
     let began = humantime::format_rfc3339_seconds(upload.began).to_string();
     let text = format!("{key}: {version} began {began}, {} with {length} bytes", plural(*parts, "part"));
-    let (version, expires_in_ms) = (version.to_string(), millis(upload.expires_in));
+    let version = version.to_string();
+    let expires_in_ms = millis(upload.expires_in);
     (
         json!({ "version": version, "began": began, "parts": parts, "bytes": length, "expires_in_ms": expires_in_ms }),
         text,

@@ -120,7 +120,8 @@ impl Run<'_> {
 
     async fn copy(&self, new: Vec<Entry>, common: Vec<Entry>, tally: &mut Tally) -> Result<(), Failure> {
         let SyncArgs { dry_run, transfer, .. } = self.args;
-        let (mut jobs, mut names) = (Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut names = Vec::new();
         let entries = new.into_iter().map(|it| (it, true)).chain(common.into_iter().map(|it| (it, false)));
         for (Entry { name, relative, source, .. }, is_new) in entries {
             let (shown, target) = target(self.destination, &relative, self.namespaces);

@@ -25,7 +25,8 @@ pub(super) fn plan(mut source: Vec<Entry>, destination: Vec<Entry>, excludes: &E
         |entry: &Entry| entry.stat.is_none() && entry.source.is_ok() && is_temporary(path_of(&entry.relative));
     source.retain(|entry| !is_leftover(entry) && !excludes.covers(&entry.relative));
     let wanted: BTreeSet<&[u8]> = source.iter().map(|entry| &entry.relative[..]).collect();
-    let (mut plan, mut present) = (Plan::default(), BTreeSet::new());
+    let mut plan = Plan::default();
+    let mut present = BTreeSet::new();
     for entry in destination {
         let is_listed = entry.source.is_ok() || entry.stat.is_some();
         if is_listed && wanted.contains(&entry.relative[..]) {

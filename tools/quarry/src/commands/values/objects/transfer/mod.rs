@@ -104,7 +104,8 @@ impl Transfers {
         let options = args.content_type.iter().fold(options, ObjectOptions::content_type);
         let options = wait_origin.into_iter().fold(options, ObjectOptions::wait_for_origin);
         let options = args.metadata.iter().cloned().fold(options, ObjectOptions::metadata);
-        let (content_type, metadata) = (args.content_type.clone(), args.metadata.clone());
+        let content_type = args.content_type.clone();
+        let metadata = args.metadata.clone();
         let requested = Requested { copies, hold, upload, content_type, metadata };
         let options = args.if_version.into_iter().fold(options, ObjectOptions::if_version);
         let options = if args.if_absent { options.if_absent() } else { options };
@@ -138,12 +139,15 @@ impl Transfers {
     ) -> Result<(), Failure> {
         let mut interrupted = interruption(&self.is_interrupted)?;
         let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
-        let (slots, window) = (Semaphore::new(SLOTS as usize), Semaphore::new(WINDOW_FIRST));
+        let slots = Semaphore::new(SLOTS as usize);
+        let window = Semaphore::new(WINDOW_FIRST);
         let start = |(index, Job { name, plan })| {
             let transfers = &self;
-            let (slots, window) = (&slots, &window);
+            let slots = &slots;
+            let window = &window;
             async move {
-                let (_turn, began) = (window.acquire().await, Instant::now());
+                let _turn = window.acquire().await;
+                let began = Instant::now();
                 let result = Box::pin(transfers.copy(plan, slots)).await;
                 window.add_permits(usize::from(result.is_ok() && began.elapsed() < QUICK));
                 (index, name, result)
