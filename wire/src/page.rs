@@ -10,7 +10,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Maximum size of a journal record, excluding its payload.
+/// Maximum size of a journal record, excluding its payload. The data node derives it from the record's layout, and
+/// asserts that the two agree.
 pub const RECORD_OVERHEAD_BYTES: u64 = 679;
 
 /// The journal space that a holder reserves for one slot of a durable grant. The leader plans with the same figure.

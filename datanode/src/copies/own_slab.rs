@@ -84,7 +84,10 @@ impl OwnSlab<'_> {
     pub(crate) fn attest(self, frames: Vec<Option<WrittenFrame>>) -> Result<v1::MoveCopiesReply, Refusal> {
         let Grant { id, writer, .. } = *self.grant;
         let mut holdings = self.store.lock();
-        let claim = holdings.close(self.store.now(), id, writer, true).and_then(|()| holdings.confirmable(id, writer));
+        // This node has written the frames itself, so none is in flight.
+        let is_drained = true;
+        let claim =
+            holdings.close(self.store.now(), id, writer, is_drained).and_then(|()| holdings.confirmable(id, writer));
         drop(holdings);
         let claim = claim.map_err(|why| refusals::confirm_refusal(&why))?;
         let mut attestations = Vec::with_capacity(frames.len());

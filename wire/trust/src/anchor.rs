@@ -34,6 +34,10 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// Builds a root store that holds the cluster's trust anchor.
 pub(crate) fn roots(cluster: ClusterUuid, root: PublicKey) -> RootCertStore {
     // `TrustAnchor` takes the DER contents of a Name and a SubjectPublicKeyInfo, without the outer SEQUENCE.
+    const BIT_STRING: u8 = 0x03;
+    const UTF8_STRING: u8 = 0x0c;
+    const SEQUENCE: u8 = 0x30;
+    const SET: u8 = 0x31;
     const COMMON_NAME: [u8; 5] = [0x06, 0x03, 0x55, 0x04, 0x03];
     const ED25519: [u8; 7] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
     let element = |tag: u8, content: &[u8]| {
@@ -42,9 +46,9 @@ pub(crate) fn roots(cluster: ClusterUuid, root: PublicKey) -> RootCertStore {
         der.extend_from_slice(content);
         der
     };
-    let name = element(0x0c, issuer(cluster).as_bytes());
-    let subject = element(0x31, &element(0x30, &[&COMMON_NAME[..], &name].concat()));
-    let key = [&ED25519[..], &element(0x03, &[&[0][..], &root.0].concat())].concat();
+    let name = element(UTF8_STRING, issuer(cluster).as_bytes());
+    let subject = element(SET, &element(SEQUENCE, &[&COMMON_NAME[..], &name].concat()));
+    let key = [&ED25519[..], &element(BIT_STRING, &[&[0][..], &root.0].concat())].concat();
     let anchor =
         TrustAnchor { subject: Der::from(subject), subject_public_key_info: Der::from(key), name_constraints: None };
     RootCertStore { roots: vec![anchor] }

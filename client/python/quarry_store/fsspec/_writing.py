@@ -73,6 +73,7 @@ class WriteFile(io.BufferedIOBase):
     """Publishes at the end of its `with` block, at `close`, or with its transaction. An exception discards it."""
 
     mode = "wb"
+    # "written" is closed but not yet committed. The default applies if `__init__` raises.
     _state: Literal["open", "written", "published", "discarded", "failed"] = "discarded"
 
     def __init__(self, fs: Any, entry: Entry, options: PutOptions, autocommit: bool) -> None:

@@ -76,7 +76,8 @@ impl Shard {
         let record = ObjectRecord {
             id,
             manifest: None,
-            // The version may have had a record before. Late commands about that one must match no revision or lease.
+            // The version may have had a record before. Late commands about that one must match no revision or lease,
+            // so each removal leaves room for 2^24 revisions.
             revision: self.objects.counters.removals << 24,
             since: self.now,
             due_at: Some(self.now),

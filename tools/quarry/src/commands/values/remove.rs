@@ -102,16 +102,18 @@ async fn keys_in(namespace: &Namespace, scope: &Scope) -> Result<BTreeSet<Key>, 
         let first = namespace.list(key.as_bytes(), None, 1).await?.entries;
         keys.extend(first.into_iter().map(|entry| entry.key).filter(|first| first == key));
     }
+    if !scope.has_room() {
+        return Ok(keys);
+    }
     let mut after = None;
-    while scope.has_room() {
+    loop {
         let page = namespace.list(&scope.folder, after.as_ref(), KEYS_PER_CALL_MAX).await?;
         keys.extend(page.entries.into_iter().map(|entry| entry.key));
         after = page.after;
         if after.is_none() {
-            break;
+            return Ok(keys);
         }
     }
-    Ok(keys)
 }
 
 #[cfg(test)]
