@@ -16,10 +16,6 @@
 
 mod checkpoint;
 pub(crate) mod committer;
-#[cfg(test)]
-mod conformance;
-#[cfg(test)]
-mod damage;
 pub(crate) mod database;
 pub(crate) mod disk;
 pub(crate) mod encryption;
@@ -28,15 +24,11 @@ pub(crate) mod incoming;
 pub(crate) mod journal;
 pub(crate) mod keys;
 pub(crate) mod log;
-#[cfg(test)]
-mod power;
-#[cfg(test)]
-mod recovery;
 mod salvage;
 pub(crate) mod snapshot;
-pub(crate) mod unfinished;
 #[cfg(test)]
-mod workload;
+mod tests;
+pub(crate) mod unfinished;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;

@@ -105,7 +105,7 @@ mod tests {
     use crate::ids::{GroupId, RaftNodeId};
     use crate::store::Store;
     use crate::store::log::GroupLog;
-    use crate::store::workload::{Model, Sizes, TestRng, copy, files, perform};
+    use crate::store::tests::workload::{Model, Sizes, TestRng, copy, files, perform};
 
     const GROUP: GroupId = GroupId(3);
 

@@ -2,11 +2,8 @@
 //!
 //! `status` and `health` query all current meta nodes, starting from the cluster file, and work without a leader.
 
-mod adoption;
 mod check;
-mod disk;
 mod encryption;
-mod evacuation;
 mod hash;
 mod leader;
 mod log;

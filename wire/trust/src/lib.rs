@@ -8,11 +8,7 @@
 //! Maintains *Known callers*: every call is authorized by role, and no caller can impersonate a node or writer.
 #![warn(missing_docs)]
 
-mod accept;
-mod admission;
 mod anchor;
-mod budget;
-mod connections;
 mod credentials;
 mod dial;
 mod encryption;
@@ -28,17 +24,20 @@ mod status;
 mod stream;
 mod validity;
 
-pub use accept::Incoming;
-pub use admission::{Admission, Admitted, ReplyBody, RequestBody};
 pub use anchor::issuer;
-pub use connections::{CONNECTIONS, CONNECTIONS_REFUSED};
 pub use credentials::CredentialsError;
 pub use dial::{Connector, DialError, Expect};
 pub use encryption::{EncryptedFolder, EncryptionService};
 pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
-pub use listener::{ListenerPolicy, listen};
+pub use listener::{
+    ListenerPolicy,
+    accept::Incoming,
+    admission::{Admission, Admitted, ReplyBody, RequestBody},
+    connections::{CONNECTIONS, CONNECTIONS_REFUSED},
+    listen,
+};
 pub use multiplex::Multiplexer;
 pub use scope::{NamespaceNames, Scope, Scoped};
 pub use stream::{Connection, Stream};

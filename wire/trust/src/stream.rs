@@ -3,10 +3,10 @@
 //! A watchdog closes an accepted connection if the client is too slow to send the HTTP/2 preface or to read a reply.
 
 use crate::{
-    connections::{CONNECTIONS_CUT, ConnectionPermit, ConnectionState},
     dial::TrustFailures,
     identity::Identity,
     limits::{PREFACE_MAX, REFUSED_LINGER, REPLY_CHECK_INTERVAL, REPLY_MAX},
+    listener::connections::{CONNECTIONS_CUT, ConnectionPermit, ConnectionState},
 };
 use metrics::counter;
 use std::{

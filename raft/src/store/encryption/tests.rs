@@ -20,7 +20,7 @@ use crate::ids::{GroupId, LogIndex, RaftNodeId};
 use crate::machine::SnapshotWriter;
 use crate::store::log::GroupLog;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::store::workload::{Model, Step, copy, files, perform};
+use crate::store::tests::workload::{Model, Step, copy, files, perform};
 use crate::store::{Store, keys};
 use crate::types::{Command, Entry, StoredMembership, Vote, log_id};
 

@@ -8,10 +8,12 @@ mod session;
 mod tests;
 
 use crate::{
-    admission::{Admission, CallPermit, call_timed_out},
-    connections::ConnectionState,
     guard::Caller,
     limits::{CALL_MAX, Limits},
+    listener::{
+        admission::{Admission, CallPermit, call_timed_out},
+        connections::ConnectionState,
+    },
     scope::Scope,
     stream::Connection,
 };

@@ -5,7 +5,7 @@
 //! hold a lock, and must not depend on the caller's reading.
 
 use super::{Peer, Reply};
-use crate::{admission::CallPermit, limits::STREAM_IDLE};
+use crate::{limits::STREAM_IDLE, listener::admission::CallPermit};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as _, Frame};

@@ -7,11 +7,11 @@ use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
 use std::sync::Arc;
 
-use super::log::GroupLog;
 use super::workload::{Model, Sizes, Step, TestRng, copy, perform};
-use super::{Store, keys};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
+use crate::store::log::GroupLog;
+use crate::store::{Store, keys};
 use crate::types::{Command, Entry, log_id};
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];

@@ -12,13 +12,13 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageError};
 use parking_lot::Mutex;
 
-use super::Store;
-use super::log::GroupLog;
-use super::snapshot::Snapshots;
 use crate::config::HostConfig;
 use crate::group::replica::{Cell, Replica};
 use crate::ids::{GroupId, LogIndex, RaftNodeId};
 use crate::machine::{Machine, SnapshotWriter};
+use crate::store::Store;
+use crate::store::log::GroupLog;
+use crate::store::snapshot::Snapshots;
 use crate::types::{Entry, LogId, Types, Vote};
 
 const GROUP: GroupId = GroupId(3);

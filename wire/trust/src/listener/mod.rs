@@ -1,15 +1,20 @@
 //! Assembles the authentication, authorization and limits of a gRPC listener.
 
+pub(crate) mod accept;
+pub(crate) mod admission;
+mod budget;
+pub(crate) mod connections;
+
 use crate::{
-    accept::{self, Incoming},
-    admission::{self, Admission},
-    connections::{self, ConnectionLimiter},
     credentials::Credentials,
     guard::Guard,
     limits::{BACKLOG, HEADER_BYTES_MAX, KEEPALIVE, Limits, STREAMS_MAX},
     multiplex::Multiplexer,
     scope::Scope,
 };
+use accept::Incoming;
+use admission::Admission;
+use connections::ConnectionLimiter;
 use metrics::{Unit, describe_counter, describe_gauge};
 use quarry_proto::{counters::Counters, multiplex::Services, telemetry::Telemetry};
 use std::{io, net::SocketAddr, sync::Arc};

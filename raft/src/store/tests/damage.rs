@@ -11,19 +11,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
-use super::committer::Durable;
-use super::database::Batch;
-use super::keys::{self, MetaKind, VoteRecord};
-use super::log::GroupLog;
-use super::snapshot::Snapshots;
 use super::workload::{Model, Step, TestRng, copy, files, perform};
-use super::{Open, Store, checkpoint, cut};
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::mark::{FolderId, Mark, MarkStatus};
 use crate::folder::offline::Offline;
 use crate::ids::{GroupId, LogIndex, RaftNodeId};
 use crate::machine::SnapshotWriter;
+use crate::store::committer::Durable;
+use crate::store::database::Batch;
+use crate::store::keys::{self, MetaKind, VoteRecord};
+use crate::store::log::GroupLog;
+use crate::store::snapshot::Snapshots;
+use crate::store::{Open, Store, checkpoint, cut};
 use crate::types::{Command, Entry, StoredMembership, Vote, log_id};
 
 const NODE: RaftNodeId = RaftNodeId(1);

@@ -2,7 +2,10 @@
 //!
 //! The commands work through one reply at a time, so their memory does not grow with the number of orphans.
 
-use crate::{ClusterArgs, adoption::Adopter, survey::Survey};
+mod adoption;
+
+use crate::{ClusterArgs, survey::Survey};
+use adoption::Adopter;
 use clap::{Args, Subcommand};
 use quarry::{
     admin::regions,

@@ -9,21 +9,21 @@ use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
-use super::log::GroupLog;
+use crate::store::log::GroupLog;
 use crate::types::{Command, Entry, LogId, Types, Vote, log_id};
 
 /// The expected contents of a group's log.
 #[derive(Default, Clone)]
-pub(super) struct Model {
-    pub(super) entries: BTreeMap<u64, Entry>,
-    pub(super) purged: Option<LogId>,
-    pub(super) vote: Option<Vote>,
+pub(in crate::store) struct Model {
+    pub(in crate::store) entries: BTreeMap<u64, Entry>,
+    pub(in crate::store) purged: Option<LogId>,
+    pub(in crate::store) vote: Option<Vote>,
     term: u64,
 }
 
 /// One log operation.
 #[derive(Clone)]
-pub(super) enum Step {
+pub(in crate::store) enum Step {
     Vote(Vote),
     /// Removes all entries after this one.
     Truncate(Option<LogId>),
@@ -34,23 +34,23 @@ pub(super) enum Step {
 
 /// How much one `append` writes at most.
 #[derive(Clone, Copy)]
-pub(super) struct Sizes {
-    pub(super) entries: u64,
-    pub(super) bytes: u64,
+pub(in crate::store) struct Sizes {
+    pub(in crate::store) entries: u64,
+    pub(in crate::store) bytes: u64,
 }
 
 /// Pseudorandom numbers, the same for the same seed.
-pub(super) struct TestRng(pub(super) u64);
+pub(in crate::store) struct TestRng(pub(in crate::store) u64);
 
 impl TestRng {
-    pub(super) fn below(&mut self, end: u64) -> u64 {
+    pub(in crate::store) fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
     }
 }
 
 impl Model {
-    pub(super) fn last(&self) -> Option<LogId> {
+    pub(in crate::store) fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 
@@ -58,7 +58,7 @@ impl Model {
         self.last().map_or(1, |last| last.index() + 1)
     }
 
-    pub(super) fn draw(&self, rng: &mut TestRng, sizes: Sizes) -> Step {
+    pub(in crate::store) fn draw(&self, rng: &mut TestRng, sizes: Sizes) -> Step {
         match rng.below(20) {
             0 => Step::Vote(Vote::new(self.term + 1, rng.below(3))),
             1 if self.entries.len() > 2 => {
@@ -85,7 +85,7 @@ impl Model {
         }
     }
 
-    pub(super) fn apply(&mut self, step: &Step) {
+    pub(in crate::store) fn apply(&mut self, step: &Step) {
         match step {
             Step::Vote(vote) => {
                 self.term += 1;
@@ -108,7 +108,7 @@ impl Model {
 }
 
 /// All files below a folder, in order.
-pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
+pub(in crate::store) fn files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
     let mut found: Vec<_> = paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
     found.sort();
@@ -116,7 +116,7 @@ pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Copies a folder. The copy of an open store is what killing its process would leave.
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(in crate::store) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     let mut items: Vec<_> = fs::read_dir(from).unwrap().map(|item| item.unwrap().file_name()).collect();
     // A flush may be running. The checkpoint comes first, so that it is not newer than the database.
@@ -131,7 +131,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
 }
 
 /// Performs a step and waits for its acknowledgement.
-pub(super) async fn perform(log: &mut GroupLog, step: Step) {
+pub(in crate::store) async fn perform(log: &mut GroupLog, step: Step) {
     match step {
         Step::Vote(vote) => log.save_vote(&vote).await.unwrap(),
         Step::Truncate(last) => log.truncate_after(last).await.unwrap(),

@@ -6,9 +6,11 @@
 //! A call over a limit is refused before it has any effect, with the resource, limit, usage and retry delay. An
 //! admitted call holds its permit until its reply has been sent.
 
-use crate::{
+use super::{
     budget::{Budget, BudgetPermit, OverLimit},
     connections::{ConnectionState, register_gauge, too_many},
+};
+use crate::{
     limits::{
         ADMIN_CALLS_MAX, BYTES_RETRY_AFTER, CALL_MAX, CALL_RETRY_AFTER, HEALTH_CALLS_MAX, Limits, NODE_CALLS_MAX,
         REQUEST_MAX, SMALL_REPLY_BYTES,
@@ -431,9 +433,9 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReplyBody<B> {
 mod tests {
     use super::*;
     use crate::{
-        connections::{ConnectionLimiter, ConnectionPermit},
         identity::Identity,
         limits::REPLY_MAX,
+        listener::connections::{ConnectionLimiter, ConnectionPermit},
     };
     use quarry_wire::{certificate::Role, ids::ClusterUuid};
     use std::{collections::VecDeque, convert::Infallible, sync::Arc};

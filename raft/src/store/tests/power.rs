@@ -17,11 +17,11 @@ use std::sync::Arc;
 use openraft::RaftLogReader;
 use tokio::time::Instant;
 
-use super::Store;
-use super::log::GroupLog;
 use super::workload::{Model, Sizes, Step, TestRng, perform};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
+use crate::store::Store;
+use crate::store::log::GroupLog;
 
 const GROUPS: u32 = 3;
 /// Small entries maximize the database's write amplification.
@@ -451,7 +451,7 @@ async fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
         strace.args(["-f", "-y", "-xx", "-s", "1000000", "-o"]).arg(&trace);
         strace.args(["-e", "trace=openat,mkdir,rename,unlink,pwrite64,write,ftruncate,fdatasync,fsync,ioctl"]);
         strace.arg(std::env::current_exe().unwrap());
-        strace.args(["--exact", "store::power::traced_child", "--ignored", "--nocapture"]);
+        strace.args(["--exact", "store::tests::power::traced_child", "--ignored", "--nocapture"]);
         strace.env("QUARRY_POWER_DIR", &root).env("QUARRY_POWER_RUN", run.to_string());
         let output = strace.output().expect("strace is installed (tools/setup does it)");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -4,8 +4,8 @@
 //! bounded number of over-limit connections stay open briefly to receive a refusal; the rest are closed. Meta nodes are
 //! always admitted, so clients cannot partition a Raft group.
 
+use super::budget::{Budget, BudgetPermit, OverLimit};
 use crate::{
-    budget::{Budget, BudgetPermit, OverLimit},
     identity::Identity,
     limits::{
         ADMIN_CONNECTIONS_MAX, CONNECTION_RETRY_AFTER, DATA_NODE_CONNECTIONS_MAX, Limits, MULTIPLEXED_STREAMS_MAX,

@@ -3,9 +3,9 @@
 //! At the handshake limit, a new connection evicts the oldest handshake. A normal handshake takes milliseconds, so
 //! stalled connections are evicted first and cannot lock out cluster members.
 
+use super::connections::{ConnectionLimiter, register_gauge};
 use crate::{
     anchor::identity_of,
-    connections::{ConnectionLimiter, register_gauge},
     credentials::Credentials,
     limits::{ACCEPT_PAUSE, HANDSHAKE_GRACE, HANDSHAKE_MAX, HANDSHAKES_MAX},
     stream::{Inner, Stream, Watchdog},

@@ -1,6 +1,9 @@
 //! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
-use crate::{ClusterArgs, disk, evacuation, region, report::table, survey::Survey};
+mod disk;
+mod evacuation;
+
+use crate::{ClusterArgs, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
 use quarry::{
     admin::{
