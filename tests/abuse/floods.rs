@@ -1,7 +1,8 @@
 //! Connection floods: thousands of connections to the leader and hundreds of slow clients.
 //!
-//! The server bounds handshakes and drops the slowest (`wire/trust/src/listener/accept.rs`), gives clients a separate connection
-//! limit (`connections.rs`), and bounds the resources of unfinished requests and unread replies (`admission.rs`).
+//! The server bounds handshakes and drops the slowest (`wire/trust/src/listener/accept.rs`), gives clients a separate
+//! connection limit (`connections.rs`), and bounds the resources of unfinished requests and unread replies
+//! (`admission.rs`).
 
 use quarry::admin::scrape::Scrape;
 use quarry_proto::protocol::HEADER;

@@ -47,7 +47,7 @@ use crate::{
 use batch::Batches;
 use bytes::Bytes;
 use get::page_reader::PageReader;
-use limits::{Limit, turns::Queues};
+use limits::{TimeLimit, turns::Queues};
 use list::Bookmarks;
 use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
@@ -317,7 +317,7 @@ impl Objects {
     async fn find(
         &self,
         key: &ObjectKey,
-        limit: Limit,
+        limit: TimeLimit,
     ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
         let Lookup { record, mark, .. } = self.shards().stat(key, limit.step()).await?;
         let stat = match record {
@@ -357,12 +357,12 @@ impl Objects {
     }
 
     /// The limits of a call that begins now. Fails once the client is closing.
-    fn limit(&self) -> Result<Limit, ObjectError> {
+    fn limit(&self) -> Result<TimeLimit, ObjectError> {
         let session = &self.shared.session;
         if session.is_closing() {
             return Err(CallError::Closed.into());
         }
-        Ok(Limit::new(&session.options, self.options.timeout))
+        Ok(TimeLimit::new(&session.options, self.options.timeout))
     }
 
     fn shards(&self) -> Shards {

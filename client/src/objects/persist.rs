@@ -3,7 +3,7 @@
 use super::{
     Objects,
     error::ObjectError,
-    limits::{Limit, poll_pause},
+    limits::{TimeLimit, poll_pause},
     requests::shards::{Lookup, Query},
     types::{ObjectStat, Record},
 };
@@ -49,7 +49,7 @@ pub(crate) async fn await_upload(
     objects: &Objects,
     stat: ObjectStat,
     timeout: Duration,
-    limit: Limit,
+    limit: TimeLimit,
 ) -> Result<ObjectStat, ObjectError> {
     let mut waits = [Wait::new(stat.key.clone(), Some(stat.clone()))];
     run(objects, &mut waits, timeout, limit).await;
@@ -58,7 +58,7 @@ pub(crate) async fn await_upload(
     wait.outcome().map_err(|cause| ObjectError::Stored { stat, cause: Box::new(cause) })
 }
 
-async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Limit) {
+async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: TimeLimit) {
     let session = &objects.shared.session;
     let shards = objects.shards();
     let began = Instant::now();
@@ -96,7 +96,14 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
 }
 
 /// Queries `shard` for one batch, and the origin for the keys that are unknown or were uploaded before this call.
-async fn poll(objects: &Objects, shard: ShardId, query: Query, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
+async fn poll(
+    objects: &Objects,
+    shard: ShardId,
+    query: Query,
+    batch: &mut [&mut Wait],
+    limit: TimeLimit,
+    cutoff: Instant,
+) {
     let shards = objects.shards();
     let deadline = limit.step().min(cutoff);
     let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();

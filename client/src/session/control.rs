@@ -22,7 +22,7 @@ use crate::{
 };
 use parking_lot::{Mutex, RwLock};
 use quarry_cluster::{
-    AttemptError, AttemptFailure, AttemptLimit, Caller, Channels, LeaderSearch, Leaders, Link, Multiplexed,
+    AttemptError, AttemptFailure, AttemptLimit, CallPolicy, Channels, LeaderSearch, Leaders, Link, Multiplexed,
     with_timeout,
 };
 use quarry_proto::{
@@ -579,7 +579,7 @@ impl<'a> MetaCall<'a> {
     }
 }
 
-impl Caller<Fault> for MetaCall<'_> {
+impl CallPolicy<Fault> for MetaCall<'_> {
     fn candidates(&self) -> Vec<String> {
         self.rotated_candidates()
     }
@@ -601,7 +601,7 @@ impl Caller<Fault> for MetaCall<'_> {
     }
 }
 
-impl Caller<DescribeError> for MetaCall<'_> {
+impl CallPolicy<DescribeError> for MetaCall<'_> {
     fn candidates(&self) -> Vec<String> {
         self.rotated_candidates()
     }
@@ -618,7 +618,7 @@ impl Caller<DescribeError> for MetaCall<'_> {
     }
 
     fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
-        Caller::<Fault>::pause(self, pause, remaining)
+        CallPolicy::<Fault>::pause(self, pause, remaining)
     }
 }
 

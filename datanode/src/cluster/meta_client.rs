@@ -5,7 +5,7 @@
 use crate::commit::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
 use quarry_cluster::{
-    AttemptError, AttemptFailure, AttemptLimit, Caller, LeaderSearch, Leaders, Link, MetaMembers, Multiplexed,
+    AttemptError, AttemptFailure, AttemptLimit, CallPolicy, LeaderSearch, Leaders, Link, MetaMembers, Multiplexed,
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -53,7 +53,7 @@ struct LeaderCall<'a> {
     errors: AttemptErrors,
 }
 
-impl Caller<FailedAttempt> for LeaderCall<'_> {
+impl CallPolicy<FailedAttempt> for LeaderCall<'_> {
     const POLL_INTERVAL: Duration = POLL_INTERVAL;
     const HAS_HEARTBEATS: bool = true;
 

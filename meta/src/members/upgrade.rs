@@ -136,7 +136,7 @@ impl Upgrader {
     /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
-        if !self.groups.directory.read(Directory::is_cold_enabled) {
+        if !self.groups.directory.read(Directory::has_version_9) {
             self.enter(Feature::ColdEviction, deadline).await?;
             self.groups.directory.propose(DirectoryCommand::EnableCold, deadline).await?;
         }
@@ -146,7 +146,7 @@ impl Upgrader {
     /// Waits until the local replicas of all shards have the newest state version.
     pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
         for shard in self.groups.shards.iter() {
-            if !shard.hosted.wait_for(deadline, Shard::is_cold_enabled).await {
+            if !shard.hosted.wait_for(deadline, Shard::has_version_9).await {
                 let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
                 return Err(rpc::not_ready(why, rpc::RETRY));
             }
@@ -159,14 +159,14 @@ impl Upgrader {
     async fn follow_cold(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut status = self.groups.directory.watch();
-        while !self.groups.directory.read(Directory::is_cold_enabled) {
+        while !self.groups.directory.read(Directory::has_version_9) {
             if status.changed().await.is_err() {
                 return;
             }
         }
         self.exclude_older_builds(Feature::ColdEviction).await;
         let mut status = shard.hosted.watch();
-        while !shard.hosted.read(Shard::is_cold_enabled) {
+        while !shard.hosted.read(Shard::has_version_9) {
             if shard.hosted.leads().is_err() {
                 if status.changed().await.is_err() {
                     return;
@@ -284,8 +284,8 @@ pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusR
 
 /// The newest feature that the cluster uses.
 fn in_use(groups: &Groups) -> Option<Feature> {
-    let is_cold = |shard: &HostedShard| shard.hosted.read(Shard::is_cold_enabled);
-    if groups.directory.read(Directory::is_cold_enabled) || groups.shards.iter().any(is_cold) {
+    let has_entered = |shard: &HostedShard| shard.hosted.read(Shard::has_version_9);
+    if groups.directory.read(Directory::has_version_9) || groups.shards.iter().any(has_entered) {
         return Some(Feature::ColdEviction);
     }
     let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
@@ -298,8 +298,8 @@ fn in_use(groups: &Groups) -> Option<Feature> {
 
 /// Whether every local replica has the newest state version.
 pub(crate) fn is_finished(groups: &Groups) -> bool {
-    groups.directory.read(Directory::is_cold_enabled)
-        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::is_cold_enabled))
+    groups.directory.read(Directory::has_version_9)
+        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_9))
 }
 
 fn is_durable_enabled(shard: &HostedShard) -> bool {

@@ -206,7 +206,7 @@ impl Origins {
         let directory = &self.groups.directory;
         for (name, Folder { identity, .. }) in folders {
             if let Some(identity) = identity
-                && directory.read(|state| state.is_cold_enabled() && state.folder_identity(name).is_none())
+                && directory.read(|state| state.has_version_9() && state.folder_identity(name).is_none())
                 && directory.leads().is_ok()
             {
                 let command = DirectoryCommand::IdentifyFolder { name: name.clone(), identity: identity.clone() };

@@ -193,7 +193,7 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     fn allows_single(&self) -> bool {
-        self.shard.hosted.read(Shard::is_cold_enabled)
+        self.shard.hosted.read(Shard::has_version_9)
     }
 
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)> {

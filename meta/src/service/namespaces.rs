@@ -156,7 +156,7 @@ impl NamespacesService {
 
     fn check_clearable(&self, namespace: NamespaceId) -> Result<(), Refusal> {
         // The local directory replica may lag behind a shard.
-        if !self.groups.shards.iter().any(|shard| shard.hosted.read(Shard::is_cold_enabled)) {
+        if !self.groups.shards.iter().any(|shard| shard.hosted.read(Shard::has_version_9)) {
             self.groups.directory.read(check_version)?;
         }
         self.groups.directory.read(|directory| check_namespace(directory, namespace))
@@ -164,7 +164,7 @@ impl NamespacesService {
 }
 
 fn check_version(directory: &Directory) -> Result<(), Refusal> {
-    if directory.is_cold_enabled() { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
+    if directory.has_version_9() { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
 fn settings_change(request: &v1::SetNamespaceRequest) -> Result<SettingsChange, Refusal> {

@@ -138,7 +138,7 @@ impl HostedShard {
         victims: &[GrantId],
         deadline: Instant,
     ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
-        if !self.hosted.read(Shard::is_cold_enabled) {
+        if !self.hosted.read(Shard::has_version_9) {
             return self.hosted.propose(ShardCommand::Evict { victims: victims.to_vec() }, deadline).await;
         }
         let term = self.hosted.leads()?;

@@ -193,7 +193,7 @@ impl Evictor {
         let mut expected = lending::expected_extents(&self.groups, shard);
         if state.is_evicting() {
             expected.clear();
-        } else if shortages.is_empty() && wanted.is_none() && !state.is_cold_enabled() {
+        } else if shortages.is_empty() && wanted.is_none() && !state.has_version_9() {
             // From version 9 on, a shard can be below its watermark before it counts as short, and still waits for
             // donors.
             let own = state.memory();
@@ -240,7 +240,7 @@ impl Evictor {
 /// The recently leased values of each victim, if they are at most half of its values. Moving a slab that is read as a
 /// whole gains nothing, and neither does moving out of a cold one: the old slots would wait for the horizon.
 fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now: LogTime) -> Vec<SlotRef> {
-    let is_cold = |victim: &Victim| state.is_cold_enabled() && victim.wait <= REACTION;
+    let is_cold = |victim: &Victim| state.has_version_9() && victim.wait <= REACTION;
     let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now && !is_cold(victim));
     let leased = recent.map(|victim| {
         let all = state.places_in(victim.grant);
@@ -254,7 +254,7 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 /// The slabs to evict, in order.
 fn victims(shard: &HostedShard, state: &Shard, need: Need<'_>) -> Vec<Victim> {
     let Some(now) = shard.hosted.log_now().ok().filter(|_| need.watermarks.low > 0) else { return Vec::new() };
-    if state.is_cold_enabled() {
+    if state.has_version_9() {
         state.cold_victims(need, shard.eviction.pace(now), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
     } else {
         state.victims(need, |slab| shard.leases.of(slab).last_used)

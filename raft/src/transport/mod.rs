@@ -144,7 +144,7 @@ impl pb::Refusal {
 
 /// The caller's identity and versions, from its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Caller {
+pub(crate) struct Handshake {
     protocol: Span,
     /// `None` for builds that do not send it.
     state: Option<StateVersions>,
@@ -173,7 +173,7 @@ impl pb::Hello {
     }
 }
 
-impl From<&pb::Hello> for Caller {
+impl From<&pb::Hello> for Handshake {
     fn from(hello: &pb::Hello) -> Self {
         let pb::Hello { protocol: newest, from, to, protocol_since, state: reads, state_proposed, generation, .. } =
             *hello;
@@ -183,7 +183,7 @@ impl From<&pb::Hello> for Caller {
     }
 }
 
-impl From<&pb::SnapshotStart> for Caller {
+impl From<&pb::SnapshotStart> for Handshake {
     fn from(start: &pb::SnapshotStart) -> Self {
         let protocol = protocol(start.protocol_since, start.protocol);
         let state = state(start.state, start.state_proposed);

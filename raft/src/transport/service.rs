@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::pb::peer_server::{Peer, PeerServer};
 use super::{
-    BATCH, Caller, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, PeerHandler, gather, pb, poll_once, snapshots,
+    BATCH, Handshake, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, PeerHandler, gather, pb, poll_once, snapshots,
 };
 use crate::folder::generation::Generation;
 use crate::folder::mark::{Mark, Roster};
@@ -99,19 +99,19 @@ impl GroupRegistry {
     }
 
     /// Validates a caller and returns the negotiated protocol version.
-    fn check(&self, caller: Caller, proved: Option<ProvedPeer>) -> Result<u32, pb::Refusal> {
-        let Some(negotiated) = PROTOCOL.common(caller.protocol) else {
-            return Err(pb::Refusal::versions(pb::Reason::Protocol, PROTOCOL, caller.protocol));
+    fn check(&self, handshake: Handshake, proved: Option<ProvedPeer>) -> Result<u32, pb::Refusal> {
+        let Some(negotiated) = PROTOCOL.common(handshake.protocol) else {
+            return Err(pb::Refusal::versions(pb::Reason::Protocol, PROTOCOL, handshake.protocol));
         };
         if let Some(ProvedPeer(proved)) = proved
-            && proved.0 != caller.from
+            && proved.0 != handshake.from
         {
-            return Err(pb::Refusal::mismatch(pb::Reason::WrongCaller, proved.0, caller.from));
+            return Err(pb::Refusal::mismatch(pb::Reason::WrongCaller, proved.0, handshake.from));
         }
-        if caller.to != self.node.0 {
-            return Err(pb::Refusal::mismatch(pb::Reason::WrongNode, self.node.0, caller.to));
+        if handshake.to != self.node.0 {
+            return Err(pb::Refusal::mismatch(pb::Reason::WrongNode, self.node.0, handshake.to));
         }
-        if let Some(theirs) = caller.state {
+        if let Some(theirs) = handshake.state {
             let ours = self.state.get();
             // Check both directions, because either node may become leader.
             if !ours.reads.has(theirs.proposes) {
@@ -121,16 +121,16 @@ impl GroupRegistry {
                 return Err(pb::Refusal::versions(pb::Reason::StateProposed, Span::only(ours.proposes), theirs.reads));
             }
         }
-        if !self.generation.accepts(caller.generation, || self.is_blank()) {
+        if !self.generation.accepts(handshake.generation, || self.is_blank()) {
             let own = self.generation.get();
-            return Err(pb::Refusal::mismatch(pb::Reason::Generation, own.into(), caller.generation.into()));
+            return Err(pb::Refusal::mismatch(pb::Reason::Generation, own.into(), handshake.generation.into()));
         }
         Ok(negotiated)
     }
 
     /// Like [`GroupRegistry::check`], and refuses the caller while this node's folder is unmarked.
-    fn admit(&self, caller: Caller, proved: Option<ProvedPeer>, roster: &Roster) -> Result<u32, pb::Refusal> {
-        let protocol = self.check(caller, proved)?;
+    fn admit(&self, handshake: Handshake, proved: Option<ProvedPeer>, roster: &Roster) -> Result<u32, pb::Refusal> {
+        let protocol = self.check(handshake, proved)?;
         if self.mark.admits(roster) { Ok(protocol) } else { Err(pb::Refusal::new(pb::Reason::Unmarked)) }
     }
 
@@ -369,15 +369,15 @@ mod tests {
         GroupRegistry::new(RaftNodeId(3), Generation::in_memory(1), STATE)
     }
 
-    fn caller() -> Caller {
-        Caller { protocol: PROTOCOL, state: Some(STATE), from: 1, to: 3, generation: 1 }
+    fn handshake() -> Handshake {
+        Handshake { protocol: PROTOCOL, state: Some(STATE), from: 1, to: 3, generation: 1 }
     }
 
     #[test]
     fn the_handshake_picks_the_newest_common_protocol_or_refuses() {
         let (registry, newest) = (registry(), PROTOCOL.until - 1);
         let check_protocol =
-            |since, until| registry.check(Caller { protocol: Span { since, until }, ..caller() }, None);
+            |since, until| registry.check(Handshake { protocol: Span { since, until }, ..handshake() }, None);
         assert_eq!(check_protocol(newest, newest + 1), Ok(newest));
         assert_eq!(check_protocol(newest, newest + 9), Ok(newest));
         let other = check_protocol(newest + 1, newest + 3).unwrap_err();
@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn incompatible_state_versions_are_refused_with_an_upgrade_hint() {
         let registry = registry();
-        let check_state = |state| registry.check(Caller { state, ..caller() }, None);
+        let check_state = |state| registry.check(Handshake { state, ..handshake() }, None);
         let build = |since, until, proposes| Some(StateVersions { reads: Span { since, until }, proposes });
         for known in [None, Some(StateVersions::only(4)), build(4, 8, 4), build(4, 8, 5), build(1, 5, 3)] {
             assert!(check_state(known).is_ok(), "{known:?}");
@@ -425,12 +425,12 @@ mod tests {
     fn the_proposed_version_defaults_to_the_newest_readable() {
         let reads = Some(pb::Span { since: 4, until: 6 });
         let hello = pb::Hello { state: reads, ..Default::default() };
-        let of = |hello: &pb::Hello| Caller::from(hello).state.unwrap();
+        let of = |hello: &pb::Hello| Handshake::from(hello).state.unwrap();
         assert_eq!(of(&hello), StateVersions { reads: Span { since: 4, until: 6 }, proposes: 5 });
         let hello = pb::Hello { state_proposed: 4, ..hello };
         assert_eq!(of(&hello).proposes, 4);
         let start = pb::SnapshotStart { state: reads, state_proposed: 4, ..Default::default() };
-        assert_eq!(Caller::from(&start).state, Caller::from(&hello).state);
+        assert_eq!(Handshake::from(&start).state, Handshake::from(&hello).state);
     }
 
     #[test]
@@ -441,20 +441,20 @@ mod tests {
         let nothing = pb::Hello { from: 1, to: 3, generation: 1, ..Default::default() };
         assert_eq!(registry().check((&nothing).into(), None).unwrap_err().reason(), pb::Reason::Protocol);
         let start = pb::SnapshotStart { protocol: newest, from: 1, to: 3, generation: 1, ..Default::default() };
-        assert_eq!(Caller::from(&start), Caller::from(&hello));
+        assert_eq!(Handshake::from(&start), Handshake::from(&hello));
     }
 
     #[test]
     fn a_caller_for_another_node_is_refused_with_both_sides_named() {
-        let other = registry().check(Caller { to: 4, ..caller() }, None).unwrap_err();
+        let other = registry().check(Handshake { to: 4, ..handshake() }, None).unwrap_err();
         assert_eq!((other.reason(), other.expected, other.found), (pb::Reason::WrongNode, 3, 4));
     }
 
     #[test]
     fn an_authenticated_caller_cannot_claim_another_node_id() {
         let (registry, proved) = (registry(), Some(ProvedPeer(RaftNodeId(1))));
-        assert!(registry.check(caller(), proved).is_ok());
-        let other = registry.check(Caller { from: 2, ..caller() }, proved).unwrap_err();
+        assert!(registry.check(handshake(), proved).is_ok());
+        let other = registry.check(Handshake { from: 2, ..handshake() }, proved).unwrap_err();
         assert_eq!((other.reason(), other.expected, other.found), (pb::Reason::WrongCaller, 1, 2));
     }
 
@@ -462,7 +462,7 @@ mod tests {
     fn a_caller_of_another_generation_is_refused_with_both_sides_named() {
         for (own, found) in [(1, 2), (2, 1)] {
             let registry = GroupRegistry::new(RaftNodeId(3), Generation::in_memory(own), STATE);
-            let other = registry.check(Caller { generation: found, ..caller() }, None).unwrap_err();
+            let other = registry.check(Handshake { generation: found, ..handshake() }, None).unwrap_err();
             assert_eq!(
                 (other.reason(), other.expected, other.found),
                 (pb::Reason::Generation, own.into(), found.into())

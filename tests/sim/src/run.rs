@@ -91,7 +91,7 @@ pub enum Mutant {
     /// A data node serves a cached reply of the origin that is older than a delete.
     StaleFill,
     /// An overwrite is uploaded although a request of an earlier version may still arrive.
-    NoOutwait,
+    NoWaitOut,
     /// Leaders give leases that eviction does not know of.
     UnrecordedLeases,
     /// Data nodes do not name their position in a shard's history.
@@ -112,7 +112,7 @@ impl Mutant {
             | Self::UnverifiedFolder
             | Self::NoTombstone
             | Self::StaleFill => Scenario::Objects,
-            Self::NoOutwait => Scenario::Overwrites,
+            Self::NoWaitOut => Scenario::Overwrites,
             Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
             _ => Scenario::Journals,

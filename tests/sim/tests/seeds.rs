@@ -138,7 +138,7 @@ fn objects_stay_overwritten_through_every_fault_of_every_origin() {
 
 #[test]
 fn an_overwrite_that_ignores_earlier_requests_is_found() {
-    assert_detected(Mutant::NoOutwait, MUTANT_SEEDS, "");
+    assert_detected(Mutant::NoWaitOut, MUTANT_SEEDS, "");
 }
 
 #[test]

@@ -17,8 +17,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The caller's side of one call, whose attempts fail with `E`.
-pub trait Caller<E> {
+/// Where and how long one call tries. Its attempts fail with `E`.
+pub trait CallPolicy<E> {
     /// Maximum pause between the poller's attempts. One call per group polls for a new leader and wakes the others.
     const POLL_INTERVAL: Duration = BACKOFF.max;
     /// Whether heartbeat replies keep the cache current. If so, a leader stays cached when it is busy or the call's
@@ -86,12 +86,12 @@ impl Leaders {
     ///
     /// # Errors
     /// [`CallFailed`] after a final failure or at the deadline. `search` then says whether the outcome is ambiguous.
-    pub async fn call<T, E: AttemptError, C: Caller<E>, F: Future<Output = Result<T, E>>>(
+    pub async fn call<T, E: AttemptError, C: CallPolicy<E>, F: Future<Output = Result<T, E>>>(
         &self,
         group: u32,
         deadline: Instant,
         search: &mut LeaderSearch,
-        caller: &mut C,
+        policy: &mut C,
         attempt: impl Fn(String, Instant) -> F,
     ) -> Result<T, CallFailed<E>> {
         let began = Instant::now();
@@ -99,9 +99,9 @@ impl Leaders {
         loop {
             // Subscribe first, so that a leader found during the attempt is not missed.
             let found = self.found.notified();
-            let address = search.next_node(self.get(group), || caller.candidates());
+            let address = search.next_node(self.get(group), || policy.candidates());
             let now = Instant::now();
-            let until = now + search.timeout(caller.attempt_limit(), &address, deadline - now).min(deadline - now);
+            let until = now + search.timeout(policy.attempt_limit(), &address, deadline - now).min(deadline - now);
             let last = match attempt(address.clone(), until).await {
                 Ok(reply) => {
                     self.set(group, address);
@@ -117,7 +117,7 @@ impl Leaders {
                 AttemptFailure::Unreachable if Instant::now() >= until => AttemptFailure::TimedOut,
                 failure => failure,
             };
-            let step = search.failed(began.elapsed(), &address, failure, &caller.candidates());
+            let step = search.failed(began.elapsed(), &address, failure, &policy.candidates());
             let pause = match step {
                 Step::Stop => return Err(CallFailed { last, is_final: true }),
                 Step::Throttle(pause) => {
@@ -129,12 +129,12 @@ impl Leaders {
                     if poller.is_some() { pause.min(C::POLL_INTERVAL) } else { pause }
                 }
             };
-            caller.record(&address, &last);
+            policy.record(&address, &last);
             self.evict(group, &address, eviction(failure, until < deadline, C::HAS_HEARTBEATS));
             if let Some(leader) = search.hint() {
                 self.set(group, leader.to_owned());
             }
-            let pause = caller.pause(pause, deadline - Instant::now());
+            let pause = policy.pause(pause, deadline - Instant::now());
             if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
                 tokio::select! {
                     () = sleep_until(deadline.min(Instant::now() + pause)) => {}
@@ -212,7 +212,7 @@ mod tests {
 
     struct TwoNodes<const HEARTBEATS: bool>;
 
-    impl<const HEARTBEATS: bool> Caller<TimedOut> for TwoNodes<HEARTBEATS> {
+    impl<const HEARTBEATS: bool> CallPolicy<TimedOut> for TwoNodes<HEARTBEATS> {
         const HAS_HEARTBEATS: bool = HEARTBEATS;
 
         fn candidates(&self) -> Vec<String> {
@@ -228,7 +228,7 @@ mod tests {
 
     /// Calls group 0 while a hanging node is cached for groups 0 and 1. Returns the result and both cached leaders.
     async fn call(
-        mut caller: impl Caller<TimedOut>,
+        mut policy: impl CallPolicy<TimedOut>,
         timeout: Duration,
     ) -> (Result<(), CallFailed<TimedOut>>, [String; 2]) {
         let leaders = Leaders::default();
@@ -243,7 +243,7 @@ mod tests {
             Err(TimedOut)
         };
         let deadline = Instant::now() + timeout;
-        let result = leaders.call(0, deadline, &mut LeaderSearch::default(), &mut caller, attempt).await;
+        let result = leaders.call(0, deadline, &mut LeaderSearch::default(), &mut policy, attempt).await;
         assert!(Instant::now() <= deadline + Duration::from_millis(1));
         assert!(!leaders.is_polled(0));
         (result, [0, 1].map(|group| leaders.get(group).unwrap_or_default()))

@@ -19,7 +19,7 @@ mod view;
 
 pub use channels::{Channels, Link, with_timeout};
 pub use failure::{AttemptError, AttemptFailure};
-pub use leaders::{CallFailed, Caller, Leaders};
+pub use leaders::{CallFailed, CallPolicy, Leaders};
 pub use members::MetaMembers;
 pub use multiplex::Multiplexed;
 pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     namespace::buffers::Buffer,
-    objects::{error::ObjectError, limits::Limit},
+    objects::{error::ObjectError, limits::TimeLimit},
     read::Access,
 };
 use futures::{StreamExt as _, stream::FuturesOrdered};
@@ -57,7 +57,7 @@ async fn fill(
     reader: &PageReader,
     page: PageRequest,
     part: Buffer,
-    limit: Limit,
+    limit: TimeLimit,
 ) -> (Buffer, Result<(u32, u32), ObjectError>) {
     let is_whole = part.len() == length(&reader.layout.page(page.number));
     let (mut lent, kept) = if is_whole { (Some(part), None) } else { (None, Some(part)) };

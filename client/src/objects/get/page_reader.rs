@@ -10,7 +10,7 @@ use crate::{
     objects::{
         Objects,
         error::ObjectError,
-        limits::Limit,
+        limits::TimeLimit,
         requests::shards::Lookup,
         types::{ObjectStat, Record},
     },
@@ -44,7 +44,7 @@ impl PageReader {
         objects: &Objects,
         stat: ObjectStat,
         mark: Option<v1::MissMark>,
-        limit: Limit,
+        limit: TimeLimit,
     ) -> Result<Self, ObjectError> {
         let layout = Layout::new(stat.length);
         let layout = layout.ok_or(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found: stat.length })?;
@@ -60,7 +60,7 @@ impl PageReader {
         &self,
         page: &PageRequest,
         into: &mut Option<Buffer>,
-        limit: Limit,
+        limit: TimeLimit,
     ) -> Result<PageBytes, ObjectError> {
         if let Some(etag) = self.origin_etag.get() {
             return self.read_origin(etag, page, limit).await;
@@ -148,7 +148,7 @@ impl PageReader {
         self.stat.key.page(self.stat.version.expect("an object with pages has a version"), number).to_key()
     }
 
-    async fn read_origin(&self, etag: &str, page: &PageRequest, limit: Limit) -> Result<PageBytes, ObjectError> {
+    async fn read_origin(&self, etag: &str, page: &PageRequest, limit: TimeLimit) -> Result<PageBytes, ObjectError> {
         let range = page.is_ranged.then_some(&page.wanted);
         let layout = self.layout.layout();
         let result = if self.layout.table().is_some() {
@@ -175,7 +175,7 @@ impl PageReader {
     }
 
     /// The current manifest of this version.
-    async fn stat_again(&self, limit: Limit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
+    async fn stat_again(&self, limit: TimeLimit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
         match self.objects.shards().stat(&self.stat.key, limit.step()).await? {
             Lookup { record: Some(Record::Object(now)), mark, .. } if now.version == self.stat.version => {
                 Ok((now, mark))
@@ -202,7 +202,7 @@ async fn etag_of(
     objects: &Objects,
     stat: &ObjectStat,
     mark: Option<v1::MissMark>,
-    limit: Limit,
+    limit: TimeLimit,
 ) -> Result<String, ObjectError> {
     let key = &stat.key;
     let state = stat.state.unwrap_or(UploadState::Uploaded);

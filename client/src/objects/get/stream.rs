@@ -4,7 +4,7 @@
 
 use super::{page_reader::PageReader, plan::ReadPlan, tally::Tally};
 use crate::{
-    objects::{error::ObjectError, limits::Limit},
+    objects::{error::ObjectError, limits::TimeLimit},
     read::PageBytes,
     session::calls::Scope,
 };
@@ -55,7 +55,7 @@ impl ObjectStream {
         Self { reader, plan, ahead: VecDeque::new(), tally, surplus: Bytes::new() }
     }
 
-    fn read_ahead(&mut self, limit: Limit) {
+    fn read_ahead(&mut self, limit: TimeLimit) {
         let shared = &self.reader.objects.shared;
         while self.ahead.len() < AHEAD_MAX && !self.plan.pages.is_empty() {
             let is_free = self.ahead.iter().filter(|page| page.permit.is_none()).count() < AHEAD_MIN;

@@ -14,13 +14,13 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The time limits of one call. It is a value, so that the call's tasks can share it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limit {
+pub(crate) struct TimeLimit {
     step: Duration,
     /// The end of the whole call, if the application has set one.
     end: Option<Instant>,
 }
 
-impl Limit {
+impl TimeLimit {
     /// The limits of a call that begins now. `timeout` replaces that of `options`.
     pub(crate) fn new(options: &Options, timeout: Option<Duration>) -> Self {
         let scoped = scoped_deadline();
@@ -59,8 +59,8 @@ mod tests {
     async fn each_step_gets_the_timeout_anew_until_the_end_of_the_call() {
         let (began, second) = (Instant::now(), Duration::from_secs(1));
         let options = Options { timeout: 3 * second, until: Some(began + 9 * second), ..Options::default() };
-        let (usual, endless) = (Limit::new(&options, None), Limit::new(&options, Some(Duration::MAX)));
-        let scoped = with_deadline(began + 8 * second, async { Limit::new(&options, None) }).await;
+        let (usual, endless) = (TimeLimit::new(&options, None), TimeLimit::new(&options, Some(Duration::MAX)));
+        let scoped = with_deadline(began + 8 * second, async { TimeLimit::new(&options, None) }).await;
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [3, 9, 8]);
         tokio::time::advance(4 * second).await;
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [7, 9, 8]);

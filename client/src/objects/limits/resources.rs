@@ -1,6 +1,6 @@
 //! What all object handles of one client share. The budgets bound its memory however many transfers run.
 
-use super::{Limit, turns::Queues};
+use super::{TimeLimit, turns::Queues};
 use crate::error::PutError;
 use parking_lot::Mutex;
 use quarry_wire::{
@@ -68,7 +68,7 @@ impl Resources {
     }
 
     /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored meanwhile.
-    pub(crate) async fn admit_page(&self, bytes: u32, limit: Limit) -> Result<OwnedSemaphorePermit, PutError> {
+    pub(crate) async fn admit_page(&self, bytes: u32, limit: TimeLimit) -> Result<OwnedSemaphorePermit, PutError> {
         let mut permit = pin!(Arc::clone(&self.put_bytes).acquire_many_owned(bytes));
         loop {
             let stored = self.stored_pages.load(Ordering::Relaxed);

@@ -4,7 +4,7 @@
 //! the latency of the replies, like a congestion window, so the clients of an overloaded shard all send less. A call
 //! that waits for its turn does not use up its timeout while earlier calls are answered.
 
-use super::Limit;
+use super::TimeLimit;
 use crate::error::CallError;
 use parking_lot::Mutex;
 use quarry_wire::object::OBJECTS_PER_CALL_MAX;
@@ -69,7 +69,7 @@ impl Turns {
     }
 
     /// Waits for a turn. The wait up to the last answer to another call is added to `deadline`.
-    pub(crate) async fn take(&self, limit: Limit, deadline: &mut Instant) -> Result<Turn<'_>, CallError> {
+    pub(crate) async fn take(&self, limit: TimeLimit, deadline: &mut Instant) -> Result<Turn<'_>, CallError> {
         let began = Instant::now();
         let original = *deadline;
         let mut permit = pin!(self.permits.acquire());
@@ -143,7 +143,7 @@ mod tests {
     /// abandoned ones. Returns the calls that succeeded, the attempts, and the last limit.
     async fn overload(clients: usize, cost: Duration) -> (usize, usize, usize) {
         let options = Options::default();
-        let (limit, shard) = (Limit::new(&options, None), Mutex::new((Instant::now(), 0)));
+        let (limit, shard) = (TimeLimit::new(&options, None), Mutex::new((Instant::now(), 0)));
         let call = async |turns: &Turns| {
             let mut deadline = limit.step();
             let turn = turns.take(limit, &mut deadline).await?;

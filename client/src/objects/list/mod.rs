@@ -6,7 +6,7 @@ pub(crate) mod merge;
 use super::{
     Objects,
     error::{ObjectError, OriginFailure, OriginFailureKind},
-    limits::Limit,
+    limits::TimeLimit,
     requests::{origin::OriginPage, shards::key_bytes},
     types::{LeftOut, ObjectPage, Record},
 };
@@ -96,7 +96,7 @@ struct Query<'a> {
     prefix: Bytes,
     after: Option<ObjectKey>,
     entries: u32,
-    limit: Limit,
+    limit: TimeLimit,
 }
 
 impl Query<'_> {

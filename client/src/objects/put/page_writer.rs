@@ -16,7 +16,7 @@ use crate::{
     objects::{
         batch,
         error::ObjectError,
-        limits::Limit,
+        limits::TimeLimit,
         options::{ObjectOptions, Progress},
     },
     session::{calls::Scope, retry},
@@ -99,7 +99,7 @@ impl PageWriter {
         self: &Arc<Self>,
         number: u32,
         source: Source,
-        limit: Limit,
+        limit: TimeLimit,
     ) -> Result<JoinHandle<()>, ObjectError> {
         // The wait counts as busy, because the stalled pages of another put may hold all permits.
         let admit = self.tasks.track_future(self.shared.objects.admit_page(slot_bytes(source.len()), limit));
@@ -150,7 +150,7 @@ impl PageWriter {
     }
 
     /// Retries until the deadline, which starts anew after any progress.
-    async fn store(&self, number: u32, source: &Source, limit: Limit) -> Result<(), ObjectError> {
+    async fn store(&self, number: u32, source: &Source, limit: TimeLimit) -> Result<(), ObjectError> {
         let mut deadline = limit.step();
         let mut crc = None;
         let mut attempts = 0;

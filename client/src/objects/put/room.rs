@@ -7,7 +7,7 @@ use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
         error::{ObjectError, is_transient, is_unimplemented, refuse_unimplemented},
-        limits::Limit,
+        limits::TimeLimit,
     },
     session::control::{self, DIRECTORY},
 };
@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// Waits until the put may store `length` bytes. The timeout starts anew while the puts and uploads ahead advance.
-pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: Limit) -> Result<(), ObjectError> {
+pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: TimeLimit) -> Result<(), ObjectError> {
     let began = Instant::now();
     let mut deadline = limit.step();
     let mut last = None;

@@ -7,7 +7,7 @@ use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
-        limits::{Limit, poll_pause},
+        limits::{TimeLimit, poll_pause},
         options::ObjectOptions,
         overwrite::mismatch,
         requests::shards::{Shards, key_bytes},
@@ -56,7 +56,12 @@ impl Keeper {
 impl PutSession {
     /// Opens the session. Waits until the timeout for a pending delete of the key, and for an unavailable origin as long
     /// as `outage` says.
-    pub(crate) async fn open(&self, options: &ObjectOptions, outage: &Outage, limit: Limit) -> Result<(), ObjectError> {
+    pub(crate) async fn open(
+        &self,
+        options: &ObjectOptions,
+        outage: &Outage,
+        limit: TimeLimit,
+    ) -> Result<(), ObjectError> {
         let began = Instant::now();
         let mut deadline = limit.step();
         let attempt_timeout = self.shards.session.options.attempt_timeout;
@@ -198,7 +203,7 @@ impl PutSession {
         &self,
         length: u64,
         checksum: Checksum,
-        limit: Limit,
+        limit: TimeLimit,
     ) -> Result<ObjectStat, ObjectError> {
         self.await_publish(checksum, limit, |deadline| self.send_publish(length, checksum, deadline)).await
     }
@@ -207,7 +212,7 @@ impl PutSession {
     pub(crate) async fn await_publish<F: Future<Output = Result<publish_object_reply::Outcome, CallError>>>(
         &self,
         checksum: Checksum,
-        limit: Limit,
+        limit: TimeLimit,
         send: impl Fn(Instant) -> F,
     ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;

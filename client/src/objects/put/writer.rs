@@ -8,7 +8,7 @@ use super::{
     source::{FileWindow, Source},
 };
 use crate::{
-    objects::{Objects, error::ObjectError, limits::Limit, persist, run::markers, types::ObjectStat},
+    objects::{Objects, error::ObjectError, limits::TimeLimit, persist, run::markers, types::ObjectStat},
     session::calls::Scope,
 };
 use bytes::{BufMut as _, Bytes};
@@ -228,7 +228,7 @@ impl ObjectWriter {
     }
 
     /// The limits of a call that begins now, unless the put has failed.
-    fn usable(&self) -> Result<Limit, ObjectError> {
+    fn usable(&self) -> Result<TimeLimit, ObjectError> {
         self.pages.halt.check()?;
         if self.is_interrupted {
             let why = "is incomplete, because a write failed or was cancelled: put the object again".to_owned();
@@ -243,12 +243,12 @@ impl ObjectWriter {
         self.buffer.reserve_exact(if is_small { BUFFER_BYTES_FIRST } else { PAGE_BYTES } - self.buffer.len());
     }
 
-    async fn flush(&mut self, limit: Limit) -> Result<(), ObjectError> {
+    async fn flush(&mut self, limit: TimeLimit) -> Result<(), ObjectError> {
         let page = mem::take(&mut self.buffer);
         self.append(Source::Memory(page.into()), limit).await
     }
 
-    async fn append(&mut self, page: Source, limit: Limit) -> Result<(), ObjectError> {
+    async fn append(&mut self, page: Source, limit: TimeLimit) -> Result<(), ObjectError> {
         self.pages.start(self.next, page, limit).await?;
         self.next += 1;
         Ok(())

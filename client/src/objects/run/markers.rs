@@ -5,7 +5,7 @@ use crate::{
     objects::{
         Objects,
         error::{ObjectError, refuse_unimplemented},
-        limits::Limit,
+        limits::TimeLimit,
         put::session::PutSession,
     },
     session::control,
@@ -39,7 +39,7 @@ pub(crate) fn check(names: &[Named]) -> Result<(), ObjectError> {
 }
 
 /// Sends the list of an open session.
-pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Limit) -> Result<(), ObjectError> {
+pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: TimeLimit) -> Result<(), ObjectError> {
     let mut offset = 0;
     while !names.is_empty() {
         let (batch, rest) = names.split_at(fitting(names));

@@ -138,7 +138,7 @@ impl Allocator {
 
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
     fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
-        self.config.eviction.low > 0 && shard.hosted.read(Shard::is_cold_enabled)
+        self.config.eviction.low > 0 && shard.hosted.read(Shard::has_version_9)
     }
 
     /// Limits the slots that a writer requests in advance, because slabs are evicted whole. A writer that does not

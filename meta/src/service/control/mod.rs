@@ -208,7 +208,7 @@ async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> R
     }
     let fill = SlotCount(request.fill);
     // Before state version 9, abandoned slots wait for the grant's expiry.
-    let command = if request.abandoned.is_empty() || !shard.hosted.read(Shard::is_cold_enabled) {
+    let command = if request.abandoned.is_empty() || !shard.hosted.read(Shard::has_version_9) {
         ShardCommand::Seal { grant, fill }
     } else {
         let abandoned = request.abandoned.into_iter().map(SlotIndex).collect();

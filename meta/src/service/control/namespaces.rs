@@ -59,7 +59,7 @@ pub(crate) async fn create_objects(
     }
     groups.directory.leads()?;
     let command = if overwrite {
-        if !groups.directory.read_linearized(deadline, |directory, _| directory.is_cold_enabled()).await? {
+        if !groups.directory.read_linearized(deadline, |directory, _| directory.has_version_9()).await? {
             return Err(Refusal::upgrade_unfinished());
         }
         let create = NamespaceCommand::CreateOverwriting { request: request_id, name: name.clone(), policy, objects };

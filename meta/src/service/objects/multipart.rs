@@ -208,8 +208,8 @@ async fn propose(
     step: MultipartStep,
     deadline: Instant,
 ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
-    if !shard.hosted.read(Shard::is_cold_enabled) {
-        let read = |state: &Shard, _| (!state.is_cold_enabled()).then(|| state.log_time());
+    if !shard.hosted.read(Shard::has_version_9) {
+        let read = |state: &Shard, _| (!state.has_version_9()).then(|| state.log_time());
         if let Some(at) = shard.hosted.read_linearized(deadline, read).await? {
             return Ok(AppliedCommand { at, outcome: Err(ObjectRefusal::Ended) });
         }

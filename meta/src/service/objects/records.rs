@@ -204,7 +204,7 @@ impl ObjectsService {
 
 /// Refuses what needs state version 9 while the cluster can still roll back.
 pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), Refusal> {
-    if shard.hosted.read(Shard::is_cold_enabled) {
+    if shard.hosted.read(Shard::has_version_9) {
         return Ok(());
     }
     let expected = format_args!("9 to {purpose} (raft-admin finish-upgrade)");

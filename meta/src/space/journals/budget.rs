@@ -10,7 +10,7 @@ pub(super) const PAGE_COST: u64 = PAGE_PAYLOAD_BYTES.next_power_of_two() + RECOR
 
 /// What limits a put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Limit {
+pub(crate) enum Constraint {
     Journals,
     /// The journals' share for pages that await an upload.
     Unuploaded,
@@ -18,7 +18,7 @@ pub(crate) enum Limit {
     Quota,
 }
 
-impl Limit {
+impl Constraint {
     /// A `NoSpace::resource` with this explanation.
     pub(crate) fn resource(self, namespace: &str, why: &str) -> String {
         match self {
@@ -34,7 +34,7 @@ impl Limit {
 /// The room under one limit, as one put sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    pub(super) limit: Limit,
+    pub(super) limit: Constraint,
     /// One per journal. A quota counts as one place for each copy.
     pub(super) places: Vec<Place>,
     /// The copies without which the put fails. At least one, and at most one per place.
@@ -93,7 +93,7 @@ mod tests {
 
     fn budget(least: u8, pages: &[u64]) -> Budget {
         let place = |pages: &u64| Place { size_bytes: pages * PAGE_COST, free_bytes: pages * PAGE_COST };
-        Budget { limit: Limit::Journals, places: pages.iter().map(place).collect(), least, reclaimable_bytes: 0 }
+        Budget { limit: Constraint::Journals, places: pages.iter().map(place).collect(), least, reclaimable_bytes: 0 }
     }
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn a_refusal_names_the_tightest_limit() {
-        let budgets = [budget(1, &[9]), Budget { limit: Limit::Unuploaded, ..budget(1, &[7]) }];
+        let budgets = [budget(1, &[9]), Budget { limit: Constraint::Unuploaded, ..budget(1, &[7]) }];
         assert_eq!(check_fits(&budgets, "saved", 10 * PAGE_COST).unwrap_err().resource(), UNUPLOADED);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Journals, Outlook,
-    budget::{Budget, Limit, Place},
+    budget::{Budget, Constraint, Place},
     unuploaded_share,
 };
 use crate::{datanodes::liveness::JournalReport, shard::HostedShard};
@@ -83,10 +83,10 @@ impl Journals {
                 Place { size_bytes, free_bytes: size_bytes.saturating_sub(used) }
             };
             let places = journals().map(place).chain(unknown.clone()).collect();
-            Budget { limit: Limit::Unuploaded, places, least, reclaimable_bytes: 0 }
+            Budget { limit: Constraint::Unuploaded, places, least, reclaimable_bytes: 0 }
         });
         let places = journals().map(whole).chain(unknown).collect();
-        share.into_iter().chain([Budget { limit: Limit::Journals, places, least, reclaimable_bytes }]).collect()
+        share.into_iter().chain([Budget { limit: Constraint::Journals, places, least, reclaimable_bytes }]).collect()
     }
 
     /// Whether a put may hold room that it frees by giving way. One session is the caller's own.
@@ -110,7 +110,7 @@ fn quota_budget(state: &Shard, namespace: NamespaceId, copies: u8) -> Option<Bud
     let per_copy = |bytes: u64| bytes / u64::from(copies);
     let place = Place { size_bytes: per_copy(limit), free_bytes: per_copy(limit.saturating_sub(used)) };
     let reclaimable_bytes = state.reclaimable_object_bytes(namespace);
-    Some(Budget { limit: Limit::Quota, places: vec![place; copies.into()], least: copies, reclaimable_bytes })
+    Some(Budget { limit: Constraint::Quota, places: vec![place; copies.into()], least: copies, reclaimable_bytes })
 }
 
 /// Whether an upload is making progress. A retry counts only once it has staged a part, which only its leader knows.

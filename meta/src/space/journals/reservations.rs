@@ -7,7 +7,7 @@
 //! Only the directory leader keeps this state, and puts restate it every second. It is advisory: grants enforce the
 //! limits, so a wrong decision costs time or fails a put, but harms no object.
 
-use super::budget::{Budget, Limit};
+use super::budget::{Budget, Constraint};
 use quarry_meta_state::shard::objects::ObjectId;
 use quarry_proto::v1::reserve_room_request::Phase;
 use quarry_wire::{ids::ShardId, object::PAGE_PAYLOAD_BYTES};
@@ -54,10 +54,10 @@ pub(crate) enum Verdict {
     Proceed,
     /// The put's timeout starts anew if the work that it waits for `is_advancing`.
     Wait {
-        limit: Limit,
+        limit: Constraint,
         is_advancing: bool,
     },
-    GiveWay(Limit),
+    GiveWay(Constraint),
 }
 
 /// The puts that have reported recently.
@@ -76,7 +76,7 @@ struct Entry {
     is_overdue: bool,
     /// When the put last reported more stored bytes.
     advanced_at: Option<Instant>,
-    gives_way: Option<Limit>,
+    gives_way: Option<Constraint>,
 }
 
 impl Reservations {
@@ -128,7 +128,7 @@ impl Reservations {
         let is_stuck = put.phase == Phase::Stalled
             && outlook.is_fresh
             && !is_advancing
-            && !(outlook.is_forgetting && limit == Limit::Journals)
+            && !(outlook.is_forgetting && limit == Constraint::Journals)
             && !budget.holds([(1, budget.least)], budget.reclaimable_bytes);
         if is_stuck && let Some(victim) = self.victim(id, put, limit).and_then(|id| self.puts.get_mut(&id)) {
             victim.gives_way = Some(limit);
@@ -151,7 +151,7 @@ impl Reservations {
     }
 
     /// The last in rank of the puts that hold room, if it ranks behind `put`.
-    fn victim(&self, id: &ObjectId, put: Put, limit: Limit) -> Option<ObjectId> {
+    fn victim(&self, id: &ObjectId, put: Put, limit: Constraint) -> Option<ObjectId> {
         let rank = |id: &ObjectId, put: Put| (put.length == 0, id.version);
         let holders = self.rivals(id, put, limit).filter(|(_, it)| it.put.stored_bytes > 0);
         let (victim, entry) = holders.max_by_key(|(id, it)| rank(id, it.put))?;
@@ -159,13 +159,13 @@ impl Reservations {
     }
 
     /// The other puts that count against the same limit.
-    fn rivals(&self, id: &ObjectId, put: Put, limit: Limit) -> impl Iterator<Item = (&ObjectId, &Entry)> {
+    fn rivals(&self, id: &ObjectId, put: Put, limit: Constraint) -> impl Iterator<Item = (&ObjectId, &Entry)> {
         self.puts.iter().filter(move |(other, it)| {
             *other != id
                 && match limit {
-                    Limit::Journals => true,
-                    Limit::Unuploaded => it.put.awaits_upload,
-                    Limit::Quota => (other.namespace, it.put.shard) == (id.namespace, put.shard),
+                    Constraint::Journals => true,
+                    Constraint::Unuploaded => it.put.awaits_upload,
+                    Constraint::Quota => (other.namespace, it.put.shard) == (id.namespace, put.shard),
                 }
         })
     }
@@ -194,7 +194,7 @@ mod tests {
         version::{HybridClock, Version},
     };
 
-    const LIMIT: Limit = Limit::Unuploaded;
+    const LIMIT: Constraint = Constraint::Unuploaded;
     const WAIT: Verdict = Verdict::Wait { limit: LIMIT, is_advancing: false };
     const WAIT_ON: Verdict = Verdict::Wait { limit: LIMIT, is_advancing: true };
 

@@ -146,7 +146,7 @@ pub(crate) struct Removals {
 impl Directory {
     pub(super) fn apply_namespace(&mut self, command: NamespaceCommand) -> Result<NamespaceId, NamespaceRefusal> {
         // A snapshot of an older version would lose the change.
-        if !self.is_cold_enabled {
+        if !self.has_version_9 {
             return Err(NamespaceRefusal::OldVersion);
         }
         match command {

@@ -304,7 +304,7 @@ pub struct Directory {
     object_policies: Option<BTreeMap<NamespaceId, ObjectPolicy>>,
     /// Whether the state has version 9. A snapshot's version stores this field.
     #[serde(skip)]
-    is_cold_enabled: bool,
+    has_version_9: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     origins: OriginRecords,
@@ -333,11 +333,11 @@ impl snapshot::Stored for Directory {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled.then_some((&self.object_policies, &self.origins, &self.removals))
+        self.has_version_9.then_some((&self.object_policies, &self.origins, &self.removals))
     }
 
     fn cold_extended(self, (object_policies, origins, removals): Self::Cold) -> Self {
-        Self { object_policies, origins, removals, is_cold_enabled: true, ..self }
+        Self { object_policies, origins, removals, has_version_9: true, ..self }
     }
 }
 
@@ -364,7 +364,7 @@ impl Directory {
             index: BTreeMap::new(),
             keyring: None,
             object_policies: None,
-            is_cold_enabled: false,
+            has_version_9: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
         }
@@ -409,7 +409,7 @@ impl Directory {
             }
             DirectoryCommand::EnableCold => {
                 self.origins.exempt_up_to.get_or_insert(self.namespace_last);
-                self.is_cold_enabled = true;
+                self.has_version_9 = true;
                 DirectoryOutcome::Enabled
             }
             DirectoryCommand::IdentifyFolder { name, identity } => {
@@ -422,8 +422,8 @@ impl Directory {
 
     /// Whether the cluster has entered state version 9.
     #[must_use]
-    pub const fn is_cold_enabled(&self) -> bool {
-        self.is_cold_enabled
+    pub const fn has_version_9(&self) -> bool {
+        self.has_version_9
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {

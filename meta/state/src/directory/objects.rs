@@ -23,7 +23,7 @@ pub(crate) struct OriginRecords {
 impl Directory {
     pub(super) fn identify_folder(&mut self, name: String, identity: String) {
         // Snapshots before state version 9 omit `origins`, so they would lose the identity.
-        if self.is_cold_enabled {
+        if self.has_version_9 {
             self.origins.folders.entry(name).or_insert(identity);
         }
     }

@@ -247,7 +247,7 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.is_cold_enabled().then(|| {
+        self.has_version_9().then(|| {
             (&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras())
         })
     }

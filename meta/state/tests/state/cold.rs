@@ -232,7 +232,7 @@ fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
     let mut directory = Directory::new();
     directory.apply(LogTime(0), DirectoryCommand::EnableCold);
     let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(decoded.is_cold_enabled() && !decoded.is_objects_enabled());
+    assert!(decoded.has_version_9() && !decoded.is_objects_enabled());
     assert_eq!(version(&decoded.encode()), SNAPSHOT_COLD);
 
     let grant = bench.grant(1).id;

@@ -66,7 +66,7 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
         }
         Record::Absent | Record::Manual | Record::Uploaded => return true,
         Record::Pending | Record::Uploading => {
-            &[Outwait, Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report]
+            &[WaitOut, Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report]
         }
         Record::Expired | Record::Conflict => &[Recheck, Head, Report],
         Record::Tombstone => &[Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone],

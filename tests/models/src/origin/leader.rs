@@ -50,7 +50,7 @@ pub(super) enum Task {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Step {
     /// States that the requests of earlier lives have ended.
-    Outwait,
+    WaitOut,
     /// Resumes the recorded upload, or begins one.
     Begin,
     /// Replaces the recorded upload, as after a reply that parts are missing.
@@ -88,7 +88,7 @@ impl Leader<'_> {
     pub(super) fn step(&mut self, task: Task, step: Step) -> Option<Task> {
         let (rules, record) = (self.rules, self.shard.record);
         match (step, task) {
-            (Step::Outwait, Task::Idle) => self.shard.outwait(rules).map(|()| Task::Idle),
+            (Step::WaitOut, Task::Idle) => self.shard.wait_out(rules).map(|()| Task::Idle),
             (Step::Begin | Step::BeginAgain, Task::Idle) => self.begin(step == Step::BeginAgain),
             (Step::PlanSingle, Task::Idle) if self.shard.is_due() => {
                 let life = self.shard.life;

@@ -85,7 +85,7 @@ impl Shard {
     }
 
     /// Records that no request of an earlier life can take effect any more.
-    pub(super) fn outwait(&mut self, rules: &Scenario) -> Option<()> {
+    pub(super) fn wait_out(&mut self, rules: &Scenario) -> Option<()> {
         require(self.is_unsettled && self.is_due() && !self.must_wait(rules))?;
         self.is_unsettled = false;
         Some(())

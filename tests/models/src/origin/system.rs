@@ -187,7 +187,7 @@ impl Model for Scenario {
             (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
             (self.has_restores, &[Action::Restore]),
             (self.has_rechecks, &rechecks),
-            (self.has_overwrites, &[Action::Overwrite, Action::Leader(0, Outwait)]),
+            (self.has_overwrites, &[Action::Overwrite, Action::Leader(0, WaitOut)]),
             (self.has_overwrites && self.has_holds, &[Action::OverwriteManual]),
             (self.has_found, &[Action::DeleteFound]),
         ];

@@ -131,8 +131,8 @@ impl AttemptIo for SimIo {
             ObjectCommand::Defer { revision: Some(revision), .. } if is_tombstone && self.is(Mutant::NoTombstone) => {
                 command = ObjectCommand::Settle { object: self.id.clone(), revision: *revision };
             }
-            ObjectCommand::Outwait { after, .. } if self.is(Mutant::NoOutwait) => *after = Duration::ZERO,
-            ObjectCommand::Outwait { after, .. } if !after.is_zero() => {
+            ObjectCommand::WaitOut { after, .. } if self.is(Mutant::NoWaitOut) => *after = Duration::ZERO,
+            ObjectCommand::WaitOut { after, .. } if !after.is_zero() => {
                 self.world.checks.count("waited for an earlier version")
             }
             ObjectCommand::Defer { revision: Some(_), .. } => self.world.checks.count("waited for a lease"),

@@ -3,7 +3,7 @@
 //! The directory's leader serves these calls, and `quarry-cluster` finds it. All of them are idempotent.
 
 use crate::admin::{CallError, Calls, PROBE_TIMEOUT, call, silent};
-use quarry_cluster::{AttemptLimit, Caller, DIRECTORY, LeaderSearch, Leaders};
+use quarry_cluster::{AttemptLimit, CallPolicy, DIRECTORY, LeaderSearch, Leaders};
 use quarry_proto::v1;
 use quarry_trust::{Expect, Trust};
 use quarry_wire::units::millis;
@@ -18,7 +18,7 @@ struct LeaderCall<'a> {
     refusal: Option<CallError>,
 }
 
-impl Caller<CallError> for LeaderCall<'_> {
+impl CallPolicy<CallError> for LeaderCall<'_> {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
     fn candidates(&self) -> Vec<String> {

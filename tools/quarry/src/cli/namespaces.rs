@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A limit, or `none`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limit<T>(pub(crate) Option<T>);
+pub(crate) struct OrNone<T>(pub(crate) Option<T>);
 
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
@@ -20,16 +20,16 @@ pub(crate) struct SetArgs {
     pub(crate) name: String,
     /// Limit for all copies of all values or objects.
     #[arg(long, group = "settings", value_name = "BYTES|none", value_parser = limit(size::parse))]
-    pub(crate) quota: Option<Limit<u64>>,
+    pub(crate) quota: Option<OrNone<u64>>,
     /// Objects: when later puts are uploaded.
     #[arg(long, group = "settings", value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
     /// Objects: free the pages of later puts after this time, uploaded or not; at most 30d.
     #[arg(long, group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
-    pub(crate) hold: Option<Limit<Duration>>,
+    pub(crate) hold: Option<OrNone<Duration>>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
     #[arg(long, group = "settings", value_name = "RATE|none", value_parser = limit(rate))]
-    pub(crate) upload_rate: Option<Limit<u64>>,
+    pub(crate) upload_rate: Option<OrNone<u64>>,
     /// Objects: the parts that one data node uploads at once.
     #[arg(long, group = "settings", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(UPLOAD_PARTS_MAX)))]
@@ -59,6 +59,6 @@ pub(crate) struct PurgeArgs {
     pub(crate) connect: Connect,
 }
 
-fn limit<T>(parse: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Limit<T>, String> + Clone {
-    move |text: &str| if text.eq_ignore_ascii_case("none") { Ok(None) } else { parse(text).map(Some) }.map(Limit)
+fn limit<T>(parse: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<OrNone<T>, String> + Clone {
+    move |text: &str| if text.eq_ignore_ascii_case("none") { Ok(None) } else { parse(text).map(Some) }.map(OrNone)
 }

@@ -106,7 +106,7 @@ impl Shard {
     pub fn plan_page_moves(&self, limits: &BalanceLimits) -> Vec<PlannedRepair> {
         let mut journals = limits.journals.clone();
         journals.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node));
-        if !self.is_cold_enabled() || !is_uneven(&journals) {
+        if !self.has_version_9() || !is_uneven(&journals) {
             return Vec::new();
         }
         let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);

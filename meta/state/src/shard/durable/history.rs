@@ -148,7 +148,7 @@ impl Shard {
     /// Whether the shard has durable values enabled and state version 9.
     #[must_use]
     pub const fn keeps_history(&self) -> bool {
-        self.durable.enabled && self.is_cold_enabled()
+        self.durable.enabled && self.has_version_9()
     }
 
     /// The command that begins the branch `id`, unless the shard has applied it or keeps no history.

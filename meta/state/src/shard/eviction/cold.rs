@@ -86,7 +86,7 @@ impl Shard {
 
     /// Whether the shard has applied a [`ColdCommand`], which builds of state version 8 cannot read.
     #[must_use]
-    pub const fn is_cold_enabled(&self) -> bool {
+    pub const fn has_version_9(&self) -> bool {
         self.cold.since.is_some()
     }
 
@@ -119,7 +119,7 @@ impl Shard {
 
     /// Records that a pin on `slab` ends now.
     pub(in crate::shard) fn record_unpinned(&mut self, slab: Ordinal) {
-        if self.is_cold_enabled() && self.slabs.contains_key(&slab) {
+        if self.has_version_9() && self.slabs.contains_key(&slab) {
             self.cold.unpinned.insert(slab, self.now);
         }
     }

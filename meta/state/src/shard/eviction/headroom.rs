@@ -101,7 +101,7 @@ impl Shard {
     /// of grants. Other watermarks are an operator's choice and stay as they are.
     #[must_use]
     pub fn watermarks_at(&self, configured: Watermarks, pace: Pace) -> Watermarks {
-        if !self.is_cold_enabled() || configured != Watermarks::default() {
+        if !self.has_version_9() || configured != Watermarks::default() {
             return configured;
         }
         let low = pace.share_in(LEAD, self.lent_bytes()).clamp(configured.low / FALL_DIVISOR, configured.low);

@@ -9,7 +9,7 @@ impl Shard {
         let objects = &self.objects;
         let is_versioned = if objects.enabled { self.durable.enabled } else { *objects == Objects::default() };
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has objects".to_owned())?;
-        let is_versioned = self.is_cold_enabled() || objects.stored_extras() == StoredExtras::default();
+        let is_versioned = self.has_version_9() || objects.stored_extras() == StoredExtras::default();
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has extras".to_owned())?;
         let is_indexed = Table::from(Vec::from(objects.table.clone())) == objects.table
             && Sessions::from(Vec::from(objects.sessions.clone())) == objects.sessions
@@ -88,9 +88,7 @@ impl Shard {
                     let is_purged = self.purges.batches > before.purges.batches && self.is_released(&record.id);
                     let may_lose_pages = is_uploaded || is_purged || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
-                        && (is_uploaded
-                            || old.state != UploadState::Uploaded
-                            || old.has_pages && self.is_cold_enabled())
+                        && (is_uploaded || old.state != UploadState::Uploaded || old.has_pages && self.has_version_9())
                         && (new.has_pages == old.has_pages || old.has_pages && may_lose_pages)
                 }
             };

@@ -165,7 +165,7 @@ pub enum ObjectCommand {
     },
     /// States that the uploads of the earlier versions are aborted, and how long their requests may still take effect.
     /// Only a record of state version 9 has earlier versions.
-    Outwait {
+    WaitOut {
         /// An object that wants an upload.
         object: ObjectId,
         /// The revision that the record had before the HEAD.

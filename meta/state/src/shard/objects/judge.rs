@@ -85,7 +85,7 @@ impl ObjectRecord {
             }
             _ if self.is_abandoned() => NextStep::Propose(self.settle_or_defer(seen, rules)),
             (_, Some(found)) if !is_earlier(found) => end(UploadEnd::Conflict(describe(found))),
-            _ if self.has_unsettled() => NextStep::Propose(self.outwait(seen, rules)),
+            _ if self.has_unsettled() => NextStep::Propose(self.wait_out(seen, rules)),
             _ => NextStep::Upload,
         }
     }
@@ -120,10 +120,10 @@ impl ObjectRecord {
 
     /// The command that precedes an upload while a request of an earlier version may undo it. Its condition would not
     /// stop that request, because S3 gives equal bytes the same ETag.
-    fn outwait(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
+    fn wait_out(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
         let wait = self.inherited_wait(seen, rules);
         let detail = if wait.is_zero() { Detail::default() } else { waiting(wait) };
-        ObjectCommand::Outwait {
+        ObjectCommand::WaitOut {
             object: self.id.clone(),
             revision: self.revision,
             after: wait.min(HEAD_INTERVAL_MAX),

@@ -159,8 +159,8 @@ impl Shard {
                 self.cold.since.get_or_insert(self.now);
                 self.open_session(request, object, terms, extra)
             }
-            ObjectCommand::Outwait { object, revision, after, detail } => {
-                self.outwait(&object, revision, after, detail).map(done)
+            ObjectCommand::WaitOut { object, revision, after, detail } => {
+                self.wait_out(&object, revision, after, detail).map(done)
             }
         };
         // The command may have ended the upload that a hold was waiting for.

@@ -161,7 +161,7 @@ impl Shard {
         is_returned
     }
 
-    pub(super) fn outwait(
+    pub(super) fn wait_out(
         &mut self,
         id: &ObjectId,
         revision: u64,

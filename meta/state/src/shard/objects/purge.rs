@@ -1,7 +1,7 @@
 //! Drops objects from the cluster without deleting them from the origin.
 //!
 //! An object whose upload has begun is *released*: it loses its pages and expires, so that the leader aborts the upload
-//! and outwaits its requests. Its record ends once a HEAD has settled it or has found it in the origin.
+//! and waits out its requests. Its record ends once a HEAD has settled it or has found it in the origin.
 
 use super::{Detail, ObjectId, ObjectRecord, table::lowest_key};
 use crate::shard::{

@@ -58,7 +58,7 @@ fn a_clear_leaves_no_tombstone_and_keeps_what_is_not_uploaded_unless_told() {
 }
 
 #[test]
-fn a_dropped_upload_is_aborted_and_outwaited_and_never_deleted_from_the_origin() {
+fn a_dropped_upload_is_aborted_and_waited_out_and_never_deleted_from_the_origin() {
     let mut store = Store::new();
     let [landed, lost] = ["landed", "lost"].map(|name| store.put_uploading(name, 1));
     for id in [&landed, &lost] {

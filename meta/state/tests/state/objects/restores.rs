@@ -37,7 +37,7 @@ fn a_restore_ends_sessions_and_keeps_manifests_with_their_pages() {
 }
 
 #[test]
-fn a_tombstone_outwaits_the_leases_that_a_restore_may_have_forgotten() {
+fn a_tombstone_waits_out_the_leases_that_a_restore_may_have_forgotten() {
     for (kind, wait_ms) in [(Folder, 60_000), (S3, 1_860_000), (Azure, 1_860_000)] {
         let mut store = Store::new();
         let (manual, never) = (store.put("manual", 1, Manual, None), store.put("never", 1, Never, None));

@@ -95,7 +95,7 @@ fn assert_ends_at(store: &Store, kind: OriginKind, origin_ms: u64) {
 }
 
 #[test]
-fn an_unanswered_commit_is_outwaited_despite_the_abort() {
+fn an_unanswered_commit_is_waited_out_despite_the_abort() {
     let mut store = Store::new();
     let id = store.put_uploading("model", 1);
     store.lease_commit(&id, T).unwrap();
@@ -112,7 +112,7 @@ fn an_unanswered_commit_is_outwaited_despite_the_abort() {
 }
 
 #[test]
-fn s3_outwaits_a_commit_of_an_upload_that_was_replaced() {
+fn s3_waits_out_a_commit_of_an_upload_that_was_replaced() {
     let mut store = Store::new();
     let id = store.put_uploading("model", 1);
     store.lease_commit(&id, T).unwrap();
@@ -123,7 +123,7 @@ fn s3_outwaits_a_commit_of_an_upload_that_was_replaced() {
 }
 
 #[test]
-fn an_unanswered_delete_is_outwaited_unless_its_condition_is_unique() {
+fn an_unanswered_delete_is_waited_out_unless_its_condition_is_unique() {
     let named = |version_id: &str| SeenObject { version_id: version_id.into(), ..uploaded(&id("model", 1)) };
     for (kind, seen, origin_ms) in [
         (Azure, named(""), 0),

@@ -124,10 +124,10 @@ impl Etcd {
     }
 
     /// Connects a new caller that writes keys and values of the given sizes.
-    pub(in crate::bench) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Caller, HarnessError> {
+    pub(in crate::bench) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Client, HarnessError> {
         let channel = connect(&self.leader).await?;
         let number = self.callers.fetch_add(1, Ordering::Relaxed);
-        Ok(Caller { grpc: Grpc::new(channel), number, count: 0, key_bytes, value: vec![7; value_bytes].into() })
+        Ok(Client { grpc: Grpc::new(channel), number, count: 0, key_bytes, value: vec![7; value_bytes].into() })
     }
 
     /// The total resource usage of all members so far.
@@ -164,7 +164,7 @@ where
 }
 
 /// A sequential caller. Every put uses a new key.
-pub(in crate::bench) struct Caller {
+pub(in crate::bench) struct Client {
     grpc: Grpc<Channel>,
     number: u32,
     /// The number of keys generated so far.
@@ -173,7 +173,7 @@ pub(in crate::bench) struct Caller {
     value: Bytes,
 }
 
-impl Caller {
+impl Client {
     fn next(&mut self) -> Put {
         self.count += 1;
         let width = self.key_bytes - 9;

@@ -38,7 +38,7 @@ impl CallerPool<Writer> {
     }
 }
 
-impl CallerPool<etcd::Caller> {
+impl CallerPool<etcd::Client> {
     /// Connects `callers` callers to the etcd leader.
     pub(super) async fn of_etcd(
         etcd: &etcd::Etcd,

@@ -83,7 +83,7 @@ async fn measure(harness: &Arc<Harness>, etcd: &Etcd, case: &Case, timing: Timin
 /// Puts into etcd, singly or in transactions.
 struct Puts<'a> {
     etcd: &'a Etcd,
-    pool: CallerPool<etcd::Caller>,
+    pool: CallerPool<etcd::Client>,
     batch: usize,
     /// The members' resource usage and the call count of each round.
     round_usage: Vec<(Usage, usize)>,
@@ -93,7 +93,7 @@ impl Workload for Puts<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let before = self.etcd.usage()?;
         let batch = self.batch;
-        let put = move |mut caller: etcd::Caller, _| async move {
+        let put = move |mut caller: etcd::Client, _| async move {
             if batch == 1 {
                 caller.put().await?
             } else {
