@@ -302,20 +302,7 @@ impl ClientEndpoint {
         *uses += 1;
         let peer = live.peer(address, *uses)?;
         let local = local.try_map(|LocalBuffer { memory, range, span }| {
-            let at = identity(&memory);
-            let registration = match live.registrations.get(&at) {
-                Some(registration) => Arc::clone(registration),
-                None => {
-                    let registration = match &self.shared {
-                        Some(shared) => shared.register(live.endpoint.domain(), &memory)?,
-                        None => Arc::new(live.endpoint.register(&memory, 0..memory.len(), Access::Local, None)?),
-                    };
-                    if kept.contains_key(&at) {
-                        live.registrations.insert(at, Arc::clone(&registration));
-                    }
-                    registration
-                }
-            };
+            let registration = live.registration(&memory, self.shared.as_deref(), kept)?;
             LocalSpan::held(&registration, range, span)
         })?;
         Ok((live.endpoint.clone(), peer, local))
@@ -343,6 +330,26 @@ fn identity(memory: &Arc<Memory>) -> usize {
 }
 
 impl Live {
+    /// Finds or makes the registration of `memory`. Only that of `kept` memory is cached.
+    fn registration(
+        &mut self,
+        memory: &Arc<Memory>,
+        shared: Option<&SharedDomains>,
+        kept: &HashMap<usize, Arc<Memory>>,
+    ) -> Result<Arc<Registration>, FabricError> {
+        if let Some(registration) = self.registrations.get(&identity(memory)) {
+            return Ok(Arc::clone(registration));
+        }
+        let registration = match shared {
+            Some(shared) => shared.register(self.endpoint.domain(), memory)?,
+            None => Arc::new(self.endpoint.register(memory, 0..memory.len(), Access::Local, None)?),
+        };
+        if kept.contains_key(&identity(memory)) {
+            self.registrations.insert(identity(memory), Arc::clone(&registration));
+        }
+        Ok(registration)
+    }
+
     fn peer(&mut self, address: &FabricAddress, use_number: u64) -> Result<Peer, FabricError> {
         if let Some((peer, last_use)) = self.peers.get_mut(address) {
             *last_use = use_number;

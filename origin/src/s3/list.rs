@@ -67,30 +67,9 @@ impl Pager for S3 {
     fn page<'a>(&'a self, page: PageRequest<'a>) -> Reply<'a, Page> {
         Box::pin(async move {
             let is_amazon = self.client.is_amazon().await;
-            let token = page.marker.trim_start_matches(WIDE);
-            // From a position in the directory that the prefix names, SeaweedFS 4.18 lists only that directory. Its
-            // tokens are names. A prefix without its last character avoids that.
-            let is_inside = |name: &str| name.strip_prefix(page.prefix).is_some_and(|rest| rest.starts_with('/'));
-            let is_wide = !is_amazon && (token != page.marker || is_inside(token) || is_inside(page.start_after));
-            let last = page.prefix.char_indices().next_back().filter(|_| is_wide);
-            let prefix = last.map_or(page.prefix, |(at, _)| &page.prefix[..at]);
-            let request = Request::new(Method::GET, "/".to_owned()).query("list-type", 2).query("encoding-type", "url");
-            let request = request.query("max-keys", page.size).optional_query("prefix", prefix);
-            let request = request.optional_query("continuation-token", token);
-            let request = request.optional_query("start-after", page.start_after);
-            let request = if page.is_shallow { request.query("delimiter", "/") } else { request };
-            let document = self.call(&request).await?.document("ListBucket").await?;
-            let is_escaped = document.get("EncodingType") == "url";
-            let name = |text: &str| if is_escaped { unescape(text) } else { Some(text.to_owned()) };
-            let object = |object: &Element| {
-                let name = name(object.get("Key"))?;
-                let length = object.get("Size").parse().ok().filter(|&it| it > 0 || !name.ends_with(FOLDER_SUFFIX));
-                let etag = unquoted(object.get("ETag")).to_owned();
-                let modified = OriginTime::of_rfc_3339(object.get("LastModified"));
-                Some((name, length.map(|length| Properties { etag, length, modified })))
-            };
-            let directories = document.all("CommonPrefixes").filter_map(|it| Some((name(it.get("Prefix"))?, None)));
-            let names: Vec<_> = document.all("Contents").filter_map(object).chain(directories).collect();
+            let is_wide = !is_amazon && needs_wide_listing(page);
+            let document = self.call(&list_request(page, is_wide)).await?.document("ListBucket").await?;
+            let names = names_in(&document);
             let next = match (document.get("IsTruncated"), document.get("NextContinuationToken")) {
                 _ if is_wide && names.iter().any(|(name, _)| !name.starts_with(page.prefix)) => None,
                 ("true", "") => return Err(malformed("continuation token")),
@@ -101,6 +80,41 @@ impl Pager for S3 {
             Ok(Page { names, next, is_in_byte_order: is_amazon })
         })
     }
+}
+
+/// From a position in the directory that the prefix names, SeaweedFS 4.18 lists only that directory. Its tokens are
+/// names. A prefix without its last character avoids that.
+fn needs_wide_listing(page: PageRequest<'_>) -> bool {
+    let is_inside = |name: &str| name.strip_prefix(page.prefix).is_some_and(|rest| rest.starts_with('/'));
+    page.marker.starts_with(WIDE) || is_inside(page.marker) || is_inside(page.start_after)
+}
+
+fn list_request(page: PageRequest<'_>, is_wide: bool) -> Request {
+    let last = page.prefix.char_indices().next_back().filter(|_| is_wide);
+    let prefix = last.map_or(page.prefix, |(at, _)| &page.prefix[..at]);
+    let request = Request::new(Method::GET, "/".to_owned())
+        .query("list-type", 2)
+        .query("encoding-type", "url")
+        .query("max-keys", page.size)
+        .optional_query("prefix", prefix)
+        .optional_query("continuation-token", page.marker.trim_start_matches(WIDE))
+        .optional_query("start-after", page.start_after);
+    if page.is_shallow { request.query("delimiter", "/") } else { request }
+}
+
+/// The objects of a listing with their properties, and its directories and folder stubs without.
+fn names_in(document: &Element) -> Vec<(String, Option<Properties>)> {
+    let is_escaped = document.get("EncodingType") == "url";
+    let name = |text: &str| if is_escaped { unescape(text) } else { Some(text.to_owned()) };
+    let object = |object: &Element| {
+        let name = name(object.get("Key"))?;
+        let length = object.get("Size").parse().ok().filter(|&it| it > 0 || !name.ends_with(FOLDER_SUFFIX));
+        let etag = unquoted(object.get("ETag")).to_owned();
+        let modified = OriginTime::of_rfc_3339(object.get("LastModified"));
+        Some((name, length.map(|length| Properties { etag, length, modified })))
+    };
+    let directories = document.all("CommonPrefixes").filter_map(|it| Some((name(it.get("Prefix"))?, None)));
+    document.all("Contents").filter_map(object).chain(directories).collect()
 }
 
 fn unescape(name: &str) -> Option<String> {

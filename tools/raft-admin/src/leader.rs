@@ -144,21 +144,8 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
     let mut was_refused = false;
     let mut last_failure = Failure::new(Code::Unavailable, format!("group {group} has no leader"));
     loop {
-        if !statuses.iter().any(|(_, reply)| reply.groups.iter().any(|it| it.group == group)) {
-            return Err(Failure::new(Code::NotFound, format!("there is no group {group}")));
-        }
+        check_successor(&statuses, group, to)?;
         let leader = leader(&statuses, group);
-        if let Some(found) = leader.and_then(|leader| members(&statuses, leader, group)).filter(|it| !it.contains(&to))
-        {
-            let found: Vec<String> = found.iter().map(u64::to_string).collect();
-            let what = format!("node {to} is not a member of group {group}, members are {}", found.join(", "));
-            return Err(Failure::new(Code::NotFound, what));
-        }
-        let replies: Vec<_> = statuses.iter().map(|(_, reply)| reply).collect();
-        let outsider = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
-        if let Some(advice) = outsider.and_then(|reply| admin::outsider_advice(reply, &replies)) {
-            return Err(Failure::new(Code::Unavailable, advice));
-        }
         before = before.or(leader);
         if leader == Some(to) {
             let before = before.unwrap_or(to);
@@ -190,6 +177,25 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
         sleep(PAUSE).await;
         statuses = query_status_fast(&trust, &metas, target).await?;
     }
+}
+
+/// Fails if waiting cannot make node `to` the leader of `group`.
+fn check_successor(statuses: &[(String, v1::StatusReply)], group: u32, to: u64) -> Result<(), Failure> {
+    if !statuses.iter().any(|(_, reply)| reply.groups.iter().any(|it| it.group == group)) {
+        return Err(Failure::new(Code::NotFound, format!("there is no group {group}")));
+    }
+    let leader = leader(statuses, group);
+    if let Some(found) = leader.and_then(|leader| members(statuses, leader, group)).filter(|it| !it.contains(&to)) {
+        let found: Vec<String> = found.iter().map(u64::to_string).collect();
+        let what = format!("node {to} is not a member of group {group}, members are {}", found.join(", "));
+        return Err(Failure::new(Code::NotFound, what));
+    }
+    let replies: Vec<_> = statuses.iter().map(|(_, reply)| reply).collect();
+    let outsider = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
+    if let Some(advice) = outsider.and_then(|reply| admin::outsider_advice(reply, &replies)) {
+        return Err(Failure::new(Code::Unavailable, advice));
+    }
+    Ok(())
 }
 
 async fn balance(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {

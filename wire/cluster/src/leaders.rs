@@ -136,14 +136,14 @@ impl Leaders {
             }
             let pause = policy.pause(pause, deadline - Instant::now());
             if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
-                tokio::select! {
-                    () = sleep_until(deadline.min(Instant::now() + pause)) => {}
-                    () = found, if poller.is_none() && matches!(step, Step::Retry(_)) => {
-                        // The poller may belong to another group.
-                        if self.get(group).is_some() {
-                            search.start_round();
-                        }
-                    }
+                let follows_poller = poller.is_none() && matches!(step, Step::Retry(_));
+                let was_woken = tokio::select! {
+                    () = sleep_until(deadline.min(Instant::now() + pause)) => false,
+                    () = found, if follows_poller => true,
+                };
+                // The poller that woke this call may belong to another group.
+                if was_woken && self.get(group).is_some() {
+                    search.start_round();
                 }
             }
             if pause.is_none() || Instant::now() >= deadline {

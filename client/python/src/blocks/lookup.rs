@@ -92,6 +92,7 @@ impl Finder {
         Ok(turn.expect("the semaphore is never closed"))
     }
 
+    /// Pins the heads, and then the parts that their manifests name. Enters each complete block into `found`.
     async fn pin_blocks(
         &self,
         heads: &[Key],
@@ -100,21 +101,7 @@ impl Finder {
         outcome: &mut Outcome,
     ) -> Result<(), Exception> {
         let head_pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
-        let mut blocks = Vec::new();
-        let mut manifests = Vec::new();
-        for (index, head) in heads.iter().enumerate() {
-            match head_pin.payload_bytes(head).filter(|_| head_pin.is_reachable(head)) {
-                None => {}
-                Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
-                Some(_) => blocks.push((index, None)),
-            }
-        }
-        let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
-        let began = Instant::now();
-        for ((index, head), read) in manifests.into_iter().zip(head_pin.get_many(&keys).await) {
-            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, began, error))).flatten();
-            blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
-        }
+        let blocks = self.read_heads(heads, &head_pin, outcome).await;
         let manifests: Vec<_> = blocks.iter().map(|(_, manifest)| *manifest).collect();
         let accepted = accepts(&self.namespace, group, &manifests).await?;
         let mut with_parts = Vec::new();
@@ -134,6 +121,31 @@ impl Finder {
             }
         }
         Ok(())
+    }
+
+    /// The index of each usable head, with its manifest if the block has parts.
+    async fn read_heads(
+        &self,
+        heads: &[Key],
+        head_pin: &RenewedPin,
+        outcome: &mut Outcome,
+    ) -> Vec<(usize, Option<Manifest>)> {
+        let mut blocks = Vec::new();
+        let mut manifests = Vec::new();
+        for (index, head) in heads.iter().enumerate() {
+            match head_pin.payload_bytes(head).filter(|_| head_pin.is_reachable(head)) {
+                None => {}
+                Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
+                Some(_) => blocks.push((index, None)),
+            }
+        }
+        let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
+        let began = Instant::now();
+        for ((index, head), read) in manifests.into_iter().zip(head_pin.get_many(&keys).await) {
+            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, began, error))).flatten();
+            blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
+        }
+        blocks
     }
 
     /// Replaces the sparse pins by one if there are [`SPARSE_PINS_MAX`] or more. Checks only once in that many lookups.

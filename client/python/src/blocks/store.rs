@@ -7,7 +7,7 @@ use super::{
     outcome::Outcome,
 };
 use crate::{failure::Exception, loans::Loans};
-use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode, Stat};
+use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode, Stat, Version};
 use std::slice;
 use tokio::time::Instant;
 
@@ -106,9 +106,28 @@ async fn inspect(
     keys: &[Key],
     group: Option<Group>,
 ) -> Result<Vec<Head>, Exception> {
-    let vacant = |version, old_parts| Head::Vacant { mode: PutMode::Compare(Some(version)), old_parts };
     let mut heads = vec![Head::Vacant { mode: PutMode::Create, old_parts: Vec::new() }; keys.len()];
-    // The index, version and manifest of each existing block.
+    let found = read_heads(guard, namespace, keys, &mut heads).await?;
+    let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
+    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Route::Lookup, keys, it))?;
+    let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
+    let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
+    for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
+        let is_missing = |stat: &Option<Stat>| !stat.as_ref().is_some_and(|stat| guard.is_reachable(stat));
+        let missing = stats.by_ref().take(parts.len()).filter(is_missing).count();
+        heads[index] = if is_accepted && missing == 0 { Head::Complete } else { vacant(version, parts) };
+    }
+    Ok(heads)
+}
+
+/// Returns the index and version of each usable head, with its manifest if the block has parts. Enters the unusable
+/// ones into `heads`.
+async fn read_heads(
+    guard: &Guard,
+    namespace: &Namespace,
+    keys: &[Key],
+    heads: &mut [Head],
+) -> Result<Vec<(usize, Version, Option<Manifest>)>, Exception> {
     let mut found = Vec::new();
     let mut unread = Vec::new();
     for (index, stat) in stats(guard, namespace, keys).await?.into_iter().enumerate() {
@@ -136,16 +155,12 @@ async fn inspect(
             Err(error) => return Err(guard.report_manifest(&keys[index], began, error)),
         }
     }
-    let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
-    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Route::Lookup, keys, it))?;
-    let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
-    let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
-    for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
-        let is_missing = |stat: &Option<Stat>| !stat.as_ref().is_some_and(|stat| guard.is_reachable(stat));
-        let missing = stats.by_ref().take(parts.len()).filter(is_missing).count();
-        heads[index] = if is_accepted && missing == 0 { Head::Complete } else { vacant(version, parts) };
-    }
-    Ok(heads)
+    Ok(found)
+}
+
+/// An unusable block, which only a writer that has seen `version` replaces.
+const fn vacant(version: Version, old_parts: Vec<Key>) -> Head {
+    Head::Vacant { mode: PutMode::Compare(Some(version)), old_parts }
 }
 
 async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Exception> {

@@ -205,12 +205,22 @@ impl Log {
         if self.rewrites_first() && self.rewrite()? {
             return Ok(true);
         }
-        let cleaned = if self.may_clean { self.clean_ahead() } else { Ok(false) };
-        self.may_clean = cleaned != Ok(false);
+        let cleaned = self.clean_unless_idle();
         if matches!(cleaned, Ok(true) | Err(JournalError::Failed(_))) {
             return cleaned;
         }
+        // Cleaning made no progress, and must not hold up the rewriting. Its error waits until that is done.
         if self.rewrite()? { Ok(true) } else { cleaned }
+    }
+
+    /// Does one step of cleaning. After a step that finds nothing, the search pauses until `may_clean` is set.
+    fn clean_unless_idle(&mut self) -> Result<bool> {
+        if !self.may_clean {
+            return Ok(false);
+        }
+        let cleaned = self.clean_ahead();
+        self.may_clean = cleaned != Ok(false);
+        cleaned
     }
 
     /// Does the work that is due about once a second: adapts to the file system's free space, frees idle buffers, and

@@ -121,34 +121,10 @@ async fn visit(
     let printer = Printer { names: &names, form: &selection.form, format, decision };
     let target = &selection.target;
     let nodes = &directory.data_nodes[..];
-    let mut decider = Decider { survey: &survey, target, nodes, names: &names, into, adopter: None };
+    let mut decider = Decider { survey: &survey, target, nodes, names: &names, decision, into, adopter: None };
     let mut tally = Tally::default();
     for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
-        let mut cursor = None;
-        let mut undecided = None;
-        let mut is_last = false;
-        while !is_last {
-            let listed = survey.durability.next_orphans(shard, &mut cursor).await?;
-            is_last = listed.is_none();
-            let mut orphans = listed.into_iter().flatten().map(Orphan::try_from).collect::<Result<Vec<_>, _>>()?;
-            orphans.retain(|it| filter.matches(it));
-            tally.selected += orphans.len();
-            if decision == Some(Decision::Adopt) {
-                orphans = newest_of_each_key(&mut undecided, orphans, is_last);
-            }
-            for chunk in orphans.chunks(ORPHANS_PER_CALL_MAX) {
-                let refusals = match decision {
-                    Some(Decision::Adopt) => decider.adopt(shard, chunk).await?,
-                    Some(decision) => decider.decide(shard, decision, chunk.iter().map(Orphan::id).collect()).await?,
-                    None => vec![String::new(); chunk.len()],
-                };
-                for (orphan, refusal) in chunk.iter().zip(&refusals) {
-                    line(printer.row(orphan, refusal))?;
-                    tally.handled += 1;
-                    tally.refused += usize::from(!refusal.is_empty());
-                }
-            }
-        }
+        visit_shard(shard, &filter, &mut decider, &printer, &mut tally).await?;
     }
     if let Some(adopter) = decider.adopter {
         adopter.close().await;
@@ -165,6 +141,38 @@ async fn visit(
     }
 }
 
+/// Decides and prints the selected orphans of one shard, a reply at a time.
+async fn visit_shard(
+    shard: u32,
+    filter: &Filter<'_>,
+    decider: &mut Decider<'_>,
+    printer: &Printer<'_>,
+    tally: &mut Tally,
+) -> Result<(), Failure> {
+    let mut cursor = None;
+    let mut undecided = None;
+    let mut is_last = false;
+    while !is_last {
+        let listed = decider.survey.durability.next_orphans(shard, &mut cursor).await?;
+        is_last = listed.is_none();
+        let mut orphans = listed.into_iter().flatten().map(Orphan::try_from).collect::<Result<Vec<_>, _>>()?;
+        orphans.retain(|it| filter.matches(it));
+        tally.selected += orphans.len();
+        if decider.decision == Some(Decision::Adopt) {
+            orphans = newest_of_each_key(&mut undecided, orphans, is_last);
+        }
+        for chunk in orphans.chunks(ORPHANS_PER_CALL_MAX) {
+            let refusals = decider.apply(shard, chunk).await?;
+            for (orphan, refusal) in chunk.iter().zip(&refusals) {
+                line(printer.row(orphan, refusal))?;
+                tally.handled += 1;
+                tally.refused += usize::from(!refusal.is_empty());
+            }
+        }
+    }
+    Ok(())
+}
+
 fn has_name(names: &BTreeMap<u32, String>, name: &str) -> bool {
     names.values().any(|it| it == name)
 }
@@ -179,12 +187,22 @@ struct Decider<'a> {
     target: &'a ClusterArgs,
     nodes: &'a [v1::DataNodeInfo],
     names: &'a BTreeMap<u32, String>,
+    /// `None` changes nothing.
+    decision: Option<Decision>,
     into: Option<&'a str>,
     /// Connects only when an orphan must be copied, because that needs the roles and the fabric of a writer.
     adopter: Option<Adopter>,
 }
 
 impl Decider<'_> {
+    async fn apply(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
+        match self.decision {
+            Some(Decision::Adopt) => self.adopt(shard, orphans).await,
+            Some(decision) => self.decide(shard, decision, orphans.iter().map(Orphan::id).collect()).await,
+            None => Ok(vec![String::new(); orphans.len()]),
+        }
+    }
+
     async fn decide(&self, shard: u32, decision: Decision, ids: Vec<v1::OrphanId>) -> Result<Vec<String>, Failure> {
         if ids.is_empty() {
             return Ok(Vec::new());

@@ -363,25 +363,14 @@ impl Shard {
         let Some(namespace) = self.namespaces.get(&shortage.namespace) else { return };
         let bytes = u64::from(shortage.slot_size.0);
         let nodes_needed = usize::from(namespace.policy.least.max(1));
-        let mut nodes: BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> = BTreeMap::new();
-        let may_hold = |extent: &ExtentId| self.is_open(extent.region);
-        for (extent, held) in self.extents.iter().filter(|(extent, held)| held.bytes >= bytes && may_hold(extent)) {
-            nodes.entry(extent.region.node).or_default().insert(*extent, held.free_after_quarantine());
-        }
         let has_open_region = |node: &NodeId| self.regions.keys().any(|it| it.node == *node && self.is_open(*it));
         let supplied: BTreeSet<NodeId> = incoming
             .iter()
             .filter(|(node, largest)| **largest >= bytes && has_open_region(node))
             .map(|(node, _)| *node)
             .collect();
+        let mut nodes = self.free_after_eviction(bytes, candidates, chosen);
         nodes.retain(|node, _| !supplied.contains(node));
-        for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
-            for (extent, start, bytes) in candidate.slab.spans_of_copies() {
-                if let Some(free) = nodes.get_mut(&extent.region.node).and_then(|own| own.get_mut(&extent)) {
-                    free.put(start, bytes);
-                }
-            }
-        }
         let fits = |own: &BTreeMap<ExtentId, Ranges>| own.values().any(|free| free.first_fit(bytes).is_some());
         let (with_space, lacking): (Vec<_>, Vec<_>) = nodes.into_values().partition(|own| fits(own));
         let mut options: Vec<(LogTime, Vec<Ordinal>)> =
@@ -391,6 +380,29 @@ impl Shard {
         if options.len() >= missing {
             chosen.extend(options.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
         }
+    }
+
+    /// Each node's open extents of at least `bytes`, with the ranges that are free once the `chosen` slabs are evicted
+    /// and all quarantines have ended.
+    fn free_after_eviction(
+        &self,
+        bytes: u64,
+        candidates: &[Candidate<'_>],
+        chosen: &BTreeSet<Ordinal>,
+    ) -> BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> {
+        let mut nodes: BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> = BTreeMap::new();
+        let may_hold = |extent: &ExtentId| self.is_open(extent.region);
+        for (extent, held) in self.extents.iter().filter(|(extent, held)| held.bytes >= bytes && may_hold(extent)) {
+            nodes.entry(extent.region.node).or_default().insert(*extent, held.free_after_quarantine());
+        }
+        for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
+            for (extent, start, bytes) in candidate.slab.spans_of_copies() {
+                if let Some(free) = nodes.get_mut(&extent.region.node).and_then(|own| own.get_mut(&extent)) {
+                    free.put(start, bytes);
+                }
+            }
+        }
+        nodes
     }
 }
 
