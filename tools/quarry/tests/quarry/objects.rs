@@ -12,7 +12,11 @@ use std::{
     ffi::OsStr,
     fs,
     io::{Read as _, Write as _},
-    os::unix::{ffi::OsStrExt as _, fs::symlink, process::ExitStatusExt as _},
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{MetadataExt as _, PermissionsExt as _, chown, symlink},
+        process::ExitStatusExt as _,
+    },
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
 };
@@ -425,6 +429,34 @@ async fn a_download_into_a_file_starts_over_if_the_origins_object_was_replaced()
     fs::write(&object, &new).unwrap();
     saved.run("cp quarry://saved/theirs copy", 0);
     assert!(fs::read(saved.path("copy")).unwrap() == new);
+}
+
+#[tokio::test]
+async fn a_download_replaces_another_users_file_and_widens_no_access() {
+    if !rustix::process::getuid().is_root() {
+        eprintln!("skipped: only root can create another user's file");
+        return;
+    }
+    let saved = Saved::new("").await;
+    saved.pipe("put weights", b"new");
+    let file = saved.path("weights");
+    // Without CAP_CHOWN, root may change a file's group like any user, and may not give the file away.
+    for (limits, expected) in [
+        ("--clear-groups", (4001, 4002, 0o664)),
+        ("--bounding-set=-chown --inh-caps=-chown --groups=4002", (0, 4002, 0o664)),
+        ("--bounding-set=-chown --inh-caps=-chown --clear-groups", (0, 0, 0o644)),
+    ] {
+        fs::write(&file, b"old bytes").unwrap();
+        chown(&file, Some(4001), Some(4002)).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o664)).unwrap();
+        let mut command = Command::new("setpriv");
+        command.args(limits.split(' ')).args([env!("CARGO_BIN_EXE_quarry"), "cp", "quarry://saved/weights"]).arg(&file);
+        let output = command.env("QUARRY_CLUSTER", &saved.0.cluster).output().unwrap();
+        assert_eq!(code(&output), 0, "{limits}: {}", text(&output.stderr));
+        assert_eq!(fs::read(&file).unwrap(), b"new");
+        let found = file.metadata().unwrap();
+        assert_eq!((found.uid(), found.gid(), found.mode() & 0o777), expected, "{limits}");
+    }
 }
 
 #[tokio::test]

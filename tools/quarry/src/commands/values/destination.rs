@@ -194,12 +194,40 @@ pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Copies the owner, ACL and permissions. The set-user-ID bit is dropped, because it was granted to the old contents.
-pub(super) fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<()> {
-    let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (metadata.uid(), metadata.gid()) {
-        fchown(file, Some(Uid::from_raw(metadata.uid())), Some(Gid::from_raw(metadata.gid())))?;
+/// Copies the owner, group, ACL and mode, or fails with `PermissionDenied`.
+fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<()> {
+    if !change_owner(file, metadata.uid(), metadata.gid())? {
+        return Err(Errno::PERM.into());
     }
+    copy_access(file, old, metadata.mode())
+}
+
+/// Like [`copy_permissions`], but the caller stays the owner if it may not give the file away. If the group changes
+/// too, the new one gets no more rights than other users had.
+pub(super) fn copy_allowed_permissions(file: &File, old: &File) -> io::Result<()> {
+    let metadata = old.metadata()?;
+    let keeps_group = change_owner(file, metadata.uid(), metadata.gid())?
+        || change_owner(file, file.metadata()?.uid(), metadata.gid())?;
+    let mode = metadata.mode();
+    let group_only = 0o070 & !(mode << 3);
+    copy_access(file, old, if keeps_group { mode } else { mode & !group_only })
+}
+
+/// Returns `false` if the process lacks the privilege, or if its user namespace does not map an id.
+fn change_owner(file: &File, user: u32, group: u32) -> io::Result<bool> {
+    let current = file.metadata()?;
+    if (current.uid(), current.gid()) == (user, group) {
+        return Ok(true);
+    }
+    match fchown(file, Some(Uid::from_raw(user)), Some(Gid::from_raw(group))) {
+        Ok(()) => Ok(true),
+        Err(Errno::PERM | Errno::INVAL) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Copies the ACL and sets `mode`. The set-user-ID bit is dropped, because it was granted to the old contents.
+fn copy_access(file: &File, old: &File, mode: u32) -> io::Result<()> {
     let mut list = vec![0; 64 << 10];
     match fgetxattr(old, ACCESS_LIST, &mut list[..]) {
         Ok(length) => fsetxattr(file, ACCESS_LIST, &list[..length], XattrFlags::empty())?,
@@ -210,7 +238,7 @@ pub(super) fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> 
         // The file system does not support ACLs.
         Err(_) => {}
     }
-    file.set_permissions(Permissions::from_mode(metadata.mode() & 0o777))
+    file.set_permissions(Permissions::from_mode(mode & 0o777))
 }
 
 /// Whether the error rules out a rename but may still allow writing in place.

@@ -2,7 +2,7 @@
 
 mod direct;
 
-use super::super::destination::{Target, copy_permissions, create, folder_of, in_the_way, make_folders};
+use super::super::destination::{Target, copy_allowed_permissions, create, folder_of, in_the_way, make_folders};
 use crate::exit::Failure;
 use bytes::Bytes;
 use direct::DirectWriter;
@@ -61,7 +61,7 @@ impl Output {
         let (from, file) = create(folder_of(&to), if old.is_some() { 0o600 } else { 0o666 })?;
         let is_nfs = fstatfs(&file).is_ok_and(|it| it.f_type == NFS_SUPER_MAGIC);
         let sync = old.is_some() || is_nfs;
-        let copied = old.map_or(Ok(()), |old| copy_permissions(&file, &old, &old.metadata()?));
+        let copied = old.map_or(Ok(()), |old| copy_allowed_permissions(&file, &old));
         let mut output = opened(file, Some(Rename { from, to, sync }));
         // On NFS each direct write would wait for the server's disk.
         let large = output.file.clone().filter(|_| length >= DIRECT_BYTES_MIN && !is_nfs);
