@@ -51,12 +51,16 @@ async fn deposed_leader_serves_no_stale_read_and_its_leases_hold() {
         let (granted, frame) = committed(&mut raw, &params, &key).await;
         let base = granted.grant.holders[0].base.0;
         let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
-        // The lease is measured from before the request is sent.
-        let sent = Instant::now();
-        let resolved = resolve_at(&cluster.address(leader), &blocks, &key).await.unwrap();
-        assert_eq!(resolved.items[0].version, Some(frame.version.into()));
-        let lease = Duration::from_millis(resolved.lease_ms.into());
-        assert!(lease > Duration::from_secs(1), "a lease was given: {lease:?}");
+        // Leases stay short for a while after the previous round's grants lacked memory.
+        let (sent, lease) = soon("a long lease is given", async || {
+            // The lease is measured from before the request is sent.
+            let sent = Instant::now();
+            let resolved = resolve_at(&cluster.address(leader), &blocks, &key).await.unwrap();
+            assert_eq!(resolved.items[0].version, Some(frame.version.into()));
+            let lease = Duration::from_millis(resolved.lease_ms.into());
+            (lease > Duration::from_secs(1)).then_some((sent, lease))
+        })
+        .await;
         cluster.kill(leader, Signal::STOP).await.unwrap();
         let stopped = Instant::now();
         // These requests wait in the socket until the leader resumes.

@@ -1,4 +1,6 @@
 //! Writers killed at every step of a put, and in the middle of their writes (*Nothing leaks*, *Idempotent commits*).
+//!
+//! Each round waits for its memory to be freed. Otherwise the grants of dead writers would fill the nodes.
 
 use quarry_client::{Client, Namespace, PutError};
 use quarry_proto::v1::commit_outcome::Code;
@@ -12,12 +14,7 @@ use quarry_tests::{
     sockets, soon,
     victim::Victim,
 };
-use quarry_wire::{
-    frame::header_bytes,
-    ids::{NodeId, RegionId, RegionIndex},
-    region::RegionRecord,
-    version::Version,
-};
+use quarry_wire::{frame::header_bytes, ids::NodeId, version::Version};
 use std::{ops::Range, time::Duration};
 use tokio::{
     task::JoinSet,
@@ -161,32 +158,39 @@ async fn writer_killed_at_any_step_blocks_and_leaks_nothing() {
     let mut cluster = two_small_nodes().await;
     let before = cluster.space().await;
     assert_eq!((before.granted, before.committed, before.resting), (0, 0, 0), "{before:?}");
-    let client = cluster.client().await;
-    let blocks = create_namespace(&client, 2, None).await;
     let mut seed = Seed::draw();
-    let mut left = Vec::new();
-    for (round, step) in (0..rounds(1)).flat_map(|round| STEPS.map(|step| (round, step))) {
-        let key = key(&format!("{step:?}-{round}"));
-        let theirs = die_at(&mut cluster, &blocks, step, &key, seed.bits()).await;
-        left.push(put_after(&blocks, &key, &theirs, step == Step::CommitSent, seed.bits()).await);
+    for _ in 0..rounds(1) {
+        let client = cluster.client().await;
+        let blocks = create_namespace(&client, 2, None).await;
+        let mut left = Vec::new();
+        for step in STEPS {
+            let key = key(&format!("{step:?}"));
+            let theirs = die_at(&mut cluster, &blocks, step, &key, seed.bits()).await;
+            left.push(put_after(&blocks, &key, &theirs, step == Step::CommitSent, seed.bits()).await);
+        }
+        assert_no_leak(&cluster, client, &blocks, &left, before).await;
     }
-    assert_no_leak(&cluster, client, &blocks, &left, before).await;
 }
 
 /// One log entry records both a slot's outcome and its value (`meta/state/src/shard/writes/commits.rs`).
 #[tokio::test]
 async fn commit_of_a_killed_writer_is_atomic() {
     let cluster = two_small_nodes().await;
+    let mut seed = Seed::draw();
+    for _ in 0..rounds(1) {
+        kill_during_commits(&cluster, &mut seed).await;
+    }
+}
+
+async fn kill_during_commits(cluster: &TestCluster, seed: &mut Seed) {
     let before = cluster.space().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 2, None).await;
-    let mut seed = Seed::draw();
     let mut left = Vec::new();
     let mut victim_wins = 0;
-    let count = rounds(COMMITS);
-    for round in 0..count {
-        let key = key(&format!("key-{round}"));
-        let mut victim = victim(&cluster).await;
+    for number in 0..COMMITS {
+        let key = key(&format!("key-{number}"));
+        let mut victim = victim(cluster).await;
         victim.arm(blocks.info().id, 1 << 20, 1, TTL).await;
         let theirs = seed.bits();
         victim.write_value(&key, theirs, BYTES).await;
@@ -202,8 +206,8 @@ async fn commit_of_a_killed_writer_is_atomic() {
         victim_wins += usize::from(won);
         left.push(expected);
     }
-    eprintln!("{victim_wins} of {count} commits of killed writers took effect");
-    assert_no_leak(&cluster, client, &blocks, &left, before).await;
+    eprintln!("{victim_wins} of {COMMITS} commits of killed writers took effect");
+    assert_no_leak(cluster, client, &blocks, &left, before).await;
 }
 
 const WRITERS_KILLED: usize = 100;
@@ -219,7 +223,8 @@ const NEIGHBOUR_SLOTS: u32 = 4;
 /// A committed slab and its expected contents.
 struct Neighbour {
     span: Range<u64>,
-    bytes: Vec<u8>,
+    keys: Vec<String>,
+    payloads: Vec<Vec<u8>>,
 }
 
 async fn granted(raw: &RawWriter, blocks: &Namespace) -> Granted {
@@ -231,26 +236,34 @@ async fn granted(raw: &RawWriter, blocks: &Namespace) -> Granted {
 /// Fills a neighbour's slab and commits it.
 async fn neighbour(raw: &mut RawWriter, granted: &Granted, seed: &mut Seed) -> Neighbour {
     let armed = raw.arm(NODE, granted).await.unwrap();
-    let (mut bytes, mut entries) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut payloads = Vec::new();
+    let mut bytes = Vec::new();
+    let mut entries = Vec::new();
     for slot in 0..NEIGHBOUR_SLOTS {
         let key = format!("neighbour-{:032x}", u128::from(seed.bits()));
         let payload = pattern(seed.bits(), NEIGHBOUR_SLOT as usize - header_bytes(key.len()));
         let frame = raw.frame(granted, slot, &key, &payload);
         bytes.extend_from_slice(&frame.bytes);
         entries.push(frame.entry);
+        keys.push(key);
+        payloads.push(payload);
     }
     raw.write(&armed, 0, &bytes).await.unwrap();
     let outcomes = raw.commit(NODE, granted, [NODE], entries).await.unwrap();
     assert!(outcomes.iter().all(|it| it.code() == Code::Committed), "{outcomes:?}");
     raw.close(NODE, granted).await.unwrap();
     raw.seal(granted, NEIGHBOUR_SLOTS).await.unwrap();
-    Neighbour { span: granted.grant.span(granted.grant.holder(NODE).unwrap()), bytes }
+    Neighbour { span: granted.grant.span(granted.grant.holder(NODE).unwrap()), keys, payloads }
 }
 
-async fn assert_intact(raw: &RawWriter, record: &RegionRecord, neighbours: &[Neighbour]) {
-    for neighbour in neighbours {
-        let now = raw.read(record, neighbour.span.start, neighbour.bytes.len()).await.unwrap();
-        assert!(now == neighbour.bytes, "{:?}: a dead writer reached its neighbour", neighbour.span);
+/// Reads by key, because compaction may have moved the values and granted their old memory again.
+async fn assert_intact(blocks: &Namespace, neighbours: &[Neighbour]) {
+    for Neighbour { span, keys, payloads } in neighbours {
+        for (key, payload) in keys.iter().zip(payloads) {
+            let is_intact = blocks.fresh().get(key).await.map(|found| found.map(|value| value.bytes == *payload));
+            assert!(matches!(is_intact, Ok(Some(true))), "{span:?}: a dead writer reached it: {is_intact:?}");
+        }
     }
 }
 
@@ -258,35 +271,61 @@ async fn assert_intact(raw: &RawWriter, record: &RegionRecord, neighbours: &[Nei
 /// A closing lane also closes its claims, so this test cannot detect a claim that fails to expire at its TTL.
 #[tokio::test]
 async fn writers_killed_mid_write_damage_no_neighbour_and_leak_nothing() {
-    let mut cluster = TestCluster::start_small(1, 1 << 30).await;
-    let client = cluster.client().await;
-    let blocks = create_namespace(&client, 1, None).await;
-    let mut raw = cluster.raw().await;
-    let record = raw.record(RegionId { node: NODE, index: RegionIndex(0) }).await;
-    let before = cluster.space().await;
-    let process = cluster.pid(MEMBER).unwrap();
     let mut seed = Seed::draw();
+    // Only in unused memory do consecutive grants lie side by side, so each round has a new node.
+    for _ in 0..rounds(1) {
+        let mut cluster = TestCluster::start_small(1, 1 << 30).await;
+        let client = cluster.client().await;
+        let blocks = create_namespace(&client, 1, None).await;
+        let before = cluster.space().await;
+        let process = cluster.pid(MEMBER).unwrap();
+        let mut raw = cluster.raw().await;
+        let neighbours = kill_between_neighbours(&mut cluster, &mut raw, &blocks, &mut seed).await;
+        // The node has not restarted, and has released all lanes, claims and memory of the dead writers.
+        let after = wait_until_reclaimed(&cluster).await;
+        let held = neighbours.iter().map(|it| it.span.end - it.span.start).sum::<u64>();
+        assert_eq!((after.committed, after.free + held), (held, before.free), "{before:?} {after:?}");
+        let address = cluster.address(MEMBER);
+        soon("no lane and no claim is left", async || {
+            let status = calls::node_status(&address).await.ok()?;
+            ((status.lanes, status.claims_open) == (0, 0)).then_some(())
+        })
+        .await;
+        assert_eq!((cluster.pid(MEMBER), cluster.ended().unwrap().len()), (Some(process), 0));
+        assert_intact(&blocks, &neighbours).await;
+        blocks.put("after", "all is well").await.unwrap();
+        assert_eq!(&blocks.get("after").await.unwrap().unwrap().bytes[..], b"all is well");
+    }
+}
+
+/// Kills [`WRITERS_KILLED`] writers in the middle of a write, and returns the slabs that were committed beside theirs.
+async fn kill_between_neighbours(
+    cluster: &mut TestCluster,
+    raw: &mut RawWriter,
+    blocks: &Namespace,
+    seed: &mut Seed,
+) -> Vec<Neighbour> {
     let mut neighbours = Vec::new();
     let (mut touching, mut killed, mut waves) = (0, 0, 0);
-    while killed < rounds(WRITERS_KILLED) {
+    while killed < WRITERS_KILLED {
         waves += 1;
-        assert!(waves <= 3 * rounds(WRITERS_KILLED) / WRITERS_PER_WAVE, "only {killed} were in the middle of a write");
+        assert!(waves <= 3 * WRITERS_KILLED / WRITERS_PER_WAVE, "only {killed} were in the middle of a write");
         let mut starting = JoinSet::new();
         for _ in 0..WRITERS_PER_WAVE {
             let file = cluster.cluster_file();
             starting.spawn(async move { Victim::start(env!("CARGO_BIN_EXE_raw-writer"), &file).await });
         }
         // Grant sequentially, so that each victim's slab lies between two neighbours.
-        let (mut victims, mut next_to) = (Vec::new(), vec![granted(&raw, &blocks).await]);
+        let (mut victims, mut next_to) = (Vec::new(), vec![granted(raw, blocks).await]);
         let mut bases = Vec::new();
         for mut victim in starting.join_all().await {
             let held = victim.grant(blocks.info().id, SLOT / 4, 4, WAVE_TTL).await;
             bases.push(held["holders"][0]["base"].as_u64().unwrap());
             victims.push(victim);
-            next_to.push(granted(&raw, &blocks).await);
+            next_to.push(granted(raw, blocks).await);
         }
         for granted in &next_to {
-            neighbours.push(neighbour(&mut raw, granted, &mut seed).await);
+            neighbours.push(neighbour(raw, granted, seed).await);
         }
         let is_next = |base: u64, it: &Neighbour| it.span.end == base || it.span.start == base + u64::from(SLOT);
         touching += bases.iter().filter(|base| neighbours.iter().any(|it| is_next(**base, it))).count();
@@ -319,21 +358,8 @@ async fn writers_killed_mid_write_damage_no_neighbour_and_leak_nothing() {
             let _finished_before = timeout(moment, victim.wait_for("written")).await;
             victim.kill().await;
         }
-        assert_intact(&raw, &record, &neighbours).await;
+        assert_intact(blocks, &neighbours).await;
     }
     assert!(touching >= killed / 2, "only {touching} of {killed} had a neighbour");
-    // The node has not restarted, and has released all lanes, claims and memory of the dead writers.
-    let after = wait_until_reclaimed(&cluster).await;
-    let held = neighbours.iter().map(|it| it.bytes.len() as u64).sum::<u64>();
-    assert_eq!((after.committed, after.free + held), (held, before.free), "{before:?} {after:?}");
-    let address = cluster.address(MEMBER);
-    soon("no lane and no claim is left", async || {
-        let status = calls::node_status(&address).await.ok()?;
-        ((status.lanes, status.claims_open) == (0, 0)).then_some(())
-    })
-    .await;
-    assert_eq!((cluster.pid(MEMBER), cluster.ended().unwrap().len()), (Some(process), 0));
-    assert_intact(&raw, &record, &neighbours).await;
-    blocks.put("after", "all is well").await.unwrap();
-    assert_eq!(&blocks.get("after").await.unwrap().unwrap().bytes[..], b"all is well");
+    neighbours
 }

@@ -103,7 +103,11 @@ async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
         let stored = object.put(origin).await;
         assert_eq!((stored.length, stored.uploaded_as), (bytes.len() as u64, object.identity()));
         assert_eq!(stored.content_type, object.upload.content_type);
-        assert_eq!(stored.metadata, object.upload.metadata);
+        // SeaweedFS may drop a pair whose value is empty.
+        let is_kept = |(_, value): &(&str, &str)| !value.is_empty() || !store.is(Kind::SeaweedFs);
+        let [found, sent] =
+            [&stored.metadata, &object.upload.metadata].map(|it| Vec::from_iter(it.iter().filter(is_kept)));
+        assert_eq!(found, sent);
         let listed =
             origin.list(ListRequest { prefix: name, after: "", resume: None, limit: 1 }).await.expect("a listing");
         // Headers have whole seconds.
