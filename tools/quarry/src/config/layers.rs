@@ -203,14 +203,18 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
         }
         error
     })?;
-    let origin = || path.display().to_string();
     if config.version() != CONFIG_VERSION {
         let found = config.version().to_string();
         let expected = CONFIG_VERSION.to_string();
-        return Err(ConfigError::Value { key: "version".to_owned(), expected, found, origin: origin() });
+        return Err(ConfigError::Value {
+            key: "version".to_owned(),
+            expected,
+            found,
+            origin: origin(path, flags, "version"),
+        });
     }
     if let Some((key, expected, found)) = config.first_invalid() {
-        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: origin() });
+        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: origin(path, flags, key) });
     }
     let folder = path.parent().unwrap_or_else(|| Path::new(""));
     let node = config.node();
@@ -231,10 +235,27 @@ pub fn load_section<S: Section>(path: &Path, flags: &Overrides) -> Result<S, Con
     let mut sections: BTreeMap<String, S> = extract(path, flags, &|name| name == S::NAME)?;
     let mut section = sections.remove(S::NAME).unwrap_or_default();
     if let Some((key, expected, found)) = section.first_invalid() {
-        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() });
+        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: origin(path, flags, key) });
     }
     section.resolve_paths(path.parent().unwrap_or_else(|| Path::new("")));
     Ok(section)
+}
+
+fn environment() -> Vec<Override> {
+    let variables = Env::prefixed("QUARRY_").filter(|key| key.as_str().contains("__")).split("__");
+    variables.iter().map(|(key, value)| Override::read(key.as_str(), &value)).collect()
+}
+
+/// The source whose value of `key` is in effect. A default counts as the file's.
+fn origin(path: &Path, flags: &Overrides, key: &str) -> String {
+    let sets_key = |settings: &[Override]| settings.iter().any(|setting| setting.key == key);
+    if sets_key(&flags.0) {
+        FLAGS.to_owned()
+    } else if sets_key(&environment()) {
+        ENVIRONMENT.to_owned()
+    } else {
+        path.display().to_string()
+    }
 }
 
 /// Merges the overrides into the `wanted` sections of the file. A rejected override is retried as a string, because
@@ -247,9 +268,8 @@ fn extract<T: DeserializeOwned>(
     let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
     let file = Figment::new().merge(FileLayer { text: &text, wanted });
     let is_wanted = |setting: &Override| setting.key.split('.').next().is_some_and(wanted);
-    let variables = Env::prefixed("QUARRY_").filter(|key| key.as_str().contains("__")).split("__");
-    let mut environment: Vec<_> =
-        variables.iter().map(|(key, value)| Override::read(key.as_str(), &value)).filter(is_wanted).collect();
+    let mut environment = environment();
+    environment.retain(is_wanted);
     let mut flags = flags.0.clone();
     flags.retain(is_wanted);
     let mut first: Option<figment::Error> = None;

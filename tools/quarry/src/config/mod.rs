@@ -74,6 +74,22 @@ mod tests {
     }
 
     #[test]
+    fn a_value_out_of_range_names_the_source_that_set_it() {
+        in_jail(|jail| {
+            jail.create_file("meta.toml", &format!("{META}shards = 300"))?;
+            let path = jail.directory().join("meta.toml");
+            let error = |flags: &Overrides| load::<MetaFile>(&path, flags).unwrap_err().to_string();
+            let mut flags = Overrides::default();
+            assert!(error(&flags).ends_with(&format!("found 300 ({})", path.display())), "{}", error(&flags));
+            jail.set_env("QUARRY_RAFT__SHARDS", "400");
+            assert!(error(&flags).ends_with("found 400 (set in the environment)"), "{}", error(&flags));
+            flags.set("raft.shards=500").unwrap();
+            assert!(error(&flags).ends_with("found 500 (set by a flag)"), "{}", error(&flags));
+            Ok(())
+        });
+    }
+
+    #[test]
     fn an_unknown_key_is_refused_by_name_wherever_it_comes_from() {
         in_jail(|jail| {
             let typo = META.replace("heartbeat_ms", "hartbeat_ms");

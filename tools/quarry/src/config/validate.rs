@@ -105,7 +105,7 @@ impl ConfigFile for MetaFile {
         }
         if low > 0 && !(low.saturating_add(1)..=most.high).contains(&high) {
             let expected = format!(
-                "more than the low mark ({low}) and at most {} with {}",
+                "more than the low watermark ({low}) and at most {} with {}",
                 most.high,
                 plural(raft.shards, "shard")
             );

@@ -135,11 +135,10 @@ impl Loader<'_> {
     /// The valid values of a setting, or nothing if it has no range.
     fn range(&self, setting: &str) -> String {
         let errors = PROBES.iter().filter_map(|probe| self.error(&format!("{setting}={probe}")));
+        // A type error names the type that it found, and a range error only the value.
+        let names_type = |found: &str| ["unsigned int", "string", "sequence"].iter().any(|it| found.starts_with(it));
         let mut ranges = errors.filter_map(|error| match error {
-            // A range error names the file, and a type error the flag.
-            ConfigError::Value { key, expected, origin, .. } if key == setting && self.path == Path::new(&origin) => {
-                Some(expected)
-            }
+            ConfigError::Value { key, expected, found, .. } if key == setting && !names_type(&found) => Some(expected),
             _ => None,
         });
         ranges.next().unwrap_or_default()
