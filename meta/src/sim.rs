@@ -13,8 +13,8 @@ use crate::{
     groups::{
         feed,
         hosted::Hosted,
-        leases::{self, Leased},
         machine::{ApplyHook, Replicated, StateMachine},
+        read_leases::{self, Leased},
     },
     service,
     shard::HostedShard,
@@ -300,7 +300,8 @@ impl SimMeta {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
         shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
-        let read_with_lease = |state: &Shard, now: LogTime| (read(state), leases::lease(wanted, state.horizon(), now));
+        let read_with_lease =
+            |state: &Shard, now: LogTime| (read(state), read_leases::lease(wanted, state.horizon(), now));
         shard.hosted.read_confirmed(confirmation, deadline, read_with_lease).await
     }
 
@@ -323,7 +324,7 @@ impl SimMeta {
         };
         let shard = self.shard(shard);
         shard.hosted.leads()?;
-        leases::read_leased(shard, wanted, confirmation, deadline, read).await
+        read_leases::read_leased(shard, wanted, confirmation, deadline, read).await
     }
 
     /// Runs the steps of an eviction round for `victims`.
@@ -356,7 +357,7 @@ impl SimMeta {
         let shard = self.shard(shard);
         shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
         let now = shard.hosted.log_now()?;
-        Ok(shard.hosted.read(|state| (read(state), leases::lease(wanted, state.horizon(), now))))
+        Ok(shard.hosted.read(|state| (read(state), read_leases::lease(wanted, state.horizon(), now))))
     }
 
     /// Reads the local replica of a shard, which may be stale.

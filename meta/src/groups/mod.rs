@@ -8,15 +8,15 @@
 //! | `machine` | the adapter from a state machine to Raft |
 //! | `proposer` | batching commands into entries; which errors are definite (*Linearizable*) |
 //! | `timekeeper` | log time and the tick schedule (*Log time is monotonic*) |
-//! | `leases` | the lease horizon and lease durations (*Leases hold*) |
+//! | `read_leases` | the lease horizon and lease durations (*Leases hold*) |
 //! | `suspend` | detecting a suspended host |
 //! | `feed` | propagating the directory's changes to the shards (*Nothing leaks*) |
 
 pub(crate) mod feed;
 pub(crate) mod hosted;
-pub(crate) mod leases;
 pub(crate) mod machine;
 pub(crate) mod proposer;
+pub(crate) mod read_leases;
 pub(crate) mod suspend;
 pub(crate) mod timekeeper;
 

@@ -185,7 +185,11 @@ fn changed_objects(change: &SettingsChange, policy: Option<&ObjectPolicy>) -> Re
     match policy {
         Some(policy) => v1::ObjectPolicy::from(&change.applied_to(policy)).try_into().map(Some),
         None if SettingsChange { quota_bytes: None, ..*change } == SettingsChange::default() => Ok(None),
-        None => Err(Refusal::malformed("the settings", "only the quota in a namespace of values", "those of objects")),
+        None => Err(Refusal::malformed(
+            "a change to a cache or durable namespace",
+            "only the quota",
+            "a setting for objects",
+        )),
     }
 }
 

@@ -13,8 +13,8 @@ mod slab_leases;
 use crate::{
     groups::{
         hosted::{Hosted, PROPOSAL_TIMEOUT},
-        leases::Horizon,
         proposer::AppliedCommand,
+        read_leases::Horizon,
     },
     metrics,
     service::{control::tree::TreeCache, rpc},

@@ -10,7 +10,7 @@
 use crate::{
     groups::{
         Groups,
-        leases::{self, Leased},
+        read_leases::{self, Leased},
     },
     service::{
         control::tree::{Tree, TreeCache},
@@ -89,7 +89,7 @@ async fn resolve_leased(
         let usage = (!wanted.is_zero()).then_some((&shard.eviction.leased_values, now));
         resolve_keys(state, &shard.trees, namespace, keys, usage)
     };
-    let (reply, lease) = leases::read_leased(shard, wanted, confirmation, deadline, read).await?;
+    let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, deadline, read).await?;
     Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
 }
 
