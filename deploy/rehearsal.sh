@@ -7,7 +7,7 @@
 set -euo pipefail
 : "${BINARIES:?the folder of quarry and raft-admin}" "${BASE_ARCHIVE:?an archive of a Debian 12 root with libfabric1 and systemd}"
 for tool in podman runc ip iptables nsenter "$@"; do
-    command -v "$tool" >/dev/null || { echo "skipped: $tool is not installed"; exit 0; }
+    command -v "$tool" >/dev/null || { echo "$0: $tool is not installed" >&2; exit 1; }
 done
 
 work=$(mktemp -d /var/tmp/quarry-rehearsal-XXXXXX)
