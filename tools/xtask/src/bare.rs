@@ -73,6 +73,9 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
         set -eu
         root=$1 rustup=$2 cargo=$3 run=$4
         mkdir -p "$root/opt/rustup" "$root/opt/cargo/bin" "$root/proc" "$root/dev" "$root/sys"
+        # As on a real machine, the root is a mount point, and localhost has an address.
+        mount --bind "$root" "$root"
+        echo '127.0.0.1 localhost' >"$root/etc/hosts"
         mount --bind "$rustup" "$root/opt/rustup"
         mount -o remount,bind,ro "$root/opt/rustup"
         for part in registry git bin; do
