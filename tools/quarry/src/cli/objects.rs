@@ -12,14 +12,14 @@ const CP_HELP: &str = "\
 A destination is a folder if it ends with a slash, is a whole namespace or an existing local folder, or follows several
 sources. A source that ends with /. stands for the contents of its folder.
 
-An existing object with the same length and checksum counts as copied. Any other is replaced if the namespace has the
-option overwrite, and is otherwise a conflict.";
+An existing object with the same bytes counts as copied. Any other is replaced if the namespace has the option
+overwrite, and is otherwise a conflict.";
 
 const MV_HELP: &str = "\
 Sources and destination are as in cp. If an origin has the source, it is deleted only once an origin has the copy.";
 
 const SYNC_HELP: &str = "\
-Files and objects are compared by length and checksum. A file that differs is replaced. An object that differs is a
+Files and objects are compared by their contents. A file that differs is replaced. An object that differs is a
 conflict, unless the namespace has the option overwrite.
 
 In a pattern, * and ? match within a name, and ** matches any folders. It matches at any depth unless it starts with /.";

@@ -9,6 +9,7 @@ mod deploy;
 mod docs;
 mod doctor;
 mod encryption;
+mod equality;
 mod exits;
 mod files;
 mod folders;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
-    fs,
+    fs::{self, File, Metadata},
     io::{self, ErrorKind},
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
@@ -98,6 +98,15 @@ pub(super) fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
 /// Whether `file` means standard input. Compares strings, because as a `Path` `-/` equals `-`.
 pub(super) fn is_input(file: &Path) -> bool {
     file.as_os_str() == "-"
+}
+
+/// Fails if a regular file has changed since it had the metadata `before`.
+pub(super) fn check_unchanged(file: &File, before: &Metadata) -> io::Result<()> {
+    let stamp = |about: &Metadata| (about.len(), about.modified().ok());
+    if stamp(&file.metadata()?) == stamp(before) {
+        return Ok(());
+    }
+    Err(io::Error::other("the file changed while it was read"))
 }
 
 /// Splits `[KEY=]FILE`.

@@ -5,7 +5,7 @@ use super::{
     interrupt::on_interrupt,
     objects::{self, Started},
     progress::Progress,
-    sources::{Source, is_input, name, row, sources},
+    sources::{Source, check_unchanged, is_input, name, row, sources},
     tally::{Tally, error_field},
 };
 use crate::{
@@ -100,13 +100,13 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
         if !items.is_empty() {
             let (_, namespace) = connected.as_ref().expect("it was just connected");
             results = match single {
-                true => write(namespace, &items).await,
+                true => write(namespace, &items).await.into_iter().map(|result| Ok(result?)).collect(),
                 false => write_missing(namespace, Retention::of(&args, namespace), &items, &mut repeated).await,
             };
         }
         let mut results = results.into_iter();
         for (source, item) in named.iter().zip(batch) {
-            let put = item.and_then(|_| Ok(results.next().expect("a result for each value that was read")?));
+            let put = item.and_then(|_| results.next().expect("a result for each value that was read"));
             let name = name(&args, source);
             let row = match (&put, format) {
                 (Ok(written), Format::Json) => {
@@ -172,7 +172,7 @@ async fn write_missing(
     wanted: Retention,
     items: &[PutItem],
     repeated: &mut bool,
-) -> Vec<Result<Written, PutError>> {
+) -> Vec<Result<Written, Failure>> {
     let mut results = if *repeated { check_existing(namespace, wanted, items).await } else { vec![None; items.len()] };
     *repeated = results.iter().any(Option::is_some);
     let absent: Vec<usize> = (0..items.len()).filter(|at| results[*at].is_none()).collect();
@@ -182,7 +182,7 @@ async fn write_missing(
         if matches!(result, Err(PutError::Exists { .. })) {
             exist.push(*at);
         }
-        results[*at] = Some(result);
+        results[*at] = Some(result.map_err(Failure::from));
     }
     if !exist.is_empty() {
         *repeated = true;
@@ -199,21 +199,38 @@ async fn check_existing(
     namespace: &Namespace,
     wanted: Retention,
     items: &[PutItem],
-) -> Vec<Option<Result<Written, PutError>>> {
+) -> Vec<Option<Result<Written, Failure>>> {
     let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
-    let found = namespace.status_many(&keys).await.into_iter().zip(items);
-    found.map(|(status, item)| Some(compare(&status.ok()??, &item.bytes, wanted))).collect()
+    let conflict = |current| Err(PutError::Exists { current }.into());
+    let mut results = vec![None; items.len()];
+    let mut candidates = Vec::new();
+    for (at, status) in namespace.status_many(&keys).await.into_iter().enumerate() {
+        match status {
+            Ok(Some(status)) if may_be_written(&status, &items[at].bytes, wanted) => {
+                candidates.push((at, status.version))
+            }
+            Ok(Some(status)) => results[at] = Some(conflict(status.version)),
+            // The put reports what is wrong with the cluster.
+            Ok(None) | Err(_) => {}
+        }
+    }
+    let keys: Vec<Key> = candidates.iter().map(|(at, _)| keys[*at].clone()).collect();
+    for ((at, version), value) in candidates.into_iter().zip(namespace.fresh().get_many(&keys).await) {
+        results[at] = value.transpose().map(|value| match value? {
+            value if value.version == version && value.bytes == items[at].bytes => {
+                Ok(Written { version, bytes: value.bytes.len(), already: true })
+            }
+            value => conflict(value.version),
+        });
+    }
+    results
 }
 
-/// Compares by length and checksum, without reading the value. A lost value never counts as written.
-fn compare(status: &Status, bytes: &[u8], wanted: Retention) -> Result<Written, PutError> {
-    let is_same = status.payload_bytes == bytes.len() as u64 && status.payload_crc == crc32c(bytes);
+/// Whether only a read can tell the value from `bytes`. Different bytes may have the same CRC.
+fn may_be_written(status: &Status, bytes: &[u8], wanted: Retention) -> bool {
+    let may_be_same = status.payload_bytes == bytes.len() as u64 && status.payload_crc == crc32c(bytes);
     let is_kept = status.copies_wanted >= wanted.copies && status.hold_left.is_some() == wanted.has_hold;
-    if is_same && is_kept && status.availability != Availability::Lost {
-        Ok(Written { version: status.version, bytes: bytes.len(), already: true })
-    } else {
-        Err(PutError::Exists { current: status.version })
-    }
+    may_be_same && is_kept && status.availability != Availability::Lost
 }
 
 /// Reads one batch of values. Also returns the remaining sources.
@@ -248,22 +265,27 @@ fn read_value(file: &Path, limit: u64, ahead: &mut ReadAhead) -> Result<Bytes, F
         }
         _ => Failure::of_file(file, &error),
     };
-    let (mut source, is_stream): (Box<dyn Read + Send>, bool) = if is_input(file) {
-        (Box::new(io::stdin()), true)
+    let mut regular = None;
+    let mut source: Box<dyn Read + Send> = if is_input(file) {
+        Box::new(io::stdin())
     } else {
-        let opened = fs::File::open(file).map_err(failed)?;
+        let opened = Arc::new(fs::File::open(file).map_err(failed)?);
         let about = opened.metadata().map_err(failed)?;
         if about.is_file() && about.len() > limit {
             ahead.has_oversized = true;
             return Err(PutError::TooLarge { limit, found: about.len() }.into());
         }
-        (Box::new(opened), !about.is_file())
+        regular = about.is_file().then(|| (Arc::clone(&opened), about));
+        Box::new(opened)
     };
     let mut bytes = Vec::new();
     source.by_ref().take(limit + 1).read_to_end(&mut bytes).map_err(failed)?;
+    if let Some((opened, before)) = &regular {
+        check_unchanged(opened, before).map_err(failed)?;
+    }
     let is_oversized = bytes.len() as u64 > limit;
     let bytes = Bytes::from(bytes);
-    if is_stream {
+    if regular.is_none() {
         let rest = if is_oversized { source } else { Box::new(io::empty()) };
         ahead.streams.insert(file.to_owned(), Started { head: bytes.clone(), rest });
     }

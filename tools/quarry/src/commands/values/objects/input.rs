@@ -1,13 +1,16 @@
 //! The source of a transfer: a file, a stream or an object, read in chunks.
 
-use super::super::{sources::is_input, tally::missing};
+use super::super::{
+    sources::{check_unchanged, is_input},
+    tally::missing,
+};
 use crate::{cli::ByteRange, exit::Failure};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quarry_client::{ObjectKey, ObjectStat, ObjectStream, Objects};
+use quarry_client::{Object, ObjectKey, ObjectStat, ObjectStream, Objects};
 use std::{
     fs::{File, Metadata},
-    io::{self, ErrorKind, Read, Seek as _, SeekFrom},
+    io::{self, ErrorKind, Read},
     ops::Range,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
@@ -47,30 +50,49 @@ impl Source {
 pub(super) struct Input {
     /// The bytes to read; `None` for a stream.
     pub(super) length: Option<u64>,
-    /// A regular file, which the client can read without this process's buffers.
-    pub(super) window: Option<(Arc<File>, Range<u64>)>,
-    /// All bytes of a small file.
-    pub(super) whole: Option<Bytes>,
     pub(super) stat: Option<ObjectStat>,
     chunks: Chunks,
-    /// The length and CRC-32C of the chunks so far.
-    seen: (u64, u32),
+    /// The length of the chunks so far.
+    taken: u64,
 }
 
 enum Chunks {
+    /// All bytes of a small file.
+    Whole(Bytes),
+    Window(Arc<Window>),
     /// `reader` is `None` at the end.
-    Local {
+    Stream {
         path: PathBuf,
         head: Bytes,
         reader: Option<Box<dyn Read + Send>>,
     },
-    Remote(ObjectStream),
+    Remote(Object, Range<u64>, ObjectStream),
+}
+
+/// A range of a regular file.
+pub(super) struct Window {
+    path: PathBuf,
+    pub(super) file: File,
+    pub(super) range: Range<u64>,
+    /// The file when it was opened.
+    before: Metadata,
+}
+
+impl Window {
+    /// Reads the chunk at `offset` in the range. Fails if the file has changed, so that no reader mixes two contents.
+    fn read(&self, offset: u64) -> Result<Bytes, Failure> {
+        let start = self.range.start + offset;
+        let mut bytes = vec![0; usize::try_from(self.range.end - start).map_or(CHUNK_BYTES, |it| it.min(CHUNK_BYTES))];
+        let read = self.file.read_exact_at(&mut bytes, start);
+        check_unchanged(&self.file, &self.before).and(read).map_err(|error| Failure::of_file(&self.path, &error))?;
+        Ok(bytes.into())
+    }
 }
 
 impl Input {
     pub(super) async fn open(source: Source, range: Option<ByteRange>) -> Result<Self, Failure> {
         match source {
-            Source::Started(path, Started { head, rest }) => Ok(Self::local(path, head, rest)),
+            Source::Started(path, Started { head, rest }) => Ok(Self::stream(path, head, rest)),
             // Opening a named pipe waits for its writer.
             Source::File(path) => spawn_blocking(move || Self::file(&path, range)).await.map_err(Failure::error)?,
             Source::Object(objects, key) => {
@@ -78,64 +100,70 @@ impl Input {
                 let range = select(range, object.stat().length)?;
                 let length = Some(range.end - range.start);
                 let stat = Some(object.stat().clone());
-                Ok(Self {
-                    length,
-                    window: None,
-                    whole: None,
-                    stat,
-                    chunks: Chunks::Remote(object.stream(range)),
-                    seen: (0, 0),
-                })
+                let stream = object.stream(range.clone());
+                Ok(Self { length, stat, chunks: Chunks::Remote(object, range, stream), taken: 0 })
             }
         }
     }
 
-    pub(super) fn file(path: &Path, range: Option<ByteRange>) -> Result<Self, Failure> {
+    fn file(path: &Path, range: Option<ByteRange>) -> Result<Self, Failure> {
         let failed = |error| Failure::of_file(path, &error);
         let stream = |reader| match range {
             Some(_) => {
                 Err(Failure::usage(format!("--range needs a regular file or an object, not {}", path.display())))
             }
-            None => Ok(Self::local(path.to_owned(), Bytes::new(), reader)),
+            None => Ok(Self::stream(path.to_owned(), Bytes::new(), reader)),
         };
         if is_input(path) {
             return stream(Box::new(io::stdin()) as Box<dyn Read + Send>);
         }
-        let mut file = File::open(path).map_err(failed)?;
-        let about = file.metadata().map_err(failed)?;
-        if about.is_dir() {
+        let file = File::open(path).map_err(failed)?;
+        let before = file.metadata().map_err(failed)?;
+        if before.is_dir() {
             return Err(failed(ErrorKind::IsADirectory.into()));
         }
-        if !about.is_file() {
+        if !before.is_file() {
             return stream(Box::new(file));
         }
         // Files in /proc have contents despite a length of 0.
-        if about.len() == 0 && range.is_none() {
+        if before.len() == 0 && range.is_none() {
             return Ok(Self { length: Some(0), ..stream(Box::new(file))? });
         }
-        let range = select(range, about.len())?;
-        if let Some(bytes) = read_small(&file, &about, &range) {
-            let input = Self::local(path.to_owned(), bytes.clone(), Box::new(io::empty()));
-            return Ok(Self { length: Some(bytes.len() as u64), whole: Some(bytes), ..input });
-        }
-        file.seek(SeekFrom::Start(range.start)).map_err(failed)?;
-        let file = Arc::new(file);
+        let range = select(range, before.len())?;
         let length = range.end - range.start;
-        let input = Self::local(path.to_owned(), Bytes::new(), Box::new(Arc::clone(&file).take(length)));
-        Ok(Self { length: Some(length), window: Some((file, range)), ..input })
+        let window = Window { path: path.to_owned(), file, range, before };
+        let chunks =
+            if length <= SMALL_BYTES { Chunks::Whole(window.read(0)?) } else { Chunks::Window(Arc::new(window)) };
+        Ok(Self { length: Some(length), stat: None, chunks, taken: 0 })
     }
 
-    fn local(path: PathBuf, head: Bytes, reader: Box<dyn Read + Send>) -> Self {
-        let chunks = Chunks::Local { path, head, reader: Some(reader) };
-        Self { length: None, window: None, whole: None, stat: None, chunks, seen: (0, 0) }
+    fn stream(path: PathBuf, head: Bytes, reader: Box<dyn Read + Send>) -> Self {
+        Self { length: None, stat: None, chunks: Chunks::Stream { path, head, reader: Some(reader) }, taken: 0 }
+    }
+
+    /// All bytes, if it is a small file.
+    pub(super) const fn whole(&self) -> Option<&Bytes> {
+        if let Chunks::Whole(bytes) = &self.chunks { Some(bytes) } else { None }
+    }
+
+    /// A larger regular file, which the client can read without this process's buffers.
+    pub(super) fn window(&self) -> Option<&Window> {
+        if let Chunks::Window(window) = &self.chunks { Some(window) } else { None }
     }
 
     /// The next bytes, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        let taken = self.taken;
         let chunk = match &mut self.chunks {
-            Chunks::Remote(stream) => stream.next().await.transpose()?,
-            Chunks::Local { head, .. } if !head.is_empty() => Some(std::mem::take(head)),
-            Chunks::Local { path, reader, .. } => {
+            Chunks::Remote(_, _, stream) => stream.next().await.transpose()?,
+            Chunks::Whole(_) | Chunks::Window(_) if Some(taken) == self.length => None,
+            Chunks::Whole(bytes) => Some(bytes.clone()),
+            Chunks::Window(window) => {
+                let window = Arc::clone(window);
+                Some(spawn_blocking(move || window.read(taken)).await.map_err(Failure::error)??)
+            }
+            Chunks::Stream { head, .. } if !head.is_empty() => Some(std::mem::take(head)),
+            Chunks::Stream { path, reader, .. } => {
                 let Some(mut open) = reader.take() else { return Ok(None) };
                 let read = spawn_blocking(move || {
                     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
@@ -148,51 +176,35 @@ impl Input {
                 (!chunk.is_empty()).then(|| chunk.into())
             }
         };
-        if let Some(chunk) = &chunk {
-            self.seen.0 += chunk.len() as u64;
-            if self.whole_checksum().is_none() {
-                self.seen.1 = crc32c::crc32c_append(self.seen.1, chunk);
-            }
-        }
+        self.taken += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         Ok(chunk)
     }
 
-    /// The CRC-32C of all its bytes, if that is known without reading them.
-    pub(super) fn whole_checksum(&self) -> Option<u32> {
-        self.stat.as_ref().filter(|stat| Some(stat.length) == self.length)?.checksum
+    /// Returns to the first byte, of the same version. Returns `false` for a stream that has yielded bytes.
+    pub(super) fn rewind(&mut self) -> bool {
+        match &mut self.chunks {
+            Chunks::Stream { .. } => return self.taken == 0,
+            Chunks::Remote(object, range, stream) => *stream = object.stream(range.clone()),
+            Chunks::Whole(_) | Chunks::Window(_) => {}
+        }
+        self.taken = 0;
+        true
     }
 
-    /// The CRC-32C of all its bytes. Reads them if it is not known.
-    pub(super) async fn checksum(&mut self) -> Result<u32, Failure> {
-        while self.whole_checksum().is_none() && self.next().await?.is_some() {}
-        Ok(self.whole_checksum().unwrap_or(self.seen.1))
+    /// The object, if the input has all of it.
+    pub(super) fn whole_object(&self) -> Option<&ObjectStat> {
+        self.stat.as_ref().filter(|stat| Some(stat.length) == self.length)
+    }
+
+    /// The CRC-32C of all its bytes, if that is known without reading them.
+    pub(super) fn checksum(&self) -> Option<u32> {
+        self.whole().map(|bytes| crc32c::crc32c(bytes)).or_else(|| self.whole_object()?.checksum)
     }
 
     /// Whether it may have this length. A stream may have any, and so may a file in /proc.
     pub(super) fn may_have(&self, length: u64) -> bool {
-        self.length.is_none_or(|own| own == length || own == 0)
+        matches!(self.chunks, Chunks::Stream { .. }) || self.length == Some(length)
     }
-
-    /// Whether all its bytes, including those already read, have this length and CRC-32C. Reads no more than needed.
-    pub(super) async fn matches(&mut self, length: u64, checksum: u32) -> Result<bool, Failure> {
-        if !self.may_have(length) {
-            return Ok(false);
-        }
-        if let Some(own) = self.whole_checksum() {
-            return Ok((self.length, own) == (Some(length), checksum));
-        }
-        while self.seen.0 <= length && self.next().await?.is_some() {}
-        Ok(self.seen == (length, checksum))
-    }
-}
-
-/// Reads a small range of a file. `None` also if that fails or the file has changed: the usual path then reports it.
-fn read_small(file: &File, before: &Metadata, range: &Range<u64>) -> Option<Bytes> {
-    let length = Some(range.end - range.start).filter(|length| *length <= SMALL_BYTES)?;
-    let mut bytes = vec![0; usize::try_from(length).ok()?];
-    file.read_exact_at(&mut bytes, range.start).ok()?;
-    let stamp = |about: &Metadata| (about.len(), about.modified().ok());
-    (stamp(&file.metadata().ok()?) == stamp(before)).then(|| bytes.into())
 }
 
 fn select(range: Option<ByteRange>, length: u64) -> Result<Range<u64>, Failure> {

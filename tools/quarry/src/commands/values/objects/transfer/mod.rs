@@ -1,5 +1,6 @@
 //! Runs transfers concurrently and reports them in order. A signal aborts the unfinished ones.
 
+mod compare;
 mod existing;
 mod requested;
 
@@ -220,7 +221,7 @@ impl Transfers {
         loop {
             let version = |input: &Input| input.stat.as_ref().and_then(|stat| stat.version);
             let read = version(&input);
-            let failure = match self.download(input, &open, path.as_deref(), &mut is_visible).await {
+            let failure = match self.download(input, path.as_deref(), &mut is_visible).await {
                 Err(failure) if !is_visible && restarts < RESTARTS_MAX => failure,
                 result => return result,
             };
@@ -297,14 +298,18 @@ impl Transfers {
         if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
             return Err(exists.about(|_| format!("the object {key} exists already, in state {}", state_name(&stat))));
         }
-        let mut checksum = stat.checksum;
-        if checksum.is_none() && input.may_have(stat.length) {
-            // Another program wrote it, so only its bytes tell.
-            let mut theirs = Input::open(Source::Object(objects.clone(), key.clone()), None).await?;
-            checksum = Some(theirs.checksum().await?);
-            stat = theirs.stat.unwrap_or(stat);
+        if !input.rewind() {
+            return Err(exists.about(|_| format!("another put has created the object {key} meanwhile")));
         }
-        if !input.may_have(stat.length) || !input.matches(stat.length, checksum.unwrap_or_default()).await? {
+        let is_same = match compare::by_record(&input, &stat) {
+            Some(is_same) => is_same,
+            None => {
+                let mut theirs = Input::open(Source::Object(objects.clone(), key.clone()), None).await?;
+                stat = theirs.stat.clone().unwrap_or(stat);
+                compare::by_bytes(&mut input, &mut theirs).await?
+            }
+        };
+        if !is_same {
             let message = format!("the object {key} exists with other bytes");
             return Err(exists.about(|_| message));
         }
@@ -321,26 +326,22 @@ impl Transfers {
     }
 
     /// Writes an object to `path`, or to standard output. Sets `is_visible` if a failure would leave bytes there.
-    async fn download(
-        &self,
-        mut input: Input,
-        reopen: &impl AsyncFn() -> Result<Input, Failure>,
-        path: Option<&Path>,
-        is_visible: &mut bool,
-    ) -> Result<Copied, Failure> {
-        let mut stat = input.stat.clone().expect("a local target has an object as its source");
-        if let Some(path) = path.filter(|path| self.skip_same && input.length == Some(stat.length) && path.is_file())
-            && let Ok(mut old) = Input::file(path, None)
-            && old.length == input.length
-        {
-            let is_read = input.whole_checksum().is_none();
-            if old.matches(stat.length, input.checksum().await?).await.unwrap_or(false) {
-                return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: true });
-            }
-            if is_read {
-                input = reopen().await?;
-                stat = input.stat.clone().unwrap_or(stat);
-            }
+    async fn download(&self, mut input: Input, path: Option<&Path>, is_visible: &mut bool) -> Result<Copied, Failure> {
+        let stat = input.stat.clone().expect("a local target has an object as its source");
+        if let Some(path) = path.filter(|path| self.skip_same && input.length == Some(stat.length) && path.is_file()) {
+            let is_same = async {
+                let mut old = Input::open(Source::File(path.to_owned()), None).await?;
+                match compare::by_record(&old, &stat) {
+                    Some(is_same) => Ok(is_same),
+                    None => compare::by_bytes(&mut old, &mut input).await,
+                }
+            };
+            match is_same.await {
+                Ok(true) => return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: true }),
+                Err(failure) if failure.code == Code::Unavailable => return Err(failure),
+                // An unreadable file is replaced, and the download reports an unreadable object.
+                Ok(false) | Err(_) => input.rewind(),
+            };
         }
         if self.dry_run {
             return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: false });
@@ -374,11 +375,11 @@ async fn write(
     key: &ObjectKey,
     is_interrupted: &AtomicBool,
 ) -> Result<Result<ObjectStat, ObjectError>, Failure> {
-    if let Some(bytes) = input.whole.clone() {
+    if let Some(bytes) = input.whole().cloned() {
         return Ok(objects.put(key, bytes).await);
     }
-    if let Some((file, range)) = &input.window {
-        return Ok(objects.host_write(key, file, range.clone()).await);
+    if let Some(window) = input.window() {
+        return Ok(objects.host_write(key, &window.file, window.range.clone()).await);
     }
     let mut writer = match objects.create(key).await {
         Ok(writer) => writer,
