@@ -4,6 +4,7 @@ A definition is a generator that yields native calls and receives their results 
 """
 
 import asyncio
+import contextvars
 import functools
 import inspect
 import os
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, get_args
 from weakref import WeakKeyDictionary
 
 from .._native import Call, Queue
+from .workers import Workers
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,7 +58,7 @@ async def complete_async(steps: Steps[T]) -> T:
         call = next(steps)
         while True:
             try:
-                reply = await (asyncio.to_thread(call.wait) if isinstance(call, Blocking) else run(call))
+                reply = await (in_thread(call.wait) if isinstance(call, Blocking) else run(call))
             except BaseException as error:
                 call = steps.throw(error)
             else:
@@ -64,6 +66,18 @@ async def complete_async(steps: Steps[T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+async def in_thread(work: Callable[[], T]) -> T:
+    """Like `asyncio.to_thread`, which fails once the main thread has ended."""
+    work = functools.partial(contextvars.copy_context().run, work)
+    try:
+        future = asyncio.get_running_loop().run_in_executor(None, work)
+    except RuntimeError:
+        thread = Workers(1, "quarry")
+        future = asyncio.wrap_future(thread.submit(work))
+        thread.close()
+    return await future
 
 
 def blocking(definition: Callable[P, Steps[T]]) -> Callable[P, T]:

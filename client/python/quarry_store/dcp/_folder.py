@@ -1,13 +1,18 @@
 """The folder of one checkpoint, and the rules that make a save appear whole or not at all.
 
 A save puts its parts under names that no other save uses, and then creates `.metadata` as their marker.
+
+A save may delete the parts of an earlier one, which may be dead or only slow. It first puts a notice into the folder
+and then looks for `.metadata`. A save first puts `.metadata` and then looks for notices and for its parts. So one of
+the two sees the other, and no save returns whose parts are deleted.
 """
 
 import os
 import re
 import secrets
 import warnings
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -15,13 +20,15 @@ from .._object_stat import ObjectStat
 from .._objects.handles import Objects
 from .._objects.options import PutOptions, Seconds
 from .._objects.run import Checkpoint, Run
-from ..errors import AlreadyExistsError, BatchError, InvalidArgumentError, QuarryError
+from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
 
 METADATA = ".metadata"
 TIMEOUT = 60.0
 """The default limit of each step of a transfer, in seconds. A failed save costs more than a long wait."""
 
-_PART = re.compile(r"__\d+_0\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
+_PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
+_NOTICE = ".removing-leftovers"
+_STEP = re.compile(r"step-\d+")
 _HOLD_MARGIN = 5.0
 """The seconds by which `.metadata` ends before its parts, at most a tenth of their hold."""
 _SWEEP_TIMEOUT = 20.0
@@ -69,9 +76,26 @@ class Folder:
         return f"{self.path}/{name}"
 
     def check_free(self) -> None:
-        """Raises the error that `commit` would raise for an existing checkpoint. Removes the marker of a broken one."""
+        """Raises the error that `commit` would raise for an existing checkpoint, and clears the folder for a save.
+
+        It removes the marker of a broken checkpoint and the parts of failed saves, so it must precede all puts.
+        """
         if self._is_taken() and not (self._remove_broken() and not self._is_taken()):
-            raise AlreadyExistsError(f"{self.url} already has a checkpoint: save another step, or delete this one")
+            advice = "save another step, or first call the run's `rewind` or `delete`"
+            raise AlreadyExistsError(f"{self.url} already has a checkpoint: {advice}")
+        self._remove_leftovers()
+
+    def remove_other_leftovers(self) -> bool:
+        """Deletes the parts of failed saves of the run's other steps, and returns whether there were any.
+
+        Only a save that lacks room calls it, because it also ends a save of another step that is still running.
+        """
+        run, slash, name = self.path.rpartition("/")
+        if not _STEP.fullmatch(name):
+            return False
+        prefixes, _ = self.objects.list_folder(run + slash, cluster_only=True, timeout=self.timeout)
+        steps = [it for it in prefixes if _STEP.fullmatch(it.removeprefix(run + slash)[:-1]) and it != self.key("")]
+        return sum(self.moved(it)._remove_leftovers() for it in steps) > 0
 
     def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
         """Completes the checkpoint. `elapsed` is the number of seconds since before the first part was put."""
@@ -83,8 +107,21 @@ class Folder:
             if hold < 0.001:
                 raise InvalidArgumentError(f"the hold is too short for a save that takes {elapsed:.1f} s")
         options["after"] = parts
-        self.objects.put(self.key(METADATA), metadata, **options)
-        self._sweep({part.key for part in parts})
+        try:
+            marker = self.objects.put(self.key(METADATA), metadata, **options)
+        except AlreadyExistsError:
+            # The save whose parts this one has deleted may have put its marker since.
+            if not self._remove_broken():
+                raise
+            marker = self.objects.put(self.key(METADATA), metadata, **options)
+        found = self._parts()
+        # The listing is no snapshot, so it may show a part that was deleted before the notice was.
+        present = self.objects.stat_many([it.key for it in parts if it.key in found], timeout=self.timeout)
+        if any(key.endswith(f"/{_NOTICE}") for key in found) or _versions(present) != _versions(parts):
+            with suppress(ConflictError):
+                self.objects.delete(marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout)
+            raise ConflictError(f"parts of {self.url} have expired, or another save has taken them for leftovers")
+        self._sweep(found.keys() - {part.key for part in parts})
 
     def wait_for_origin(self, timeout: float) -> None:
         try:
@@ -119,16 +156,40 @@ class Folder:
         self.objects.delete(key, timeout=self.timeout)
         return True
 
-    def _sweep(self, kept: set[str]) -> None:
-        """Deletes the parts of failed saves. Before the commit, they could belong to a save that still wins."""
+    def _parts(self) -> dict[str, ObjectStat]:
+        """The cluster's objects in the folder whose names a save gives."""
         prefix = self.key("")
+        stats = self.objects.scan(prefix, cluster_only=True, timeout=self.timeout)
+        return {it.key: it for it in stats if _PART.fullmatch(it.key.removeprefix(prefix))}
+
+    def _remove_leftovers(self) -> bool:
+        """Frees the room that failed saves take in a folder without `.metadata`. Returns whether they took any."""
+        # Uploaded pages give way by themselves, and the origin may have a marker for them.
+        leftovers = [key for key, it in self._parts().items() if it.state != "uploaded" or key.endswith(_NOTICE)]
+        if not leftovers or self._is_taken():
+            return False
+        notice = self.key(f"{unique_name()}/{_NOTICE}")
+        # It is empty, so it needs no room.
+        self.objects.put(notice, b"", upload="never", timeout=self.timeout)
+        is_free = not self._is_taken()
+        if is_free:
+            # An earlier notice stands for deletes that may still come, so it goes after the parts.
+            self._sweep([key for key in leftovers if not key.endswith(_NOTICE)])
+            self._sweep([key for key in leftovers if key.endswith(_NOTICE)])
+        self.objects.delete(notice, cluster_only=True, timeout=self.timeout)
+        return is_free
+
+    def _sweep(self, leftovers: Collection[str]) -> None:
         try:
-            keys = self.objects.list(prefix, cluster_only=True, timeout=self.timeout)
-            if leftovers := [key for key in keys if key not in kept and _PART.fullmatch(key.removeprefix(prefix))]:
+            if leftovers:
                 self.objects.delete_many(leftovers, timeout=_SWEEP_TIMEOUT)
         except QuarryError as error:
-            message = f"{self.url} is complete, but parts of a failed save may remain until it is deleted: {error}"
+            message = f"parts of a failed save may remain until {self.url} is deleted: {error}"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+
+def _versions(stats: Iterable[ObjectStat | None]) -> set[tuple[str, str | None]]:
+    return {(it.key, it.version) for it in stats if it}
 
 
 def put_options(

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.distributed.checkpoint import DefaultLoadPlanner
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlanner, ReadItem
 
 from .._core.buffers import shared
@@ -14,6 +15,7 @@ from ..errors import IntegrityError, InvalidArgumentError
 from . import _format
 from ._format import EDGE_BYTES, PIECE_BYTES, Elements
 from ._scatter import Range, Scatter
+from ._storage import has_methods_of
 
 _BUFFERED_BYTES_MAX = 48 << 20
 _BATCH_BYTES_MAX = 256 << 20
@@ -27,6 +29,7 @@ class Load:
         self._scatter = scatter
         self._infos = infos
         self._planner = planner
+        self._is_batched = _resolves_in_batches(planner)
         self._found: dict[Any, Elements | None] = {}
         self._ranges: list[Range] = []
         self._afterwards: list[Callable[[], object]] = []
@@ -64,27 +67,46 @@ class Load:
             )
 
     def _add_elements(self, item: ReadItem, info: Any, elements: Elements) -> None:
-        target = self._planner.resolve_tensor(item).detach()
         # A tensor without memory does the arithmetic of strides.
         stored = torch.empty(elements.shape, dtype=elements.dtype, device="meta")
         if elements.offset + stored.nbytes > info.length:
             raise IntegrityError(f"the archive of {item.storage_index.fqn} is shorter than its tensor")
-        wanted = _narrow(stored, item, target)
+        wanted, base = _narrow(stored, item), info.offset + elements.offset
+        if self._is_batched:
+            self._add_target(item, info.relative_path, base, wanted)
+        elif wanted.nbytes > PIECE_BYTES:
+            # The planner gets each tensor back before it is asked for the next.
+            self._flush()
+            self._add_target(item, info.relative_path, base, wanted)
+            self._flush()
+        else:
+            # Small tensors wait in buffers instead, so that they still share their reads.
+            whole = self._add_whole(info.relative_path, base, wanted)
+            self._afterwards.append(partial(self._deliver, item, whole))
+        if self._bytes >= _BATCH_BYTES_MAX or self._buffered_bytes >= _BUFFERED_BYTES_MAX:
+            self._flush()
+
+    def _add_target(self, item: ReadItem, name: str, base: int, wanted: Any) -> None:
+        """Reads into the planner's tensor, which the next flush commits."""
+        target = self._resolve(item, wanted)
         if _format.is_dense(target):
             # Tied weights share their memory, and a read verifies its bytes where they land.
             if target.data_ptr() in self._addresses:
                 self._flush()
-            self._add_tensor(info.relative_path, info.offset + elements.offset, wanted, target)
+            self._add_tensor(name, base, wanted, target)
             self._addresses.add(target.data_ptr())
         else:
             # A subclass may support no views, so it gets one copy.
-            whole = torch.empty(wanted.shape, dtype=wanted.dtype, device="cpu")
-            self._add_tensor(info.relative_path, info.offset + elements.offset, wanted, whole)
+            whole = self._add_whole(name, base, wanted)
             self._afterwards.append(partial(target.copy_, whole))
-            self._buffered_bytes += whole.nbytes
         self._afterwards.append(partial(self._planner.commit_tensor, item, target))
-        if self._bytes >= _BATCH_BYTES_MAX or self._buffered_bytes >= _BUFFERED_BYTES_MAX:
-            self._flush()
+
+    def _add_whole(self, name: str, base: int, wanted: Any) -> Any:
+        """Returns a new tensor that has the elements after the next flush."""
+        whole = torch.empty(wanted.shape, dtype=wanted.dtype, device="cpu")
+        self._add_tensor(name, base, wanted, whole)
+        self._buffered_bytes += whole.nbytes
+        return whole
 
     def _add_tensor(self, name: str, base: int, wanted: Any, target: Any) -> None:
         if not wanted.numel():
@@ -106,9 +128,19 @@ class Load:
         if item.type == LoadItemType.BYTE_IO:
             self._planner.load_bytes(item, io.BytesIO(archive))
         else:
-            target = self._planner.resolve_tensor(item).detach()
-            target.copy_(_narrow(_format.load(archive), item, target))
-            self._planner.commit_tensor(item, target)
+            self._deliver(item, _narrow(_format.load(archive), item))
+
+    def _deliver(self, item: ReadItem, tensor: Any) -> None:
+        target = self._resolve(item, tensor)
+        target.copy_(tensor)
+        self._planner.commit_tensor(item, target)
+
+    def _resolve(self, item: ReadItem, wanted: Any) -> Any:
+        target = self._planner.resolve_tensor(item).detach()
+        if wanted.shape != target.shape:
+            found = f"{tuple(wanted.shape)} in the checkpoint and {tuple(target.shape)} here"
+            raise InvalidArgumentError(f"a part of {item.storage_index.fqn} has the shape {found}")
+        return target
 
     def _buffer(self, name: str, start: int, length: int) -> memoryview:
         """Returns memory that has the range after the next flush."""
@@ -133,13 +165,16 @@ class Load:
         self._bytes = self._buffered_bytes = 0
 
 
-def _narrow(stored: Any, item: ReadItem, target: Any) -> Any:
+def _resolves_in_batches(planner: LoadPlanner) -> bool:
+    """Whether the planner may hand out several tensors before it gets one back. Older releases of torch do not say."""
+    is_default = has_methods_of(planner, DefaultLoadPlanner, "resolve_tensor", "commit_tensor")
+    return bool(getattr(planner, "supports_batched_resolve", is_default))
+
+
+def _narrow(stored: Any, item: ReadItem) -> Any:
     for dimension, (start, length) in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
         if length != stored.size(dimension):
             stored = stored.narrow(dimension, start, length)
-    if stored.shape != target.shape:
-        found = f"{tuple(stored.shape)} in the checkpoint and {tuple(target.shape)} here"
-        raise InvalidArgumentError(f"a part of {item.storage_index.fqn} has the shape {found}")
     return stored
 
 

@@ -1,13 +1,15 @@
 """The object of one rank. Whole pages go straight from the tensors' memory to the client, which avoids a copy."""
 
 from collections import deque
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
+from functools import partial
 from typing import Any, Self
 
 import torch
 
 from .._core.buffers import shared
 from .._core.calls import complete
+from .._core.workers import Workers
 from .._native import PAGE_BYTES
 from .._object_stat import ObjectStat
 from .._objects.options import PutOptions
@@ -26,7 +28,7 @@ class Shard:
     def __init__(self, folder: Folder, name: str, options: PutOptions) -> None:
         self.size = 0
         self._put = complete(folder.objects._create(folder.key(name), options))
-        self._threads = ThreadPoolExecutor(_PAGES_IN_FLIGHT, "quarry-save")
+        self._threads = Workers(_PAGES_IN_FLIGHT, "quarry-save")
         self._in_flight: deque[tuple[Future[int], memoryview | None]] = deque()
         self._free: list[memoryview] = []
         self._buffer_count = 0
@@ -48,9 +50,9 @@ class Shard:
                 self._page = None
                 self._send(number, page, page)
 
-    def write_elements(self, tensor: Any) -> None:
+    def write_elements(self, tensor: Any, *, is_stable: bool) -> None:
         if _format.is_plain(tensor):
-            self.write(shared(tensor), is_stable=True)
+            self.write(shared(tensor), is_stable=is_stable)
             return
         if self._staging is None:
             self._staging = torch.empty(_format.PIECE_BYTES, dtype=torch.uint8, device="cpu", pin_memory=tensor.is_cuda)
@@ -77,7 +79,7 @@ class Shard:
         # Queued pages keep the threads busy while the oldest one is slow.
         if len(self._in_flight) == 2 * _PAGES_IN_FLIGHT:
             self._wait_for_oldest()
-        self._in_flight.append((self._threads.submit(complete, self._put.write_page(number, data)), buffer))
+        self._in_flight.append((self._threads.submit(partial(complete, self._put.write_page(number, data))), buffer))
 
     def _wait_for_oldest(self) -> None:
         future, buffer = self._in_flight.popleft()
@@ -90,5 +92,7 @@ class Shard:
 
     def __exit__(self, *exception: object) -> None:
         # The running writes keep their memory alive, and end within the timeout.
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        for future, _ in self._in_flight:
+            future.cancel()
+        self._threads.close()
         self._put.end("aborted")

@@ -1,13 +1,18 @@
 """Saves: each rank streams its items into one object, and the coordinator then puts `.metadata`."""
 
 import io
+import logging
 import os
 import pickle
+import threading
 import time
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
+from torch.distributed.checkpoint import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
@@ -16,15 +21,17 @@ from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 from .._objects.handles import Objects
 from .._objects.options import UPLOAD_TIMEOUT, Seconds
 from .._objects.run import Run
-from ..errors import InvalidArgumentError
+from ..errors import InvalidArgumentError, NoSpaceError, QuarryError
 from . import _format
 from ._folder import TIMEOUT, Folder, put_options, unique_name
 from ._shard import Shard
-from ._storage import FolderStorage, finished
+from ._storage import FolderStorage, finished, has_methods_of
 
 _FORMAT_VERSION = "1.0.0"
 _ARCHIVE_BYTES = 2 << 10
 """Roughly what an archive adds to a tensor's elements."""
+
+_logger = logging.getLogger("quarry_store")
 
 
 class QuarryWriter(FolderStorage, StorageWriter):
@@ -79,32 +86,56 @@ class QuarryWriter(FolderStorage, StorageWriter):
                 "use_collectives=False is not supported: no rank would know that a save is whole"
             )
         self._rank = kwargs.get("rank", 0)
+        # No rank writes before this returns. A later refusal would leave a planner with half of its cache filled.
+        if is_coordinator:
+            with self._reported():
+                self._folder.check_free()
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        self._folder.check_free()
         self._began = time.monotonic()
         return plans
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Any:
-        return finished(self._write_shard(plan.items, planner) if plan.items else [])
+        if not plan.items:
+            return finished([])
+        with self._reported():
+            try:
+                return finished(self._write_shard(plan.items, planner))
+            except NoSpaceError:
+                if not self._folder.remove_other_leftovers():
+                    raise
+            return finished(self._write_shard(plan.items, planner))
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         metadata.version = _FORMAT_VERSION
         metadata.storage_meta = self.storage_meta()
         metadata.storage_data = {result.index: result.storage_data[0] for shard in results for result in shard}
         shards = [shard[0].storage_data[1] for shard in results if shard]
-        self._folder.commit(pickle.dumps(metadata), shards, self._options, time.monotonic() - self._began)
+        with self._reported():
+            self._folder.commit(pickle.dumps(metadata), shards, self._options, time.monotonic() - self._began)
+
+    @contextmanager
+    def _reported(self) -> Iterator[None]:
+        """Logs the failure of a background save. Torch only stores it in a future, which a script may never read."""
+        try:
+            yield
+        except QuarryError as error:
+            if threading.current_thread() is not threading.main_thread():
+                _logger.error("The save of %s failed: %s", self.checkpoint_id, error)
+            raise
 
     def _write_shard(self, items: list[Any], planner: SavePlanner) -> list[WriteResult]:
         # The name does not come from the plan, which a planner may cache from an earlier save.
         name = f"__{self._rank}_0.{unique_name()}.distcp"
         options = self._options.copy()
         options["expected_length"] = sum(_element_bytes(item) + _ARCHIVE_BYTES for item in items)
+        # Any other planner may reuse a tensor's memory for the next item.
+        is_stable = has_methods_of(planner, DefaultSavePlanner, "resolve_data", "lookup_object", "transform_object")
         with Shard(self._folder, name, options) as file:
-            infos = [_write_item(file, name, planner.resolve_data(item)) for item in items]
+            infos = [_write_item(file, name, planner.resolve_data(item), is_stable) for item in items]
             stat = file.finish()
         pairs = zip(items, infos, strict=True)
         return [WriteResult(item.index, info.length, (info, stat)) for item, info in pairs]
@@ -115,14 +146,14 @@ def _element_bytes(item: Any) -> int:
     return int(data.chunk.sizes.numel() * data.properties.dtype.itemsize) if data else 0
 
 
-def _write_item(file: Shard, name: str, data: Any) -> Any:
+def _write_item(file: Shard, name: str, data: Any, is_stable: bool) -> Any:
     info = _StorageInfo(name, file.size, 0)
     if isinstance(data, io.BytesIO):
         file.write(memoryview(data.getvalue()))
     elif _format.is_dense(tensor := data.detach()) and tensor.numel():
         head, tail = _format.edges(tensor.dtype, tuple(tensor.shape))
         file.write(memoryview(head))
-        file.write_elements(tensor)
+        file.write_elements(tensor, is_stable=is_stable)
         file.write(memoryview(tail))
         # A plain tuple, so that the metadata loads without this package.
         setattr(info, _format.ELEMENTS_ATTRIBUTE, (len(head), tensor.dtype, tuple(tensor.shape)))

@@ -18,8 +18,9 @@ import quarry_store as qs
 from quarry_store import Client, LocalCluster, Run
 from quarry_store._native import PAGE_BYTES as PAGE
 from quarry_store._objects.reader import Opened
+from quarry_store._objects.writer import Put
 from quarry_store.dcp import QuarryReader, QuarryWriter, _format, _load
-from quarry_store.dcp._scatter import Range, plan_reads
+from quarry_store.dcp._scatter import Range, Scatter, plan_reads
 from ranks import Group
 from states import TIMES, check_latest, save, state
 from support import MIB, eventually
@@ -146,6 +147,74 @@ def test_tied_weights_load(run: Run) -> None:
     assert torch.equal(tied, -weights)
 
 
+class OneAtATime(dcp.DefaultLoadPlanner):
+    """Remembers the target of the tensor that it has handed out, which always lies in the same memory."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.scratch, self.target = torch.empty(3 * MIB), None
+
+    def resolve_tensor(self, item: Any) -> Any:
+        assert self.target is None
+        self.target = super().resolve_tensor(item)
+        return self.scratch[: self.target.numel()]
+
+    def commit_tensor(self, item: Any, tensor: Any) -> None:
+        self.target.copy_(tensor)
+        self.target = None
+
+
+class OneBuffer(dcp.DefaultSavePlanner):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scratch = torch.empty(3 * MIB)
+
+    def transform_object(self, item: Any, tensor: Any) -> Any:
+        return self.scratch[: len(tensor)].copy_(tensor)
+
+
+@pytest.mark.parametrize("kind", ["save", "load"])
+def test_a_planner_may_reuse_its_memory_for_each_tensor(run: Run, kind: str) -> None:
+    saved = {str(n): torch.full((size,), n + 1.0) for n, size in enumerate([1, 5, 3 * MIB, 2, 3 * MIB, MIB, 0, 1])}
+    dcp.save(saved, storage_writer=QuarryWriter(run, 1), planner=OneBuffer() if kind == "save" else None)
+    found = {name: torch.zeros_like(it) for name, it in saved.items()}
+    dcp.load(found, storage_reader=QuarryReader(run, 1), planner=OneAtATime() if kind == "load" else None)
+    assert [name for name in saved if not torch.equal(found[name], saved[name])] == []
+
+
+def test_the_default_planners_move_tensors_without_copies_and_in_batches(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tensors, direct, write_page = {"a": torch.ones(3 * MIB), "b": torch.ones(3 * MIB)}, [], Put.write_page
+
+    def record(put: Put, number: int, data: memoryview) -> Any:
+        address = torch.frombuffer(data, dtype=torch.uint8).data_ptr()
+        direct.append(any(0 <= address - it.data_ptr() < it.nbytes for it in tensors.values()))
+        return write_page(put, number, data)
+
+    monkeypatch.setattr(Put, "write_page", record)
+    dcp.save(tensors, storage_writer=QuarryWriter(run, 1))
+    assert sum(direct) == 4
+    batches, read = [], Scatter.read
+    monkeypatch.setattr(Scatter, "read", lambda scatter, ranges: (batches.append(len(ranges)), read(scatter, ranges)))
+    dcp.load(tensors, storage_reader=QuarryReader(run, 1))
+    assert [it for it in batches if it] == [2]
+
+
+def test_a_planner_that_caches_its_plans_saves_after_a_refusal(run: Run) -> None:
+    # Torch keeps the plans under the name of the class.
+    class RefusedAtFirst(dcp.DefaultSavePlanner):
+        pass
+
+    planner = RefusedAtFirst(enable_plan_caching=True)
+    save(run, 1)
+    with fails_with(qs.AlreadyExistsError, "already has a checkpoint"):
+        dcp.save(state(1), storage_writer=QuarryWriter(run, 1), planner=planner)
+    for step in (2, 3):
+        dcp.save(state(step), storage_writer=QuarryWriter(run, step), planner=planner)
+    assert check_latest(run) == 3
+
+
 def test_a_missing_or_truncated_checkpoint_is_an_error(run: Run, cluster: LocalCluster) -> None:
     with fails_with(Exception, "run/step-1 has no complete checkpoint"):
         dcp.load(state(-1), storage_reader=QuarryReader(run, 1))
@@ -207,6 +276,40 @@ def test_of_two_saves_at_once_the_first_to_finish_stays_whole(run: Run) -> None:
     with fails_with(qs.QuarryError, ""):
         dcp.save(state(5), storage_writer=Overtaken(run, 1))
     assert check_latest(run) == 1
+
+
+class Dying(QuarryWriter):
+    def finish(self, *arguments: Any, **named: Any) -> None:
+        raise LookupError("the coordinator dies")
+
+
+@pytest.mark.parametrize("retried", [2, 3])
+def test_the_leftovers_of_a_failed_save_give_their_room_to_the_next(client: Client, retried: int) -> None:
+    size = 10 * MIB
+    run = Run(client.create_objects(uuid.uuid4().hex, origin=None, copies=1, quota_bytes=size * 26 // 10), "run")
+    weights = {"weights": torch.ones(size, dtype=torch.uint8)}
+    dcp.save(weights, storage_writer=QuarryWriter(run, 1))
+    with fails_with(LookupError, "dies"):
+        dcp.save(weights, storage_writer=Dying(run, 2))
+    dcp.save(weights, storage_writer=QuarryWriter(run, retried, timeout=10))
+    assert [(it.step, it.state) for it in run.steps()] == [(1, "complete"), (retried, "complete")]
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_slow_save_whose_parts_another_takes_for_leftovers_fails(run: Run, moment: str) -> None:
+    class Slow(QuarryWriter):
+        def finish(self, *arguments: Any, **named: Any) -> None:
+            if moment == "before":
+                self._folder.check_free()
+            else:
+                run.objects.put(f"{run.key(1)}/save-0123456789abcdef/.removing-leftovers", b"")
+            super().finish(*arguments, **named)
+
+    with fails_with(qs.ConflictError, "taken them for leftovers"):
+        dcp.save(state(5), storage_writer=Slow(run, 1))
+    assert run.objects.stat(f"{run.key(1)}/.metadata") is None
+    save(run, 1)
+    assert (check_latest(run), len(list(run.objects.list()))) == (1, 2)
 
 
 def test_a_save_that_can_never_fit_is_refused_at_its_start(client: Client) -> None:
