@@ -1,16 +1,18 @@
 """One path of the file system: its namespace, its key, and the errors and details that fsspec expects of it."""
 
 import errno
+import os
 import time
+from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Generic, Literal, Self, TypeAlias, TypeVar
 
 from .._core.calls import Blocking, Steps, step
 from .._core.link import Link
 from .._core.settings import Settings
-from .._native import Client
+from .._native import Client, Objects
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.handles import AsyncObjects
@@ -18,6 +20,7 @@ from .._objects.options import Terms
 from .._objects.reader import Opened
 from ..errors import AlreadyExistsError, NamespaceNotFoundError, ObjectNotFoundError, RefusedError
 
+T = TypeVar("T")
 Details: TypeAlias = dict[str, Any]
 
 REOPEN_AFTER = 5.0
@@ -78,6 +81,20 @@ class Entry:
     def sibling(self, name: str) -> Self:
         return replace(self, key=self.parent.prefix + name)
 
+    def child(self, name: str) -> Self:
+        return replace(self, key=self.prefix + name)
+
+    def at_key(self, key: str) -> Self:
+        return replace(self, key=key)
+
+    @property
+    def in_cluster(self) -> Self:
+        return replace(self, cluster_only=True)
+
+    @property
+    def with_origin(self) -> Self:
+        return replace(self, cluster_only=False)
+
     @contextmanager
     def errors(self) -> Iterator[None]:
         """Raises `OSError`s where callers of a file system expect them. An outage never looks like a missing file."""
@@ -105,6 +122,31 @@ class Entry:
             native = self.objects._native.with_options(Terms(cluster_only=self.cluster_only))
             fields = yield from step(native.stat(self.key))
         return ObjectStat(**fields) if fields else None
+
+    def record(self) -> Steps[ObjectStat | None]:
+        """What the cluster knows of the object. A stat would ask the origin about one that has lost its pages."""
+        with self.errors():
+            entries, _, _ = yield from step(self._cluster().list(self.key, None))
+        return ObjectStat(**entries[0]) if entries and entries[0]["key"] == self.key else None
+
+    def records(self) -> Steps[list[ObjectStat]]:
+        """What the cluster knows of the objects below this path, at any depth."""
+        found: list[ObjectStat] = []
+        after: str | None = None
+        with self.errors():
+            while True:
+                entries, _, after = yield from step(self._cluster().list(self.prefix, after))
+                found += (ObjectStat(**fields) for fields in entries)
+                if after is None:
+                    return found
+
+    def _cluster(self) -> Objects:
+        return self.objects._native.with_options(Terms(cluster_only=True))
+
+    def children(self) -> Steps[list[Details]]:
+        with self.errors():
+            folders, stats = yield from handles.list_folder(self.objects, self.prefix, cluster_only=self.cluster_only)
+        return [*(folder_details(self.at_key(folder).path) for folder in folders), *map(self.details, stats)]
 
     def is_folder(self) -> Steps[bool]:
         """Folders are not stored: one exists while it has a key."""
@@ -137,6 +179,39 @@ class Entry:
         )
         with self.errors():
             return (yield from deletion)
+
+
+class Memory(Generic[T]):
+    """What this process knows about the paths that it used last. Threads may share it; a forked child starts anew."""
+
+    _PATHS_MAX = 4096
+
+    def __init__(self) -> None:
+        self._values: OrderedDict[tuple[Settings, str], T] = OrderedDict()
+        os.register_at_fork(after_in_child=self._values.clear)
+
+    def get(self, entry: Entry) -> T | None:
+        with suppress(KeyError):
+            self._values.move_to_end((entry.settings, entry.path))
+        return self._values.get((entry.settings, entry.path))
+
+    def get_or_set(self, entry: Entry, value: T) -> T:
+        value = self._values.setdefault((entry.settings, entry.path), value)
+        self.set(entry, value)
+        return value
+
+    def set(self, entry: Entry, value: T) -> None:
+        self._values[entry.settings, entry.path] = value
+        with suppress(KeyError):
+            self._values.move_to_end((entry.settings, entry.path))
+            if len(self._values) > self._PATHS_MAX:
+                self._values.popitem(last=False)
+
+    def drop(self, entry: Entry) -> None:
+        self._values.pop((entry.settings, entry.path), None)
+
+    def values(self) -> list[T]:
+        return list(self._values.values())
 
 
 @contextmanager

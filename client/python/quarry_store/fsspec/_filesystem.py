@@ -4,9 +4,12 @@ import asyncio
 import errno
 import os
 import uuid
-from collections.abc import Awaitable, Callable, Iterable
+import warnings
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from glob import has_magic
 from typing import Any, TypeAlias, TypeVar, cast
 
@@ -16,16 +19,18 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
-from .._core.calls import Steps, complete, complete_async
+from .._core.calls import Steps, complete, complete_async, in_thread
 from .._core.settings import Location, Options, Settings, resolve
 from .._object_stat import ObjectStat
 from .._objects import handles
-from .._objects.options import PutOptions
+from .._objects.options import UPLOAD_TIMEOUT, PutOptions
 from ..errors import ConflictError, InvalidArgumentError
-from . import _checkpoints, _ranges, _writing
+from . import _checkpoints, _outage, _pruning, _ranges, _saves, _writing
+from ._callers import TORCH, TORCHTITAN, is_called_by
 from ._entry import Details, Entry, folder_details, namespace_names
+from ._names import METADATA, is_commit, is_marker, is_shard, step_of
 from ._reading import ReadFile
-from ._writing import CompressedFile, Draft, WriteFile
+from ._writing import CompressedFile, Draft, Order, WriteFile
 
 T = TypeVar("T")
 Pair: TypeAlias = tuple[str, str]
@@ -41,7 +46,9 @@ class QuarryFileSystem(AsyncFileSystem):
         cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control: as in `connect`.
         copies, upload, hold, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
             `copy` also take them.
-        cluster_only: ignores the objects that only the origin has, so that listings and saves work while it is down.
+        cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
+        replace_checkpoints: lets any save of torch replace a complete checkpoint, not only one after a rollback.
+        prune_timeout: the seconds that `rm` of the origin's last checkpoint waits for the upload of a later one; 3600.
         batch_size: the transfers that one call runs at once; 16.
     """
 
@@ -50,9 +57,17 @@ class QuarryFileSystem(AsyncFileSystem):
     _pid: int
 
     def __init__(
-        self, cluster: Location | None = None, *, cluster_only: bool = False, batch_size: int = 16, **options: Any
+        self,
+        cluster: Location | None = None,
+        *,
+        cluster_only: bool = False,
+        replace_checkpoints: bool = False,
+        prune_timeout: float = UPLOAD_TIMEOUT,
+        batch_size: int = 16,
+        **options: Any,
     ) -> None:
         self._cluster, self._cluster_only = cluster, cluster_only
+        self._replace_checkpoints, self._prune_timeout = replace_checkpoints, float(prune_timeout)
         self._connection = cast(
             Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
         )
@@ -75,6 +90,11 @@ class QuarryFileSystem(AsyncFileSystem):
         stripped = super()._strip_protocol(path)
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
+    @staticmethod
+    def _get_kwargs_from_urls(path: str) -> dict[str, Any]:
+        # torchtitan starts over if it sees no checkpoint. It prunes in one thread, and repeats a failed delete later.
+        return {"cluster_only": False, "prune_timeout": 0} if is_called_by(TORCHTITAN) else {}
+
     @property
     def _settings(self) -> Settings:
         # fsspec caches instances by their arguments, so an instance must not remember the environment.
@@ -90,15 +110,19 @@ class QuarryFileSystem(AsyncFileSystem):
         options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
         return cast(PutOptions, options | {"if_absent": True} if is_exclusive else options)
 
-    async def _each(self, action: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
-        """Runs `batch_size` actions at once. The first error cancels the others."""
+    async def _each(
+        self, action: Callable[[T], Awaitable[object]], items: Iterable[T], at_once: int | None = None
+    ) -> None:
+        """Runs `at_once` actions at once, by default `batch_size`. The first error cancels the others."""
         queue = iter(items)
 
         async def work() -> None:
             for item in queue:
                 await action(item)
 
-        workers = [asyncio.ensure_future(work()) for _ in range(self.batch_size)]
+        workers = [
+            asyncio.ensure_future(work()) for _ in range(at_once if at_once and at_once > 0 else self.batch_size)
+        ]
         try:
             await asyncio.gather(*workers)
         except BaseException:
@@ -112,31 +136,34 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _info(self, path: str, **_: Any) -> Details:
         if not self._strip_protocol(path):
             return folder_details("")
-        entry = await self._entry(path)
-        if stat := await complete_async(entry.stat()):
-            return entry.details(stat)
-        if await complete_async(entry.is_folder()):
-            return folder_details(entry.path)
-        raise entry.missing()
+        return await complete_async(_outage.info(await self._entry(path)))
+
+    def exists(self, path: str, **options: Any) -> bool:
+        # Torch asks only in order to warn. The answer need not wait for an origin that is away, since no put does.
+        if is_marker(os.fspath(path)) and is_called_by(TORCH):
+            with suppress(FileNotFoundError):
+                return bool(complete(_outage.stat_for_write(complete(self._locate(path)))))
+        return bool(sync(self.loop, self._exists, path, **options))
 
     # The base class returns False for any error. A trainer would then delete a complete checkpoint as abandoned.
     async def _isfile(self, path: str) -> bool:
         with suppress(FileNotFoundError):
-            return "/" in self._strip_protocol(path) and bool(await complete_async((await self._entry(path)).stat()))
+            return "/" in self._strip_protocol(path) and await complete_async(_outage.is_file(await self._entry(path)))
         return False
 
     async def _isdir(self, path: str) -> bool:
         with suppress(FileNotFoundError):
-            return not self._strip_protocol(path) or await complete_async((await self._entry(path)).is_folder())
+            return not self._strip_protocol(path) or await complete_async(_outage.is_folder(await self._entry(path)))
         return False
 
     async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+        found = await self._list(path, _outage.list_folder)
+        return found if detail else [details["name"] for details in found]
+
+    async def _list(self, path: str, children: Callable[[Entry], Steps[list[Details]]]) -> list[Details]:
         if self._strip_protocol(path):
             entry = await self._entry(path)
-            with entry.errors():
-                folders, stats = await entry.objects.list_folder(entry.prefix, cluster_only=entry.cluster_only)
-            found = [folder_details(f"{entry.objects.name}/{folder.rstrip('/')}") for folder in folders]
-            found += map(entry.details, stats)
+            found = await complete_async(children(entry))
             if entry.key and not found:
                 found = [await self._info(path)]
         else:
@@ -145,8 +172,7 @@ class QuarryFileSystem(AsyncFileSystem):
                 # Namespaces of values are no folders.
                 with suppress(InvalidArgumentError, FileNotFoundError):
                     found.append(folder_details((await self._entry(name)).path))
-        found.sort(key=lambda details: details["name"])
-        return found if detail else [details["name"] for details in found]
+        return sorted(found, key=lambda details: details["name"])
 
     async def _find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **_: Any
@@ -181,7 +207,7 @@ class QuarryFileSystem(AsyncFileSystem):
 
     async def _descend(self, path: str, depth: int | None) -> dict[str, Details]:
         """Lists folder by folder, which skips the keys below `depth`."""
-        found = {details["name"]: details for details in await self._ls(path)}
+        found = {details["name"]: details for details in await self._list(path, Entry.children)}
 
         async def enter(folder: str) -> None:
             found.update(await self._find(folder, depth and depth - 1, withdirs=True, detail=True))
@@ -197,6 +223,12 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
         if self._strip_protocol(path):
             await self._entry(path)
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        sync(self.loop, self._makedirs, path, exist_ok)
+        # Each rank of a save calls this before it writes.
+        if self._strip_protocol(path) and is_called_by(TORCH):
+            complete(_saves.begin(complete(self._locate(path))))
 
     def modified(self, path: str) -> datetime:
         if (seconds := self.info(path).get("mtime")) is None:
@@ -280,7 +312,7 @@ class QuarryFileSystem(AsyncFileSystem):
             for span in opened.chunks(range(opened.stat.size)):
                 with entry.errors():
                     data = await complete_async(opened.read(span))
-                await asyncio.to_thread(file.write, data)
+                await in_thread(partial(file.write, data))
                 callback.relative_update(len(data))
 
         if hasattr(lpath, "write"):
@@ -290,26 +322,58 @@ class QuarryFileSystem(AsyncFileSystem):
                 return await download(device)
         target = os.path.realpath(lpath)
         os.makedirs(os.path.dirname(target), exist_ok=True)
-        partial = os.path.join(os.path.dirname(target), f".quarry-{uuid.uuid4().hex}")
+        unfinished = os.path.join(os.path.dirname(target), f".quarry-{uuid.uuid4().hex}")
         try:
-            with open(partial, "xb") as file:
+            with open(unfinished, "xb") as file:
                 await download(file)
-            os.replace(partial, target)
+            os.replace(unfinished, target)
         finally:
             with suppress(FileNotFoundError):
-                os.unlink(partial)
+                os.unlink(unfinished)
+
+    async def _get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        planner = _Planner(self)
+        await AsyncFileSystem._get(planner, rpath, lpath, recursive, maxdepth=maxdepth)
+        callback.set_size(len(planner.pairs))
+
+        async def download(pair: Pair) -> None:
+            if is_marker(os.fspath(pair[0])) and _order(planner.pairs) != "any":
+                await complete_async(_checkpoints.check_source(await self._entry(pair[0])))
+            with callback.branched(*pair) as child:
+                await self._get_file(*pair, callback=child)
+            callback.relative_update(1)
+
+        await self._markers_last(download, planner.pairs, options.get("batch_size"))
 
     # Files
 
     def _open(
         self, path: str, mode: str = "rb", block_size: int | None = None, autocommit: bool = True, **options: Any
     ) -> ReadFile | WriteFile:
-        if mode not in ("rb", "wb", "xb"):
+        if mode not in ("rb", "wb", "xb", "ab"):
             raise NotImplementedError(f"an object is read or written whole: mode {mode!r} is not supported")
         entry = complete(self._locate(path))
         if mode == "rb":
-            return ReadFile(self, entry, block_size, options)
-        return WriteFile(self, entry, self._put_options(options, mode == "xb"), autocommit)
+            file = ReadFile(self, entry, block_size, options)
+            if entry.name == METADATA and is_called_by(TORCH):
+                _saves.note_load(entry)
+            return file
+        start, put_options = b"", self._put_options(options, mode == "xb")
+        if mode == "ab":
+            start, put_options = complete(_writing.read_for_append(entry, put_options))
+        if is_called_by(TORCH):
+            draft = Draft.begin_for_torch(entry, put_options, self._replace_checkpoints)
+        else:
+            draft = Draft.begin(entry, put_options, "any")
+        return WriteFile(self, complete(draft), autocommit, start)
 
     def open(
         self,
@@ -320,16 +384,23 @@ class QuarryFileSystem(AsyncFileSystem):
         compression: str | None = None,
         **options: Any,
     ) -> Any:
-        if mode not in ("wb", "xb") or not (compression := get_compression(os.fspath(path), compression)):
+        if mode not in ("wb", "xb", "ab") or not (compression := get_compression(os.fspath(path), compression)):
             return super().open(path, mode, block_size, cache_options, compression, **options)
         file = super().open(path, mode, **options)
         return CompressedFile(compr[compression](file, mode="w"), file)
 
     # Writes
 
+    async def _pipe(self, path: Any, value: Any = None, **options: Any) -> list[None]:
+        values = dict(path) if isinstance(path, Mapping) else {os.fspath(path): value}
+        for are_markers in (False, True):
+            if some := {name: data for name, data in values.items() if is_marker(os.fspath(name)) == are_markers}:
+                await super()._pipe(some, **options)
+        return [None] * len(values)
+
     async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
         if self._intrans:
-            await asyncio.to_thread(AbstractFileSystem.pipe_file, self, path, value, mode, **options)
+            await in_thread(partial(AbstractFileSystem.pipe_file, self, path, value, mode, **options))
         else:
             entry = await self._entry(path)
             await complete_async(_writing.put(entry, value, self._put_options(options, mode == "create")))
@@ -337,17 +408,20 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **options: Any
     ) -> None:
+        await self._upload(lpath, rpath, "any", callback, mode, **options)
+
+    async def _upload(
+        self, lpath: str, rpath: str, order: Order, callback: Any, mode: str = "overwrite", **options: Any
+    ) -> None:
         if os.path.isdir(lpath):
             return
-        if self._intrans or _checkpoints.is_marker(os.fspath(rpath)):
-            await asyncio.to_thread(AbstractFileSystem.put_file, self, lpath, rpath, callback, mode, **options)
+        if self._intrans:
+            await in_thread(partial(AbstractFileSystem.put_file, self, lpath, rpath, callback, mode, **options))
             return
-        callback.set_size(os.path.getsize(lpath))
-        entry = await self._entry(rpath)
-        prepared = await complete_async(_writing.prepare(entry, self._put_options(options, mode == "create")))
-        with entry.errors():
-            stat = await complete_async(handles.host_write(entry.objects, entry.key, lpath, **prepared))
-        callback.relative_update(stat.size)
+        callback.set_size(size := os.path.getsize(lpath))
+        put_options = self._put_options(options, mode == "create")
+        await complete_async(_writing.put_file(await self._entry(rpath), lpath, put_options, order))
+        callback.relative_update(size)
 
     async def _put(
         self,
@@ -364,13 +438,18 @@ class QuarryFileSystem(AsyncFileSystem):
 
         async def upload(pair: Pair) -> None:
             with callback.branched(*pair) as child:
-                await self._put_file(*pair, callback=child, **options)
+                await self._upload(*pair, _order(planner.pairs), child, **options)
             callback.relative_update(1)
 
         await self._markers_last(upload, planner.pairs)
 
-    async def _cp_file(self, path1: str, path2: str, **options: Any) -> ObjectStat | None:
-        """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder."""
+    async def _cp_file(
+        self, path1: str, path2: str, *, batch: Mapping[str, str] | None = None, **options: Any
+    ) -> ObjectStat | None:
+        """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder.
+
+        `batch` has the target of each source, if the caller copies the markers last.
+        """
         source, target = await self._entry(path1), await self._entry(path2)
         try:
             opened = await complete_async(source.open())
@@ -381,7 +460,10 @@ class QuarryFileSystem(AsyncFileSystem):
         kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
         put_options = self._put_options(kept | options, False)
         put_options["expected_length"] = opened.stat.size
-        draft = await complete_async(Draft.begin(target, put_options))
+        parts = []
+        if is_marker(source.key) and is_marker(target.key):
+            parts = await complete_async(_checkpoints.copied_parts(source, target, batch or {}))
+        draft = await complete_async(Draft.begin(target, put_options, "markers last" if batch else "any", parts))
         try:
             for span in opened.chunks(range(opened.stat.size)):
                 await complete_async(draft.write(await complete_async(opened.read(span))))
@@ -400,30 +482,39 @@ class QuarryFileSystem(AsyncFileSystem):
         **options: Any,
     ) -> None:
         skips_missing = on_error == "ignore" or (on_error is None and recursive)
+        pairs = await self._pairs(path1, path2, recursive, maxdepth)
+        batch = None if _order(pairs) == "any" else dict(pairs)
 
         async def copy(pair: Pair) -> None:
             try:
-                await self._cp_file(*pair, **options)
+                await self._cp_file(*pair, batch=batch, **options)
             except FileNotFoundError as error:
                 # Only a source that has vanished is skipped, not a target's missing namespace or shard.
                 if not skips_missing or error.filename != pair[0]:
                     raise
+                if on_error is None:
+                    warnings.warn(f"{pair[0]} is not copied, because it has vanished", RuntimeWarning, stacklevel=1)
 
-        await self._markers_last(copy, await self._pairs(path1, path2, recursive, maxdepth))
+        await self._markers_last(copy, pairs)
 
     async def _mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> None:
         """Copies, and then deletes exactly what it has copied. A source that has changed raises `ConflictError`."""
-        if self._strip_protocol(path1) == self._strip_protocol(path2):
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if source == target:
             return
+        if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
+            draft, marker = await self._entry(source), await self._entry(target)
+            return await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
         pairs = await self._pairs(path1, path2, recursive, maxdepth)
         if not pairs:
             raise IsADirectoryError(errno.EISDIR, "moving a folder needs recursive=True", path1)
         copied: dict[str, ObjectStat] = {}
+        batch = dict(pairs)
 
         async def copy(pair: Pair) -> None:
-            if stat := await self._cp_file(*pair, **options):
+            if stat := await self._cp_file(*pair, batch=batch, **options):
                 copied[pair[0]] = stat
 
         await self._markers_last(copy, pairs)
@@ -447,9 +538,13 @@ class QuarryFileSystem(AsyncFileSystem):
         """Keeps the trailing slash, which names a folder."""
         return self._strip_protocol(path) + "/" * path.endswith("/") if isinstance(path, str) else path
 
-    async def _markers_last(self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair]) -> None:
-        await self._each(transfer, [pair for pair in pairs if not _checkpoints.is_marker(pair[1])])
-        await self._each(transfer, [pair for pair in pairs if _checkpoints.is_marker(pair[1])])
+    async def _markers_last(
+        self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair], at_once: int | None = None
+    ) -> None:
+        await self._each(transfer, [pair for pair in pairs if not is_marker(str(pair[1]))], at_once)
+        # One by one and in the order of their steps, since a run takes the last save for its newest.
+        markers = [pair for pair in pairs if is_marker(str(pair[1]))]
+        await self._each(transfer, sorted(markers, key=lambda pair: step_of(self._parent(pair[1])) or 0), 1)
 
     # Deletes
 
@@ -462,9 +557,26 @@ class QuarryFileSystem(AsyncFileSystem):
         if "" in given:
             raise PermissionError(errno.EPERM, "rm needs a namespace", "quarry://")
         if not recursive and not any(map(has_magic, given)):
+            await self._wait_until_replaced(given, self._cluster_only)
             await self._remove(given)
         elif given:
-            await self._delete(await self._expand_path(given, recursive=recursive, maxdepth=maxdepth))
+            folder = await self._entry(given[0]) if len(given) == 1 and not has_magic(given[0]) else None
+            if folder and not maxdepth and await complete_async(_outage.is_only_in_cluster(folder)):
+                paths = [folder.at_key(stat.key).path for stat in await complete_async(folder.records())]
+                cluster_only = True
+            else:
+                paths = await self._expand_path(given, recursive=recursive, maxdepth=maxdepth)
+                cluster_only = self._cluster_only
+            await self._wait_until_replaced(paths, cluster_only)
+            await self._delete(paths, cluster_only=cluster_only)
+
+    async def _wait_until_replaced(self, paths: list[str], cluster_only: bool) -> None:
+        """A `.metadata` that goes without its shards is no pruning: torch deletes it before it puts the next."""
+        removed = set(paths)
+        for path in {self._parent(path) for path in paths if is_shard(path)}:
+            if f"{path}/{METADATA}" in removed:
+                folder = replace(await self._entry(path), cluster_only=cluster_only)
+                await complete_async(_pruning.wait_until_replaced(folder, removed, self._prune_timeout))
 
     async def _remove(self, paths: list[str]) -> None:
         """Deletes objects that must exist."""
@@ -473,25 +585,40 @@ class QuarryFileSystem(AsyncFileSystem):
                 raise IsADirectoryError(errno.EISDIR, "removing a folder needs recursive=True", path)
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
 
-    async def _delete(self, paths: list[str], only: dict[str, ObjectStat] | None = None) -> list[str]:
+    async def _delete(
+        self, paths: list[str], only: dict[str, ObjectStat] | None = None, cluster_only: bool = False
+    ) -> list[str]:
         """Deletes markers before their shards, and returns the paths that name no object."""
-        missing: list[str] = []
+        results: dict[str, str | None] = {}
+
+        async def locate(path: str) -> Entry:
+            entry = await self._entry(path)
+            return entry.in_cluster if cluster_only else entry
 
         async def delete(path: str) -> None:
-            if not await complete_async((await self._entry(path)).delete(only.get(path) if only else None)):
-                missing.append(path)
+            entry = await locate(path)
+            results[path] = await complete_async(entry.delete(only[path]) if only else _outage.delete(entry))
+            _outage.note_marker(entry, exists=False)
 
         async def release(shard: str) -> None:
-            await complete_async(_checkpoints.release_shards(await self._entry(shard)))
+            await complete_async(_checkpoints.release_shards(await locate(shard)))
 
-        await self._each(delete, filter(_checkpoints.is_marker, paths))
-        await self._each(release, {self._parent(path): path for path in paths if _checkpoints.is_shard(path)}.values())
-        await self._each(delete, [path for path in paths if not _checkpoints.is_marker(path)])
-        return missing
+        await self._each(delete, filter(is_marker, paths))
+        await self._each(release, {self._parent(path): path for path in paths if is_shard(path)}.values())
+        await self._each(delete, [path for path in paths if not is_marker(path)])
+        if pending := [path for path, result in results.items() if result == "pending"]:
+            message = f"the cluster is still removing {len(pending)} objects from the origin, such as {min(pending)}"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
+        return [path for path, result in results.items() if result is None]
+
+
+def _order(pairs: list[Pair]) -> Order:
+    """A call that transfers one file may be one of many, which together copy a checkpoint."""
+    return "any" if len(pairs) == 1 else "markers last"
 
 
 class _Planner:
-    """Stands in for the file system in fsspec's `put` and `copy`, and records their transfers instead."""
+    """Stands in for the file system in fsspec's `get`, `put` and `copy`, and records their transfers instead."""
 
     def __init__(self, fs: QuarryFileSystem) -> None:
         self._fs = fs
@@ -503,4 +630,4 @@ class _Planner:
     async def _put_file(self, source: str, target: str, **_: Any) -> None:
         self.pairs.append((source, target))
 
-    _cp_file = _put_file
+    _get_file = _cp_file = _put_file

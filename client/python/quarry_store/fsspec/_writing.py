@@ -2,71 +2,146 @@
 
 import errno
 import io
+import logging
 import os
 import sys
 import warnings
-from typing import Any, Literal, Self
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Literal, Self, TypeAlias
 
 from .._core.buffers import Data, source
-from .._core.calls import Steps, complete
+from .._core.calls import Blocking, Steps, complete
 from .._objects import handles
 from .._objects.options import PutOptions
 from .._objects.writer import Put
-from . import _checkpoints
+from . import _checkpoints, _copies, _outage, _saves
 from ._entry import Entry
+from ._names import METADATA, STOCK_SHARD, is_marker, is_shard
+
+Order: TypeAlias = Literal["markers last", "any"]
+"""How the files of a checkpoint arrive: in one call that sorts them, or one by one."""
 
 BUFFER_BYTES = 256 << 10
 """A file gathers shorter writes, because each call of the client costs a switch of threads."""
+APPEND_BYTES_MAX = 64 << 20
+
+_logger = logging.getLogger("quarry_store")
 
 
-def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
+def _check_key(entry: Entry) -> None:
     if not entry.key:
         raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", entry.path)
+
+
+def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOptions]:
+    _check_key(entry)
+    if order == "any" and (is_shard(entry.name) or entry.name == METADATA):
+        return (yield from _copies.prepare(entry, options))
     return (yield from _checkpoints.prepare(entry, options))
 
 
+def _conclude(entry: Entry, options: PutOptions, order: Order) -> Steps[None]:
+    """Follows the put of a file. `options` are the caller's, not those from `_prepare`."""
+    if order == "any" and is_shard(entry.name):
+        yield from _copies.add_shard(entry, options)
+
+
 def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
-    options = yield from prepare(entry, options)
+    if is_marker(entry.key):
+        yield from _checkpoints.put_marker(entry, bytes(source(data)), options)
+        return
+    prepared = yield from _prepare(entry, options, "markers last")
     with entry.errors():
-        if _checkpoints.is_marker(entry.key) and (parts := (yield from _checkpoints.parts(entry, bytes(source(data))))):
-            options = options | {"after": parts}
-        yield from handles.put(entry.objects, entry.key, data, **options)
+        yield from handles.put(entry.objects, entry.key, data, **prepared)
+    yield from _conclude(entry, options, "any")
+
+
+def put_file(entry: Entry, path: str, options: PutOptions, order: Order) -> Steps[None]:
+    if is_marker(entry.key):
+        content = yield Blocking(Path(path).read_bytes)
+        draft = yield from Draft.begin(entry, options, order)
+        yield from draft.write(content)
+        yield from draft.publish()
+        return
+    prepared = yield from _prepare(entry, options, order)
+    with entry.errors():
+        yield from handles.host_write(entry.objects, entry.key, path, **prepared)
+    yield from _conclude(entry, options, order)
 
 
 class Draft:
-    """An open put. A checkpoint's marker (`.metadata`) waits in memory instead: its options depend on its bytes."""
+    """An open put. A checkpoint's `.metadata` waits in memory instead: its put depends on its bytes."""
 
-    def __init__(self, entry: Entry, options: PutOptions, sink: Put | bytearray) -> None:
-        self._entry, self._options, self._sink = entry, options, sink
+    def __init__(self, entry: Entry, sink: Put | bytearray, end: Callable[[bytes], Steps[object]] | None) -> None:
+        """`end` gets the bytes that have waited, or none after a put."""
+        self.entry, self._sink, self._end = entry, sink, end
 
     @classmethod
-    def begin(cls, entry: Entry, options: PutOptions) -> Steps[Self]:
-        if _checkpoints.is_marker(entry.key):
-            if (options.get("if_absent") or not entry.objects.overwrite) and (yield from entry.stat()):
+    def begin(cls, entry: Entry, options: PutOptions, order: Order, parts: Sequence[str] = ()) -> Steps[Self]:
+        """A marker also names the keys in `parts`."""
+        prepared = yield from _prepare(entry, options, order)
+        if order == "any" and entry.name == METADATA:
+            return cls(entry, bytearray(), lambda content: _copies.put_marker(entry, content, options, parts))
+        if is_marker(entry.key):
+            is_exclusive = options.get("if_absent") or not entry.objects.overwrite
+            if is_exclusive and (yield from _outage.stat_for_write(entry)):
                 raise FileExistsError(errno.EEXIST, "the object exists", entry.path)
-            return cls(entry, options, bytearray())
-        options = yield from prepare(entry, options)
-        with entry.errors():
-            return cls(entry, options, (yield from entry.objects._create(entry.key, options)))
+            return cls(entry, bytearray(), lambda content: _checkpoints.put_marker(entry, content, options, parts))
+        return cls(entry, (yield from _create(entry, prepared)), lambda _: _conclude(entry, options, order))
+
+    @classmethod
+    def begin_for_torch(cls, entry: Entry, options: PutOptions, may_replace: bool) -> Steps[Self]:
+        if entry.name == f"{METADATA}.tmp":
+            return cls(entry, bytearray(), lambda content: _saves.put_draft(entry, content, options, may_replace))
+        if not STOCK_SHARD.fullmatch(entry.name):
+            return (yield from cls.begin(entry, options, "markers last"))
+        entry, options = yield from _saves.prepare_shard(entry, options, may_replace)
+        return cls(entry, (yield from _create(entry, options)), None)
 
     def write(self, data: Data) -> Steps[None]:
         if isinstance(self._sink, bytearray):
             self._sink += source(data)
         else:
-            with self._entry.errors():
+            with self.entry.errors():
                 yield from self._sink.write(data)
 
     def publish(self) -> Steps[None]:
-        if isinstance(self._sink, bytearray):
-            yield from put(self._entry, self._sink, self._options)
-        else:
-            with self._entry.errors():
+        if isinstance(self._sink, Put):
+            with self.entry.errors():
                 yield from self._sink.finish()
+        if self._end:
+            yield from self._end(b"" if isinstance(self._sink, Put) else bytes(self._sink))
 
     def abort(self) -> None:
         """Does nothing after `publish`."""
         if isinstance(self._sink, Put):
             self._sink.end("aborted")
+
+
+def _create(entry: Entry, options: PutOptions) -> Steps[Put]:
+    with entry.errors():
+        return (yield from entry.objects._create(entry.key, options))
+
+
+def read_for_append(entry: Entry, options: PutOptions) -> Steps[tuple[bytes, PutOptions]]:
+    """Returns the object's bytes, and the options of a put that replaces exactly those."""
+    _check_key(entry)
+    if not entry.objects.overwrite:
+        raise NotImplementedError(f"appending replaces the object, so {entry.objects.name} needs the option overwrite")
+    # Even with `cluster_only`, since the put would replace what only the origin has.
+    if not (yield from entry.with_origin.stat()):
+        return b"", options | {"if_absent": True}
+    opened = yield from entry.open()
+    stat = opened.stat
+    if stat.size > APPEND_BYTES_MAX:
+        message = f"appending copies the whole object, so it is limited to objects of {APPEND_BYTES_MAX >> 20} MiB"
+        raise OSError(errno.EFBIG, message, entry.path)
+    if stat.version is None:
+        raise PermissionError(errno.EPERM, "Quarry does not replace another program's object", entry.path)
+    kept = PutOptions(content_type=stat.content_type, metadata=stat.metadata)
+    with entry.errors():
+        return (yield from opened.read(range(stat.size))), kept | options | {"if_version": stat.version}
 
 
 class WriteFile(io.BufferedIOBase):
@@ -76,11 +151,11 @@ class WriteFile(io.BufferedIOBase):
     # "written" is closed but not yet committed. The default applies if `__init__` raises.
     _state: Literal["open", "written", "published", "discarded", "failed"] = "discarded"
 
-    def __init__(self, fs: Any, entry: Entry, options: PutOptions, autocommit: bool) -> None:
-        self.fs, self.path, self.autocommit = fs, entry.path, autocommit
-        self._draft = complete(Draft.begin(entry, options))
-        self._buffer = bytearray()
-        self._size = 0
+    def __init__(self, fs: Any, draft: Draft, autocommit: bool, start: bytes = b"") -> None:
+        self.fs, self.path, self.autocommit = fs, draft.entry.path, autocommit
+        self._draft = draft
+        self._buffer = bytearray(start)
+        self._size = len(start)
         self._is_in_block = False
         self._handled_at_open = sys.exception()
         self._pid = os.getpid()
@@ -121,7 +196,12 @@ class WriteFile(io.BufferedIOBase):
             return
         self._state = "written"
         if self.autocommit and not self._is_in_block:
-            self.commit()
+            try:
+                self.commit()
+            except Exception as error:
+                # pyarrow ignores an error of `close`.
+                _logger.error("Closing %s failed: %s", self.path, error)
+                raise
 
     def commit(self) -> None:
         """Publishes the object, unless it is discarded."""

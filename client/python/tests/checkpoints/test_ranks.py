@@ -14,6 +14,7 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
+import fsspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -205,6 +206,50 @@ def test_saves_and_loads_go_on_while_the_origin_is_down(site: Site) -> None:
             QuarryWriter(run, 1).wait_for_origin(0.5)
     QuarryWriter(run, 1).wait_for_origin(200)
     check_with_stock_torch(site.store, site.in_origin(run, 1), 1)
+
+
+def save_by_url(url: str, step: int) -> None:
+    dcp.save(state(step), checkpoint_id=f"{url}/step-{step}")
+
+
+def steps_by_url(url: str) -> dict[str, bool]:
+    """Asks what torchtitan asks before it loads or prunes."""
+    fs = fsspec.filesystem("quarry")
+    folders = fs.ls(url, detail=False) if fs.isdir(url) else []
+    return {it.rpartition("/")[2]: fs.isfile(f"{it}/.metadata") for it in folders}
+
+
+@pytest.mark.filterwarnings("ignore:the origin of .* is away", "ignore:the cluster is still removing")
+def test_a_trainer_goes_on_by_url_while_the_origin_is_down_and_never_starts_over(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_CLUSTER", str(site.cluster.file))
+    objects = site.new_run().objects
+    fresh, unseen, resumed, rebuilt = (f"quarry://{objects.name}/{it}" for it in ("a", "b", "c", "d"))
+    for name in ("c", "d"):
+        site.store.put(f"{objects.name}/{name}/step-7/.metadata", b"only in the origin")
+    assert (steps_by_url(fresh), steps_by_url(resumed)) == ({}, {"step-7": True})
+    fs = fsspec.filesystem("quarry")
+
+    with frozen([site.store.process.pid]), ThreadPoolExecutor(4) as threads:
+        doubts = [(fs.isdir, ""), (fs.ls, ""), (fs.isfile, "/step-7/.metadata"), (fs.exists, "/step-7/.metadata")]
+        answers = [threads.submit(ask, rebuilt + path) for ask, path in doubts]
+        assert (steps_by_url(fresh), steps_by_url(resumed)) == ({}, {"step-7": True})
+        for step in (1, 2, 3):
+            save_by_url(unseen, step)
+        fs.pipe(f"{unseen}/step-4/__0_0.distcp", b"abandoned")
+        assert steps_by_url(unseen) == {"step-1": True, "step-2": True, "step-3": True, "step-4": False}
+        fs.rm(f"{unseen}/step-4", recursive=True)
+        with pytest.raises(OSError, match="until the origin has a later one"):
+            fs.rm(f"{unseen}/step-1", recursive=True)
+        fs.rm(f"{unseen}/step-2", recursive=True)
+        assert steps_by_url(unseen) == {"step-1": True, "step-3": True}
+        dcp.load(found := state(-1), checkpoint_id=f"{unseen}/step-3")
+        check(found, 3)
+        for answer in answers:
+            assert isinstance(answer.exception(), quarry_store.UnavailableError | TimeoutError)
+    objects.persist("b/step-3/.metadata", 200)
+    check_with_stock_torch(site.store, site.store.names(f"{objects.name}/b/step-3/"), 3)
 
 
 def load_replicated(run: Run, size: int) -> None:

@@ -56,7 +56,11 @@ def run_lightning(folder: Path, steps: int) -> tuple[int, Any]:
 
         def training_step(self, batch: Any) -> Any:
             self.computed += 1
-            return torch.nn.functional.mse_loss(self.layer(batch), batch)
+            self.log("loss", loss := torch.nn.functional.mse_loss(self.layer(batch), batch))
+            return loss
+
+        def on_train_start(self) -> None:
+            self.trainer.log_every_n_steps = 1
 
         def configure_optimizers(self) -> Any:
             return torch.optim.AdamW(self.parameters())
@@ -82,6 +86,9 @@ def test_the_lightning_recipe_resumes_to_the_same_weights(
     computed, found = launch(cluster, 1, run_lightning, tmp_path, 30)
     assert computed == 10
     assert (found == expected).all()
+    # The logger appends to this file at each checkpoint.
+    header, *rows = client.objects("lightning").get("demo/logs/version_0/metrics.csv").decode().splitlines()
+    assert (header, [int(row.split(",")[-1]) for row in rows]) == ("epoch,loss,step", [*range(25)])
 
 
 def run_trainer(folder: Path, steps: int, killed_in: int | None) -> tuple[int, Any]:

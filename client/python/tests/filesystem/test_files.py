@@ -16,7 +16,7 @@ from fsspec import AbstractFileSystem
 
 from quarry_store import ConflictError, LocalCluster, Namespace, Objects, UnavailableError
 from quarry_store._native import PAGE_BYTES
-from quarry_store.fsspec import _ranges
+from quarry_store.fsspec import _ranges, _writing
 from quarry_store.fsspec._entry import Entry
 from support import code_blocks, payload, run_python
 
@@ -65,12 +65,36 @@ def test_an_existing_key_is_refused_at_open(fs: AbstractFileSystem, once: Object
         with pytest.raises(FileExistsError):
             fs.open(f"{once.name}/{name}", "wb")
         assert once.get(name) == b"first"
-    with pytest.raises(NotImplementedError):
+    with pytest.raises(NotImplementedError, match="overwrite"):
         fs.open(f"{once.name}/file", "ab")
     with pytest.raises(FileNotFoundError, match="namespace"):
         fs.open("no-such-namespace/file", "wb")
     with pytest.raises(TypeError, match="copys"):
         fsspec.filesystem("quarry", copys=1)
+
+
+def test_an_append_adds_to_a_small_file_and_never_loses_another(
+    fs: AbstractFileSystem, mutable: Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = f"{mutable.name}/log"
+    for name, compression in (("log", None), ("log.gz", "gzip")):
+        for line, options in (("one\n", {"content_type": "text/csv"}), ("two\n", {})):
+            with fs.open(f"{mutable.name}/{name}", "a", compression=compression, **options) as file:
+                file.write(line)
+        assert fs.read_text(f"{mutable.name}/{name}", compression=compression) == "one\ntwo\n"
+    assert fs.info(path)["content_type"] == "text/csv"
+
+    first, second = fs.open(path, "ab"), fs.open(path, "ab")
+    assert first.tell() == 8
+    first.write(b"first")
+    second.write(b"second")
+    first.close()
+    with pytest.raises(ConflictError):
+        second.close()
+    monkeypatch.setattr(_writing, "APPEND_BYTES_MAX", 12)
+    with pytest.raises(OSError, match="limited"):
+        fs.open(path, "ab")
+    assert mutable.get("log") == b"one\ntwo\nfirst"
 
 
 def test_a_transaction_publishes_at_its_end_or_not_at_all(fs: AbstractFileSystem, mutable: Objects) -> None:
@@ -215,8 +239,8 @@ def test_a_move_keeps_a_source_that_is_overwritten_after_its_copy(
     mutable.put("source", b"old")
     copy = fs._cp_file
 
-    async def copy_and_overwrite(source: str, target: str) -> Any:
-        copied = await copy(source, target)
+    async def copy_and_overwrite(source: str, target: str, **options: Any) -> Any:
+        copied = await copy(source, target, **options)
         await fs._pipe_file(source, b"new")
         return copied
 

@@ -1,18 +1,24 @@
 """`torch.distributed.checkpoint` with nothing but a `quarry://` URL."""
 
+import os
 import pickle
+import uuid
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from fsspec import AbstractFileSystem
+from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
-from quarry_store import LocalCluster, Objects
+from quarry_store import Client, LocalCluster, Objects, Run
 from quarry_store._core.calls import Steps
+from quarry_store.dcp import QuarryReader
+from quarry_store.fsspec import _names, _pruning
 from quarry_store.fsspec._entry import Entry
-from support import eventually
+from support import eventually, payload, run_python
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -37,6 +43,10 @@ def test_a_save_replaces_leftovers_but_never_a_complete_checkpoint(
     # A save of two ranks has died before its rename.
     fs.pipe({f"{url}/{name}": b"leftover" for name in ("__0_0.distcp", "__1_0.distcp", ".metadata.tmp")})
     assert {stat.state for stat in objects.scan()} == {"manual", "never"}
+    # They give up their room before the save writes.
+    with pytest.raises(dcp.CheckpointException, match="the rank fails"):
+        dcp.save(state(1), checkpoint_id=url, planner=Failing())
+    assert list(objects.list()) == ["step-1/.metadata.tmp"]
 
     dcp.save(state(1), checkpoint_id=url)
     assert [key for key, _ in objects.named_by("step-1/.metadata")] == ["step-1/__0_0.distcp"]
@@ -54,13 +64,78 @@ def test_a_save_replaces_leftovers_but_never_a_complete_checkpoint(
     assert sorted(file.name for file in folder.iterdir()) == [".metadata", "__0_0.distcp"]
 
 
-def test_a_failed_save_leaves_no_metadata(fs: AbstractFileSystem, once: Objects) -> None:
-    class Failing(dcp.DefaultSavePlanner):
-        def resolve_data(self, item: dcp.WriteItem) -> object:
-            if item.index.fqn == "weights":
-                raise LookupError("the rank fails")
-            return super().resolve_data(item)
+class Failing(dcp.DefaultSavePlanner):
+    def resolve_data(self, item: dcp.WriteItem) -> object:
+        if item.index.fqn == "weights":
+            raise LookupError("the rank fails")
+        return super().resolve_data(item)
 
+
+def save_in_two_files(seed: int, url: str, **options: Any) -> None:
+    writer = FsspecWriter(url, thread_count=2, **options.pop("storage", {}))
+    dcp.save(state(seed), storage_writer=writer, **options)
+
+
+@pytest.mark.parametrize("kind", ["once", "mutable"])
+def test_after_a_rollback_a_save_replaces_a_later_step_only_once_it_is_whole(
+    fs: AbstractFileSystem, cluster: LocalCluster, kind: str, request: pytest.FixtureRequest
+) -> None:
+    objects: Objects = request.getfixturevalue(kind)
+    first, second = (f"quarry://{objects.name}/run/step-{step}" for step in (1, 2))
+    save_in_two_files(1, first)
+    save_in_two_files(2, second)
+    objects.persist("run/step-2/.metadata", 120)
+
+    # The second rollback finds the shards under the names that the first has given them.
+    for old, new in ((2, 3), (3, 4)):
+        assert loaded_seed(first) == 1
+        with pytest.raises(dcp.CheckpointException, match="the rank fails"):
+            save_in_two_files(9, second, planner=Failing())
+        dcp.load(found := state(-1), storage_reader=QuarryReader(objects, "run/step-2"))
+        torch.testing.assert_close(found, state(old))
+        save_in_two_files(new, second)
+        # Neither the loaded step nor one of this job is abandoned.
+        for url in (first, second):
+            with pytest.raises(dcp.CheckpointException, match="the checkpoint is complete"):
+                save_in_two_files(9, url)
+        assert loaded_seed(second) == new
+
+    save_in_two_files(5, second, storage={"replace_checkpoints": True})
+    objects.persist("run/step-2/.metadata", 120)
+    folder = cluster.origin_folder / objects.name / "run/step-2"
+    assert (loaded_seed(folder), len(os.listdir(folder)), len(fs.ls(second))) == (5, 3, 3)
+
+
+@pytest.mark.parametrize("protocol", [2, 4, 5])
+def test_the_shards_of_a_pickle_are_found_and_renamed_without_running_it(protocol: int) -> None:
+    names = ["__0_0.distcp", "__10_0.distcp", "größe.distcp"]
+    content = pickle.dumps([*names, bytes(70_000), "/other/a.distcp", "a.distcp.b", names[0]], protocol)
+    assert _names.parts_in(content) == {*names}
+    found = pickle.loads(_names.renamed(content, {names[0]: "new"}))
+    assert found == ["new", *names[1:], bytes(70_000), "/other/a.distcp", "a.distcp.b", "new"]
+
+
+def test_a_background_save_finishes_after_the_last_statement_of_its_script(
+    fs: AbstractFileSystem, once: Objects
+) -> None:
+    script = """
+        import concurrent.futures.thread, sys, time
+        import torch, torch.distributed.checkpoint as dcp, quarry_store, quarry_store.dcp
+        class Late(dcp.DefaultSavePlanner):
+            def set_up_planner(self, state_dict, storage_meta=None, is_coordinator=False):
+                while not concurrent.futures.thread._shutdown:
+                    time.sleep(0.01)
+                super().set_up_planner(state_dict, storage_meta, is_coordinator)
+        state = {"weights": torch.full((300, 300), 7), "bias": torch.full((3,), 7), "seed": 7}
+        writer = quarry_store.dcp.QuarryWriter(quarry_store.connect(timeout=60).objects(sys.argv[1]), "writer")
+        dcp.async_save(state, storage_writer=writer, planner=Late())
+        dcp.async_save(state, checkpoint_id=f"quarry://{sys.argv[1]}/url", planner=Late())
+    """
+    run_python(script, once.name)
+    assert [loaded_seed(f"quarry://{once.name}/{name}") for name in ("writer", "url")] == [7, 7]
+
+
+def test_a_failed_save_leaves_no_metadata(fs: AbstractFileSystem, once: Objects) -> None:
     url = f"quarry://{once.name}/step-1"
     with pytest.raises(dcp.CheckpointException, match="the rank fails"):
         dcp.save(state(1), checkpoint_id=url, planner=Failing())
@@ -90,6 +165,43 @@ def test_steps_are_saved_found_and_purged_as_torchtitan_does(
     assert steps() == {"step-10": True}
     assert loaded_seed(f"{run}/step-10") == 10
     assert [*(cluster.origin_folder / once.name).glob("checkpoint/step-1/*")] == []
+
+
+def test_the_newest_checkpoint_of_the_origin_and_the_next_upload_await_a_later_one() -> None:
+    def awaited(*states: str) -> list[list[int]]:
+        return [_pruning.awaited(step, dict(enumerate(states))) for step in range(len(states))]
+
+    assert awaited("uploaded", "uploaded", "uploading", "pending", "pending") == [[], [2, 3, 4], [3, 4], [], []]
+    assert awaited("pending", "never", "failed") == [[2], [], []]
+    assert awaited("uploaded", "pending", "uploaded", "manual") == [[], [], [], []]
+
+
+def test_pruning_never_leaves_a_slow_origin_without_a_checkpoint(
+    fs: AbstractFileSystem, client: Client, cluster: LocalCluster
+) -> None:
+    objects = client.create_objects(uuid.uuid4().hex)
+    run, impatient = Run(objects, "run"), fsspec.filesystem("quarry", prune_timeout=0)
+    url = f"quarry://{objects.name}/run"
+    dcp.save(state(1), checkpoint_id=f"{url}/step-1")
+    objects.persist("run/step-1/.metadata", 120)
+    # At this rate, each of the next steps takes minutes.
+    client.set_namespace(objects.name, upload_rate=64 << 10)
+    large = {"weights": torch.frombuffer(bytearray(payload(0, 12 << 20)), dtype=torch.uint8)}
+    for step in (2, 3, 4):
+        dcp.save(large, checkpoint_id=f"{url}/step-{step}")
+    for step in (1, 2):
+        with pytest.raises(OSError, match="until the origin has a later one"):
+            impatient.rm(f"{url}/step-{step}", recursive=True)
+    impatient.rm(f"{url}/step-3", recursive=True)
+    assert [it.step for it in run.steps() if it.state == "complete"] == [1, 2, 4]
+    assert loaded_seed(cluster.origin_folder / objects.name / "run/step-1") == 1
+
+    client.set_namespace(objects.name, upload_rate=None)
+    dcp.save(state(5), checkpoint_id=f"{url}/step-5")
+    fs.rm(f"{url}/step-1", recursive=True)
+    assert any(it.in_origin for it in run.steps())
+    fs.rm(url, recursive=True)
+    assert not fs.exists(url)
 
 
 def test_a_checkpoint_that_is_put_or_moved_gets_its_marker_last(

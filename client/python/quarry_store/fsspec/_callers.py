@@ -1,0 +1,18 @@
+"""Tells which library is calling.
+
+Torch and torchtitan pass nothing but a URL, and the same call needs different answers. While the origin is away,
+`exists(".metadata")` must say no to a save, and must raise for a script that would otherwise start over.
+"""
+
+import inspect
+
+TORCH = "torch.distributed.checkpoint."
+TORCHTITAN = "torchtitan.components.checkpoint"
+
+
+def is_called_by(package: str) -> bool:
+    """Whether a module whose name starts with `package` is on this thread's stack."""
+    frame = inspect.currentframe()
+    while frame and not str(frame.f_globals.get("__name__")).startswith(package):
+        frame = frame.f_back
+    return frame is not None

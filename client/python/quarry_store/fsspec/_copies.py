@@ -1,0 +1,185 @@
+"""Checkpoints that are copied file by file, in any order and by any number of processes, as pyarrow and Ray do.
+
+A `.metadata` whose shards are missing waits in the cluster under another name. Its writer stores it and then looks for
+the shards, and the writer of a shard stores that and then looks for it. So the last one sees all, and puts the marker.
+"""
+
+import atexit
+import errno
+import logging
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+from .._core.calls import Blocking, Steps, complete
+from .._object_stat import ObjectStat
+from .._objects import handles
+from .._objects.options import PutOptions
+from ..errors import ConflictError, QuarryError
+from . import _checkpoints, _outage
+from ._entry import Entry, Memory
+from ._names import METADATA, WAITING, parts_in
+
+T = TypeVar("T")
+
+_logger = logging.getLogger("quarry_store")
+
+
+@dataclass
+class _Copy:
+    """This process's share of the copy into one folder."""
+
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    written: set[str] = field(default_factory=set)
+    published: str | None = None
+    """The version of the marker, if this process has put it."""
+    waiting: Entry | None = None
+    """The `.metadata` that this process has left waiting."""
+    missing: tuple[str | None, list[str]] = (None, [])
+    """The version of the waiting `.metadata`, and the shards that were not yet seen."""
+
+    def exclusively(self, steps: Steps[T]) -> Steps[T]:
+        # A blocking acquire could not be cancelled. Each step of the holder has a deadline.
+        while not self.lock.acquire(blocking=False):
+            yield Blocking(partial(time.sleep, 0.005))
+        try:
+            return (yield from steps)
+        finally:
+            self.lock.release()
+
+
+_copies: Memory[_Copy] = Memory()
+
+
+def _copy_of(entry: Entry) -> _Copy:
+    return _copies.get_or_set(entry.parent, _Copy())
+
+
+def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
+    """Like `_checkpoints.prepare`, for a shard or `.metadata`."""
+    copy, marker = _copy_of(entry), entry.sibling(METADATA)
+
+    def steps() -> Steps[PutOptions]:
+        # The marker was put over a leftover of an earlier attempt, and the right file comes only now.
+        if copy.published and entry.name not in copy.written:
+            yield from _withdraw(marker, copy)
+        if entry.name == METADATA:
+            yield from _refuse_second_marker(marker, options)
+        prepared = yield from _checkpoints.prepare(entry, options)
+        # A name that comes again begins another attempt.
+        if entry.name in copy.written:
+            copy.written.clear()
+        copy.written.add(entry.name)
+        return prepared
+
+    return (yield from copy.exclusively(steps()))
+
+
+def put_marker(marker: Entry, content: bytes, options: PutOptions, keys: Iterable[str]) -> Steps[None]:
+    """Like `_checkpoints.put_marker`, but lets the marker wait for the shards that `content` refers to."""
+    copy = _copy_of(marker)
+
+    def steps() -> Steps[None]:
+        yield from drop_waiting(marker)
+        try:
+            copy.published = (yield from _checkpoints.put_marker(marker, content, options, keys)).version
+        except FileNotFoundError as error:
+            if error.filename not in {marker.sibling(name).path for name in parts_in(content)}:
+                raise
+            yield from _leave_waiting(marker, content, options, copy)
+            yield from _complete(marker, options, copy)
+
+    yield from copy.exclusively(steps())
+
+
+def add_shard(shard: Entry, options: PutOptions) -> Steps[None]:
+    """Puts the marker that has waited, if `shard` was the last that it lacked."""
+    copy = _copy_of(shard)
+    yield from copy.exclusively(_complete(shard.sibling(METADATA), options, copy))
+
+
+def drop_waiting(sibling: Entry) -> Steps[None]:
+    waiting = sibling.sibling(WAITING).in_cluster
+    if (yield from waiting.stat()):
+        yield from waiting.delete()
+
+
+def _refuse_second_marker(marker: Entry, options: PutOptions) -> Steps[None]:
+    if not (yield from _outage.stat_for_write(marker)):
+        return
+    if options.get("if_absent") or not marker.objects.overwrite:
+        raise FileExistsError(errno.EEXIST, "the object exists", marker.path)
+    # The shards that follow are refused, so the old ones would be left under another checkpoint's `.metadata`.
+    if parts_in((yield from handles.get(marker.objects, marker.key)) or b""):
+        raise _checkpoints.complete_error(marker)
+
+
+def _leave_waiting(marker: Entry, content: bytes, options: PutOptions, copy: _Copy) -> Steps[None]:
+    own = PutOptions(upload="never", content_type=options.get("content_type"), metadata=options.get("metadata"))
+    with marker.errors():
+        yield from handles.put(marker.objects, marker.sibling(WAITING).key, content, **own)
+    copy.waiting = marker.sibling(WAITING).in_cluster
+
+
+def _complete(marker: Entry, options: PutOptions, copy: _Copy) -> Steps[None]:
+    waiting = marker.sibling(WAITING).in_cluster
+    if not (stat := (yield from waiting.stat())):
+        return
+    if copy.missing[0] != stat.version:
+        copy.missing = stat.version, [*parts_in((yield from _read(waiting, stat)))]
+    # Each shard is found once, so the work grows with their number and not with its square.
+    missing = copy.missing[1]
+    while missing:
+        if not (yield from _outage.stat_for_write(marker.sibling(missing[-1]))):
+            return
+        missing.pop()
+    copy.missing = None, []
+    if not (content := (yield from _read(waiting, stat))):
+        return
+    options = options | {"content_type": stat.content_type, "metadata": stat.metadata, "if_absent": True}
+    options["expected_length"] = options["if_version"] = None
+    try:
+        copy.published = (yield from _checkpoints.put_marker(marker, content, options)).version
+    except FileNotFoundError:
+        # A shard is being replaced, and its writer comes here again.
+        return
+    except FileExistsError:
+        if (yield from handles.get(marker.objects, marker.key)) != content:
+            raise
+    with suppress(ConflictError):
+        yield from waiting.delete(stat)
+    copy.waiting = None
+
+
+def _read(entry: Entry, stat: ObjectStat) -> Steps[bytes]:
+    """Returns no bytes if another process has removed or replaced the object since `stat`."""
+    with suppress(FileNotFoundError, ConflictError):
+        opened = yield from entry.open()
+        if opened.stat.version == stat.version:
+            return (yield from opened.read(range(stat.size)))
+    return b""
+
+
+def _withdraw(marker: Entry, copy: _Copy) -> Steps[None]:
+    stat = yield from marker.in_cluster.stat()
+    if stat and stat.version == copy.published and (content := (yield from _read(marker, stat))):
+        yield from drop_waiting(marker)
+        yield from marker.delete(stat)
+        options = PutOptions(content_type=stat.content_type, metadata=stat.metadata)
+        yield from _leave_waiting(marker, content, options, copy)
+    copy.published = None
+
+
+@atexit.register
+def _report_waiting() -> None:
+    for copy in _copies.values():
+        if copy.waiting:
+            # Without an answer it is unknown whether another process has completed the copy.
+            with suppress(QuarryError, OSError):
+                if not complete(copy.waiting.stat()):
+                    continue
+            _logger.warning("%s is not a checkpoint yet: its .metadata waits for shards", copy.waiting.parent.path)

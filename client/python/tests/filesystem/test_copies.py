@@ -1,0 +1,113 @@
+"""Copies of checkpoints: by one call, and file by file as pyarrow and Ray make them."""
+
+import json
+import pickle
+from itertools import permutations
+from pathlib import Path
+
+import pyarrow.fs
+import pytest
+from fsspec import AbstractFileSystem
+
+from quarry_store import LocalCluster, Objects, Run
+from support import run_python
+
+SHARDS = ["__0_0.distcp", "__1_0.distcp"]
+NAMES = [".metadata", *SHARDS]
+
+
+def files(text: str) -> dict[str, bytes]:
+    return {".metadata": pickle.dumps([*SHARDS, text])} | {name: f"{name} {text}".encode() for name in SHARDS}
+
+
+def write(fs: AbstractFileSystem, folder: str, text: str, *names: str) -> None:
+    for name in names:
+        with fs.open(f"{folder}/{name}", "wb") as file:
+            file.write(files(text)[name])
+
+
+def assert_whole(objects: Objects, folder: str, text: str) -> None:
+    stats = list(objects.scan(f"{folder}/"))
+    assert {it.key.removeprefix(f"{folder}/"): objects.get(it.key) for it in stats} == files(text)
+    assert objects.named_by(f"{folder}/.metadata") == [(it.key, it.version) for it in stats[1:]]
+
+
+@pytest.mark.parametrize("use_threads", [False, True])
+def test_pyarrow_copies_a_checkpoint_in_and_within_and_out(
+    fs: AbstractFileSystem, once: Objects, cluster: LocalCluster, tmp_path: Path, use_threads: bool
+) -> None:
+    arrow = pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(fs))
+    for folder in ("in", "out"):
+        (tmp_path / folder).mkdir()
+    for name, data in files("a").items():
+        (tmp_path / "in" / name).write_bytes(data)
+    first, second, options = f"{once.name}/1", f"{once.name}/2", {"use_threads": use_threads}
+    pyarrow.fs.copy_files(str(tmp_path / "in"), first, destination_filesystem=arrow, **options)
+    pyarrow.fs.copy_files(first, second, source_filesystem=arrow, destination_filesystem=arrow, **options)
+    pyarrow.fs.copy_files(second, str(tmp_path / "out"), source_filesystem=arrow, **options)
+    for folder in ("1", "2"):
+        assert_whole(once, folder, "a")
+    once.persist("2/.metadata", 120)
+    for folder in (tmp_path / "out", cluster.origin_folder / second):
+        assert {it.name: it.read_bytes() for it in folder.iterdir()} == files("a")
+
+
+@pytest.mark.parametrize("kind", ["once", "mutable"])
+def test_files_in_any_order_make_a_checkpoint_with_the_last_also_over_leftovers(
+    fs: AbstractFileSystem, kind: str, request: pytest.FixtureRequest
+) -> None:
+    objects: Objects = request.getfixturevalue(kind)
+    for step, order in enumerate(permutations(NAMES)):
+        folder = f"{objects.name}/{step}"
+        write(fs, folder, "a", *order[:-1])
+        assert objects.stat(f"{step}/.metadata") is None
+        write(fs, folder, "a", order[-1])
+        assert_whole(objects, str(step), "a")
+        for name in NAMES:
+            with pytest.raises(FileExistsError):
+                write(fs, folder, "b", name)
+
+        # Another process has died in its copy or save.
+        for name in (".metadata.waiting", *SHARDS[: 1 + step % 2]):
+            objects.put(f"again-{step}/{name}", files("old")[name.removesuffix(".waiting")], upload="manual")
+        write(fs, f"{objects.name}/again-{step}", "b", *order)
+        assert_whole(objects, f"again-{step}", "b")
+
+
+def test_a_process_reports_a_waiting_marker_and_another_completes_it(
+    fs: AbstractFileSystem, once: Objects, capfd: pytest.CaptureFixture[str]
+) -> None:
+    script = """
+        import fsspec, sys
+        with fsspec.open(sys.argv[1], "wb") as file:
+            file.write(bytes.fromhex(sys.argv[2]))
+    """
+    run_python(script, f"quarry://{once.name}/1/.metadata", files("a")[".metadata"].hex())
+    assert "1 is not a checkpoint yet" in capfd.readouterr().err
+    assert [it.state for it in Run(once).steps()] == ["incomplete"]
+    write(fs, f"{once.name}/1", "a", *SHARDS)
+    assert_whole(once, "1", "a")
+
+
+@pytest.mark.parametrize("kind", ["writer", "callback", "list"])
+def test_a_copy_keeps_the_marker_and_refuses_a_broken_checkpoint(
+    fs: AbstractFileSystem, mutable: Objects, tmp_path: Path, kind: str
+) -> None:
+    save = "save-0123456789abcdef"
+    names = [f"__{rank}_0.{save}.distcp" if kind == "writer" else f"{save}/{rank}" for rank in (0, 1)]
+    index = json.dumps({"folder": save, "files": ["0", "1"]}).encode()
+    content = {"writer": pickle.dumps(names), "callback": index, "list": b"unknown"}[kind]
+    mutable.put("1/.metadata", content, after=[mutable.put(f"1/{name}", b"part") for name in names])
+    root = mutable.name
+    fs.copy(f"{root}/1", f"{root}/2", recursive=True)
+    fs.mv(f"{root}/2", f"{root}/3", recursive=True)
+    assert [key for key, _ in mutable.named_by("3/.metadata")] == [f"3/{name}" for name in names]
+
+    mutable.put(f"1/{names[0]}", b"replaced")
+    mutable.delete(f"3/{names[0]}")
+    for source, why in (("1", "was replaced"), ("3", "missing shard")):
+        for transfer, target in ((fs.copy, f"{root}/c"), (fs.mv, f"{root}/m"), (fs.get, f"{tmp_path}/")):
+            with pytest.raises(OSError, match=why):
+                transfer(f"{root}/{source}", f"{target}{source}", recursive=True)
+    assert [key for key in mutable.list() if key.endswith(".metadata")] == ["1/.metadata", "3/.metadata"]
+    assert list(tmp_path.rglob(".metadata")) == []
