@@ -62,7 +62,7 @@ pub use objects::{
     ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,
     Progress,
 };
-pub use objects::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
+pub use objects::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
 pub use options::{Options, with_deadline};
 pub use quarry_fabric::{CongestionControl, FabricError};
 pub use quarry_proto::refusal::Refusal;
@@ -71,9 +71,9 @@ pub use quarry_wire::{
     ids::{ClusterUuid, Incarnation, NamespaceId, NodeId, WriterId},
     key::{Key, KeyLengthError},
     object::{
-        METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, NAMED_MAX, OBJECT_BYTES_MAX, ObjectKey,
-        ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError, PAGE_PAYLOAD_BYTES, UploadMode,
-        UploadState,
+        CompletedPart, DigestKind, Digests, METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, NAMED_MAX,
+        OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError,
+        PAGE_PAYLOAD_BYTES, UploadMode, UploadState,
     },
     signed::PublicKey,
     version::{HybridClock, Version},

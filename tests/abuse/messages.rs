@@ -475,13 +475,16 @@ async fn send_multipart_calls(shard: &str, open: v1::OpenObjectRequest, list: v1
     let () = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
     let begin = v1::BeginPartRequest { session: Some(session.clone()), pages: 2 };
     send_with_mutants(shard, "/quarry.v1.Objects/BeginPart", &begin, seed).await;
-    let part = Some(v1::PartInfo { number: 1, length: 7, checksum: 7, recorded_ms: 7 });
-    let end = v1::EndPartRequest { session: Some(session.clone()), first_page: 1 << 20, part };
+    let digests = [("crc32".to_owned(), Bytes::from_static(b"1234"))].into();
+    let part = Some(v1::PartInfo { number: 1, length: 7, checksum: 7, recorded_ms: 7, attempt: 7, digests });
+    let comparison = Some(v1::end_part_request::Comparison::Equals(7));
+    let end = v1::EndPartRequest { session: Some(session.clone()), first_page: 1 << 20, part, comparison };
     send_with_mutants(shard, "/quarry.v1.Objects/EndPart", &end, seed).await;
     let complete = v1::CompleteMultipartRequest {
         session: Some(session.clone()),
         numbers: vec![1],
         checksums: vec![7],
+        attempts: vec![7],
         ..Default::default()
     };
     let has_parts =
@@ -560,7 +563,8 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     send_with_mutants(shard, "/quarry.v1.Objects/PersistNamed", &persist, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/CountPuts", &list, seed).await;
     // The session has no pages, so only a length of 0 could publish it.
-    let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
+    let digests = [("crc32".to_owned(), Bytes::from_static(b"1234"))].into();
+    let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7, digests };
     let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);
     send_mutants_matching(shard, "/quarry.v1.Objects/PublishObject", &publish, seed, has_length).await;
     let publishes = v1::PublishObjectsRequest { items: vec![publish] };

@@ -1,15 +1,15 @@
-//! The steps to state versions 7, 8 and 9.
+//! The steps to state versions 7 to 10.
 //!
-//! The ignored tests run a release of version 6, 7 or 8 beside this build. `QUARRY_OLD_BINARIES`,
-//! `QUARRY_DURABLE_BINARIES` and `QUARRY_OBJECTS_BINARIES` name the folders of their `quarry` and `raft-admin`;
-//! `cargo xtask upgrade` builds them and runs these tests.
+//! The ignored tests run a release of version 6, 7, 8 or 9 beside this build. `QUARRY_OLD_BINARIES`,
+//! `QUARRY_DURABLE_BINARIES`, `QUARRY_OBJECTS_BINARIES` and `QUARRY_COLD_BINARIES` name the folders of their `quarry`
+//! and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
 
 use crate::{
     restores::{path, restore, wait_for_orphans},
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
 use quarry::local::built_binary;
-use quarry_client::{NamespaceChange, NamespaceSpec, ObjectsSpec, Options};
+use quarry_client::{DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectsSpec, Options};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
@@ -36,6 +36,8 @@ enum Build {
     Durable,
     /// State version 8.
     Objects,
+    /// State version 9.
+    Cold,
     New,
 }
 
@@ -46,6 +48,7 @@ impl Build {
             Self::Old => in_folder("QUARRY_OLD_BINARIES"),
             Self::Durable => in_folder("QUARRY_DURABLE_BINARIES"),
             Self::Objects => in_folder("QUARRY_OBJECTS_BINARIES"),
+            Self::Cold => in_folder("QUARRY_COLD_BINARIES"),
             Self::New => built_binary().unwrap().with_file_name(name),
         }
     }
@@ -316,8 +319,8 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
         installation.restart(&mut cluster, member, Build::New).await;
     }
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 9);
-    // Enough entries for a snapshot of version 9, which the restart reads.
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 10);
+    // Enough entries for a snapshot of version 10, which the restart reads.
     for number in 180..240 {
         put_all(&values, number..number + 1, BYTES).await;
     }
@@ -329,7 +332,7 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Objects);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 4").await;
+    wait_for_log(&cluster, first, "found storage version 5").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -380,4 +383,67 @@ async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_c
     installation.install(Build::Objects);
     cluster.restart(FIRST).unwrap();
     wait_for_log(&cluster, FIRST, "expected storage version 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_upgrade_is_finished() {
+    let (installation, mut cluster) = Installation::start(Build::Cold, 3).await;
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    let digests = Digests::new().with(DigestKind::Md5, &[7; 16]);
+    let put = async |key: &str| objects.put_with(key, key.to_owned(), digests.clone()).await.unwrap().digests;
+    let upload = objects.begin_multipart("parts").await.unwrap();
+    let first = Member::Meta(1);
+    let mut parts = Vec::new();
+    for (round, build) in (1..).zip([Build::New, Build::Cold, Build::New]) {
+        installation.restart(&mut cluster, first, build).await;
+        transfer_all(&cluster, first).await;
+        // Enough entries for a snapshot, which the next build reads.
+        for number in 0..20 {
+            assert_eq!(put(&format!("{round}/{number}")).await, Digests::new());
+        }
+        parts.push(upload.put_part(round, "old ").await.unwrap().choice());
+        let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
+        assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
+    }
+    assert!(parts.iter().all(|part| part.attempt.is_none()));
+    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
+    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
+    let backup = path(&cluster, "backup");
+    Build::Cold.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    let health = Build::New.run(&cluster, "raft-admin", &["health"]).await;
+    assert!(health.stderr.contains("objects keep no digests"), "{health:?}");
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 10);
+
+    // An upload that is open across the upgrade names its older parts by their checksums.
+    parts.push(upload.put_part(4, "new").await.unwrap().choice());
+    assert!(parts[3].attempt.is_some());
+    assert_eq!(upload.complete_with(&parts, digests.clone()).await.unwrap().digests, Digests::new());
+    for number in 0..20 {
+        assert_eq!(put(&format!("new/{number}")).await, digests);
+    }
+    installation.restart(&mut cluster, first, Build::New).await;
+    transfer_all(&cluster, first).await;
+    assert_eq!(objects.stat("new/0").await.unwrap().unwrap().digests, digests);
+    for (key, text) in [("1/0", "1/0"), ("new/0", "new/0"), ("parts", "old old old new")] {
+        assert_eq!(Build::Cold.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await.stdout, text);
+    }
+    cluster.assert_converged().await;
+
+    cluster.kill(first, Signal::TERM).await.unwrap();
+    installation.install(Build::Cold);
+    cluster.restart(first).unwrap();
+    wait_for_log(&cluster, first, "found storage version 5").await;
+
+    // A backup of version 9 keeps its version.
+    installation.install(Build::New);
+    restore(&mut cluster, &[&backup]).await;
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    assert_eq!(client.objects("saved").await.unwrap().get("3/0").await.unwrap().unwrap(), "3/0");
+    assert_eq!(cluster.status(first).await.unwrap().state_version, 9);
 }

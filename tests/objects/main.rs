@@ -5,6 +5,7 @@
 mod batches;
 mod crashes;
 mod deletes;
+mod digests;
 mod encryption;
 mod life;
 mod listings;

@@ -31,7 +31,7 @@ mod types;
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
 pub use get::object::Object;
 pub use get::stream::ObjectStream;
-pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartId, PartWriter};
+pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
 pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Retention, Run, Steps};
@@ -51,7 +51,7 @@ use limits::{TimeLimit, turns::Queues};
 use list::Bookmarks;
 use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
-use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
+use quarry_wire::object::{Digests, ObjectKey, ObjectPolicy, UploadState};
 use requests::{
     origin::Origin,
     shards::{Lookup, Shards},
@@ -142,12 +142,25 @@ impl Objects {
     /// # Errors
     /// As for [`create`](Self::create) and [`ObjectWriter::finish`].
     pub async fn put(&self, key: impl AsRef<[u8]>, bytes: impl Into<Bytes>) -> Result<ObjectStat, ObjectError> {
+        self.put_with(key, bytes, Digests::new()).await
+    }
+
+    /// Like [`put`](Self::put), and states the object's digests, as [`ObjectWriter::finish_with`] does.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put).
+    pub async fn put_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        bytes: impl Into<Bytes>,
+        digests: Digests,
+    ) -> Result<ObjectStat, ObjectError> {
         let key = ObjectKey::new(key);
         let bytes = bytes.into();
         self.call("put_object", async {
             let mut writer = ObjectWriter::open(self, key?, Some(bytes.len() as u64)).await?;
             writer.append_bytes(bytes).await?;
-            writer.publish().await
+            writer.publish(digests).await
         })
         .await
     }
@@ -165,7 +178,7 @@ impl Objects {
         self.call("put_object", async {
             let mut writer = ObjectWriter::open(self, key?, self.options.expected_length).await?;
             writer.append_reader(reader).await?;
-            writer.publish().await
+            writer.publish(Digests::new()).await
         })
         .await
     }
@@ -187,7 +200,7 @@ impl Objects {
             let window = FileWindow::open(file, range.clone(), self.limit()?.step()).await?;
             let mut writer = ObjectWriter::open(self, key?, Some(range.end - range.start)).await?;
             writer.append_file(&window).await?;
-            writer.publish().await
+            writer.publish(Digests::new()).await
         })
         .await
     }
@@ -407,6 +420,7 @@ mod tests {
         send((objects.put_many([("a", "b")]), objects.get_many(["a"])));
         send((objects.stat_many(["a"]), objects.delete_many(["a"])));
         send(writer.write(b"b"));
+        send((writer.write_file(file, 0..1), objects.completed_parts(object.stat())));
         let run = Run::new(objects.clone(), "a").unwrap();
         send((objects.named_by("a"), run.latest(), run.steps(), run.wait_for(1, Duration::ZERO)));
         send(run.prune(Retention::last(1)));

@@ -5,7 +5,7 @@ use crate::error::{CallError, untrusted};
 use quarry_proto::{convert, objects, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
-    object::{Metadata, ObjectKey, UploadState},
+    object::{Digests, Metadata, ObjectKey, UploadState},
     version::Version,
 };
 use std::time::{Duration, SystemTime};
@@ -20,8 +20,14 @@ pub struct ObjectStat {
     pub length: u64,
     /// The version; `None` unless Quarry wrote the object. A listing of the origin has no versions.
     pub version: Option<Version>,
-    /// The CRC-32C of all its bytes; present together with `version`.
+    /// The CRC-32C of all its bytes; present together with `version`. Equal checksums do not prove equal bytes.
     pub checksum: Option<u32>,
+    /// The digests that its writer stated; see [`ObjectWriter::finish_with`](crate::ObjectWriter::finish_with). The
+    /// origin does not store them. They are left out unless the journals have the object, or the origin is seen to
+    /// have it as it was uploaded.
+    pub digests: Digests,
+    /// The number of its parts, if the cluster has recorded that at the completion of a multipart upload.
+    pub parts: Option<u32>,
     /// How far the upload is; `None` if only the origin knows the object.
     pub state: Option<UploadState>,
     /// The content type, if it has one.
@@ -160,12 +166,16 @@ impl Record {
             let since = Duration::from_millis(info.deleted_for_ms);
             return Ok(Self::Tombstone { key, version, since, detail: info.detail });
         }
+        let state = objects::upload_state(info.state)?;
+        let has_bytes = info.has_pages || state == UploadState::Uploaded;
         Ok(Self::Object(ObjectStat {
             key,
             length: objects::layout(info.length)?.length(),
             version: Some(version),
             checksum: Some(info.checksum),
-            state: Some(objects::upload_state(info.state)?),
+            digests: if has_bytes { objects::digests(&info.digests)? } else { Digests::new() },
+            parts: info.parts,
+            state: Some(state),
             content_type: non_empty(info.content_type),
             metadata: objects::metadata(&info.metadata)?,
             modified: wall_time(version.clock.wall_ms()),
@@ -181,6 +191,14 @@ impl Record {
         }))
     }
 
+    /// `None` for a tombstone.
+    pub(crate) fn into_object(self) -> Option<ObjectStat> {
+        match self {
+            Self::Object(stat) => Some(stat),
+            Self::Tombstone { .. } => None,
+        }
+    }
+
     pub(crate) const fn key(&self) -> &ObjectKey {
         match self {
             Self::Object(ObjectStat { key, .. }) | Self::Tombstone { key, .. } => key,
@@ -194,6 +212,14 @@ impl ObjectStat {
         (self.version, self.checksum, self.length) == (other.version, other.checksum, other.length)
     }
 
+    /// Drops the digests of an object without pages, unless `in_origin` is what its upload created. Another program
+    /// may have replaced it there, even under a copy of its metadata.
+    pub(crate) fn confirm_digests(&mut self, in_origin: Option<&Self>) {
+        if !self.cached && in_origin.is_none_or(|it| (&it.etag, it.length) != (&self.etag, self.length)) {
+            self.digests = Digests::new();
+        }
+    }
+
     /// Describes an object that only the origin knows.
     pub(crate) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
         let version = object.version.and_then(|version| Version::try_from(version).ok());
@@ -202,6 +228,8 @@ impl ObjectStat {
             length: object.length,
             version,
             checksum: version.map(|_| object.checksum),
+            digests: Digests::new(),
+            parts: None,
             state: None,
             content_type: non_empty(object.content_type),
             metadata: Metadata::of_foreign(object.metadata),

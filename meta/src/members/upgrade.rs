@@ -1,12 +1,12 @@
-//! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, and 9 frees evicted cold slabs
-//! at once.
+//! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, 9 frees evicted cold slabs at
+//! once, and 10 keeps the digests of objects.
 //!
 //! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
 //! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
 //!
-//! No namespace triggers version 9. A new cluster enters it at bootstrap, and an existing one on an administrator's
-//! command.
+//! No namespace triggers version 9 or 10. A new cluster enters the newest at bootstrap, and an existing one on an
+//! administrator's command.
 //!
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
 
@@ -20,7 +20,8 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DURABLE, SNAPSHOT_OBJECTS, SNAPSHOT_VERSION, Shard,
+    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_OBJECTS, SNAPSHOT_VERSION,
+    Shard,
     directory::{DirectoryCommand, MemberChange},
     shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
@@ -55,6 +56,7 @@ pub(crate) enum Feature {
     DurableValues,
     Objects,
     ColdEviction,
+    Digests,
 }
 
 impl Feature {
@@ -63,6 +65,7 @@ impl Feature {
             Self::DurableValues => SNAPSHOT_DURABLE as u32,
             Self::Objects => SNAPSHOT_OBJECTS as u32,
             Self::ColdEviction => SNAPSHOT_COLD as u32,
+            Self::Digests => SNAPSHOT_DIGESTS as u32,
         }
     }
 
@@ -71,6 +74,7 @@ impl Feature {
             Self::DurableValues => disk::STORAGE_VERSION_DURABLE,
             Self::Objects => disk::STORAGE_VERSION_OBJECTS,
             Self::ColdEviction => disk::STORAGE_VERSION_COLD,
+            Self::Digests => disk::STORAGE_VERSION_DIGESTS,
         }
     }
 
@@ -79,9 +83,34 @@ impl Feature {
             Self::DurableValues => "durable values",
             Self::Objects => "objects",
             Self::ColdEviction => "fast evictions",
+            Self::Digests => "the digests of objects",
         }
     }
 }
+
+/// A state version that the directory enters first, and then each shard on a command of its leader.
+struct Step {
+    feature: Feature,
+    in_directory: fn(&Directory) -> bool,
+    in_shard: fn(&Shard) -> bool,
+    enable: fn() -> ShardCommand,
+}
+
+/// Oldest first. An earlier build may have raised the directory to version 9, and stopped before the shards followed.
+const STEPS: [Step; 2] = [
+    Step {
+        feature: Feature::ColdEviction,
+        in_directory: Directory::has_version_9,
+        in_shard: Shard::has_version_9,
+        enable: || ShardCommand::Cold(ColdCommand::Enable),
+    },
+    Step {
+        feature: Feature::Digests,
+        in_directory: Directory::has_version_10,
+        in_shard: Shard::has_version_10,
+        enable: || ShardCommand::EnableVersion10,
+    },
+];
 
 /// Decides when the groups may enter a newer state version.
 pub(crate) struct Upgrader {
@@ -106,7 +135,9 @@ impl Upgrader {
         let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
             tasks.spawn(Arc::clone(&upgrader).follow_durable(index));
-            tasks.spawn(Arc::clone(&upgrader).follow_cold(index));
+            for step in STEPS {
+                tasks.spawn(Arc::clone(&upgrader).follow_step(index, step));
+            }
         }
         tasks.spawn(Arc::clone(&upgrader).follow_objects());
         upgrader
@@ -136,9 +167,9 @@ impl Upgrader {
     /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
-        if !self.groups.directory.read(Directory::has_version_9) {
-            self.enter(Feature::ColdEviction, deadline).await?;
-            self.groups.directory.propose(DirectoryCommand::EnableCold, deadline).await?;
+        if !self.groups.directory.read(Directory::has_version_10) {
+            self.enter(Feature::Digests, deadline).await?;
+            self.groups.directory.propose(DirectoryCommand::EnableVersion10, deadline).await?;
         }
         Ok(())
     }
@@ -146,7 +177,7 @@ impl Upgrader {
     /// Waits until the local replicas of all shards have the newest state version.
     pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
         for shard in self.groups.shards.iter() {
-            if !shard.hosted.wait_for(deadline, Shard::has_version_9).await {
+            if !shard.hosted.wait_for(deadline, Shard::has_version_10).await {
                 let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
                 return Err(rpc::not_ready(why, rpc::RETRY));
             }
@@ -154,27 +185,26 @@ impl Upgrader {
         Ok(())
     }
 
-    /// Waits for the directory to enter version 9 and then raises one shard, if this node leads it. Returns when the
+    /// Waits for the directory to take `step` and then raises one shard, if this node leads it. Returns when the
     /// shard has that version or the directory stops.
-    async fn follow_cold(self: Arc<Self>, index: usize) {
+    async fn follow_step(self: Arc<Self>, index: usize, step: Step) {
         let shard = &self.groups.shards[index];
         let mut status = self.groups.directory.watch();
-        while !self.groups.directory.read(Directory::has_version_9) {
+        while !self.groups.directory.read(step.in_directory) {
             if status.changed().await.is_err() {
                 return;
             }
         }
-        self.exclude_older_builds(Feature::ColdEviction).await;
+        self.exclude_older_builds(step.feature).await;
         let mut status = shard.hosted.watch();
-        while !shard.hosted.read(Shard::has_version_9) {
+        while !shard.hosted.read(step.in_shard) {
             if shard.hosted.leads().is_err() {
                 if status.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            let enable = ShardCommand::Cold(ColdCommand::Enable);
-            if let Err(refusal) = shard.hosted.propose(enable, Instant::now() + PROPOSAL_TIMEOUT).await {
+            if let Err(refusal) = shard.hosted.propose((step.enable)(), Instant::now() + PROPOSAL_TIMEOUT).await {
                 tracing::debug!(shard = shard.id.0, %refusal, "state version not raised");
                 sleep(rpc::RETRY).await;
             }
@@ -284,9 +314,11 @@ pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusR
 
 /// The newest feature that the cluster uses.
 fn in_use(groups: &Groups) -> Option<Feature> {
-    let has_entered = |shard: &HostedShard| shard.hosted.read(Shard::has_version_9);
-    if groups.directory.read(Directory::has_version_9) || groups.shards.iter().any(has_entered) {
-        return Some(Feature::ColdEviction);
+    let is_taken = |step: &&Step| {
+        groups.directory.read(step.in_directory) || groups.shards.iter().any(|shard| shard.hosted.read(step.in_shard))
+    };
+    if let Some(step) = STEPS.iter().rfind(is_taken) {
+        return Some(step.feature);
     }
     let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
@@ -296,10 +328,15 @@ fn in_use(groups: &Groups) -> Option<Feature> {
     has_durable.then_some(Feature::DurableValues)
 }
 
+/// The newest state version that a local replica has.
+pub(crate) fn entered_version(groups: &Groups) -> u32 {
+    in_use(groups).map_or(INITIAL_VERSIONS.proposes, Feature::state_version)
+}
+
 /// Whether every local replica has the newest state version.
 pub(crate) fn is_finished(groups: &Groups) -> bool {
-    groups.directory.read(Directory::has_version_9)
-        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_9))
+    groups.directory.read(Directory::has_version_10)
+        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_10))
 }
 
 fn is_durable_enabled(shard: &HostedShard) -> bool {

@@ -22,7 +22,9 @@ pub(crate) const STORAGE_VERSION_DURABLE: u32 = 2;
 pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;
 /// The same for state version 9.
 pub(crate) const STORAGE_VERSION_COLD: u32 = 4;
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_COLD;
+/// The same for state version 10.
+pub(crate) const STORAGE_VERSION_DIGESTS: u32 = 5;
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_DIGESTS;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";

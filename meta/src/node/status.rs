@@ -113,6 +113,7 @@ impl StatusReporter {
                 .filter_map(|shard| self.durable_status(&shard.hosted.frozen()))
                 .collect(),
             state_version_read: SNAPSHOT_VERSION.into(),
+            state_version: crate::members::upgrade::entered_version(&self.groups),
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }
     }

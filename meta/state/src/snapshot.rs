@@ -4,7 +4,7 @@
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
-//! which may be unused, and its own.
+//! which may be unused, and its own. Version 10 appends its fields to the layout of version 9.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -18,7 +18,9 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
 /// replicate. `docs/internals/formats.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_COLD;
+pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_DIGESTS;
+/// The version of a state that keeps the digests of objects, and names parts by their attempts.
+pub const SNAPSHOT_DIGESTS: u16 = 10;
 /// The version of a state that evicts cold slabs without waiting for the lease horizon.
 pub const SNAPSHOT_COLD: u16 = 9;
 /// The version of a state that has applied a command about objects, but none of version 9.
@@ -57,6 +59,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Objects: Serialize + DeserializeOwned;
     /// All fields that version 9 appends to the layout of [`SNAPSHOT_BASE`].
     type Cold: DeserializeOwned;
+    /// The fields that version 10 appends to the layout of version 9.
+    type Version10: DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
@@ -67,6 +71,11 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn cold_extension(&self) -> Option<impl Serialize>;
 
     fn cold_extended(self, cold: Self::Cold) -> Self;
+
+    /// The fields of [`Stored::Version10`], if the state has that version. It then has version 9 too.
+    fn extension_10(&self) -> Option<impl Serialize>;
+
+    fn extended_10(self, fields: Self::Version10) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -116,7 +125,9 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
     let cold = state.cold_extension();
+    let fields_10 = state.extension_10();
     let version = match (&cold, state.extensions()) {
+        (Some(_), _) if fields_10.is_some() => SNAPSHOT_DIGESTS,
         (Some(_), _) => SNAPSHOT_COLD,
         (None, (None, _)) => SNAPSHOT_BASE,
         (None, (Some(_), None)) => SNAPSHOT_DURABLE,
@@ -132,6 +143,8 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
             postcard::serialize_with_flavor(&(state, durable, objects), &mut sink)
         }
     };
+    let append = |()| fields_10.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, &mut sink));
+    let written = written.and_then(append);
     if let Some(error) = sink.failed {
         return Err(error);
     }
@@ -173,7 +186,9 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         }
         SNAPSHOT_OBJECTS => Deserialize::deserialize(&mut decoder)
             .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
-        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
+        SNAPSHOT_COLD => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
+        _ => Deserialize::deserialize(&mut decoder)
+            .map(|(state, cold, fields)| T::cold_extended(state, cold).extended_10(fields)),
     };
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));

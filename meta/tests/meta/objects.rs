@@ -118,7 +118,8 @@ impl Fixture {
             self.node.commit(&self.cluster, &self.writer, &grant, entry).await;
         }
         let length = u64::from(pages) * PAGE_PAYLOAD_BYTES;
-        let request = v1::PublishObjectRequest { session: request.session, length, checksum: checksum.0 };
+        let request =
+            v1::PublishObjectRequest { session: request.session, length, checksum: checksum.0, ..Default::default() };
         let reply = self.cluster.call_leader(async |node: &Node| node.objects().publish_object(request.clone()).await);
         assert!(matches!(reply.await.unwrap().outcome, Some(Published::Published(_))));
     }

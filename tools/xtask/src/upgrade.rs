@@ -16,6 +16,8 @@ const RELEASE: &str = "f06f9ad";
 const DURABLE_RELEASE: &str = "c8f53eb";
 /// A release that reads versions 6 to 8.
 const OBJECTS_RELEASE: &str = "5d360e5";
+/// A release that reads versions 6 to 9.
+const COLD_RELEASE: &str = "798b3f3d";
 const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
 
 /// Why the task failed.
@@ -32,11 +34,13 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
         ("QUARRY_OLD_BINARIES", build_release(root, RELEASE)?),
         ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
         ("QUARRY_OBJECTS_BINARIES", build_release(root, OBJECTS_RELEASE)?),
+        ("QUARRY_COLD_BINARIES", build_release(root, COLD_RELEASE)?),
     ];
     execute("the build of this tree", cargo(root).args(BUILD))?;
     let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
     execute("the upgrade tests", cargo(root).args(tests).envs(binaries))?;
-    Ok(format!("clusters of the releases {RELEASE}, {DURABLE_RELEASE} and {OBJECTS_RELEASE} upgrade to this build"))
+    let releases = format!("{RELEASE}, {DURABLE_RELEASE}, {OBJECTS_RELEASE} and {COLD_RELEASE}");
+    Ok(format!("clusters of the releases {releases} upgrade to this build"))
 }
 
 /// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.

@@ -1,11 +1,12 @@
 //! Conversions between the messages about objects and validated types. Invalid input yields a [`Refusal`].
 
 use crate::{convert::required, refusal::Refusal, v1};
+use bytes::Bytes;
 use quarry_wire::{
     limits::HOLD_MAX,
     object::{
-        Layout, Metadata, Named, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode,
-        UploadState,
+        DigestKind, Digests, Layout, Metadata, Named, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl,
+        UPLOAD_PARTS_MAX, UploadMode, UploadState,
     },
     units::millis,
 };
@@ -53,6 +54,27 @@ pub fn layout(length: u64) -> Result<Layout, Refusal> {
 /// Malformed, with the rule that a pair breaks.
 pub fn metadata(pairs: &BTreeMap<String, String>) -> Result<Metadata, Refusal> {
     Metadata::new(pairs).map_err(|error| Refusal::malformed("metadata", "valid pairs", error))
+}
+
+/// Validates digests. Skips the kinds that only later builds know.
+///
+/// # Errors
+/// [`Refusal::Malformed`] if a digest has the wrong length.
+pub fn digests(named: &BTreeMap<String, Bytes>) -> Result<Digests, Refusal> {
+    let mut known = DigestKind::ALL.iter().filter_map(|kind| Some((*kind, named.get(kind.name())?)));
+    known.try_fold(Digests::new(), |digests, (kind, digest)| {
+        if digest.len() != kind.bytes() {
+            let expected = format_args!("{} bytes of {}", kind.bytes(), kind.name());
+            return Err(Refusal::malformed("digests", expected, digest.len()));
+        }
+        Ok(digests.with(kind, digest))
+    })
+}
+
+/// The field of a message for `digests`.
+#[must_use]
+pub fn named_digests(digests: &Digests) -> BTreeMap<String, Bytes> {
+    digests.iter().map(|(kind, digest)| (kind.name().to_owned(), Bytes::copy_from_slice(digest))).collect()
 }
 
 /// Validates an origin URL.

@@ -4,6 +4,7 @@
 //! like any other value. The object's shard keeps its manifest.
 
 mod checksum;
+mod digests;
 mod key;
 mod layout;
 mod marker;
@@ -12,6 +13,7 @@ mod origin;
 mod page_map;
 
 pub use checksum::Checksum;
+pub use digests::{CompletedPart, DigestKind, Digests};
 pub use key::{Anchor, ObjectKey, ObjectKeyError, PageKey};
 pub use layout::{Layout, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX};
 pub use marker::{

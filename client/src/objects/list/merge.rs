@@ -5,7 +5,7 @@ use crate::{
     objects::types::{ObjectPage, Record},
 };
 use quarry_wire::object::ObjectKey;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 /// The first records of one source.
 #[derive(Debug)]
@@ -39,19 +39,25 @@ impl Listing {
 
 /// The first `limit` objects, without gaps. For a key in several listings the first listing counts, so a tombstone
 /// hides the object in a later one. Tombstones can leave the page empty although more objects follow.
+///
+/// The origin's listing comes last. It confirms the digests of the objects without pages.
 pub(crate) fn merge(listings: Vec<Listing>, limit: usize) -> ObjectPage {
     // Keys after the last entry of an incomplete listing are unknown, so the page must end there.
     let incomplete = listings.iter().filter(|listing| listing.more);
     let mut after = incomplete.filter_map(|listing| listing.records.last()).map(Record::key).min().cloned();
-    let mut merged = BTreeMap::new();
+    let mut merged = BTreeMap::<_, (Record, Option<Record>)>::new();
     for record in listings.into_iter().flat_map(|listing| listing.records) {
         if after.as_ref().is_none_or(|end| record.key() <= end) {
-            merged.entry(record.key().clone()).or_insert(record);
+            match merged.entry(record.key().clone()) {
+                Entry::Vacant(entry) => _ = entry.insert((record, None)),
+                Entry::Occupied(mut entry) => entry.get_mut().1 = Some(record),
+            }
         }
     }
-    let object = |record| match record {
-        Record::Object(stat) => Some(stat),
-        Record::Tombstone { .. } => None,
+    let object = |(first, in_origin): (Record, Option<Record>)| {
+        let mut stat = first.into_object()?;
+        stat.confirm_digests(in_origin.and_then(Record::into_object).as_ref());
+        Some(stat)
     };
     let mut entries: Vec<_> = merged.into_values().filter_map(object).collect();
     if entries.len() > limit {
@@ -64,7 +70,7 @@ pub(crate) fn merge(listings: Vec<Listing>, limit: usize) -> ObjectPage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ObjectStat;
+    use crate::{DigestKind, Digests, ObjectStat};
     use proptest::prelude::*;
     use quarry_proto::v1;
     use quarry_wire::version::Version;
@@ -116,6 +122,20 @@ mod tests {
             }
             prop_assert_eq!(listed, expected.into_iter().collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn an_object_without_pages_has_its_digests_only_while_the_origin_lists_its_upload() {
+        let stat =
+            |etag: &str| ObjectStat::of_origin(key(1), v1::OriginObject { etag: etag.into(), ..Default::default() });
+        let has_digests = |cached, in_origin: Option<&str>| {
+            let own = ObjectStat { cached, digests: Digests::new().with(DigestKind::Md5, &[7; 16]), ..stat("own") };
+            let listing = |stat: Option<_>| Listing { records: Vec::from_iter(stat.map(Record::Object)), more: false };
+            !merge(vec![listing(Some(own)), listing(in_origin.map(stat))], 1).entries[0].digests.is_empty()
+        };
+        let in_origin = [Some("own"), Some("other"), None];
+        assert_eq!(in_origin.map(|etag| has_digests(false, etag)), [true, false, false]);
+        assert_eq!(in_origin.map(|etag| has_digests(true, etag)), [true; 3]);
     }
 
     #[test]

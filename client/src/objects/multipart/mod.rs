@@ -4,9 +4,11 @@
 //! at a part, and `list` finds the open uploads.
 
 mod list;
+mod part;
 mod part_writer;
 
 pub use list::{MultipartPage, MultipartStat};
+pub use part::{Part, PartChoice, PartId};
 pub use part_writer::PartWriter;
 
 use super::{Objects, error::ObjectError, persist, put::session::PutSession, types::ObjectStat};
@@ -15,10 +17,13 @@ use crate::{
     session::control,
 };
 use bytes::Bytes;
-use quarry_proto::v1::{self, publish_object_reply::Outcome};
+use quarry_proto::{
+    objects,
+    v1::{self, publish_object_reply::Outcome},
+};
 use quarry_wire::{
     ids::ShardId,
-    object::{Checksum, ObjectKey, PARTS_MAX},
+    object::{Checksum, CompletedPart, Digests, ObjectKey, PARTS_MAX},
     version::Version,
 };
 use std::{
@@ -35,7 +40,7 @@ use tokio::time::Instant;
 /// let second = upload.put_part(2, "world").await?;
 /// // Any process can continue it.
 /// let first = objects.multipart("model", upload.version())?.put_part(1, "hello ").await?;
-/// upload.complete(&[first.id(), second.id()]).await?;
+/// upload.complete_with(&[first.choice(), second.choice()], quarry_client::Digests::new()).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -45,41 +50,6 @@ use tokio::time::Instant;
 pub struct Multipart {
     objects: Objects,
     session: PutSession,
-}
-
-/// A recorded part of a [`Multipart`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Part {
-    /// Its number, from 1 to 10,000.
-    pub number: u32,
-    /// Its size in bytes.
-    pub length: u64,
-    /// The CRC-32C of its bytes.
-    pub checksum: u32,
-    /// When it was recorded, by the shard leader's clock.
-    pub modified: SystemTime,
-}
-
-/// Names a part and its contents in [`Multipart::complete`]. Attempts with the same bytes have the same ID.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PartId {
-    /// The part's number.
-    pub number: u32,
-    /// The CRC-32C of its bytes.
-    pub checksum: u32,
-}
-
-impl Part {
-    /// The ID for [`Multipart::complete`].
-    #[must_use]
-    pub const fn id(&self) -> PartId {
-        PartId { number: self.number, checksum: self.checksum }
-    }
-
-    fn decode(v1::PartInfo { number, length, checksum, recorded_ms }: v1::PartInfo) -> Self {
-        Self { number, length, checksum, modified: wall_time(recorded_ms) }
-    }
 }
 
 impl Objects {
@@ -124,6 +94,21 @@ impl Objects {
     ) -> Result<MultipartPage, ObjectError> {
         self.call("list_multiparts", list::list(self, Bytes::copy_from_slice(prefix.as_ref()), after, limit)).await
     }
+
+    /// The parts from which a multipart upload has made `object`, with their digests. Empty if none of them has a
+    /// digest, or if the object has lost its pages or was replaced.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if the shard does not answer.
+    pub async fn completed_parts(&self, object: &ObjectStat) -> Result<Vec<CompletedPart>, ObjectError> {
+        let Some(version) = object.version.filter(|_| object.parts.is_some()) else { return Ok(Vec::new()) };
+        let list = async {
+            let reply = self.multipart(&object.key, version)?.list_parts().await?;
+            let decode = |part: &v1::PartInfo| Ok(CompletedPart::new(part.number, part.length, digests_of(part)?));
+            reply.completed.iter().map(decode).collect()
+        };
+        self.call("list_parts", list).await
+    }
 }
 
 impl Multipart {
@@ -139,7 +124,7 @@ impl Multipart {
         self.session.version
     }
 
-    /// Begins an attempt at part `number`, from 1 to 10,000. Of several attempts, the last to finish counts.
+    /// Begins an attempt at part `number`, from 1 to 10,000. An attempt replaces those that began before it.
     ///
     /// A part above 15 GiB needs [`ObjectOptions::expected_length`](crate::ObjectOptions::expected_length).
     ///
@@ -164,34 +149,48 @@ impl Multipart {
     /// # Errors
     /// [`ObjectError::Call`] if the shard does not answer.
     pub async fn parts(&self) -> Result<Vec<Part>, ObjectError> {
+        Ok(self.parts_with_digests().await?.into_iter().map(|(part, _)| part).collect())
+    }
+
+    /// Like [`parts`](Self::parts), each with the digests from its [`PartWriter::finish_with`].
+    ///
+    /// # Errors
+    /// As for [`parts`](Self::parts).
+    pub async fn parts_with_digests(&self) -> Result<Vec<(Part, Digests)>, ObjectError> {
         let list = async {
-            let deadline = self.objects.limit()?.step();
-            let PutSession { shards, key, .. } = &self.session;
-            let call = |shard: ShardId| async move {
-                let send = |link, request| async move { control::objects(link).list_parts(request).await };
-                let request = self.session.message(shard);
-                shards.control().call_leader_over(shard.0, "ListParts", &request, deadline, send).await
-            };
-            let reply = shards.routed(key, call).await?;
-            if reply.open { Ok(reply.parts.into_iter().map(Part::decode).collect()) } else { Err(self.ended()) }
+            let reply = self.list_parts().await?;
+            let decode = |part| Ok((Part::decode(part), digests_of(part)?));
+            if reply.open { reply.parts.iter().map(decode).collect() } else { Err(self.ended()) }
         };
         self.objects.call("list_parts", list).await
+    }
+
+    /// Like [`complete_with`](Self::complete_with), but accepts any attempt that has a part's checksum. If a part may
+    /// have been put twice with different bytes, use that method instead.
+    ///
+    /// # Errors
+    /// As for [`complete_with`](Self::complete_with).
+    pub async fn complete(&self, parts: &[PartId]) -> Result<ObjectStat, ObjectError> {
+        let parts: Vec<_> = parts.iter().map(|part| PartChoice::new(part.number, part.checksum, None)).collect();
+        self.complete_with(&parts, Digests::new()).await
     }
 
     /// Publishes the object that consists of `parts`, in ascending order, and frees all other parts. Repeating the
     /// call with the same parts returns the object again.
     ///
+    /// The object gets `digests`, which may be empty, only if every part is named by its attempt.
+    ///
     /// Of this handle's options, the conditions and `wait_for_origin` apply. The others were fixed at the beginning.
     ///
     /// # Errors
-    /// [`ObjectError::InvalidPart`] if a part is out of order, missing or lost, or has another checksum: the upload then
+    /// [`ObjectError::InvalidPart`] if a part is out of order, missing or lost, or is not the named one: the upload then
     /// stays open. Otherwise as for [`ObjectWriter::finish`](crate::ObjectWriter::finish).
-    pub async fn complete(&self, parts: &[PartId]) -> Result<ObjectStat, ObjectError> {
+    pub async fn complete_with(&self, parts: &[PartChoice], digests: Digests) -> Result<ObjectStat, ObjectError> {
         let complete = async {
             check_order(parts)?;
             self.objects.check_origin_only(self.key(), self.version()).await?;
             let limit = self.objects.limit()?;
-            let send = |deadline| self.send_complete(parts, deadline);
+            let send = |deadline| self.send_complete(parts, &digests, deadline);
             let published = self.session.await_publish(Checksum::default(), limit, send).await;
             let stat = published.map_err(|error| self.rename(error))?;
             match self.objects.options.wait_for_origin {
@@ -220,13 +219,31 @@ impl Multipart {
         self.objects.call("abort_multipart", abort).await
     }
 
-    async fn send_complete(&self, parts: &[PartId], deadline: Instant) -> Result<Outcome, CallError> {
+    async fn list_parts(&self) -> Result<v1::ListPartsReply, ObjectError> {
+        let deadline = self.objects.limit()?.step();
+        let PutSession { shards, key, .. } = &self.session;
+        let call = |shard: ShardId| async move {
+            let send = |link, request| async move { control::objects(link).list_parts(request).await };
+            let request = self.session.message(shard);
+            shards.control().call_leader_over(shard.0, "ListParts", &request, deadline, send).await
+        };
+        Ok(shards.routed(key, call).await?)
+    }
+
+    async fn send_complete(
+        &self,
+        parts: &[PartChoice],
+        digests: &Digests,
+        deadline: Instant,
+    ) -> Result<Outcome, CallError> {
         let PutSession { shards, key, .. } = &self.session;
         let call = |shard: ShardId| async move {
             let request = v1::CompleteMultipartRequest {
                 session: Some(self.session.message(shard)),
                 numbers: parts.iter().map(|part| part.number).collect(),
                 checksums: parts.iter().map(|part| part.checksum).collect(),
+                attempts: parts.iter().map(|part| part.attempt.unwrap_or(0)).collect(),
+                digests: objects::named_digests(digests),
                 if_absent: self.objects.options.if_absent,
                 if_version: self.objects.options.if_version.map(Into::into),
             };
@@ -260,7 +277,11 @@ fn check_number(number: u32) -> Result<(), ObjectError> {
     (1..=PARTS_MAX).contains(&number).then_some(()).ok_or_else(invalid)
 }
 
-fn check_order(parts: &[PartId]) -> Result<(), ObjectError> {
+fn digests_of(part: &v1::PartInfo) -> Result<Digests, CallError> {
+    objects::digests(&part.digests).map_err(|error| untrusted(&error.to_string()))
+}
+
+fn check_order(parts: &[PartChoice]) -> Result<(), ObjectError> {
     parts.iter().try_for_each(|part| check_number(part.number))?;
     parts.windows(2).find(|pair| pair[0].number >= pair[1].number).map_or(Ok(()), |pair| {
         let why = format!("follows part {}: list the parts in ascending order", pair[0].number);
@@ -291,7 +312,7 @@ mod tests {
     #[test]
     fn a_completion_names_its_first_part_out_of_order_or_range() {
         let blamed = |numbers: &[u32]| {
-            let parts: Vec<_> = numbers.iter().map(|&number| PartId { number, checksum: 0 }).collect();
+            let parts: Vec<_> = numbers.iter().map(|&number| PartChoice::new(number, 0, None)).collect();
             check_order(&parts).err().map(|error| error.to_string().split(' ').nth(1).unwrap().to_owned())
         };
         assert_eq!([blamed(&[]), blamed(&[1, 7, 10_000])], [None, None]);

@@ -5,13 +5,20 @@ use crate::{
     error::{CallError, untrusted},
     objects::{
         error::{ObjectError, is_transient},
-        put::{ledger::check_length, page_writer::PageWriter, session::PutSession, writer::ObjectWriter},
+        put::{ledger::check_length, page_writer::PageWriter, read_back, session::PutSession, writer::ObjectWriter},
     },
     session::{calls::Scope, control},
 };
 use bytes::Bytes;
-use quarry_proto::v1::{self, end_part_reply::Outcome};
-use quarry_wire::{ids::ShardId, object::PAGE_PAYLOAD_BYTES};
+use futures::future::try_join;
+use quarry_proto::{
+    objects::named_digests,
+    v1::{self, end_part_reply::Outcome, end_part_request::Comparison},
+};
+use quarry_wire::{
+    ids::ShardId,
+    object::{Digests, PAGE_PAYLOAD_BYTES},
+};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -19,6 +26,8 @@ use tokio::time::Instant;
 const PAGES_MIN: u32 = 4096;
 /// Timeout of the request that abandons a dropped attempt.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(3);
+/// Each comparison after the first means that yet another attempt was recorded meanwhile.
+const COMPARISONS_MAX: usize = 8;
 
 /// An attempt at a part; see [`Multipart::create_part`]. The part counts only after [`finish`](Self::finish).
 ///
@@ -78,13 +87,23 @@ impl PartWriter {
         self.writer.write(bytes).await.map_err(|error| self.upload.rename(error))
     }
 
-    /// Waits for all pages and records the part. It replaces an earlier part of this number.
+    /// Waits for all pages and records the part. It replaces an earlier attempt at this part.
     ///
     /// # Errors
+    /// [`ObjectError::InvalidPart`] if an attempt that began later has recorded other bytes;
     /// [`ObjectError::Indeterminate`] if the shard's reply was lost: put the part again. Otherwise see [`ObjectError`].
     pub async fn finish(self) -> Result<Part, ObjectError> {
+        self.finish_with(Digests::new()).await
+    }
+
+    /// Like [`finish`](Self::finish), and states the part's digests, as [`ObjectWriter::finish_with`] does. The cluster
+    /// has kept them if the result has an [`attempt`](Part::attempt).
+    ///
+    /// # Errors
+    /// As for [`finish`](Self::finish).
+    pub async fn finish_with(self, digests: Digests) -> Result<Part, ObjectError> {
         let objects = self.upload.objects.clone();
-        objects.call("finish_part", self.record()).await
+        objects.call("finish_part", self.record(digests)).await
     }
 
     /// Abandons the attempt and frees its pages.
@@ -100,32 +119,61 @@ impl PartWriter {
 
     pub(super) async fn put(mut self, bytes: Bytes) -> Result<Part, ObjectError> {
         self.writer.append_bytes(bytes).await.map_err(|error| self.upload.rename(error))?;
-        self.record().await
+        self.record(Digests::new()).await
     }
 
-    async fn record(mut self) -> Result<Part, ObjectError> {
+    async fn record(mut self, digests: Digests) -> Result<Part, ObjectError> {
         self.check_room()?;
         let (length, checksum) = self.writer.drain().await.map_err(|error| self.upload.rename(error))?;
-        let part = v1::PartInfo { number: self.number, length, checksum: checksum.0, recorded_ms: 0 };
-        let limit = self.upload.objects.limit()?;
-        let mut deadline = limit.step();
-        let turn = self.upload.session.shards.queues.changes.take(limit, &mut deadline).await?;
-        let outcome = turn.end(send_end(&self.upload.session, self.first_page, Some(part), deadline).await);
+        let digests = named_digests(&digests);
+        let part = v1::PartInfo { number: self.number, length, checksum: checksum.0, digests, ..Default::default() };
+        let mut outcome = self.send_record(&part, Some(Comparison::Compares(true))).await?;
+        for round in 1..=COMPARISONS_MAX {
+            let Outcome::Twin(twin) = outcome else { break };
+            let is_equal = self.has_bytes_of(twin, length).await?;
+            let comparison = if is_equal { Comparison::Equals(twin) } else { Comparison::DiffersFrom(twin) };
+            outcome = self.send_record(&part, (round < COMPARISONS_MAX).then_some(comparison)).await?;
+        }
         match outcome {
-            Ok(Outcome::Recorded(part)) => {
+            Outcome::Recorded(part) => {
                 self.is_open = false;
-                Ok(Part::decode(part))
+                Ok(Part::decode(&part))
             }
-            Ok(Outcome::Ended(_)) => Err(self.upload.ended()),
-            Ok(Outcome::Dropped(_)) => {
-                let why = "lost its pages before it was recorded, or was replaced since: put it again".to_owned();
+            Outcome::Ended(_) => Err(self.upload.ended()),
+            Outcome::Dropped(_) => {
+                let why = "lost its pages before it was recorded, or has a later attempt: put it again".to_owned();
                 Err(ObjectError::InvalidPart { number: self.number, why })
             }
-            Err(error) if is_transient(&error) => {
-                Err(ObjectError::Indeterminate { key: self.upload.key().clone(), why: error.to_string() })
-            }
-            Err(error) => Err(error.into()),
+            Outcome::Twin(_) => Err(untrusted("the shard demands a comparison that was not offered").into()),
         }
+    }
+
+    async fn send_record(&self, part: &v1::PartInfo, comparison: Option<Comparison>) -> Result<Outcome, ObjectError> {
+        let Multipart { objects, session } = &self.upload;
+        let limit = objects.limit()?;
+        let mut deadline = limit.step();
+        let turn = session.shards.queues.changes.take(limit, &mut deadline).await?;
+        match turn.end(send_end(session, self.first_page, Some((part, comparison)), deadline).await) {
+            Err(error) if is_transient(&error) => {
+                Err(ObjectError::Indeterminate { key: session.key.clone(), why: error.to_string() })
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Whether this attempt has the same `length` bytes as the one whose first page is `twin`. A page that cannot be
+    /// read counts as different, which only costs the twin its name.
+    async fn has_bytes_of(&self, twin: u32, length: u64) -> Result<bool, ObjectError> {
+        let Multipart { objects, session } = &self.upload;
+        for index in 0..u32::try_from(length.div_ceil(PAGE_PAYLOAD_BYTES)).expect("the length is limited") {
+            let deadline = objects.limit()?.step();
+            let read = |first: u32| read_back::page(&objects.shared, session, first.saturating_add(index), deadline);
+            if !matches!(try_join(read(self.first_page), read(twin)).await, Ok((Some(own), Some(other))) if own == other)
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn check_room(&self) -> Result<(), ObjectError> {
@@ -155,15 +203,16 @@ impl Drop for PartWriter {
     }
 }
 
-/// Records an attempt as `part`, or abandons it.
+/// Records an attempt as a part, or abandons it.
 async fn send_end(
     session: &PutSession,
     first_page: u32,
-    part: Option<v1::PartInfo>,
+    record: Option<(&v1::PartInfo, Option<Comparison>)>,
     deadline: Instant,
 ) -> Result<Outcome, CallError> {
     let call = |shard: ShardId| async move {
-        let request = v1::EndPartRequest { session: Some(session.message(shard)), first_page, part };
+        let (part, comparison) = record.map_or((None, None), |(part, comparison)| (Some(part.clone()), comparison));
+        let request = v1::EndPartRequest { session: Some(session.message(shard)), first_page, part, comparison };
         let send = |link, request| async move { control::objects(link).end_part(request).await };
         session.shards.control().call_leader_over(shard.0, "EndPart", &request, deadline, send).await
     };

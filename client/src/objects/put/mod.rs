@@ -1,7 +1,7 @@
 //! Puts an object: divides it into pages, stores them within a session and publishes them.
 //!
 //! `writer` makes pages of a `source`, `page_writer` stores them, `ledger` records them and `session` publishes them.
-//! `room` keeps concurrent puts from blocking each other.
+//! `room` keeps concurrent puts from blocking each other. `read_back` fetches the pages of earlier attempts.
 //!
 //! Three loops repeat the work for a page, each for one kind of failure:
 //!
@@ -17,6 +17,7 @@
 pub(crate) mod ledger;
 pub(crate) mod outage;
 pub(crate) mod page_writer;
+pub(crate) mod read_back;
 mod room;
 pub(crate) mod session;
 pub(crate) mod source;

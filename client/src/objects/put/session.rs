@@ -16,10 +16,13 @@ use crate::{
     },
     session::{calls::Scope, control, request_ids::Duplicate},
 };
-use quarry_proto::v1::{self, open_object_reply, publish_object_reply};
+use quarry_proto::{
+    objects::named_digests,
+    v1::{self, open_object_reply, publish_object_reply},
+};
 use quarry_wire::{
     ids::ShardId,
-    object::{Checksum, ObjectKey, SESSION_TTL, UploadMode},
+    object::{Checksum, Digests, ObjectKey, SESSION_TTL, UploadMode},
     units::millis,
     version::Version,
 };
@@ -203,9 +206,10 @@ impl PutSession {
         &self,
         length: u64,
         checksum: Checksum,
+        digests: &Digests,
         limit: TimeLimit,
     ) -> Result<ObjectStat, ObjectError> {
-        self.await_publish(checksum, limit, |deadline| self.send_publish(length, checksum, deadline)).await
+        self.await_publish(checksum, limit, |deadline| self.send_publish(length, checksum, digests, deadline)).await
     }
 
     /// Like [`Self::publish`], by the request that `send` makes.
@@ -238,7 +242,7 @@ impl PutSession {
                 Outcome::Ended(_) => Err(self.ended()),
                 Outcome::WrongPage(page) => Err(ObjectError::Lost { key, page }),
                 Outcome::WrongPart(number) => {
-                    let why = "is missing or lost, or has another checksum: put it again".to_owned();
+                    let why = "is missing or lost, or has another checksum or a later attempt: put it again".to_owned();
                     Err(ObjectError::InvalidPart { number, why })
                 }
                 Outcome::WrongChecksum(it) => {
@@ -258,11 +262,13 @@ impl PutSession {
         &self,
         length: u64,
         Checksum(checksum): Checksum,
+        digests: &Digests,
         deadline: Instant,
     ) -> Result<publish_object_reply::Outcome, CallError> {
         let control = self.shards.control();
         let call = |shard: ShardId| async move {
-            let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum };
+            let digests = named_digests(digests);
+            let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum, digests };
             let send = |link, request| async move { control::objects(link).publish_object(request).await };
             let reply = match Box::pin(self.shards.publish_in_batch(shard, &request, deadline)).await {
                 Some(reply) => reply,

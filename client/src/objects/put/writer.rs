@@ -13,11 +13,14 @@ use crate::{
 };
 use bytes::{BufMut as _, Bytes};
 use quarry_wire::{
-    object::{Checksum, ObjectKey, PAGE_PAYLOAD_BYTES},
+    object::{Checksum, Digests, ObjectKey, PAGE_PAYLOAD_BYTES},
     version::Version,
 };
 use std::{
-    fmt, io, mem,
+    fmt,
+    fs::File,
+    io, mem,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -149,14 +152,42 @@ impl ObjectWriter {
         self.pages.halt.check()
     }
 
+    /// Appends a range of a file as [`Objects::host_write`] does, and returns when its pages are durable. This must be
+    /// the only write of the put. If it fails or is cancelled, the put ends.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidPage`] after another write; otherwise as for [`Objects::host_write`].
+    pub async fn write_file(&mut self, file: &File, range: Range<u64>) -> Result<(), ObjectError> {
+        let limit = self.usable()?;
+        if self.next > 0 || !self.buffer.is_empty() || *self.has_numbered_pages.get_mut() {
+            let why = "follows another write: write_file must be the only write of a put".to_owned();
+            return Err(ObjectError::InvalidPage { number: self.next, why });
+        }
+        self.is_interrupted = true;
+        self.append_window(&FileWindow::open(file, range, limit.step()).await?, limit).await?;
+        self.is_interrupted = false;
+        Ok(())
+    }
+
     /// Waits for all pages and publishes the object.
     ///
     /// # Errors
     /// [`ObjectError::InvalidPage`] if a page is missing, [`ObjectError::Exists`] if another put of the key finished
     /// first; otherwise see [`ObjectError`].
     pub async fn finish(self) -> Result<ObjectStat, ObjectError> {
+        self.finish_with(Digests::new()).await
+    }
+
+    /// Like [`finish`](Self::finish), and states the digests that the caller has computed of the written bytes. Quarry
+    /// does not verify them. It returns them in [`ObjectStat::digests`].
+    ///
+    /// A cluster whose upgrade is not finished stores the object without them, which the result shows.
+    ///
+    /// # Errors
+    /// As for [`finish`](Self::finish).
+    pub async fn finish_with(self, digests: Digests) -> Result<ObjectStat, ObjectError> {
         let objects = self.objects.clone();
-        objects.call("finish_object", self.publish()).await
+        objects.call("finish_object", self.publish(digests)).await
     }
 
     /// Ends the put and frees its pages.
@@ -194,7 +225,10 @@ impl ObjectWriter {
     }
 
     pub(crate) async fn append_file(&mut self, window: &FileWindow) -> Result<(), ObjectError> {
-        let limit = self.usable()?;
+        self.append_window(window, self.usable()?).await
+    }
+
+    async fn append_window(&mut self, window: &FileWindow, limit: TimeLimit) -> Result<(), ObjectError> {
         for page in window.pages(PAGE_BYTES) {
             self.append(page, limit).await?;
         }
@@ -211,11 +245,11 @@ impl ObjectWriter {
         self.pages.drain().await
     }
 
-    pub(crate) async fn publish(mut self) -> Result<ObjectStat, ObjectError> {
+    pub(crate) async fn publish(mut self, digests: Digests) -> Result<ObjectStat, ObjectError> {
         let limit = self.usable()?;
         let (length, checksum) = self.drain().await?;
         drop(self.reporter.take());
-        let result = self.pages.session.publish(length, checksum, limit).await;
+        let result = self.pages.session.publish(length, checksum, &digests, limit).await;
         let result = result.map_err(|error| self.objects.after_publish(error));
         // Do not abort after `Indeterminate` either: that publish may still succeed.
         if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {

@@ -144,7 +144,7 @@ pub(crate) async fn bootstrap(
     for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
     }
-    if groups.directory.read(Directory::has_version_9) {
+    if groups.directory.read(Directory::has_version_10) {
         upgrader.wait_until_finished(deadline).await?;
     }
     leaderships.balance_new_cluster(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;

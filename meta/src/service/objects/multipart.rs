@@ -1,6 +1,6 @@
 //! The calls of a multipart upload after its `OpenObject`. Any writer may make them, not only the one that opened it.
 
-use super::{ObjectsService, refused, sessions::publish_reply};
+use super::{ObjectsService, records::has_version_10, refused, sessions::publish_reply};
 use crate::{
     groups::proposer::AppliedCommand,
     service::{
@@ -12,23 +12,26 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     shard::objects::{
-        Completion, Condition, MultipartStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult,
-        OpenUpload, RecordedPart,
+        Comparison, Completion, Condition, MultipartStep, NamedPart, ObjectCommand, ObjectId, ObjectOutcome,
+        ObjectRefusal, ObjectResult, OpenUpload, RecordedPart,
     },
 };
 use quarry_proto::{
     convert::required,
     objects,
     refusal::Refusal,
-    v1::{self, end_part_reply as end, publish_object_reply::Outcome as Published},
+    v1::{
+        self, end_part_reply as end, end_part_request::Comparison as Compared,
+        publish_object_reply::Outcome as Published,
+    },
 };
 use quarry_wire::{
     ids::NamespaceId,
-    object::{OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX, PartPages},
+    object::{CompletedPart, Digests, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PARTS_MAX, PartPages},
     units::millis,
     version::Version,
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter};
 use tokio::time::Instant;
 
 impl ObjectsService {
@@ -55,28 +58,29 @@ impl ObjectsService {
 
     pub(crate) async fn end_attempt(
         &self,
-        v1::EndPartRequest { session, first_page, part }: v1::EndPartRequest,
+        v1::EndPartRequest { session, first_page, part, comparison }: v1::EndPartRequest,
         deadline: Instant,
     ) -> Result<v1::EndPartReply, Refusal> {
-        let step = match part {
-            None => MultipartStep::DropPart(first_page),
-            Some(v1::PartInfo { number, length, checksum, .. }) => {
-                if !(1..=PARTS_MAX).contains(&number) {
-                    return Err(Refusal::malformed("number", format_args!("1 to {PARTS_MAX}"), number));
-                }
-                let pages = PartPages { first_page, length: objects::layout(length)?.length() };
-                MultipartStep::RecordPart(
-                    number,
-                    RecordedPart { pages, checksum, recorded_ms: self.config.wall.now_ms() },
-                )
-            }
+        let comparison = match comparison {
+            None | Some(Compared::Compares(false)) => Comparison::Skipped,
+            Some(Compared::Compares(true)) => Comparison::Pending,
+            Some(Compared::DiffersFrom(twin)) => Comparison::Differs(twin),
+            Some(Compared::Equals(twin)) => Comparison::Equals(twin),
         };
+        let part = part.map(|part| self.parse_part(first_page, &part)).transpose()?;
         let (shard, id) = self.parse_upload(required("session", session)?, deadline).await?;
+        let (number, step) = match part {
+            None => (0, MultipartStep::DropPart(first_page)),
+            Some((number, part, digests)) if has_version_10(shard, deadline).await? => {
+                (number, MultipartStep::RecordLaterPart(number, part, digests, comparison))
+            }
+            Some((number, part, _)) => (number, MultipartStep::RecordPart(number, part)),
+        };
         let done = propose(shard, &id, step, deadline).await?;
         let outcome = match done.outcome {
-            Ok(ObjectOutcome::PartRecorded(recorded)) => {
-                end::Outcome::Recorded(part_info((part.map_or(0, |it| it.number), recorded)))
-            }
+            Ok(ObjectOutcome::PartRecorded(part)) => end::Outcome::Recorded(part_info(number, part, 0)),
+            Ok(ObjectOutcome::PartNamed(part, attempt)) => end::Outcome::Recorded(part_info(number, part, attempt)),
+            Err(ObjectRefusal::Twin(twin)) => end::Outcome::Twin(twin),
             Ok(_) | Err(ObjectRefusal::WrongPart(_)) => end::Outcome::Dropped(end::Dropped {}),
             Err(ObjectRefusal::Ended) => end::Outcome::Ended(end::Ended {}),
             Err(refusal) => return Err(refused(refusal, done.at)),
@@ -84,17 +88,24 @@ impl ObjectsService {
         Ok(v1::EndPartReply { outcome: Some(outcome) })
     }
 
+    fn parse_part(&self, first_page: u32, part: &v1::PartInfo) -> Result<(u32, RecordedPart, Digests), Refusal> {
+        if !(1..=PARTS_MAX).contains(&part.number) {
+            return Err(Refusal::malformed("number", format_args!("1 to {PARTS_MAX}"), part.number));
+        }
+        let pages = PartPages { first_page, length: objects::layout(part.length)?.length() };
+        let recorded = RecordedPart { pages, checksum: part.checksum, recorded_ms: self.config.wall.now_ms() };
+        Ok((part.number, recorded, objects::digests(&part.digests)?))
+    }
+
     pub(crate) async fn complete(
         &self,
         request: v1::CompleteMultipartRequest,
         deadline: Instant,
     ) -> Result<v1::PublishObjectReply, Refusal> {
-        if request.numbers.len() != request.checksums.len() {
-            return Err(Refusal::malformed("checksums", request.numbers.len(), request.checksums.len()));
-        }
-        let parts: Vec<_> = request.numbers.into_iter().zip(request.checksums).collect();
+        let parts = named_parts(&request)?;
         let unordered = || Refusal::malformed("numbers", format_args!("ascending, from 1 to {PARTS_MAX}"), "others");
-        let mut completion = Completion::new(&parts).ok_or_else(unordered)?;
+        let digests = objects::digests(&request.digests)?;
+        let (mut completion, terms) = Completion::with_terms(&parts, digests).ok_or_else(unordered)?;
         completion.condition = match request.if_version {
             Some(version) => Condition::Version(version.try_into()?),
             None if request.if_absent => Condition::Absent,
@@ -102,16 +113,26 @@ impl ObjectsService {
         };
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
         super::overwrite::yield_to_upload(shard, &id, deadline).await;
-        let done = propose(shard, &id, MultipartStep::Complete(completion), deadline).await?;
+        // An older shard has reported no attempt, so a completion that names one there matches no part.
+        let step = if has_version_10(shard, deadline).await? {
+            MultipartStep::CompleteWith(completion, terms)
+        } else {
+            MultipartStep::Complete(completion)
+        };
+        let done = propose(shard, &id, step, deadline).await?;
         let wrong_part = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,
             Err(ObjectRefusal::OtherParts) => {
-                let recorded: BTreeMap<_, _> =
-                    shard.hosted.read(|state| state.recorded_parts(&id).into_iter().flatten().collect());
-                let differs =
-                    |(number, checksum): &&(u32, u32)| recorded.get(number).is_none_or(|it| it.checksum != *checksum);
+                let recorded = shard.hosted.read(|state| recorded_parts(state, &id)).unwrap_or_default();
+                let recorded: BTreeMap<_, _> = recorded.into_iter().map(|part| (part.number, part)).collect();
+                let differs = |named: &&NamedPart| {
+                    let part = recorded.get(&named.number);
+                    part.is_none_or(|it| {
+                        it.checksum != named.checksum || named.attempt.is_some_and(|own| own != it.attempt)
+                    })
+                };
                 let changed = || rpc::not_ready("a part has changed during the completion", rpc::RETRY);
-                parts.iter().find(differs).ok_or_else(changed)?.0
+                parts.iter().find(differs).ok_or_else(changed)?.number
             }
             Err(ObjectRefusal::TooLarge(found)) => {
                 let what = "object".to_owned();
@@ -143,8 +164,13 @@ impl ObjectsService {
     ) -> Result<v1::ListPartsReply, Refusal> {
         let (shard, id) = self.parse_upload(session, deadline).await?;
         let read = |state: &Shard, _| {
-            let parts = state.recorded_parts(&id);
-            v1::ListPartsReply { open: parts.is_some(), parts: parts.into_iter().flatten().map(part_info).collect() }
+            let parts = recorded_parts(state, &id);
+            let stated = state.object_version(&id).and_then(|record| record.stated.as_deref());
+            v1::ListPartsReply {
+                open: parts.is_some(),
+                parts: parts.unwrap_or_default(),
+                completed: stated.iter().flat_map(|stated| &stated.parts).map(completed_info).collect(),
+            }
         };
         shard.hosted.read_linearized(deadline, read).await
     }
@@ -217,6 +243,36 @@ async fn propose(
     shard.propose_object(ObjectCommand::Multipart { object: id.clone(), step }, deadline).await
 }
 
-const fn part_info((number, part): (u32, RecordedPart)) -> v1::PartInfo {
-    v1::PartInfo { number, length: part.pages.length, checksum: part.checksum, recorded_ms: part.recorded_ms }
+fn named_parts(request: &v1::CompleteMultipartRequest) -> Result<Vec<NamedPart>, Refusal> {
+    let v1::CompleteMultipartRequest { numbers, checksums, attempts, .. } = request;
+    if checksums.len() != numbers.len() {
+        return Err(Refusal::malformed("checksums", numbers.len(), checksums.len()));
+    }
+    if !attempts.is_empty() && attempts.len() != numbers.len() {
+        return Err(Refusal::malformed("attempts", numbers.len(), attempts.len()));
+    }
+    let attempts = attempts.iter().map(|&attempt| (attempt > 0).then_some(attempt)).chain(iter::repeat(None));
+    let parts = numbers.iter().zip(checksums).zip(attempts);
+    Ok(parts.map(|((&number, &checksum), attempt)| NamedPart { number, checksum, attempt }).collect())
+}
+
+/// `None` unless the upload is open. Only a shard that can check attempts names them: until then, gateways make ETags
+/// that older ones understand.
+fn recorded_parts(state: &Shard, id: &ObjectId) -> Option<Vec<v1::PartInfo>> {
+    let info = |(number, part)| {
+        let extras = state.part_extras(id, number);
+        let attempt = if state.has_version_10() { extras.attempt(&part) } else { 0 };
+        v1::PartInfo { digests: objects::named_digests(&extras.digests), ..part_info(number, part, attempt) }
+    };
+    Some(state.recorded_parts(id)?.map(info).collect())
+}
+
+const fn part_info(number: u32, part: RecordedPart, attempt: u32) -> v1::PartInfo {
+    let RecordedPart { pages: PartPages { length, .. }, checksum, recorded_ms } = part;
+    v1::PartInfo { number, length, checksum, recorded_ms, attempt, digests: BTreeMap::new() }
+}
+
+fn completed_info(part: &CompletedPart) -> v1::PartInfo {
+    let digests = objects::named_digests(&part.digests);
+    v1::PartInfo { number: part.number, length: part.length, digests, ..Default::default() }
 }

@@ -18,6 +18,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{
     convert::required,
+    objects::named_digests,
     refusal::Refusal,
     v1::{self, delete_objects_reply, shard_objects::Count, stat_objects_reply::Item},
 };
@@ -35,7 +36,7 @@ use tokio::time::Instant;
 const LIST_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 /// Maximum bytes of an entry besides its texts.
 const LISTED_OVERHEAD: usize = 128;
-/// The encoding of one pair of metadata takes at most this much beyond its text.
+/// The encoding of one pair of metadata, or of a digest and its name, takes at most this much beyond their bytes.
 const PAIR_OVERHEAD: usize = 10;
 
 /// The validated keys of a call.
@@ -167,6 +168,7 @@ impl ObjectsService {
                 let entry = info(shard, record, now);
                 bytes += LISTED_OVERHEAD + entry.key.len() + entry.content_type.len() + entry.detail.len();
                 bytes += entry.etag.len() + record.extras.metadata.bytes() + PAIR_OVERHEAD * entry.metadata.len();
+                bytes += entry.digests.iter().map(|(name, it)| name.len() + it.len() + PAIR_OVERHEAD).sum::<usize>();
                 entries.push(entry);
             }
             v1::ListObjectsReply { entries, more: found.next().is_some(), applied_ms: state.log_time().0 }
@@ -211,6 +213,12 @@ pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), 
     Err(Refusal::malformed("state version", expected, "an older one"))
 }
 
+/// Whether the shard has state version 10. A new leader may not have applied that entry yet, so "no" needs a read.
+pub(super) async fn has_version_10(shard: &HostedShard, deadline: Instant) -> Result<bool, Refusal> {
+    Ok(shard.hosted.read(Shard::has_version_10)
+        || shard.hosted.read_linearized(deadline, |state, _| state.has_version_10()).await?)
+}
+
 /// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.
 fn admit_found(shard: &HostedShard, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
     check_version_9(shard, "delete an object that only the origin has")?;
@@ -238,6 +246,8 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
         checksum: manifest.checksum,
         content_type: manifest.content_type.clone(),
         metadata: record.extras.metadata.clone().into(),
+        digests: record.digests().map(named_digests).unwrap_or_default(),
+        parts: record.stated.as_ref().and_then(|stated| stated.part_count),
         state: v1::UploadState::from(manifest.state).into(),
         copies: manifest.copies.into(),
         has_pages: manifest.has_pages,

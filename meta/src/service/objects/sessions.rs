@@ -4,7 +4,7 @@ use super::{
     ObjectsService,
     markers::announced,
     overwrite,
-    records::{check_version_9, info},
+    records::{check_version_9, has_version_10, info},
     refused,
 };
 use crate::{
@@ -211,15 +211,20 @@ impl ObjectsService {
 
     pub(crate) async fn publish(
         &self,
-        v1::PublishObjectRequest { session, length, checksum }: v1::PublishObjectRequest,
+        v1::PublishObjectRequest { session, length, checksum, digests }: v1::PublishObjectRequest,
         caller: Caller,
         deadline: Instant,
     ) -> Result<v1::PublishObjectReply, Refusal> {
         let (shard, object) = self.session(required("session", session)?, &caller, "PublishObject")?;
         objects::layout(length)?;
+        let digests = objects::digests(&digests)?;
         overwrite::yield_to_upload(shard, &object, deadline).await;
         let namespace = object.namespace;
-        let command = ObjectCommand::Publish { object, length, checksum };
+        let command = if !digests.is_empty() && has_version_10(shard, deadline).await? {
+            ObjectCommand::PublishWith { object, length, checksum, digests }
+        } else {
+            ObjectCommand::Publish { object, length, checksum }
+        };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
         publish_reply(shard, done)
     }

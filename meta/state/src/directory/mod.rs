@@ -172,6 +172,8 @@ pub enum DirectoryCommand {
     },
     /// Changes or deletes a namespace. The leader proposes it only in state version 9.
     Namespace(NamespaceCommand),
+    /// Like `EnableCold`, for state version 10, which includes version 9.
+    EnableVersion10,
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -200,7 +202,7 @@ pub enum DirectoryOutcome {
     Tick,
     /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
-    /// Result of `EnableCold`.
+    /// Result of `EnableCold` and `EnableVersion10`.
     Enabled,
     /// Result of `IdentifyFolder`.
     Identified,
@@ -305,6 +307,9 @@ pub struct Directory {
     /// Whether the state has version 9. A snapshot's version stores this field.
     #[serde(skip)]
     has_version_9: bool,
+    /// The same for version 10.
+    #[serde(skip)]
+    has_version_10: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     origins: OriginRecords,
@@ -323,6 +328,7 @@ impl snapshot::Stored for Directory {
     type Durable = ();
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
     type Cold = (Option<Self::Objects>, OriginRecords, Removals);
+    type Version10 = ();
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
@@ -338,6 +344,14 @@ impl snapshot::Stored for Directory {
 
     fn cold_extended(self, (object_policies, origins, removals): Self::Cold) -> Self {
         Self { object_policies, origins, removals, has_version_9: true, ..self }
+    }
+
+    fn extension_10(&self) -> Option<impl Serialize> {
+        self.has_version_10.then_some(())
+    }
+
+    fn extended_10(self, (): Self::Version10) -> Self {
+        Self { has_version_10: true, ..self }
     }
 }
 
@@ -365,6 +379,7 @@ impl Directory {
             keyring: None,
             object_policies: None,
             has_version_9: false,
+            has_version_10: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
         }
@@ -407,7 +422,8 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
-            DirectoryCommand::EnableCold => {
+            DirectoryCommand::EnableCold | DirectoryCommand::EnableVersion10 => {
+                self.has_version_10 |= matches!(command, DirectoryCommand::EnableVersion10);
                 self.origins.exempt_up_to.get_or_insert(self.namespace_last);
                 self.has_version_9 = true;
                 DirectoryOutcome::Enabled
@@ -424,6 +440,12 @@ impl Directory {
     #[must_use]
     pub const fn has_version_9(&self) -> bool {
         self.has_version_9
+    }
+
+    /// Whether the cluster has entered state version 10.
+    #[must_use]
+    pub const fn has_version_10(&self) -> bool {
+        self.has_version_10
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {

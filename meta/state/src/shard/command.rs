@@ -128,6 +128,8 @@ pub enum ShardCommand {
     History(HistoryCommand),
     /// A command of state version 9 that empties a namespace.
     Purge(PurgeCommand),
+    /// Raises the shard to state version 10, which includes version 9.
+    EnableVersion10,
 }
 
 /// The result of a [`ShardCommand`].
@@ -174,7 +176,7 @@ pub enum ShardOutcome {
     Want,
     /// Result of `Durable`, unless it grants a slab.
     Durable(DurableOutcome),
-    /// Result of [`ColdCommand::Enable`].
+    /// Result of [`ColdCommand::Enable`] and `EnableVersion10`.
     Enabled,
     /// Result of `History`.
     History,

@@ -231,12 +231,16 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     purges: Purges,
+    /// A snapshot's version stores this field.
+    #[serde(skip)]
+    has_version_10: bool,
 }
 
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
+    type Version10 = objects::StoredDigests;
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -254,6 +258,14 @@ impl snapshot::Stored for Shard {
 
     fn cold_extended(self, (durable, objects, cold, history, purges, extras): Self::Cold) -> Self {
         Self { durable, objects: objects.with_extras(extras), cold, history, purges, ..self }
+    }
+
+    fn extension_10(&self) -> Option<impl Serialize> {
+        self.has_version_10.then(|| self.objects.stored_digests())
+    }
+
+    fn extended_10(self, digests: Self::Version10) -> Self {
+        Self { objects: self.objects.with_digests(digests), has_version_10: true, ..self }
     }
 }
 
@@ -301,6 +313,7 @@ impl Shard {
             cold: Cold::default(),
             history: History::default(),
             purges: Purges::default(),
+            has_version_10: false,
         }
     }
 
@@ -339,7 +352,23 @@ impl Shard {
             ShardCommand::Cold(command) => self.apply_cold(command),
             ShardCommand::History(command) => self.apply_history(command),
             ShardCommand::Purge(command) => self.apply_purge(command),
+            ShardCommand::EnableVersion10 => {
+                self.enter_version_10();
+                ShardOutcome::Enabled
+            }
         }
+    }
+
+    /// Every command of state version 10 calls this first.
+    fn enter_version_10(&mut self) {
+        self.cold.since.get_or_insert(self.now);
+        self.has_version_10 = true;
+    }
+
+    /// Whether the shard has entered state version 10.
+    #[must_use]
+    pub const fn has_version_10(&self) -> bool {
+        self.has_version_10
     }
 
     /// The shard's ID.

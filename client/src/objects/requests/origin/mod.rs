@@ -66,7 +66,7 @@ impl Origin<'_> {
     /// What readers get for an uploaded object without pages: another program may have replaced or removed it.
     pub(crate) async fn revalidate(
         self,
-        uploaded: ObjectStat,
+        mut uploaded: ObjectStat,
         mark: Option<v1::MissMark>,
         deadline: Instant,
     ) -> Result<ObjectStat, ObjectError> {
@@ -75,6 +75,7 @@ impl Origin<'_> {
             // The cached reply may be older than the upload.
             found = self.stat_fresh(&uploaded.key, mark, deadline).await?;
         }
+        uploaded.confirm_digests(found.as_ref());
         Ok(match found {
             Some(found) if found.is_same_object(&uploaded) => ObjectStat { etag: found.etag, ..uploaded },
             Some(other) => other,

@@ -23,6 +23,9 @@ impl Shard {
         for shard in &mut new {
             shard.now = now;
             shard.durable.enabled = old.iter().any(|old| old.durable.enabled);
+            if old.iter().any(Self::has_version_10) {
+                shard.enter_version_10();
+            }
         }
         let home = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {

@@ -1,6 +1,6 @@
 //! Invariant checks for objects.
 
-use super::{Manifest, ObjectRecord, Objects, StoredExtras, sessions::Sessions, table::Table};
+use super::{Manifest, ObjectRecord, Objects, StoredDigests, StoredExtras, sessions::Sessions, table::Table};
 use crate::{Invariant, Violation, shard::Shard};
 use quarry_wire::object::{Layout, UploadState};
 
@@ -11,6 +11,8 @@ impl Shard {
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has objects".to_owned())?;
         let is_versioned = self.has_version_9() || objects.stored_extras() == StoredExtras::default();
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has extras".to_owned())?;
+        let is_versioned = self.has_version_10() || objects.stored_digests() == StoredDigests::default();
+        Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has digests".to_owned())?;
         let is_indexed = Table::from(Vec::from(objects.table.clone())) == objects.table
             && Sessions::from(Vec::from(objects.sessions.clone())) == objects.sessions
             && self.durable.catalog.unuploaded.puts().eq(&objects.unuploaded_puts());
@@ -36,6 +38,7 @@ impl Shard {
         // A persist can ask for one more HEAD.
         let is_valid = (is_scheduled || record.is_abandoned() && !record.exposed)
             && record.is_inheritance_valid()
+            && record.is_stated_valid()
             && self.admit_object(record.id.namespace, &record.id.key).is_ok()
             && (record.exposed || record.manifest.is_some() && record.leases.is_empty() && record.upload_id.is_empty());
         Violation::unless(is_valid, Invariant::NothingLeaks, invalid)?;
@@ -73,7 +76,7 @@ impl Shard {
         })
     }
 
-    /// A manifest keeps its contents, and keeps its pages until its upload, the end of its hold or a purge. It stays
+    /// A manifest keeps its contents and digests, and keeps its pages until its upload, the end of its hold or a purge. It stays
     /// uploaded unless it has the pages for another upload.
     pub(in crate::shard) fn check_objects_step(&self, before: &Self) -> Result<(), Violation> {
         Violation::unless(self.removals() >= before.removals(), Invariant::EpochsMonotonic, || {
@@ -88,6 +91,7 @@ impl Shard {
                     let is_purged = self.purges.batches > before.purges.batches && self.is_released(&record.id);
                     let may_lose_pages = is_uploaded || is_purged || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
+                        && self.object_version(&record.id).is_some_and(|new| new.digests() == record.digests())
                         && (is_uploaded || old.state != UploadState::Uploaded || old.has_pages && self.has_version_9())
                         && (new.has_pages == old.has_pages || old.has_pages && may_lose_pages)
                 }
@@ -96,6 +100,6 @@ impl Shard {
                 format!("{record:?} became {:?}", self.object(record.id.namespace, &record.id.key))
             })?;
         }
-        Ok(())
+        self.check_attempts_step(before)
     }
 }

@@ -10,7 +10,7 @@ use crate::{
 };
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
-    object::{Named, ORIGIN_TOKEN_BYTES_MAX, ObjectKey, UploadMode, UploadState},
+    object::{Digests, Named, ORIGIN_TOKEN_BYTES_MAX, ObjectKey, UploadMode, UploadState},
     version::Version,
 };
 use serde::{Deserialize, Serialize};
@@ -194,6 +194,17 @@ pub enum ObjectCommand {
         /// Whether a key without a record gets a tombstone, as in `DeleteFound`.
         is_found: bool,
     },
+    /// Like `Publish`, with digests. This is a command of state version 10, and raises the shard to it.
+    PublishWith {
+        /// The session.
+        object: ObjectId,
+        /// The object's length in bytes.
+        length: u64,
+        /// The CRC-32C of the whole object.
+        checksum: u32,
+        /// What the writer has computed of the object.
+        digests: Digests,
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {
@@ -281,6 +292,8 @@ pub enum ObjectOutcome {
     PartBegun(u32),
     /// Result of `RecordPart`.
     PartRecorded(RecordedPart),
+    /// Result of `RecordLaterPart`: the part, and the attempt by which a completion names it.
+    PartNamed(RecordedPart, u32),
 }
 
 impl ShardOutcome {
@@ -349,8 +362,8 @@ pub enum ObjectRefusal {
     /// This part is not recorded, or its pages are not what it states.
     #[error("part {0} is missing or lost")]
     WrongPart(u32),
-    /// A completion names other checksums than those of the recorded parts.
-    #[error("a part has another checksum")]
+    /// A completion names other checksums or attempts than those of the recorded parts.
+    #[error("a part has another checksum or attempt")]
     OtherParts,
     /// The attempts of a multipart upload have taken all page numbers.
     #[error("the upload has had too many attempts at parts")]
@@ -367,4 +380,7 @@ pub enum ObjectRefusal {
     /// The lists of all markers would exceed [`quarry_wire::object::NAMED_BYTES_PER_SHARD_MAX`].
     #[error("the shard has no room for more named objects")]
     TooManyNames,
+    /// The part is recorded with the same length and checksum, from this first page on.
+    #[error("compare the attempt with the one at page {0}")]
+    Twin(u32),
 }

@@ -6,8 +6,10 @@
 //! | --- | --- |
 //! | `sessions` | opening and publishing, and which pages may be committed |
 //! | `multipart` | sessions whose pages arrive in parts |
+//! | `attempts`, `completion` | which attempt becomes a part, and how a completion names it |
 //! | `record`, `table` | manifests and tombstones, with their indexes |
 //! | `extras` | the fields that state version 9 adds to sessions and records |
+//! | `digests` | the fields that state version 10 adds |
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `overwrite` | the conditions of a put, and what a version inherits from earlier ones |
 //! | `markers` | the lists of objects that are uploaded before another |
@@ -21,8 +23,11 @@
 //! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
 //! pages only after its upload, its hold, its delete, an overwrite or a purge.
 
+mod attempts;
 mod check;
 mod command;
+mod completion;
+mod digests;
 mod extras;
 mod judge;
 mod leases;
@@ -38,16 +43,20 @@ mod table;
 mod tombstones;
 mod uploads;
 
+pub use attempts::{Comparison, PartExtras};
 pub use command::{
     DETAIL_BYTES_MAX, Detail, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
     UploadEnd,
 };
+pub use completion::{Completion, CompletionTerms, NamedPart};
+pub use digests::Stated;
+pub(super) use digests::StoredDigests;
 pub(super) use extras::StoredExtras;
 pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
 pub use leases::{LeaseId, OriginRequest, OriginRules};
 pub use markers::{NameList, NamedStatus};
-pub use multipart::{Completion, MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
+pub use multipart::{MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
 pub use overwrite::{Condition, Overwrite};
 pub use read::{ObjectCount, ObjectTotals};
 pub use record::{Manifest, ObjectRecord};
@@ -116,7 +125,11 @@ impl Shard {
                 Ok(ObjectOutcome::Done)
             }
             ObjectCommand::Publish { object, length, checksum } => {
-                self.publish_object(&object, length, checksum).map(ObjectOutcome::Published)
+                self.publish_object(&object, length, checksum, None).map(ObjectOutcome::Published)
+            }
+            ObjectCommand::PublishWith { object, length, checksum, digests } => {
+                self.enter_version_10();
+                self.publish_object(&object, length, checksum, Stated::of_put(digests)).map(ObjectOutcome::Published)
             }
             ObjectCommand::Persist(objects) => {
                 objects.iter().for_each(|object| self.persist(object));
@@ -217,6 +230,7 @@ impl Shard {
         if !record.has_pages() {
             record.extras.parts = None;
         }
+        record.trim_stated();
         let record = Arc::new(record);
         let old = self.objects.table.insert(Arc::clone(&record));
         if old.is_none() {

@@ -6,21 +6,21 @@
 //! Keeps *Nothing leaks*: every page of an upload belongs to an open attempt or a recorded part.
 
 use super::{
-    Condition, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult, sessions::Session, table::lowest_key,
+    Comparison, Completion, CompletionTerms, NamedPart, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
+    ObjectResult, PartExtras, Stated, sessions::Session, table::lowest_key,
 };
 use crate::{Invariant, Violation, ordered::Map, shard::Shard};
 use quarry_wire::{
     ids::NamespaceId,
     key::Key,
     object::{
-        Checksum, MULTIPART_TTL, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PART_PAGES_START, PARTS_MAX, PageKey, PageMap,
-        PartPages, PartTable, UploadState,
+        Checksum, CompletedPart, Digests, MULTIPART_TTL, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PART_PAGES_START,
+        PARTS_MAX, PageKey, PageMap, PartPages, PartTable, UploadState,
     },
     units::LogTime,
     version::Version,
 };
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use std::{ops::Range, sync::Arc};
 
 /// The most open multipart uploads of a shard. They outlive their writers, so nothing else bounds their memory.
@@ -42,6 +42,11 @@ pub enum MultipartStep {
     Complete(Completion),
     /// Ends the upload and frees its pages.
     Abort,
+    /// Like `RecordPart`, with the part's digests, and refused if the part has a later attempt. This is a step of state
+    /// version 10, and raises the shard to it.
+    RecordLaterPart(u32, RecordedPart, Digests, Comparison),
+    /// Like `Complete`, with attempts and digests. This is a step of state version 10, and raises the shard to it.
+    CompleteWith(Completion, CompletionTerms),
 }
 
 /// A finished attempt at a part.
@@ -53,47 +58,6 @@ pub struct RecordedPart {
     pub checksum: u32,
     /// The leader's wall clock, in milliseconds since 1970.
     pub recorded_ms: u64,
-}
-
-/// The parts that a completion chooses. A list of 10,000 checksums would not fit a command, so it has their digest.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Completion {
-    /// One bit per part number.
-    chosen: Vec<u8>,
-    digest: [u8; 32],
-    /// What the key must have, beyond the session's own condition. A refusal leaves the upload open.
-    pub condition: Condition,
-}
-
-impl Completion {
-    /// Chooses parts by number and checksum. `None` unless the numbers ascend within 1 to [`PARTS_MAX`].
-    #[must_use]
-    pub fn new(parts: &[(u32, u32)]) -> Option<Self> {
-        let mut chosen = Vec::new();
-        let mut last = 0;
-        for &(number, _) in parts {
-            if number <= last || number > PARTS_MAX {
-                return None;
-            }
-            last = number;
-            chosen.resize(number as usize / 8 + 1, 0);
-            chosen[number as usize / 8] |= 1 << (number % 8);
-        }
-        Some(Self { chosen, digest: digest(parts.iter().copied()), condition: Condition::Any })
-    }
-
-    fn numbers(&self) -> impl Iterator<Item = u32> {
-        let is_chosen =
-            |number: &u32| self.chosen.get(*number as usize / 8).is_some_and(|it| it >> (number % 8) & 1 == 1);
-        (1..=PARTS_MAX).filter(is_chosen)
-    }
-}
-
-fn digest(parts: impl Iterator<Item = (u32, u32)>) -> [u8; 32] {
-    let add = |hash: Sha256, (number, checksum): (u32, u32)| {
-        hash.chain_update(number.to_le_bytes()).chain_update(checksum.to_le_bytes())
-    };
-    parts.fold(Sha256::new(), add).finalize().into()
 }
 
 /// The attempts of an open upload.
@@ -111,6 +75,10 @@ pub(super) struct Attempts {
 impl Attempts {
     pub(super) fn accepts(&self, page: u32) -> bool {
         self.open.at_or_before(&page).is_some_and(|(_, end)| page < *end)
+    }
+
+    pub(super) fn recorded(&self, number: u32) -> Option<RecordedPart> {
+        self.recorded.get(&number).copied()
     }
 
     fn page_numbers(&self) -> impl Iterator<Item = Range<u32>> {
@@ -135,9 +103,12 @@ pub struct OpenUpload<'a> {
 
 impl Shard {
     pub(super) fn apply_multipart(&mut self, id: &ObjectId, step: MultipartStep) -> ObjectResult {
-        if let MultipartStep::Complete(completion) = &step
+        if matches!(step, MultipartStep::RecordLaterPart(..) | MultipartStep::CompleteWith(..)) {
+            self.enter_version_10();
+        }
+        if let MultipartStep::Complete(completion) | MultipartStep::CompleteWith(completion, _) = &step
             && let Some(own) = self.object_version(id).filter(|it| it.manifest.is_some())
-            && own.extras.completion == Some(completion.digest)
+            && own.extras.completion == Some(completion.hash)
         {
             return Ok(ObjectOutcome::Published(Arc::clone(own)));
         }
@@ -145,14 +116,20 @@ impl Shard {
         let outcome = match step {
             MultipartStep::BeginPart(pages) => ObjectOutcome::PartBegun(self.begin_part(&mut session, pages)?),
             MultipartStep::RecordPart(number, part) => {
-                ObjectOutcome::PartRecorded(self.record_part(&mut session, number, part)?)
+                ObjectOutcome::PartRecorded(self.record_part(&mut session, number, part, PartExtras::default())?)
+            }
+            MultipartStep::RecordLaterPart(number, part, digests, comparison) => {
+                self.record_later_part(&mut session, (number, part), digests, comparison)?
             }
             MultipartStep::DropPart(first_page) => {
                 self.drop_attempt(&mut session, first_page);
                 ObjectOutcome::Done
             }
             MultipartStep::Complete(completion) => {
-                return self.complete(session, &completion).map(ObjectOutcome::Published);
+                return self.complete(session, &completion, None).map(ObjectOutcome::Published);
+            }
+            MultipartStep::CompleteWith(completion, terms) => {
+                return self.complete(session, &completion, Some(terms)).map(ObjectOutcome::Published);
             }
             MultipartStep::Abort => {
                 self.end_session(id);
@@ -177,11 +154,12 @@ impl Shard {
         Ok(first)
     }
 
-    fn record_part(
+    pub(super) fn record_part(
         &mut self,
         session: &mut Session,
         number: u32,
         part: RecordedPart,
+        extras: PartExtras,
     ) -> Result<RecordedPart, ObjectRefusal> {
         let id = &session.id;
         let attempts = &mut session.attempts;
@@ -194,6 +172,11 @@ impl Shard {
         if !end.is_some_and(|end| self.has_part(id, first..end, &part)) {
             return Err(ObjectRefusal::WrongPart(number));
         }
+        if extras == PartExtras::default() {
+            session.part_extras.remove(&number);
+        } else {
+            session.part_extras.insert(number, extras);
+        }
         attempts.open.remove(&first);
         attempts.length += part.pages.length;
         if let Some(old) = attempts.recorded.insert(number, part) {
@@ -203,31 +186,45 @@ impl Shard {
         Ok(part)
     }
 
-    fn drop_attempt(&mut self, session: &mut Session, first_page: u32) {
+    pub(super) fn drop_attempt(&mut self, session: &mut Session, first_page: u32) {
         if let Some(end) = session.attempts.open.remove(&first_page) {
             self.free_page_range(&session.id, first_page..end);
         }
     }
 
     /// A refusal leaves the upload as it was, unless the publish ends it because another put has won.
-    fn complete(&mut self, session: Session, completion: &Completion) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
+    fn complete(
+        &mut self,
+        session: Session,
+        completion: &Completion,
+        terms: Option<CompletionTerms>,
+    ) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
         self.admit_completion(&session, completion.condition)?;
         let mut unused = session.attempts.clone();
         let take = |number| Ok((number, unused.recorded.remove(&number).ok_or(ObjectRefusal::WrongPart(number))?));
         let parts = completion.numbers().map(take).collect::<Result<Vec<_>, ObjectRefusal>>()?;
-        if digest(parts.iter().map(|(number, part)| (*number, part.checksum))) != completion.digest {
+        let named = |(number, part): &(u32, RecordedPart)| NamedPart {
+            number: *number,
+            checksum: part.checksum,
+            attempt: Some(session.extras_of(*number).attempt(part)),
+        };
+        if !completion.names(terms.as_ref(), parts.iter().map(named)) {
             return Err(ObjectRefusal::OtherParts);
         }
         let length = parts.iter().map(|(_, part)| part.pages.length).sum();
         let table = PartTable::try_from(parts.iter().map(|(_, part)| part.pages).collect::<Vec<_>>());
         let table = Arc::new(table.map_err(|_| ObjectRefusal::TooLarge(length))?);
         let checksum = parts.iter().fold(Checksum::default(), |sum, (_, it)| sum.append(it.checksum, it.pages.length));
+        let completed = |(number, part): &(u32, RecordedPart)| {
+            CompletedPart::new(*number, part.pages.length, session.extras_of(*number).digests)
+        };
+        let stated = terms.map(|terms| Stated::of_upload(terms.digests, parts.iter().map(completed).collect()));
         let id = session.id.clone();
         // The publish reads the chosen parts from the stored session. A refusal restores the session if it is open.
         self.objects
             .sessions
-            .insert(Session { chosen: Some((Arc::clone(&table), completion.digest)), ..session.clone() });
-        let published = self.publish_object(&id, length, checksum.0);
+            .insert(Session { chosen: Some((Arc::clone(&table), completion.hash)), ..session.clone() });
+        let published = self.publish_object(&id, length, checksum.0, stated);
         if published.is_ok() {
             for numbers in unused.page_numbers() {
                 self.free_page_range(&id, numbers);
@@ -329,7 +326,8 @@ impl Shard {
         } else {
             *attempts == Attempts::default()
         };
-        Violation::unless(is_valid && session.chosen.is_none(), Invariant::NothingLeaks, || {
+        let are_extras_owned = session.part_extras.keys().all(|number| attempts.recorded.contains_key(number));
+        Violation::unless(is_valid && are_extras_owned && session.chosen.is_none(), Invariant::NothingLeaks, || {
             format!("invalid {session:?}")
         })
     }

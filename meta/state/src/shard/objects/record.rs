@@ -1,11 +1,12 @@
 //! A shard's record of a published object, kept until its tombstone ends.
 
-use super::{Detail, Extras, Leases, ObjectId};
+use super::{Detail, Extras, Leases, ObjectId, Stated};
 use quarry_wire::{
     object::{Layout, PageMap, UploadState},
     units::LogTime,
 };
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The manifest or tombstone of an object, and the leader's work for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -33,6 +34,9 @@ pub struct ObjectRecord {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     pub extras: Extras,
+    /// `None` for a tombstone. Snapshots store this field separately, and only from version 10.
+    #[serde(skip)]
+    pub stated: Option<Arc<Stated>>,
 }
 
 /// A published object.

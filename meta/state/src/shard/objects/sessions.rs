@@ -5,7 +5,7 @@
 
 use super::{
     Detail, ExtraTerms, Extras, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
-    ObjectTerms,
+    ObjectTerms, PartExtras, Stated,
     multipart::{Attempts, MULTIPARTS_MAX},
 };
 use crate::{
@@ -43,6 +43,9 @@ pub(super) struct Session {
     /// Stored like `extra`. Only a multipart upload has any.
     #[serde(skip)]
     pub(super) attempts: Attempts,
+    /// The extras of the recorded parts that have any. Snapshots store this field separately, from version 10.
+    #[serde(skip)]
+    pub(super) part_extras: Map<u32, PartExtras>,
     /// The table and digest of a completion. Set only while that command is applied.
     #[serde(skip)]
     pub(super) chosen: Option<(Arc<PartTable>, [u8; 32])>,
@@ -51,6 +54,10 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn awaits_upload(&self) -> bool {
         self.terms.upload != UploadMode::Never
+    }
+
+    pub(super) fn extras_of(&self, part: u32) -> PartExtras {
+        self.part_extras.get(&part).cloned().unwrap_or_default()
     }
 }
 
@@ -152,7 +159,8 @@ impl Shard {
             Some(_) | None => {}
         }
         let end = self.now.after(ttl(&extra));
-        let session = Session { id, terms, end, extra, attempts: Attempts::default(), chosen: None };
+        let session =
+            Session { id, terms, end, extra, attempts: Attempts::default(), part_extras: Map::new(), chosen: None };
         self.durable.catalog.set_unuploaded(put, session.awaits_upload());
         self.objects.sessions.insert(session);
         self.objects.requests.record(request, ObjectOutcome::Done);
@@ -218,6 +226,7 @@ impl Shard {
         id: &ObjectId,
         length: u64,
         checksum: u32,
+        stated: Option<Arc<Stated>>,
     ) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
         if let Some(own) = self.object_version(id) {
             return own.manifest.as_ref().map(|_| Arc::clone(own)).ok_or(ObjectRefusal::Ended);
@@ -253,6 +262,7 @@ impl Shard {
             exposed: false,
             leases: Leases::default(),
             extras,
+            stated,
         };
         let record = self.succeed(record, overwrite);
         Ok(self.store(record))

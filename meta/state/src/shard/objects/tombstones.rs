@@ -87,6 +87,7 @@ impl Shard {
             exposed: true,
             leases: Leases::default(),
             extras: Extras::default(),
+            stated: None,
         };
         self.store(record).id.version
     }

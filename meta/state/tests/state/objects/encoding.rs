@@ -1,6 +1,6 @@
-//! Snapshots of version 8, and the size of its commands.
+//! Snapshots of versions 8 to 10, and the size of their commands.
 
-use super::fixture::{LENGTH, Store, failed, found, id, terms};
+use super::fixture::{LENGTH, Store, digests, failed, found, id, terms};
 use crate::{
     bench::{SPACE, version},
     directory::Bench as DirectoryBench,
@@ -9,7 +9,7 @@ use quarry_meta_state::{
     Directory, Entry, RequestId, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
     shard::{
-        ShardCommand,
+        ColdCommand, ShardCommand,
         objects::{ObjectCommand, ObjectId, OriginRequest},
     },
 };
@@ -112,4 +112,34 @@ fn version_9_keeps_the_first_identity_of_a_folder_and_exempts_only_older_namespa
     let decoded = Directory::decode(&bench.directory.encode()).unwrap();
     assert_eq!(decoded.folder_identity("saved"), Some("first"));
     assert_eq!([1, 2].map(|id| decoded.requires_create_once(NamespaceId(id))), [false, true]);
+}
+
+#[test]
+fn version_10_only_appends_and_keeps_digests_until_the_delete_also_through_resharding() {
+    let (mut store, stated) = (Store::new(), id("stated", 1));
+    let plain = store.put("plain", 1, Never, None);
+    store.apply(ShardCommand::Cold(ColdCommand::Enable));
+    let before = store.shard.encode();
+    store.apply(ShardCommand::EnableVersion10);
+    let after = store.shard.encode();
+    assert_eq!((before[4], after[4]), (9, 10));
+    assert!(after[6..].starts_with(&before[6..]) && !Shard::decode(&before).unwrap().has_version_10());
+
+    store.open(&stated, terms(Manual, None)).unwrap();
+    store.write(&stated, 0, LENGTH).unwrap();
+    for byte in [1, 2] {
+        store.publish_with(&stated, digests(byte)).unwrap();
+    }
+    assert_eq!((store.record(&stated).digests(), &store.record(&plain).stated), (Some(&digests(1)), &None));
+    let resharded = Shard::reshard(std::slice::from_ref(&store.shard), 1).remove(0);
+    assert!(resharded.has_version_10() && resharded.object_version(&stated).unwrap().digests() == Some(&digests(1)));
+    store.persist(&stated);
+    store.begin(&stated, "u1").unwrap();
+    store.remove(&stated);
+    assert_eq!(store.record(&stated).stated, None);
+
+    let mut directory = Directory::new();
+    directory.apply(LogTime(0), DirectoryCommand::EnableVersion10);
+    let decoded = Directory::decode(&directory.encode()).unwrap();
+    assert!(decoded.has_version_9() && decoded.has_version_10() && decoded.encode()[4] == 10);
 }

@@ -19,7 +19,7 @@ use quarry_wire::{
     grant::Class,
     ids::{FeedNumber, Generation, Incarnation, LendNumber, NodeId, SlotIndex},
     key::Key,
-    object::{Checksum, Layout, ObjectKey, OriginKind, UploadMode, UploadState},
+    object::{Checksum, DigestKind, Digests, Layout, ObjectKey, OriginKind, UploadMode, UploadState},
     page::Page,
     units::{LogTime, Offset},
     version::Version,
@@ -96,6 +96,10 @@ pub(super) fn pending(ms: u64) -> UploadEnd {
 
 pub(super) fn failed(ms: u64) -> UploadEnd {
     UploadEnd::Failed { after: Duration::from_millis(ms), detail: Detail::new("403") }
+}
+
+pub(super) fn digests(byte: u8) -> Digests {
+    Digests::new().with(DigestKind::Md5, &[byte; 16])
 }
 
 pub(super) fn found() -> UploadEnd {
@@ -256,6 +260,11 @@ impl Store {
             ObjectOutcome::Published(record) => Ok(record),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Like `publish` of one page, in state version 10.
+    pub(super) fn publish_with(&mut self, id: &ObjectId, digests: Digests) -> ObjectResult {
+        self.run(ObjectCommand::PublishWith { object: id.clone(), length: LENGTH, checksum: checksum(LENGTH), digests })
     }
 
     /// Publishes an object of one page.

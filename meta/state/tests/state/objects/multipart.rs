@@ -1,6 +1,6 @@
 //! Multipart uploads: one scenario per rule, and random histories against a list of parts.
 
-use super::fixture::{BULK, LENGTH, PAGE_SLOT, Store, found, id, terms};
+use super::fixture::{BULK, LENGTH, PAGE_SLOT, Store, digests, found, id, terms};
 use crate::bench::{SPACE, cases};
 use proptest::{
     prelude::Rng as _,
@@ -9,14 +9,17 @@ use proptest::{
 use quarry_meta_state::shard::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, ShardCommand,
     objects::{
-        Completion, ExtraTerms, MultipartStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
-        ObjectResult, RecordedPart,
+        Comparison, Completion, ExtraTerms, MultipartStep, NamedPart, ObjectCommand, ObjectId, ObjectOutcome,
+        ObjectRecord, ObjectRefusal, ObjectResult, RecordedPart,
     },
 };
 use quarry_wire::{
     key::Key,
     limits::COMMAND_BYTES_MAX,
-    object::{Checksum, Layout, MULTIPART_TTL, PAGE_PAYLOAD_BYTES as PAGE, PARTS_MAX, PartPages, UploadMode},
+    object::{
+        Checksum, CompletedPart, Digests, Layout, MULTIPART_TTL, PAGE_PAYLOAD_BYTES as PAGE, PARTS_MAX, PartPages,
+        UploadMode,
+    },
     units::millis,
 };
 use std::{
@@ -66,6 +69,29 @@ impl Store {
         let part = self.attempt(id, length);
         assert_eq!(self.step(id, MultipartStep::RecordPart(number, part)), Ok(ObjectOutcome::PartRecorded(part)));
         (number, part)
+    }
+
+    /// Like `attempt`, for one page whose checksum is always the same.
+    fn twin(&mut self, id: &ObjectId) -> RecordedPart {
+        let Ok(ObjectOutcome::PartBegun(first_page)) = self.step(id, MultipartStep::BeginPart(1)) else { panic!() };
+        let entry = CommitEntry { payload_crc: 7, ..Self::page_entry(id, first_page, LENGTH) };
+        assert_eq!(self.commit_value(entry, [1, 2], BULK), Ok(Ok(Committed::Applied)));
+        RecordedPart { pages: PartPages { first_page, length: LENGTH }, checksum: 7, recorded_ms: 7 }
+    }
+
+    /// Records part 1 in state version 10, and returns its name.
+    fn record_later(&mut self, id: &ObjectId, part: RecordedPart, known: Comparison) -> Result<u32, ObjectRefusal> {
+        match self.step(id, MultipartStep::RecordLaterPart(1, part, digests(1), known))? {
+            ObjectOutcome::PartNamed(_, attempt) => Ok(attempt),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Completes with part 1, which is a `twin`.
+    fn complete_twin(&mut self, id: &ObjectId, attempt: Option<u32>) -> ObjectResult {
+        let named = [NamedPart { number: 1, checksum: 7, attempt }];
+        let (completion, terms) = Completion::with_terms(&named, digests(2)).unwrap();
+        self.step(id, MultipartStep::CompleteWith(completion, terms))
     }
 
     fn complete(&mut self, id: &ObjectId, parts: &[(u32, RecordedPart)]) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
@@ -214,6 +240,52 @@ fn a_completion_of_the_most_parts_fits_a_command() {
     store.complete(&id, &parts).unwrap();
     store.assert_consists_of(&id, &parts);
     assert!([&[(0, 0)][..], &[(2, 0), (2, 0)], &[(PARTS_MAX + 1, 0)]].iter().all(|it| Completion::new(it).is_none()));
+}
+
+#[test]
+fn an_earlier_attempt_replaces_no_later_one_and_only_equal_bytes_share_a_name() {
+    use Comparison::{Differs, Equals, Pending, Skipped};
+    let (mut store, id) = opened();
+    let attempts = [(); 6].map(|()| store.twin(&id));
+    let pages = attempts.map(|part| part.pages.first_page);
+    for (index, comparison, expected) in [
+        (2, Pending, Ok(pages[2])),
+        (2, Pending, Ok(pages[2])),
+        (0, Skipped, Err(ObjectRefusal::WrongPart(1))),
+        (0, Differs(pages[2]), Err(ObjectRefusal::WrongPart(1))),
+        (1, Equals(pages[2]), Ok(pages[2])),
+        (3, Pending, Err(ObjectRefusal::Twin(pages[2]))),
+        (3, Differs(pages[2]), Ok(pages[3])),
+        (5, Equals(pages[2]), Err(ObjectRefusal::Twin(pages[3]))),
+        (5, Equals(pages[3]), Ok(pages[3])),
+        (5, Pending, Ok(pages[3])),
+        (4, Differs(pages[5]), Err(ObjectRefusal::WrongPart(1))),
+    ] {
+        assert_eq!(store.record_later(&id, attempts[index], comparison), expected, "{index} {comparison:?}");
+    }
+    assert_eq!(store.pages(), 3);
+    assert_eq!(store.complete_twin(&id, Some(pages[2])), Err(ObjectRefusal::OtherParts));
+    let published = store.complete_twin(&id, Some(pages[3]));
+    assert_eq!((store.complete_twin(&id, Some(pages[3])), store.pages()), (published, 1));
+    assert_eq!(store.complete_twin(&id, Some(pages[2])), Err(ObjectRefusal::Ended));
+    assert_eq!(store.record(&id).page_map().unwrap().number(0), pages[5]);
+    assert_eq!(store.record(&id).stated.as_ref().unwrap().parts[..], [CompletedPart::new(1, LENGTH, digests(1))]);
+
+    store.begin(&id, "u1").unwrap();
+    store.end(&id, found()).unwrap();
+    store.evict(&id);
+    let stated = store.record(&id).stated.clone().unwrap();
+    assert_eq!((&stated.digests, stated.part_count, stated.parts.len()), (&digests(2), Some(1), 0));
+}
+
+#[test]
+fn a_completion_by_checksums_is_accepted_and_states_no_digests() {
+    let (mut store, id) = opened();
+    let part = store.twin(&id);
+    store.record_later(&id, part, Comparison::Skipped).unwrap();
+    let published = store.complete_twin(&id, None);
+    assert_eq!(store.record(&id).digests(), Some(&Digests::new()));
+    assert_eq!(store.step(&id, completion(&[(1, part)])), published);
 }
 
 /// Every step is also repeated at random later times, as a delayed request would be.

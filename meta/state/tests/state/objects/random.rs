@@ -3,7 +3,9 @@
 //! The fixture checks the invariants and a snapshot round trip after every command. After every step, the history also
 //! compares the indexed queries with a scan. The simulator checks the protocol against an origin.
 
-use super::fixture::{BULK, LENGTH, NODES, PAGE_SLOT, Store, failed, found, id, pending, rules, terms, uploaded};
+use super::fixture::{
+    BULK, LENGTH, NODES, PAGE_SLOT, Store, digests, failed, found, id, pending, rules, terms, uploaded,
+};
 use crate::bench::{SPACE, cases};
 use proptest::{
     prelude::Rng as _,
@@ -83,6 +85,10 @@ impl History {
         match self.roll(30) {
             0..=3 => self.put(),
             4 => self.write(&id),
+            5 if self.roll(2) == 0 => {
+                let stated = digests(self.pick(&[1, 2]));
+                let _ = self.store.publish_with(&id, stated);
+            }
             5 => _ = self.store.publish(&id, LENGTH),
             6 => _ = self.store.run(ObjectCommand::Renew(id)),
             7 => _ = self.store.run(ObjectCommand::Abort(id)),

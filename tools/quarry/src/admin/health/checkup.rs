@@ -24,8 +24,6 @@ use tokio::task::JoinSet;
 /// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1_000;
 
-const UPGRADE_UNFINISHED: &str = "the upgrade is not finished, so a full cache takes stores slowly and rolled-back meta folders go unnoticed: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade";
-
 /// A data node as the directory knows it, and its own reply.
 type DataReply = (v1::DataNodeStatus, Result<v1::NodeStatusReply, CallError>);
 
@@ -64,7 +62,8 @@ impl Checkup {
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
         checkup.warn("journal", durable::warnings(data_nodes));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
-            checkup.warn("upgrade", [UPGRADE_UNFINISHED.to_owned()]);
+            let entered = metas.iter().map(|(_, reply)| reply.state_version).max().unwrap_or(0);
+            checkup.warn("upgrade", [unfinished_upgrade(entered)]);
         }
         let (data_nodes, verdicts, objects, encrypted) = tokio::join!(
             call_data_nodes(trust, data_nodes, deadline),
@@ -193,6 +192,18 @@ async fn call_data_nodes(trust: &Trust, nodes: &[v1::DataNodeStatus], deadline: 
     let mut replies = calls.join_all().await;
     replies.sort_by_key(|(node, _)| node.node);
     replies
+}
+
+/// The warning for a cluster that has `entered` a state version below the newest. Older builds report 0.
+fn unfinished_upgrade(entered: u32) -> String {
+    let lack = if entered < 9 {
+        "a full cache takes stores slowly and rolled-back meta folders go unnoticed"
+    } else {
+        "objects keep no digests and a multipart upload tells the attempts at a part apart only by their CRC"
+    };
+    format!(
+        "the upgrade is not finished, so {lack}: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade"
+    )
 }
 
 #[cfg(test)]
