@@ -2,7 +2,7 @@
 
 use crate::mutants::mutants;
 use bytes::Bytes;
-use quarry_client::{Client, Cluster, GetError, Namespace, Options, PutItem};
+use quarry_client::{Client, Cluster, GetError, Namespace, ObjectError, ObjectsSpec, Options, PutItem};
 use quarry_proto::v1::{self, commit_outcome::Code};
 use quarry_tests::{
     Seed, TestCluster,
@@ -17,6 +17,7 @@ use quarry_tests::{
 };
 use quarry_wire::{ids::NodeId, key::Key};
 use std::{
+    os::unix::fs::FileExt as _,
     panic,
     sync::{
         Arc, Mutex,
@@ -350,4 +351,38 @@ async fn mutated_describe_reply_never_yields_a_wrong_value() {
     let client = client(&relays, Duration::from_secs(10)).await;
     assert!(client.namespace(&blocks.info().name).await.unwrap().get("one").await.unwrap().is_some());
     assert!(panics.lock().unwrap().is_empty(), "{panics:?}");
+}
+
+/// The page is stored, but the reply says otherwise. Meanwhile the file gets other bytes with the same CRC-32C, and
+/// keeps its modification time, as after a write through `mmap`.
+#[tokio::test]
+async fn a_retried_page_counts_as_stored_only_if_its_source_still_has_those_bytes() {
+    let (_cluster, relays) = relayed().await;
+    let client = client(&relays, RECLAIM_TIMEOUT).await;
+    let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    let sealed = |text: &[u8]| [text, &crc32c::crc32c(text).to_le_bytes()].concat();
+    for (key, later) in [("same", sealed(b"old")), ("changed", sealed(b"new"))] {
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        file.write_all_at(&sealed(b"old"), 0).unwrap();
+        let modified = file.metadata().unwrap().modified().unwrap();
+        let commits = Arc::new(AtomicUsize::new(0));
+        let (source, count) = (Arc::clone(&file), Arc::clone(&commits));
+        relays.set_filter(move |method, _| {
+            if method != "Commit" || count.fetch_add(1, Ordering::SeqCst) > 0 {
+                return Delivery::Passed;
+            }
+            source.write_all_at(&later, 0).unwrap();
+            source.set_modified(modified).unwrap();
+            let outcomes = vec![v1::CommitOutcome { code: Code::GrantExpired.into(), ..Default::default() }];
+            Delivery::Changed(prost::Message::encode_to_vec(&v1::CommitReply { outcomes, applied_ms: 0 }).into())
+        });
+        let result = objects.host_write(key, &file, 0..7).await;
+        assert!(commits.load(Ordering::SeqCst) >= 2);
+        let stored = objects.get(key).await.unwrap();
+        if key == "same" {
+            assert_eq!((result.unwrap().length, stored), (7, Some(sealed(b"old").into())));
+        } else {
+            assert!(matches!(result, Err(ObjectError::Source(_))) && stored.is_none(), "{result:?}");
+        }
+    }
 }

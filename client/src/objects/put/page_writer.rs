@@ -1,10 +1,11 @@
 //! Stores the pages of one put, each in a task of its own. The first failure ends the put.
 //!
 //! Only this put writes its page keys, and each with one content. An attempt with an unknown outcome is therefore
-//! repeated, and a page that exists already is stored.
+//! repeated. A page that exists already is stored, unless its source has changed since the attempt that wrote it.
 
 use super::{
     ledger::Ledger,
+    read_back,
     session::PutSession,
     source::{self, Source},
 };
@@ -212,7 +213,8 @@ impl PageWriter {
             return Err(source::changed().into());
         }
         match writer.put_page(shards.namespace, self.copies, frame, crc, deadline).await {
-            Ok(()) | Err(PutError::Exists { .. }) => Ok(()),
+            Ok(()) => Ok(()),
+            Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, deadline)).await,
             Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
             // No object exists without a publish, so this failure is definite for the user.
             Err(PutError::Indeterminate { why, .. }) => Err(PutError::Deadline { last: why }.into()),
@@ -223,5 +225,15 @@ impl PageWriter {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Checks that the page which an earlier attempt has stored has the bytes that `source` has now.
+    async fn confirm_stored(&self, number: u32, source: &Source, deadline: Instant) -> Result<(), ObjectError> {
+        let why = match read_back::page(&self.shared, &self.session, self.first_page + number, deadline).await {
+            Ok(Some(stored)) => return Ok(source.check_equals(stored, deadline).await?),
+            Ok(None) => "it is gone".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(PutError::Deadline { last: format!("page {number} of an earlier attempt cannot be read: {why}") }.into())
     }
 }

@@ -38,8 +38,7 @@ impl Source {
                 let file = Arc::clone(file);
                 let offset = *offset;
                 blocking(deadline, move || {
-                    let read = file.read_exact_at(frame.payload_mut(), offset);
-                    read.map_err(|error| if error.kind() == ErrorKind::UnexpectedEof { changed() } else { error })?;
+                    read_at(&file, offset, frame.payload_mut())?;
                     let crc = checksum::of(frame.payload_mut());
                     Ok((frame, crc))
                 })
@@ -47,6 +46,23 @@ impl Source {
             }
         }
     }
+
+    /// Fails unless the source has the bytes of `stored`.
+    pub(crate) async fn check_equals(&self, stored: Bytes, deadline: Instant) -> io::Result<()> {
+        let current = match self {
+            Self::Memory(bytes) => bytes.clone(),
+            Self::File { file, offset, bytes } => {
+                let (file, offset, mut current) = (Arc::clone(file), *offset, vec![0; *bytes]);
+                blocking(deadline, move || read_at(&file, offset, &mut current).map(|()| Bytes::from(current))).await?
+            }
+        };
+        if current == stored { Ok(()) } else { Err(changed()) }
+    }
+}
+
+fn read_at(file: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    file.read_exact_at(into, offset)
+        .map_err(|error| if error.kind() == ErrorKind::UnexpectedEof { changed() } else { error })
 }
 
 /// A range of a regular file, and the file's state when the put began.
