@@ -5,6 +5,7 @@ use super::{
     headers::{CONTENT_SHA256, text},
 };
 use http::HeaderMap;
+use quarry_client::DigestKind;
 use s3s::{
     S3Result,
     crypto::{Checksum, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256},
@@ -30,6 +31,17 @@ impl Algorithm {
             Self::Crc64Nvme => "x-amz-checksum-crc64nvme",
             Self::Sha1 => "x-amz-checksum-sha1",
             Self::Sha256 => "x-amz-checksum-sha256",
+        }
+    }
+
+    /// The kind under which the cluster keeps this checksum of the bytes.
+    pub(crate) const fn kind(self) -> DigestKind {
+        match self {
+            Self::Crc32 => DigestKind::Crc32,
+            Self::Crc32c => DigestKind::Crc32c,
+            Self::Crc64Nvme => DigestKind::Crc64Nvme,
+            Self::Sha1 => DigestKind::Sha1,
+            Self::Sha256 => DigestKind::Sha256,
         }
     }
 

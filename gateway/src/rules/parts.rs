@@ -1,32 +1,64 @@
 //! The ETags of parts, and the checksums that a completion sends.
 //!
-//! The cluster keeps only a part's CRC-32C. The ETag carries that and the checksum which the client sent with the part,
-//! so that any gateway can verify a completion.
+//! An ETag names the part's attempt, because different bytes can have the same CRC-32C. It also carries the checksum
+//! that the client sent with the part, so that any gateway can verify a completion without a request.
+//!
+//! ```text
+//! etag = hex of (CRC-32C ‖ [0x80 ‖ attempt] ‖ [algorithm ‖ checksum]) ‖ "-1"
+//! ```
+//! A cluster names no attempts until its upgrade is finished, so older gateways understand the ETags until then.
 
 use super::{
-    digests::{Algorithm, Verified, decode},
+    digests::{Algorithm, Verified, decode, encode},
     errors::refuse,
     etag::SUFFIX,
     headers::text,
 };
 use crc_fast::{CrcAlgorithm, checksum_combine};
 use http::HeaderMap;
+use quarry_client::{Digests, PartChoice};
 use s3s::{
     S3Error, S3Result,
-    dto::{CompletedPart, ETag},
+    dto::{self, CompletedPart, ETag},
 };
 
-/// The ETag of a part. `sent` is the checksum that the client sent with it.
-pub(crate) fn etag(crc32c: u32, sent: Option<&Verified>) -> ETag {
-    let sent = sent.map(|(algorithm, digest)| format!("{:02x}{}", *algorithm as u8, hex::encode(digest)));
-    ETag::Strong(format!("{crc32c:08x}{}{SUFFIX}", sent.unwrap_or_default()))
+/// Precedes the attempt. No algorithm has this number.
+const ATTEMPT: u8 = 0x80;
+
+/// The checksums that a client has sent with a part, as the cluster keeps them.
+pub(crate) fn digests(sent: &[Verified]) -> Digests {
+    sent.iter().fold(Digests::new(), |digests, (algorithm, digest)| digests.with(algorithm.kind(), digest))
+}
+
+/// The ETag of a part with these [`digests`].
+pub(crate) fn etag(part: PartChoice, digests: &Digests) -> ETag {
+    let attempt = part.attempt.map(|attempt| format!("{ATTEMPT:02x}{attempt:08x}")).unwrap_or_default();
+    let spell = |it: &Algorithm| Some(format!("{:02x}{}", *it as u8, hex::encode(digests.get(it.kind())?)));
+    let sent = Algorithm::ALL.iter().find_map(spell).unwrap_or_default();
+    ETag::Strong(format!("{:08x}{attempt}{sent}{SUFFIX}", part.checksum))
+}
+
+/// The ETag and the checksums of a part in a listing.
+pub(crate) fn listed(part: PartChoice, digests: &Digests) -> dto::Part {
+    let [checksum_crc32, checksum_crc32c, checksum_crc64nvme, checksum_sha1, checksum_sha256] =
+        Algorithm::ALL.map(|algorithm| digests.get(algorithm.kind()).map(encode));
+    dto::Part {
+        e_tag: Some(etag(part, digests)),
+        checksum_crc32,
+        checksum_crc32c,
+        checksum_crc64nvme,
+        checksum_sha1,
+        checksum_sha256,
+        ..Default::default()
+    }
 }
 
 /// A part that a completion names.
 #[derive(Debug)]
 pub(crate) struct Named {
     pub(crate) number: u32,
-    pub(crate) crc32c: u32,
+    crc32c: u32,
+    attempt: Option<u32>,
     sent: Option<Verified>,
 }
 
@@ -34,11 +66,19 @@ impl Named {
     fn parse(part: &CompletedPart) -> Option<Self> {
         let bytes = hex::decode(part.e_tag.as_ref()?.value().strip_suffix(SUFFIX)?).ok()?;
         let (crc32c, rest) = bytes.split_first_chunk()?;
+        let (attempt, rest) = match rest.strip_prefix(&[ATTEMPT]) {
+            Some(rest) => rest.split_first_chunk().map(|(attempt, rest)| (Some(u32::from_be_bytes(*attempt)), rest))?,
+            None => (None, rest),
+        };
         let sent = match rest.split_first() {
             Some((number, digest)) => Some((*Algorithm::ALL.get(usize::from(*number))?, digest.to_vec())),
             None => None,
         };
-        Some(Self { number: part.part_number?.try_into().ok()?, crc32c: u32::from_be_bytes(*crc32c), sent })
+        Some(Self { number: part.part_number?.try_into().ok()?, crc32c: u32::from_be_bytes(*crc32c), attempt, sent })
+    }
+
+    pub(crate) const fn choice(&self) -> PartChoice {
+        PartChoice::new(self.number, self.crc32c, self.attempt)
     }
 
     fn digest(&self, algorithm: Algorithm) -> S3Result<Vec<u8>> {
@@ -129,15 +169,29 @@ pub(crate) fn invalid_part(message: impl ToString) -> S3Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::{
-        digests::encode,
-        testing::{code, headers},
-    };
+    use crate::rules::testing::{code, headers};
 
     fn part(number: i32, algorithm: Algorithm, bytes: &[u8]) -> CompletedPart {
         let crc32c = u32::from_be_bytes(Algorithm::Crc32c.digest(bytes).try_into().unwrap());
-        let e_tag = Some(etag(crc32c, Some(&(algorithm, algorithm.digest(bytes)))));
+        let e_tag = Some(etag(PartChoice::new(1, crc32c, Some(7)), &digests(&[(algorithm, algorithm.digest(bytes))])));
         CompletedPart { part_number: Some(number), e_tag, ..CompletedPart::default() }
+    }
+
+    #[test]
+    fn an_etag_names_its_attempt_and_keeps_its_older_form_without_one() {
+        let sent = digests(&[(Algorithm::Crc32, vec![1, 2, 3, 4])]);
+        for (attempt, digests, expected) in [
+            (None, &Digests::new(), "000000ab-1"),
+            (None, &sent, "000000ab0001020304-1"),
+            (Some(1 << 20), &Digests::new(), "000000ab8000100000-1"),
+            (Some(1 << 20), &sent, "000000ab80001000000001020304-1"),
+        ] {
+            let choice = PartChoice::new(3, 0xab, attempt);
+            let dto::Part { e_tag, checksum_crc32, .. } = listed(choice, digests);
+            assert_eq!(e_tag.as_ref().unwrap().value(), expected);
+            let part = CompletedPart { part_number: Some(3), e_tag, checksum_crc32, ..CompletedPart::default() };
+            assert_eq!(named(&[part]).unwrap()[0].choice(), choice);
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::rules::{
     listing::{Listing, NAMES_MAX, escape, key_at_or_before},
     parts,
 };
-use quarry_client::{MultipartStat, ObjectStat, Part};
+use quarry_client::{Digests, MultipartStat, ObjectStat, Part};
 use s3s::{S3Request, S3Response, S3Result, dto};
 
 type Encode = fn(&str) -> String;
@@ -104,14 +104,13 @@ pub(super) async fn parts(store: &Store, request: S3Request<dto::ListPartsInput>
     let input = request.input;
     let most = most(input.max_parts)?;
     let upload = multipart::open(&store.bucket(&input.bucket).await?, &input.key, &input.upload_id)?;
-    let mut recorded = upload.parts().await.map_err(failed)?;
-    recorded.retain(|part| i64::from(part.number) > i64::from(input.part_number_marker.unwrap_or(0)));
-    let part = |part: &Part| dto::Part {
+    let mut recorded = upload.parts_with_digests().await.map_err(failed)?;
+    recorded.retain(|(part, _)| i64::from(part.number) > i64::from(input.part_number_marker.unwrap_or(0)));
+    let part = |(part, digests): &(Part, Digests)| dto::Part {
         part_number: s3_number(part.number.into()),
         size: s3_number(part.length),
-        e_tag: Some(parts::etag(part.checksum, None)),
         last_modified: Some(part.modified.into()),
-        ..Default::default()
+        ..parts::listed(part.choice(), digests)
     };
     let parts: Vec<_> = recorded.iter().take(most).map(part).collect();
     Ok(S3Response::new(dto::ListPartsOutput {

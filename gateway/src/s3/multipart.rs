@@ -12,7 +12,7 @@ use crate::rules::{
     etag, options, parts,
 };
 use http::HeaderMap;
-use quarry_client::{Multipart, ObjectError, ObjectOptions, Objects, Part, PartId};
+use quarry_client::{Digests, Multipart, ObjectError, ObjectOptions, Objects, Part};
 use s3s::{S3Request, S3Response, S3Result, dto};
 
 pub(super) async fn begin(
@@ -41,7 +41,7 @@ pub(super) async fn put_part(
     let mut input = Input::of_body(&request, body)?;
     let dto::UploadPartInput { bucket, key, upload_id, part_number, .. } = &request.input;
     let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
-    let e_tag = Some(parts::etag(part.checksum, input.verified.first()));
+    let e_tag = Some(parts::etag(part.choice(), &parts::digests(&input.verified)));
     let mut reply = S3Response::new(dto::UploadPartOutput { e_tag, ..Default::default() });
     input.confirm(&mut reply.headers);
     Ok(reply)
@@ -62,7 +62,7 @@ pub(super) async fn copy_part(
     };
     let mut input = Input::of_object(&source, range);
     let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
-    let e_tag = Some(parts::etag(part.checksum, None));
+    let e_tag = Some(parts::etag(part.choice(), &Digests::new()));
     let last_modified = Some(part.modified.into());
     let copy_part_result = Some(dto::CopyPartResult { e_tag, last_modified, ..Default::default() });
     Ok(S3Response::new(dto::UploadPartCopyOutput { copy_part_result, ..Default::default() }))
@@ -82,7 +82,7 @@ async fn store_part(
     while let Some(bytes) = input.next().await? {
         writer.write(&bytes).await.map_err(failed)?;
     }
-    writer.finish().await.map_err(failed)
+    writer.finish_with(parts::digests(&input.verified)).await.map_err(failed)
 }
 
 pub(super) async fn complete(
@@ -99,8 +99,8 @@ pub(super) async fn complete(
     if parts::describes_whole(headers) {
         check_whole(&upload, headers, &named).await?;
     }
-    let ids: Vec<_> = named.iter().map(|part| PartId { number: part.number, checksum: part.crc32c }).collect();
-    let stat = upload.complete(&ids).await.map_err(|error| expected.explain(error))?;
+    let choices: Vec<_> = named.iter().map(parts::Named::choice).collect();
+    let stat = upload.complete_with(&choices, Digests::new()).await.map_err(|error| expected.explain(error))?;
     let output = dto::CompleteMultipartUploadOutput {
         bucket: Some(bucket.clone()),
         key: Some(key.clone()),

@@ -211,6 +211,27 @@ def test_transfers_use_parts(s3: Any, bucket: str) -> None:
     assert into.getvalue() == data
 
 
+@pytest.mark.parametrize("algorithm", ["CRC32C", "SHA256"])
+def test_a_completion_gets_the_attempt_that_it_names(s3: Any, bucket: str, algorithm: str) -> None:
+    # Each ends in its own CRC-32C, so both have the same one.
+    bodies = b"old" + bytes.fromhex("0401baff"), b"new" + bytes.fromhex("2efc43d7")
+    where, field = {"Bucket": bucket, "Key": "key"}, f"Checksum{algorithm}"
+    where["UploadId"] = s3.create_multipart_upload(**where, ChecksumAlgorithm=algorithm)["UploadId"]
+
+    def put(body: bytes) -> dict[str, Any]:
+        checksum = {"ChecksumCRC32C": "SGdLxw=="} if algorithm == "CRC32C" else {"ChecksumAlgorithm": algorithm}
+        reply = s3.upload_part(**where, PartNumber=1, Body=body, **checksum)
+        return {"PartNumber": 1, "ETag": reply["ETag"], field: reply[field]}
+
+    old, new, again = put(bodies[0]), put(bodies[1]), put(bodies[1])
+    [listed] = s3.list_parts(**where)["Parts"]
+    assert new == again == {name: listed[name] for name in new}
+    with refused("InvalidPart"):
+        s3.complete_multipart_upload(**where, MultipartUpload={"Parts": [old]})
+    s3.complete_multipart_upload(**where, MultipartUpload={"Parts": [new]})
+    assert read(s3, bucket, "key") == bodies[1]
+
+
 def test_an_upload_outlives_its_gateway(s3: Any, cluster: LocalCluster, bucket: str) -> None:
     pieces, where = {7: b"last", 2: payload("part", 70_001), 3: b"middle"}, {"Bucket": bucket, "Key": "key"}
     with own_gateway(cluster) as own:
