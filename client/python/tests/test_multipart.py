@@ -8,6 +8,9 @@ import pytest
 import quarry_store as qs
 from quarry_store import Client
 
+# Each ends in its own CRC-32C, so both have the same one.
+OLD, NEW = b"old" + bytes.fromhex("0401baff"), b"new" + bytes.fromhex("2efc43d7")
+
 
 def test_a_pickled_upload_is_continued_and_completed_with_the_chosen_parts(client: Client) -> None:
     objects = client.create_objects(uuid.uuid4().hex)
@@ -25,6 +28,19 @@ def test_a_pickled_upload_is_continued_and_completed_with_the_chosen_parts(clien
     assert (stat.version, stat.state, stat.content_type) == (upload.version, "uploaded", "text/plain")
     assert objects.get("run/model") == b"hello world"
     assert (objects.list_multiparts(), upload.abort()) == ([], False)
+
+
+def test_a_part_is_told_from_other_bytes_with_its_crc_and_may_be_repeated(client: Client) -> None:
+    objects = client.create_objects(uuid.uuid4().hex)
+    upload = objects.begin_multipart("model")
+    old, new = (upload.put_part(1, data) for data in (OLD, NEW))
+    assert old.crc32c == new.crc32c
+    with pytest.raises(qs.InvalidArgumentError, match="part 1 "):
+        upload.complete([pickle.loads(pickle.dumps(old))])
+    number, size, crc32c = upload.put_part(1, NEW)
+    upload.complete([new])
+    assert objects.get("model") == NEW
+    assert qs.Part(number, size, crc32c) == new
 
 
 def test_an_aborted_upload_takes_no_part(client: Client) -> None:

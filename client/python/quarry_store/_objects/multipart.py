@@ -13,12 +13,26 @@ from .._object_stat import ObjectStat
 from .options import PutOptions, Seconds, Terms
 
 
-class Part(NamedTuple):
-    """A recorded part of a multipart upload."""
-
+class _PartFields(NamedTuple):
     number: int
     size: int
     crc32c: int
+
+
+class Part(_PartFields):
+    """A recorded part of a multipart upload.
+
+    `attempt` tells it from other bytes with the same CRC-32C. It is no item of the tuple, but a pickle keeps it. A part
+    without it stands for any attempt with that CRC.
+    """
+
+    attempt: int | None = None
+
+
+def _part(number: int, size: int, crc32c: int, attempt: int | None) -> Part:
+    part = Part(number, size, crc32c)
+    part.attempt = attempt
+    return part
 
 
 class MultipartStat(NamedTuple):
@@ -68,13 +82,13 @@ class _Base:
 def put_part(self: _Base, number: int, data: Data, *, timeout: float | None = None) -> Steps[Part]:
     """Stores bytes, an array or a tensor of any size as part `number`, 1 to 10,000. It replaces an earlier one."""
     with about(self.key):
-        return Part(*(yield from step(self._with(timeout=timeout).put_part(number, source(data)))))
+        return _part(*(yield from step(self._with(timeout=timeout).put_part(number, source(data)))))
 
 
 def parts(self: _Base, *, timeout: float | None = None) -> Steps[list[Part]]:
     """Returns the recorded parts, by number."""
     with about(self.key):
-        return [Part(*fields) for fields in (yield from step(self._with(timeout=timeout).parts()))]
+        return [_part(*fields) for fields in (yield from step(self._with(timeout=timeout).parts()))]
 
 
 def complete(
@@ -84,7 +98,8 @@ def complete(
 
     A part that is missing or was replaced by other bytes raises `InvalidArgumentError`, and the upload stays open.
     """
-    chosen = sorted((part.number, part.crc32c) for part in parts)
+    ordered = sorted(parts, key=lambda part: part.number)
+    chosen = [(part.number, part.crc32c, getattr(part, "attempt", None)) for part in ordered]
     with about(self.key):
         native = self._with(wait_for_origin=wait_for_origin, timeout=timeout)
         return ObjectStat(**(yield from step(native.complete(chosen))))

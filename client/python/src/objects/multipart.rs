@@ -11,7 +11,7 @@ use crate::{
 };
 use futures::FutureExt as _;
 use pyo3::prelude::*;
-use quarry_client::{MultipartStat, Part, PartId};
+use quarry_client::{Digests, MultipartStat, Part, PartChoice};
 use std::time::SystemTime;
 
 #[pyclass(frozen, module = "quarry_store._native")]
@@ -67,10 +67,11 @@ impl Multipart {
         Call::new(None, async move { Ok(Vec::from_iter(upload.parts().await?.into_iter().map(part_fields))) }.boxed())
     }
 
-    fn complete(&self, parts: Vec<(u32, u32)>) -> PyResult<Call> {
+    fn complete(&self, parts: Vec<(u32, u32, Option<u32>)>) -> PyResult<Call> {
         let upload = self.0.get()?.clone();
-        let parts = Vec::from_iter(parts.into_iter().map(|(number, checksum)| PartId { number, checksum }));
-        Call::new(None, async move { Ok(Stat::from(upload.complete(&parts).await?)) }.boxed())
+        let parts =
+            Vec::from_iter(parts.into_iter().map(|(number, crc, attempt)| PartChoice::new(number, crc, attempt)));
+        Call::new(None, async move { Ok(Stat::from(upload.complete_with(&parts, Digests::new()).await?)) }.boxed())
     }
 
     fn abort(&self) -> PyResult<Call> {
@@ -80,8 +81,8 @@ impl Multipart {
 }
 
 /// The fields of `quarry_store.Part`.
-const fn part_fields(part: Part) -> (u32, u64, u32) {
-    (part.number, part.length, part.checksum)
+const fn part_fields(part: Part) -> (u32, u64, u32, Option<u32>) {
+    (part.number, part.length, part.checksum, part.attempt)
 }
 
 /// The fields of `quarry_store.MultipartStat`, with times in seconds.
