@@ -26,6 +26,11 @@ pub enum KeyError {
         /// The keys of the source.
         offered: Vec<MasterKeyId>,
     },
+    /// The source's first key is one that a rotation has replaced. It may have leaked.
+    #[error(
+        "the first key of the file or command is the retired master key {0}; install the newest file, or put a new key in front with quarry keys master --new-key"
+    )]
+    RetiredMasterKey(MasterKeyId),
     /// The key store lacks the data key of a record.
     #[error("data key {0} is not in this node's file of data keys; put back the file that belongs to this folder")]
     MissingDataKey(DataKeyId),

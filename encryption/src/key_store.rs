@@ -2,6 +2,8 @@
 //!
 //! Keeps *A data key outlives its records*: a key is on disk before anything is encrypted with it, and is destroyed
 //! only when no writer holds it and its owner has no record under it.
+//!
+//! The store never returns to a master key that it has left, because a leak is the usual reason for a rotation.
 
 use crate::{
     DataKey, DataKeyId, KeyError, MasterKey, MasterKeyId, MasterKeySource, MasterKeys, WrappedKey,
@@ -82,14 +84,68 @@ pub struct KeyStore {
     state: RwLock<State>,
 }
 
+#[derive(Clone)]
 struct State {
     master: MasterKey,
+    /// The master keys that wrapped the store before, oldest first.
+    retired: Vec<MasterKeyId>,
+    /// The keys that followed the first one when the source was last used.
+    listed: Vec<MasterKeyId>,
     /// Oldest first. The last one is current, so it is never empty.
     keys: Vec<Arc<DataKey>>,
 }
 
+impl State {
+    fn new(masters: &MasterKeys) -> Self {
+        let keys = vec![Arc::new(DataKey::generate())];
+        Self { master: masters.current().clone(), retired: Vec::new(), listed: listed(masters), keys }
+    }
+
+    /// Unwraps a file, and moves on to the source's current key unless that is retired.
+    fn of_file(file: &[u8], masters: &MasterKeys, place: &str) -> Result<Self, KeyError> {
+        let key_file::Contents { keys: wrapped, retired } = key_file::decode(file, place)?;
+        let keys = wrapped.iter().map(|key| masters.unwrap_key(key, place).map(Arc::new)).collect::<Result<_, _>>()?;
+        let master = masters.all().iter().find(|key| key.id() == wrapped_by(&wrapped[0]));
+        let master = master.expect("it has unwrapped the key").clone();
+        let mut state = Self { master, retired, listed: Vec::new(), keys };
+        // A stale file must not keep the node from starting.
+        if let Err(error) = state.follow(masters) {
+            tracing::warn!(master_key = %state.master.id(), %error, "the data keys stay under their master key");
+        }
+        Ok(state)
+    }
+
+    /// Moves on to the source's current key, or changes nothing.
+    fn follow(&mut self, masters: &MasterKeys) -> Result<(), KeyError> {
+        let (now, next) = (self.master.id(), masters.current().id());
+        if next != now {
+            // Older builds did not record what they retired. If a key has moved to the front and the one in use is
+            // gone, an older file is back. A key that was only distributed in advance comes with the one in use.
+            let is_older_file = self.listed.contains(&next) && !listed(masters).contains(&now);
+            if is_older_file || self.retired.contains(&next) {
+                return Err(KeyError::RetiredMasterKey(next));
+            }
+            self.retired.push(now);
+            self.master = masters.current().clone();
+        }
+        self.listed = listed(masters);
+        Ok(())
+    }
+
+    /// Whether `file` is whole and wrapped in this state's master key.
+    fn is_saved_in(&self, file: &[u8]) -> bool {
+        let is_current = |it: key_file::Contents| it.keys.iter().all(|key| wrapped_by(key) == self.master.id());
+        key_file::has_both_copies(file) && key_file::decode(file, "").is_ok_and(is_current)
+    }
+}
+
+fn listed(masters: &MasterKeys) -> Vec<MasterKeyId> {
+    masters.all()[1..].iter().map(MasterKey::id).collect()
+}
+
 impl KeyStore {
-    /// Opens the store, or creates it with one key. It is afterwards wrapped in the source's current key.
+    /// Opens the store, or creates it with one key. It is afterwards wrapped in the source's current key, unless that
+    /// is retired.
     ///
     /// The caller must refuse a folder that has encrypted records but no file of keys, before it calls this.
     ///
@@ -97,15 +153,15 @@ impl KeyStore {
     /// The master key is missing or wrong, or the file is unusable. Nothing was changed.
     pub fn open(storage: Box<dyn KeyStorage>, source: Arc<dyn MasterKeySource>) -> Result<Self, KeyError> {
         let masters = source.read().map_err(KeyError::Source)?;
-        let master = masters.current().clone();
-        let (keys, is_up_to_date) = match storage.read().map_err(|source| io_error(&*storage, source))? {
-            Some(file) => unwrap_file(&file, &masters, &storage.to_string())?,
-            None => (vec![Arc::new(DataKey::generate())], false),
+        let file = storage.read().map_err(|source| io_error(&*storage, source))?;
+        let state = match &file {
+            Some(file) => State::of_file(file, &masters, &storage.to_string())?,
+            None => State::new(&masters),
         };
-        if !is_up_to_date {
-            save(&*storage, &master, &keys)?;
+        if !file.is_some_and(|file| state.is_saved_in(&file)) {
+            save(&*storage, &state)?;
         }
-        Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(State { master, keys }) })
+        Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(state) })
     }
 
     /// Opens an existing store for inspection, and writes nothing.
@@ -116,8 +172,7 @@ impl KeyStore {
         let masters = source.read().map_err(KeyError::Source)?;
         let file = storage.read().and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
         let file = file.map_err(|source| io_error(&*storage, source))?;
-        let (keys, _) = unwrap_file(&file, &masters, &storage.to_string())?;
-        let state = State { master: masters.current().clone(), keys };
+        let state = State::of_file(&file, &masters, &storage.to_string())?;
         Ok(Self { storage, source, changing: Mutex::new(()), state: RwLock::new(state) })
     }
 
@@ -128,7 +183,7 @@ impl KeyStore {
     pub fn master_of(storage: &dyn KeyStorage) -> Result<MasterKeyId, KeyError> {
         let file = storage.read().and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
         let file = file.map_err(|source| io_error(storage, source))?;
-        Ok(wrapped_by(&key_file::decode(&file, &storage.to_string())?[0]))
+        Ok(wrapped_by(&key_file::decode(&file, &storage.to_string())?.keys[0]))
     }
 
     /// Rewrites the file if a copy is damaged or an earlier master key wraps it, as [`Self::open`] does. Call it after
@@ -139,8 +194,7 @@ impl KeyStore {
     pub fn update_file(&self) -> Result<(), KeyError> {
         let _changing = self.changing.lock();
         let file = self.storage.read().map_err(|source| io_error(&*self.storage, source))?.unwrap_or_default();
-        let is_current = |keys: Vec<WrappedKey>| keys.iter().all(|key| wrapped_by(key) == self.master_id());
-        if key_file::has_both_copies(&file) && key_file::decode(&file, "").is_ok_and(is_current) {
+        if self.state.read().is_saved_in(&file) {
             return Ok(());
         }
         self.commit(self.filtered(|_| true))
@@ -181,12 +235,13 @@ impl KeyStore {
     /// Reads the source again, and wraps all data keys in its current key.
     ///
     /// # Errors
-    /// The source or the file failed. The store still works.
+    /// The source or the file failed, or that key is retired. The store still works.
     pub fn rewrap(&self) -> Result<MasterKeyId, KeyError> {
         let _changing = self.changing.lock();
-        let master = self.source.read().map_err(KeyError::Source)?.current().clone();
-        let keys = self.state.read().keys.clone();
-        self.commit(State { master, keys })?;
+        let masters = self.source.read().map_err(KeyError::Source)?;
+        let mut next = self.filtered(|_| true);
+        next.follow(&masters)?;
+        self.commit(next)?;
         Ok(self.master_id())
     }
 
@@ -233,12 +288,13 @@ impl KeyStore {
     }
 
     fn filtered(&self, keep: impl Fn(DataKeyId) -> bool) -> State {
-        let state = self.state.read();
-        State { master: state.master.clone(), keys: state.keys.iter().filter(|key| keep(key.id())).cloned().collect() }
+        let mut state = self.state.read().clone();
+        state.keys.retain(|key| keep(key.id()));
+        state
     }
 
     fn commit(&self, next: State) -> Result<(), KeyError> {
-        save(&*self.storage, &next.master, &next.keys)?;
+        save(&*self.storage, &next)?;
         *self.state.write() = next;
         Ok(())
     }
@@ -250,17 +306,9 @@ impl fmt::Debug for KeyStore {
     }
 }
 
-/// The file's keys, and whether the file is whole and wrapped in the current master key.
-fn unwrap_file(file: &[u8], masters: &MasterKeys, place: &str) -> Result<(Vec<Arc<DataKey>>, bool), KeyError> {
-    let wrapped = key_file::decode(file, place)?;
-    let keys = wrapped.iter().map(|key| masters.unwrap_key(key, place).map(Arc::new)).collect::<Result<_, _>>()?;
-    let is_current = wrapped.iter().all(|key| wrapped_by(key) == masters.current().id());
-    Ok((keys, is_current && key_file::has_both_copies(file)))
-}
-
-fn save(storage: &dyn KeyStorage, master: &MasterKey, keys: &[Arc<DataKey>]) -> Result<(), KeyError> {
-    let wrapped: Vec<WrappedKey> = keys.iter().map(|key| master.wrap(key)).collect();
-    storage.replace(&key_file::encode(&wrapped)).map_err(|source| io_error(storage, source))
+fn save(storage: &dyn KeyStorage, state: &State) -> Result<(), KeyError> {
+    let wrapped: Vec<WrappedKey> = state.keys.iter().map(|key| state.master.wrap(key)).collect();
+    storage.replace(&key_file::encode(&wrapped, &state.retired)).map_err(|source| io_error(storage, source))
 }
 
 fn io_error(storage: &dyn KeyStorage, source: io::Error) -> KeyError {
@@ -291,9 +339,12 @@ mod tests {
         }
     }
 
-    fn open(file: &Memory, masters: &[&MasterKey]) -> Result<KeyStore, KeyError> {
-        let masters = MasterKeys::new(masters[0].clone(), masters[1..].iter().map(|key| (*key).clone()));
-        KeyStore::open(Box::new(file.clone()), Arc::new(masters))
+    fn masters(keys: &[&MasterKey]) -> MasterKeys {
+        MasterKeys::new(keys[0].clone(), keys[1..].iter().map(|key| (*key).clone()))
+    }
+
+    fn open(file: &Memory, keys: &[&MasterKey]) -> Result<KeyStore, KeyError> {
+        KeyStore::open(Box::new(file.clone()), Arc::new(masters(keys)))
     }
 
     #[test]
@@ -307,6 +358,46 @@ mod tests {
         open(&file, &[&new, &old]).unwrap();
         assert_eq!(open(&file, &[&new]).unwrap().current().decrypt(&[], &envelope).unwrap(), b"page");
         assert!(matches!(open(&file, &[&old]), Err(KeyError::WrongMasterKey { .. })));
+    }
+
+    /// A source whose keys the operator replaces.
+    #[derive(Debug)]
+    struct Installed(Mutex<MasterKeys>);
+
+    impl MasterKeySource for Installed {
+        fn read(&self) -> Result<MasterKeys, String> {
+            Ok(self.0.lock().clone())
+        }
+    }
+
+    /// Opens a store with the keys `first`, and rotates it once `then` are installed.
+    fn rotate(file: &Memory, first: &[&MasterKey], then: &[&MasterKey]) -> Result<MasterKeyId, KeyError> {
+        let source = Arc::new(Installed(Mutex::new(masters(first))));
+        let store = KeyStore::open(Box::new(file.clone()), Arc::clone(&source) as _).unwrap();
+        *source.0.lock() = masters(then);
+        store.rewrap()
+    }
+
+    #[test]
+    fn neither_a_rotation_nor_a_restart_returns_to_a_retired_master_key() {
+        let (file, [a, b, c]) = (Memory::default(), [(); 3].map(|()| MasterKey::generate()));
+        assert_eq!(rotate(&file, &[&a], &[&b, &a]).unwrap(), b.id());
+        for stale in [&[&a][..], &[&a, &b]] {
+            assert!(matches!(rotate(&file, &[&b], stale), Err(KeyError::RetiredMasterKey(id)) if id == a.id()));
+        }
+        assert_eq!(open(&file, &[&a, &b]).unwrap().master_id(), b.id());
+        assert_eq!(KeyStore::master_of(&file).unwrap(), b.id());
+        // A restart retires a key too.
+        assert_eq!(open(&file, &[&c, &b]).unwrap().master_id(), c.id());
+        assert!(rotate(&file, &[&c], &[&b, &c]).is_err() && rotate(&file, &[&c], &[&a, &c]).is_err());
+    }
+
+    #[test]
+    fn without_a_record_an_older_file_is_refused_but_not_a_prepared_or_replacing_key() {
+        let [a, b, c] = [(); 3].map(|()| MasterKey::generate());
+        assert!(rotate(&Memory::default(), &[&b, &a], &[&a]).is_err());
+        assert_eq!(rotate(&Memory::default(), &[&b, &c], &[&c, &b]).unwrap(), c.id());
+        assert_eq!(rotate(&Memory::default(), &[&b, &a], &[&c]).unwrap(), c.id());
     }
 
     #[test]

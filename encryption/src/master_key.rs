@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 /// The length of a [`WrappedKey`].
 pub const WRAPPED_KEY_BYTES: usize = HEAD_BYTES + ENVELOPE_BYTES + KEY_BYTES;
-const ID_BYTES: usize = 8;
+pub(crate) const ID_BYTES: usize = 8;
 const HEAD_BYTES: usize = ID_BYTES + 4;
 
 /// `master key id ‖ data key id u32 ‖ envelope of the data key`. The two ids are the envelope's associated data.
@@ -18,7 +18,7 @@ pub type WrappedKey = [u8; WRAPPED_KEY_BYTES];
 
 /// A master key's fingerprint. It does not reveal the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct MasterKeyId([u8; ID_BYTES]);
+pub struct MasterKeyId(pub(crate) [u8; ID_BYTES]);
 
 impl fmt::Display for MasterKeyId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
