@@ -74,16 +74,25 @@ struct PartialNodeSection {
 
 /// Removes the files of an interrupted creation. The folder was empty before that attempt.
 fn clear(dir: &Path) -> io::Result<()> {
-    let made = ["root.key", "bootstrap.toml", "cluster.toml", CLIENT_CREDENTIALS, "local.toml", "meta-", "data-"];
     for item in fs::read_dir(dir)? {
         let item = item?;
-        if !made.iter().any(|made| item.file_name().to_string_lossy().starts_with(made)) {
+        if !is_made_by_creation(&item.file_name().to_string_lossy()) {
             continue;
         }
         if item.file_type()?.is_dir() { fs::remove_dir_all(item.path())? } else { fs::remove_file(item.path())? }
     }
     // Remove the marker last, so that an interrupted cleanup is retried.
     fs::remove_file(dir.join(UNFINISHED))
+}
+
+/// Whether the creation writes a file or folder of this name. The user may have added others since, such as `data-sets`.
+fn is_made_by_creation(name: &str) -> bool {
+    let files = ["root.key", "bootstrap.toml", "cluster.toml", CLIENT_CREDENTIALS, "local.toml"];
+    let is_file =
+        |file: &&str| name.strip_prefix(*file).is_some_and(|rest| rest.is_empty() || rest.starts_with(".new-"));
+    let number = name.strip_prefix("meta-").or_else(|| name.strip_prefix("data-"));
+    // A new cluster has at most 9 meta nodes and 64 data nodes, so a year is no member's number.
+    files.iter().any(is_file) || number.is_some_and(|it| it.parse::<u64>().is_ok_and(|it| it < 1_000))
 }
 
 /// The folder of a local cluster and its members.
@@ -502,10 +511,10 @@ mod tests {
         drop(layout);
 
         fs::remove_file(dir.path().join("local.toml")).unwrap();
-        ["unfinished", "notes"].into_iter().for_each(made_before);
+        ["unfinished", "notes", "data-sets", "data-2026", "root.key.old"].into_iter().for_each(made_before);
         let refused = Layout::create(dir.path(), &LocalSpec::new("quarry".into()), &[]);
         assert!(matches!(refused, Err(LocalError::NotEmpty { .. })));
-        assert!(dir.path().join("notes").exists());
+        assert!(["notes", "data-sets", "data-2026", "root.key.old"].iter().all(|it| dir.path().join(it).exists()));
     }
 
     #[test]
