@@ -82,7 +82,13 @@ impl Cluster {
         assert!(refusal.contains("data node 101 is not encrypted"), "{refusal}");
 
         self.rig.cluster.encrypt().unwrap();
-        for member in self.rig.cluster.members() {
+        for member in [FIRST].into_iter().chain(self.rig.cluster.metas()).chain([SECOND]) {
+            if member == META {
+                let path = self.rig.cluster.dir().join("partly");
+                let saved = self.rig.cluster.raft_admin(&["snapshot", "save", path.to_str().unwrap()]).await;
+                let warning = "the backup is plain, and shows keys and metadata that are encrypted on data node 101;";
+                assert!(saved.succeeded() && saved.stderr.contains(warning), "{saved:?}");
+            }
             if member == SECOND {
                 eventually(PATIENCE, "health names the plain node", async || {
                     let warnings = self.rig.cluster.raft_admin(&["health"]).await.json()["warnings"].to_string();
@@ -119,6 +125,11 @@ impl Cluster {
             let add = ["keys", "master", "--new-key", "-o", "json", "--out", file.to_str().unwrap()];
             let added = tools::run("quarry", &add).await.expect_success();
             self.admin(&["rotate-master-key"]).await.expect_success();
+            let keys = fs::read_to_string(&file).unwrap();
+            fs::write(&file, keys.split_once('\n').unwrap().1).unwrap();
+            let retired = self.admin(&["rotate-master-key"]).await.expect_failure();
+            assert_eq!(retired.matches("is the retired master key").count(), 5, "{retired}");
+            fs::write(&file, keys).unwrap();
             let after = self.admin(&["rotate-data-key", "--wait", "80s"]).await.expect_success();
             for (before, after) in nodes(&before).iter().zip(nodes(&after)) {
                 assert_eq!((&before["master_key"], &after["master_key"]), (&added["earlier"][0], &added["master_key"]));

@@ -212,8 +212,12 @@ async fn balance(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failu
             moves.extend(answer.moves.into_iter().map(|it| (reply.node, it)));
         }
         let failed = moves.iter().any(|(_, it)| !it.failed.is_empty());
-        if moves.len() == before || failed || left().is_zero() {
+        let is_balanced = moves.len() == before;
+        if is_balanced || failed || left().is_zero() {
             line(render(&query_status_fast(&trust, &metas, target).await?, &moves, format))?;
+            if !is_balanced && !failed {
+                return Err(Failure::new(Code::Unavailable, "the timeout passed while leaderships were still moving"));
+            }
             return Ok(if failed { Code::Error.into() } else { ExitCode::SUCCESS });
         }
         statuses = query_status_fast(&trust, &metas, target).await?;

@@ -92,6 +92,12 @@ pub(crate) async fn run(command: SnapshotCommand, format: Format) -> Result<Exit
         SnapshotCommand::Save { file, stale, cluster, credentials, timeout } => {
             let (metas, trust) = crate::current_metas(&ClusterArgs { cluster, credentials, timeout }).await?;
             let saved = backups::save(&trust, &metas, &file, stale, timeout).await?;
+            if !saved.encrypted.is_empty() {
+                let nodes = saved.encrypted.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                stderr::line(format_args!(
+                    "warning: the backup is plain, and shows keys and metadata that are encrypted on {nodes}; only a meta node can encrypt it: give the meta nodes the section [encryption], save again, and delete this file"
+                ));
+            }
             if !saved.unasked.is_empty() {
                 let unasked = saved.unasked.join(", ");
                 stderr::line(format_args!(

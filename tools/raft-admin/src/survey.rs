@@ -7,7 +7,7 @@ use quarry::{
 };
 use quarry_proto::v1;
 use quarry_trust::Trust;
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 pub(crate) struct Survey {
     pub(crate) trust: Trust,
@@ -32,6 +32,20 @@ impl Survey {
     /// Warns if the replies may be outdated.
     pub(crate) fn warn_of_lag(&self, format: Format) {
         admin::lag::warn(&admin::lag::unconfirmed_groups(&Vec::from_iter(&self.replies)), format);
+    }
+
+    /// Warns if a data node is dead or has not reported its journal yet, which may hold further orphans.
+    pub(crate) fn warn_of_unreported_journals(&self, format: Format) {
+        let shards = self.durable_shards();
+        let recovering = shards.iter().flat_map(|it| it.status.recovering.iter().copied());
+        let dead = self.replies.iter().flat_map(|it| &it.data_nodes).filter(|it| !it.alive && self.is_holder(it.node));
+        let nodes: BTreeSet<u64> = recovering.chain(dead.map(|it| it.node)).collect();
+        if !shards.is_empty() && !nodes.is_empty() {
+            let warning = format!(
+                "the data nodes {nodes:?} have not reported their journals, which may hold more or newer orphans: repeat the command when raft-admin status shows none as dead or recovering"
+            );
+            admin::lag::print_warning(&warning, format);
+        }
     }
 
     /// Whether `node` is a known data node that is not decommissioned.

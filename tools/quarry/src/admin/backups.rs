@@ -5,8 +5,13 @@
 //! transfer fails, its partial data is discarded and another node is tried until the deadline.
 //!
 //! The backup is encrypted if any meta node is. That node supplies the key, so this process needs no master key.
+//! A plain backup names the nodes that are encrypted or may be, because it holds the keys of their values.
 
-use crate::admin::{CallError, PROBE_TIMEOUT, call, silent};
+use crate::admin::{
+    CallError, PROBE_TIMEOUT, call,
+    encryption::{Node, Report, State},
+    silent, status_all,
+};
 use futures::future::join_all;
 use quarry_encryption::{DataKey, WrappedKey};
 use quarry_meta::backup::{BackupError, BackupWriter, Manifest, Origin, PartHead};
@@ -15,16 +20,19 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, save_group_request::Destination},
 };
+use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::ClusterUuid, limits::MESSAGE_BYTES_MAX, signed::PublicKey};
 use std::{collections::BTreeSet, path::Path, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 /// Timeout for each part of a state, including the first.
 const PART_DEADLINE: Duration = Duration::from_secs(60);
 /// Timeout of the request for a key to a node that has just replied.
 const KEY_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout of the requests that find encrypted data nodes.
+const STATUS_DEADLINE: Duration = Duration::from_secs(5);
 /// Pause between rounds over all nodes.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -77,8 +85,11 @@ impl SaveError {
 pub struct Saved {
     /// Its contents.
     pub manifest: Manifest,
-    /// For a plain backup, the meta nodes that did not say whether they are encrypted.
+    /// For a plain backup, the addresses of the meta nodes and live data nodes that did not say whether they are
+    /// encrypted.
     pub unasked: Vec<String>,
+    /// For a plain backup, the data nodes that are encrypted.
+    pub encrypted: Vec<Node>,
 }
 
 /// Saves all groups of the cluster behind `metas` into a new file.
@@ -95,14 +106,19 @@ pub async fn save(
     let mut writer = BackupWriter::create(path)?;
     let silent = silent(trust, metas, deadline).await;
     let until = Instant::now() + deadline;
-    let (destination, unasked) = loop {
+    let (destination, mut unasked) = loop {
         match ask_for_key(trust, metas, &silent, deadline.min(KEY_DEADLINE)).await {
             Ok((key, wrapped)) => {
                 writer.encrypt(key, &wrapped)?;
                 break (Destination::Encrypted, Vec::new());
             }
-            Err(unasked) if unasked.len() == metas.len() && Instant::now() < until => sleep(PAUSE).await,
-            Err(unasked) => break (Destination::Plain, unasked),
+            Err(failed) => {
+                let transient = failed.iter().filter(|(_, error)| error.is_transient()).count();
+                if transient < metas.len() || Instant::now() >= until {
+                    break (Destination::Plain, failed.into_iter().map(|(address, _)| address).collect());
+                }
+                sleep(PAUSE).await;
+            }
         }
     };
     let mut session = BackupSession { trust, stale, destination, writer, origin: None, first: 0, silent };
@@ -114,16 +130,34 @@ pub async fn save(
         group += 1;
     }
     let origin = session.group(metas, 0, until, deadline).await?;
-    Ok(Saved { manifest: session.writer.finish(origin)?, unasked })
+    let manifest = session.writer.finish(origin)?;
+    let mut encrypted = Vec::new();
+    if destination == Destination::Plain {
+        let answering: Vec<String> = metas.iter().filter(|it| !unasked.contains(it)).cloned().collect();
+        for report in ask_data_nodes(trust, &answering, deadline.min(STATUS_DEADLINE)).await {
+            if report.keys().is_some() {
+                encrypted.push(report.node);
+            } else if report.state() == State::Unknown && report.node.is_alive {
+                unasked.push(report.node.address);
+            }
+        }
+    }
+    Ok(Saved { manifest, unasked, encrypted })
 }
 
-/// A key from the first encrypted node, or else the nodes that did not reply.
+async fn ask_data_nodes(trust: &Trust, metas: &[String], limit: Duration) -> Vec<Report> {
+    let mut nodes = Node::all(metas, &status_all(trust, metas, limit).await);
+    nodes.retain(|node| matches!(node.member, Member::Data(_)));
+    Report::of_all(trust, nodes, limit).await
+}
+
+/// A key from the first encrypted node, or else the nodes whose call failed.
 async fn ask_for_key(
     trust: &Trust,
     metas: &[String],
     silent: &BTreeSet<String>,
     limit: Duration,
-) -> Result<(DataKey, WrappedKey), Vec<String>> {
+) -> Result<(DataKey, WrappedKey), Vec<(String, CallError)>> {
     let calls = metas.iter().map(|address| {
         let limit = if silent.contains(address) { limit.min(PROBE_TIMEOUT) } else { limit };
         call(trust, Expect::META, address, limit, |calls| async {
@@ -138,9 +172,9 @@ async fn ask_for_key(
                     return Ok(key);
                 }
             }
-            Err(error) if error.is_transient() => unasked.push(address.clone()),
-            // A node of an older release refuses the call, and is plain.
-            Err(_) => {}
+            // A node of an older release does not know the call, and is plain.
+            Err(CallError::Failed { code: Code::Unimplemented, .. }) => {}
+            Err(error) => unasked.push((address.clone(), error)),
         }
     }
     Err(unasked)

@@ -17,6 +17,11 @@ pub fn warn(groups: &[u32], format: Format) {
         _ => format!("groups {names} have"),
     };
     let warning = format!("{subject} no confirmed leader, so this output may be outdated; see raft-admin health");
+    print_warning(&warning, format);
+}
+
+/// Prints a warning to standard error.
+pub fn print_warning(warning: &str, format: Format) {
     match format {
         Format::Json => stderr::line(json!({ "warning": warning })),
         Format::Text => stderr::line(format_args!("warning: {warning}")),

@@ -129,6 +129,7 @@ async fn visit(
     if let Some(adopter) = decider.adopter {
         adopter.close().await;
     }
+    survey.warn_of_unreported_journals(format);
     if tally.selected == 0 {
         // A lagging node may not know that a shard has durable values.
         survey.warn_of_lag(format);
@@ -227,10 +228,14 @@ impl Decider<'_> {
             };
             let result =
                 adopter.copy(&self.survey.durability, (&orphan.key, orphan.version), &orphan.pages, into).await;
-            copied.extend(result.is_ok().then(|| orphan.id()));
+            copied.extend(result.is_ok().then(|| (results.len(), orphan.id())));
             results.push(Some(result.err().unwrap_or_default()));
         }
-        self.decide(shard, Decision::Discard, copied).await?;
+        let (places, copied): (Vec<usize>, Vec<_>) = copied.into_iter().unzip();
+        let discards = self.decide(shard, Decision::Discard, copied).await?;
+        for (place, refusal) in places.into_iter().zip(discards).filter(|(_, refusal)| !refusal.is_empty()) {
+            results[place] = Some(format!("the value was copied, but its orphan was not discarded: {refusal}"));
+        }
         let mut refusals = self.decide(shard, Decision::Adopt, in_place).await?.into_iter();
         Ok(results.into_iter().filter_map(|result| result.or_else(|| refusals.next())).collect())
     }
