@@ -40,8 +40,9 @@ pub enum CallError {
     /// The server refused the request for a reason that has no dedicated variant.
     #[error("request refused: {0}")]
     Refused(Box<Refusal>),
-    /// The reply does not match the request, or its signatures do not chain to the cluster's root key.
-    #[error("reply failed verification: {why}")]
+    /// The reply does not match the request, its signatures do not chain to the cluster's root key, or one side of a
+    /// connection rejected the other's credentials.
+    #[error("not trusted: {why}")]
     Untrusted {
         /// The check that failed.
         why: String,

@@ -167,7 +167,7 @@ groups:
           description: "Values are evicted before most reads arrive: the cluster has too little memory for this load."
           runbook_url: docs/operate/alerts.md#quarryevictionshigh
       - alert: QuarryUntrustedCallers
-        expr: "sum by (cluster, instance) (increase(quarry_rpc_refusals_total{kind=\"untrusted\"}[10m])) > 0 or sum by (cluster, instance) (increase(quarry_tls_handshakes_refused_total{reason=~\"certificate|expired|other_root\"}[10m])) > 0"
+        expr: "sum by (cluster, instance) (increase(quarry_rpc_refusals_total{kind=\"untrusted\"}[10m])) > 0 or sum by (cluster, instance) (increase(quarry_tls_handshakes_refused_total{reason=~\"certificate|expired|other_root|revoked\"}[10m])) > 0"
         labels: { severity: warning }
         annotations:
           summary: "A peer connects to {{ $labels.instance }} with an invalid certificate"

@@ -24,6 +24,7 @@ mod recorded;
 mod restores;
 mod revocations;
 mod revoked;
+mod revoked_credentials;
 mod shards;
 mod stripes;
 mod trust;

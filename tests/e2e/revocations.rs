@@ -110,19 +110,20 @@ async fn values_stay_readable_after_key_rotation_and_revocation() {
         let folder = cluster.member_dir(Member::Data(node));
         let (folder, node) = (folder.to_str().unwrap(), node.to_string());
         let id = ["--root", root, "--role", "datanode", "--id", &node, "--out", folder];
+        let rotate = async || cluster.raft_admin(&["node", "rotate-key", &node, "--why", "a test"]).await;
+        assert!(rotate().await.expect_failure().contains("has no new key"));
+        let key_file = format!("{folder}/node.key");
+        let earlier = std::fs::read(&key_file).unwrap();
         tool("quarry", &[&["keys", "node", "--new-key"], &id[..]].concat()).await;
-        let rotated = async || {
-            let flags = ["--why", "a test", "--timeout", "50s", "--cluster", file];
-            tool("raft-admin", &[&["node", "rotate-key", &node], &flags[..]].concat()).await
-        };
-        let report = rotated().await;
+        let report = rotate().await.expect_success();
         resigned += report["resigned"].as_u64().unwrap();
         let older = report["older"].as_array().unwrap();
         assert_eq!(older.len(), 1, "{report}");
         old.push(older[0].to_string());
-        // The command is idempotent.
-        let again = rotated().await;
-        assert_eq!((&again["serial"], &again["resigned"]), (&report["serial"], &0.into()));
+        let again = rotate().await.expect_failure();
+        assert!(again.contains("has no new key") && again.contains(&older[0].to_string()), "{again}");
+        std::fs::write(&key_file, earlier).unwrap();
+        assert!(rotate().await.expect_failure().contains("holds the earlier certificate"));
     }
     assert!(resigned > 0, "the values are held by one of them at least");
     let old: Vec<&str> = old.iter().map(String::as_str).collect();

@@ -54,6 +54,10 @@ async fn apply_and_restore_refuse_a_list_that_omits_a_revoked_serial() {
     let text = tools::run("raft-admin", &apply).await.stdout;
     assert!(text.contains("1 certificate is revoked") && text.contains("4000 4001"), "{text}");
     assert_eq!(revoke(&cluster, &second, &["--after", "9"]).await["number"], 10);
+
+    revoke(&cluster, &second, &["--name", "trainer"]).await;
+    let error = cluster.raft_admin(&["revocation", "apply", &second]).await.expect_failure();
+    assert!(error.contains("meta node 1 runs without TLS"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -127,6 +127,11 @@ async fn a_duplicate_that_advertises_the_same_address_is_refused() {
     let (first, values) = (cluster.address(FIRST), fill(&cluster).await);
     let second = Duplicate::start(&cluster, &["--advertise", &first]).await;
     refused(&second.address, &first, "is running").await;
+    let named = format!("data node 101 at {first} has a duplicate that advertises {first}");
+    soon("health names the duplicate", async || {
+        cluster.raft_admin(&["health"]).await.stdout.contains(&named).then_some(())
+    })
+    .await;
     assert_intact(&values).await;
 }
 

@@ -133,11 +133,11 @@ impl Control {
             entropy,
             counters,
             channels: Channels::for_client(trust.clone(), options.attempt_timeout),
+            view: RwLock::new(View::new(keyring, trust.clone())),
             trust,
             leaders: Leaders::default(),
             leader_errors: Mutex::default(),
             applied_ms: Mutex::default(),
-            view: RwLock::new(View::new(keyring)),
             next_meta,
             silence: Silence::default(),
         })

@@ -7,6 +7,7 @@ use crate::error::CallError;
 use bytes::Bytes;
 use quarry_cluster::{ClusterView, MetaMembers};
 use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_trust::Trust;
 use quarry_wire::{
     attestation::AttestationBatch,
     grant::Class,
@@ -76,9 +77,9 @@ pub(crate) struct View {
 }
 
 impl View {
-    pub(crate) fn new(keyring: Keyring) -> Self {
+    pub(crate) fn new(keyring: Keyring, trust: Trust) -> Self {
         Self {
-            cluster: ClusterView::new(keyring),
+            cluster: ClusterView::new(keyring, trust),
             shards: 0,
             shards_generation: None,
             namespaces: BTreeMap::new(),
@@ -375,7 +376,7 @@ mod tests {
         }
     }
     fn view() -> View {
-        let mut view = View::new(Keyring::new(CLUSTER, root().public()).unwrap());
+        let mut view = View::new(Keyring::new(CLUSTER, root().public()).unwrap(), Trust::off());
         let reply =
             v1::DescribeReply { cluster: CLUSTER.0.to_vec().into(), generation: 1, shards: 1, ..Default::default() };
         view.apply_describe(reply).unwrap();

@@ -11,7 +11,9 @@
 //! unsigned*). That check cannot detect forgeries made with a leaked key, so a leaked key must be revoked immediately,
 //! which invalidates everything it signed.
 //!
-//! An interrupted rotation can be requested again. It keeps completed work and resumes the wait for grants.
+//! An interrupted rotation can be requested again. It keeps completed work and resumes the wait for grants. The
+//! reply tells such a request from one without a new key. The node never returns to an earlier key, which may have
+//! leaked.
 
 use crate::{
     cluster::{
@@ -29,7 +31,7 @@ use quarry_wire::{
     attestation::AttestationBatch,
     ids::{CertificateSerial, NodeId},
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout_at},
@@ -47,6 +49,8 @@ struct KeyChange {
     /// Per shard, the newest grant just after the switch. The old key signed nothing for later grants. Retries keep
     /// this bound; otherwise a shard that always has open grants would never finish.
     last: Vec<Option<v1::Ordinal>>,
+    /// The certificates that were new when a rotation read them, since the last rotation that finished.
+    unfinished: BTreeSet<CertificateSerial>,
 }
 
 /// Replaces the node's signing key with the one from its key source.
@@ -85,6 +89,15 @@ impl KeyRotator {
         config::check_certificate(self.node, &key, &certificate.statement)
             .map_err(|(expected, found)| untrusted(format!("the certificate must be {expected}, found {found}")))?;
         let serial = certificate.statement.serial;
+        if !self.view.knows(serial) {
+            change.unfinished.insert(serial);
+        }
+        let is_new = change.unfinished.contains(&serial);
+        if !is_new && serial != self.view.certificate().statement.serial {
+            return Err(untrusted(format!(
+                "the key file holds the earlier certificate {serial}: make a new key with quarry keys node --new-key"
+            )));
+        }
         let request = v1::AdmitCertificateRequest { certificate: certificate.encode().into() };
         let call = self.call_leader(DIRECTORY, deadline, move |metas, address, until| {
             let request = with_timeout(request.clone(), until);
@@ -93,7 +106,8 @@ impl KeyRotator {
         call.await?;
         self.view.sign_with(key, certificate).map_err(|error| untrusted(error.to_string()))?;
         if change.serial != Some(serial) {
-            *change = KeyChange { serial: Some(serial), last: Vec::new() };
+            change.serial = Some(serial);
+            change.last.clear();
         }
         tracing::info!(%serial, why, "switched to the new signing key");
         let shards = self.learn_revocations(deadline).await?;
@@ -102,8 +116,9 @@ impl KeyRotator {
         let each = (1..).zip(&mut change.last).map(|(shard, last)| self.re_sign(shard, serial, last, deadline));
         let resigned = try_join_all(each).await?;
         let resigned = resigned.iter().sum();
+        change.unfinished.clear();
         tracing::info!(%serial, resigned, "key rotation finished, older keys can be revoked");
-        Ok(v1::RotateKeyReply { serial: serial.0, resigned, regions: rotated.regions })
+        Ok(v1::RotateKeyReply { serial: serial.0, resigned, regions: rotated.regions, is_new: Some(is_new) })
     }
 
     /// Fetches the directory's revocations, so that batches of a revoked key are not re-signed. Returns the shard

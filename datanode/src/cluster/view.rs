@@ -7,6 +7,7 @@ use super::names::Names;
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
 use quarry_proto::v1;
+use quarry_trust::Trust;
 use quarry_wire::{
     certificate::Certificate,
     ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NamespaceId, NodeId},
@@ -35,12 +36,13 @@ impl NodeView {
         mut keyring: Keyring,
         key: SecretKey,
         certificate: &Signed<Certificate>,
+        trust: Trust,
     ) -> Result<Self, TrustError> {
         keyring.admit(certificate)?;
         Ok(Self {
             cluster: keyring.cluster(),
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
-            known: RwLock::new(ClusterView::new(keyring)),
+            known: RwLock::new(ClusterView::new(keyring, trust)),
             names: RwLock::default(),
             namespace_changed: Notify::new(),
         })
@@ -114,6 +116,11 @@ impl NodeView {
     /// The certificate of the key that this node signs with.
     pub(crate) fn certificate(&self) -> Signed<Certificate> {
         self.signer.read().certificate.clone()
+    }
+
+    /// Whether this node has used the certificate, or has learned of it from the directory.
+    pub(crate) fn knows(&self, serial: CertificateSerial) -> bool {
+        self.known.read().keyring().certificates().any(|it| it.statement.serial == serial)
     }
 
     /// Switches to a new signing key. Signatures of the old key stay valid until it is revoked.

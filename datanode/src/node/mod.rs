@@ -13,6 +13,7 @@ use crate::{
         heartbeat::Heartbeats,
         meta_client::{Channels, MetaClient},
         re_sign::KeyRotator,
+        revoked,
         sync::ClusterSync,
         view::NodeView,
     },
@@ -122,7 +123,7 @@ impl DataNode {
     ) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
-        let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
+        let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate, config.trust.clone())?);
         let listener = quarry_trust::listen(config.listen);
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
@@ -246,6 +247,7 @@ impl DataNode {
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(heartbeats.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone())));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
@@ -364,6 +366,7 @@ impl Prepared {
         master_keys: Option<Arc<dyn MasterKeySource>>,
     ) -> Result<Self, DataNodeError> {
         let folder = OpenFolder::open(&config, journal, master_keys)?;
+        revoked::load(&config.data_dir, &config.trust);
         let page_cache = Arc::new(PageCache::open(
             &config.data_dir,
             origins.cache_bytes,

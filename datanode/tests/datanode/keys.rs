@@ -58,7 +58,8 @@ async fn key_rotation_re_signs_exactly_the_nodes_own_batches() {
     assert_eq!(commit(&a, &granted, &[&frame]).await.unwrap(), [Code::Committed]);
     assert_eq!(meta.state.lock().batches[&7].serial, CertificateSerial(SERIAL));
     // A repeated request only rotates the read key.
-    assert_eq!(rotate_key(&a, TIMEOUT).await.unwrap().resigned, 0);
+    let again = rotate_key(&a, TIMEOUT).await.unwrap();
+    assert_eq!((reply.is_new, again.is_new, again.resigned), (Some(true), Some(false), 0));
 }
 
 #[tokio::test]
@@ -74,7 +75,8 @@ async fn key_rotation_waits_for_batches_that_may_still_be_published() {
         state.awaiting = 0;
         state.requested_up_to.len()
     };
-    assert_eq!(rotate_key(&a, TIMEOUT).await.unwrap().serial, SERIAL);
+    let resumed = rotate_key(&a, TIMEOUT).await.unwrap();
+    assert_eq!((resumed.serial, resumed.is_new), (SERIAL, Some(true)));
     // Retries keep the first bound, because the old key signed nothing for later grants.
     let up_to = meta.state.lock().requested_up_to.clone();
     assert!(up_to.len() > polls);

@@ -37,6 +37,33 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const SILENCE_IF_CLOSED: Duration = Duration::from_millis(1_500);
 /// A dead machine and a short partition look alike, so an unreachable incumbent must be silent for longer.
 const SILENCE_IF_UNREACHABLE: Duration = Duration::from_secs(3);
+/// A refused process tries again after at most 5 s. If it does not, it has stopped.
+const REFUSAL_SHOWN: Duration = Duration::from_secs(8);
+
+/// The processes that were refused lately, for health: by node, instance and address, with the time of the refusal.
+#[derive(Default)]
+pub(crate) struct Duplicates(Mutex<BTreeMap<Process, Instant>>);
+
+type Process = (NodeId, Option<NonZeroU64>, String);
+
+impl Duplicates {
+    /// The addresses of the processes that want the number of `node`.
+    pub(crate) fn of(&self, node: NodeId, now: Instant) -> Vec<String> {
+        let refused = self.0.lock();
+        let recent = refused.iter().filter(|((of, ..), at)| *of == node && now < **at + REFUSAL_SHOWN);
+        BTreeSet::from_iter(recent.map(|((.., address), _)| address.clone())).into_iter().collect()
+    }
+
+    fn refused(&self, applicant: &Applicant<'_>, now: Instant) {
+        let mut refused = self.0.lock();
+        refused.retain(|_, at| now < *at + REFUSAL_SHOWN);
+        refused.insert(applicant.process(), now);
+    }
+
+    fn admitted(&self, applicant: &Applicant<'_>) {
+        self.0.lock().remove(&applicant.process());
+    }
+}
 
 /// The process that requests a registration.
 pub(crate) struct Applicant<'a> {
@@ -44,6 +71,12 @@ pub(crate) struct Applicant<'a> {
     pub(crate) address: &'a str,
     /// Random per process. Older builds send none.
     pub(crate) instance: Option<NonZeroU64>,
+}
+
+impl Applicant<'_> {
+    fn process(&self) -> Process {
+        (self.node, self.instance, self.address.to_owned())
+    }
 }
 
 /// Serializes the registrations of each node: otherwise two processes that start together both find the number free.
@@ -74,6 +107,7 @@ impl Registrations {
                 let guard = Arc::clone(&lock).lock_owned().await;
                 let current = rival();
                 if current.is_none() || current == probed {
+                    liveness.duplicates.admitted(applicant);
                     return Ok::<_, Refusal>(guard);
                 }
             }
@@ -150,6 +184,7 @@ async fn ensure_gone(
         sleep(SILENCE_IF_CLOSED.saturating_sub(silence())).await;
     }
     let Some(evidence) = found.sign_of_life(silence()) else { return Ok(()) };
+    liveness.duplicates.refused(applicant, Instant::now());
     let why = format!(
         "{node} is already in use: the process at {address} {evidence}, so the process that advertises {} is refused; \
          stop one of them, or give it another number and its own keys",
@@ -187,6 +222,18 @@ mod tests {
         let is = |address, id| incumbent.is(&Applicant { node: NodeId(101), address, instance: NonZeroU64::new(id) });
         assert!(is("a:1", 7) && !is("a:1", 8) && !is("b:1", 7));
         assert!(is("a:1", 0) && !is("b:1", 0), "an older build has no instance id");
+    }
+
+    #[test]
+    fn a_duplicate_is_shown_until_it_stops_or_is_admitted() {
+        let (duplicates, node, now) = (Duplicates::default(), NodeId(101), Instant::now());
+        let process = |id| Applicant { node, address: "a:1", instance: NonZeroU64::new(id) };
+        duplicates.refused(&process(8), now);
+        duplicates.admitted(&process(7));
+        assert_eq!(duplicates.of(node, now), ["a:1"], "the incumbent has the same address");
+        assert!(duplicates.of(NodeId(102), now).is_empty() && duplicates.of(node, now + REFUSAL_SHOWN).is_empty());
+        duplicates.admitted(&process(8));
+        assert!(duplicates.of(node, now).is_empty());
     }
 
     #[test]

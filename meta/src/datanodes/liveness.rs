@@ -5,7 +5,7 @@
 //! timeout after an election. A shorter silence only excludes a node from new grants.
 
 use crate::{
-    datanodes::disks::MissingDisks,
+    datanodes::{disks::MissingDisks, duplicates::Duplicates},
     groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
 };
 use parking_lot::Mutex;
@@ -50,6 +50,7 @@ pub(crate) struct NodeLiveness {
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     pub(crate) missing_disks: MissingDisks,
+    pub(crate) duplicates: Duplicates,
     started: Instant,
     silence: Duration,
 }
@@ -68,8 +69,8 @@ impl Drop for Registering<'_> {
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        let (last_heartbeat, registering, journals, missing_disks) = Default::default();
-        Self { last_heartbeat, registering, journals, missing_disks, started: now, silence }
+        let (last_heartbeat, registering, journals, missing_disks, duplicates) = Default::default();
+        Self { last_heartbeat, registering, journals, missing_disks, duplicates, started: now, silence }
     }
 
     /// Covers a registration, which brings a region up before it counts as a heartbeat. It cannot count earlier: a

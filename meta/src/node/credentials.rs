@@ -1,15 +1,39 @@
-//! Drains this node while its TLS certificate is invalid.
+//! Refuses revoked credentials, and drains this node while its own TLS certificate is invalid.
 //!
-//! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. This task
+//! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. A task here
 //! only starts and ends the drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier
 //! stays after the renewal.
 
-use crate::{config::MetaConfig, members::leadership::Leaderships};
+use crate::{config::MetaConfig, groups::hosted::Hosted, members::leadership::Leaderships};
+use quarry_meta_state::Directory;
+use quarry_trust::Trust;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Time between two checks. Certificates expire on whole seconds.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// Passes the revocation list of the local replica to `trust`: before it returns, so that the listener starts with it,
+/// and then for as long as the future runs.
+pub(crate) fn follow_revocations(directory: Arc<Hosted<Directory>>, trust: Trust) -> impl Future<Output = ()> {
+    let mut changes = directory.watch();
+    let mut passed = None;
+    let mut pass_on = move || {
+        let list = directory.read(|state| {
+            state.revocations().map(|list| &list.statement).filter(|list| Some(list.number) != passed).cloned()
+        });
+        if let Some(list) = list {
+            passed = Some(list.number);
+            trust.revoke(list.serials);
+        }
+    };
+    pass_on();
+    async move {
+        while changes.changed().await.is_ok() {
+            pass_on();
+        }
+    }
+}
 
 /// Runs until dropped.
 pub(crate) async fn drain_while_invalid(config: Arc<MetaConfig>, leaderships: Arc<Leaderships>) {

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `disk` | the layout and the owner of the data folder |
 //! | `clock` | the wall clock |
-//! | `credentials` | draining while the TLS certificate is invalid |
+//! | `credentials` | revoked credentials; draining while the TLS certificate is invalid |
 //! | `dial` | channels to other nodes |
 //! | `encryption` | the keys of the data folder, and its rewriting |
 //! | `health` | the periodic health check |
@@ -196,6 +196,7 @@ impl MetaNode {
         let mut tasks = JoinSet::new();
         let directory = start_group(&host, GroupId(0), Directory::new(), &mut tasks).await?;
         check_generation(&config.data_dir, &host, &directory)?;
+        tasks.spawn(credentials::follow_revocations(Arc::clone(&directory), config.trust.clone()));
         let recorded = directory.read(|state| state.cluster().map(|_| state.shards()));
         if let Some(shards) = recorded.filter(|shards| *shards != config.shards) {
             let configured = config.shards;

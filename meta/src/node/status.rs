@@ -74,6 +74,7 @@ impl StatusReporter {
                     zone: labels(info.node).zone,
                     journal: self.liveness.journal(NodeId(info.node)),
                     missing_disk: self.liveness.missing_disks.of(NodeId(info.node), now),
+                    duplicates: self.liveness.duplicates.of(NodeId(info.node), now),
                 }
             });
             let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);

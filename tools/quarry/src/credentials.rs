@@ -269,6 +269,41 @@ mod tests {
         assert!(again.to_string().contains("has expired"), "{again}");
     }
 
+    /// Returns a future that ends with an idle stream to `server`.
+    async fn open_stream(client: &Trust, server: &TestServer) -> Option<impl Future<Output = ()> + use<>> {
+        let mut health =
+            tonic_health::pb::health_client::HealthClient::new(connect(client, server, Expect::ANY).await.ok()?);
+        let mut stream = health.watch(tonic_health::pb::HealthCheckRequest::default()).await.ok()?.into_inner();
+        stream.message().await.ok()?;
+        Some(async move { assert!(tokio::time::timeout(TIMEOUT, stream.message()).await.unwrap().is_err()) })
+    }
+
+    #[tokio::test]
+    async fn a_client_connection_ends_when_its_certificate_expires() {
+        let fixture = Fixture::new();
+        let server = serve(&fixture.trust("1", &fixture.node(Role::Meta, 1))).await;
+        let (path, root) = (fixture.path("brief"), &fixture.root);
+        let end_of_stream = until("a stream before the expiry", async || {
+            let validity = Validity::lasting(SystemClock.wall_ms(), Duration::from_secs(2));
+            write(&path, root, &fixture.writer(), &[], validity).unwrap();
+            open_stream(&Trust::mutual(&path, root.cluster, root.public()).ok()?, &server).await
+        });
+        end_of_stream.await.await;
+    }
+
+    #[tokio::test]
+    async fn a_client_leaves_and_avoids_a_revoked_server() {
+        let fixture = Fixture::new();
+        let node = fixture.node(Role::DataNode, 101);
+        let server = serve(&fixture.trust("101", &node)).await;
+        let client = fixture.trust("client", &fixture.writer());
+        let end_of_stream = open_stream(&client, &server).await.unwrap();
+        client.revoke([quarry_trust::revoked::serial_of_name(&node)]);
+        end_of_stream.await;
+        let why = connect(&client, &server, Expect::ANY).await.unwrap_err();
+        assert_eq!(why, format!("the certificate of {} is revoked", server.0));
+    }
+
     #[tokio::test]
     async fn credentials_reload_without_closing_connections() {
         let fixture = Fixture::new();

@@ -245,7 +245,10 @@ fn write_secret(path: &Path, text: &str) -> Result<(), IdentityError> {
 }
 
 /// Atomically creates or replaces a file that only its owner can read.
-pub(crate) fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
+///
+/// # Errors
+/// [`IdentityError::Io`].
+pub fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
     crashsafe::replace(path, crashsafe::SECRET, text)
         .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }

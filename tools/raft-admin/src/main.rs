@@ -13,6 +13,7 @@ mod orphan;
 mod recover;
 mod region;
 mod report;
+mod revoked_credentials;
 mod snapshot;
 mod survey;
 mod trust;
@@ -28,7 +29,7 @@ use quarry::{
 };
 use quarry_trust::Trust;
 use serde_json::json;
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duration};
 
 /// The prefix of error messages.
 const PROGRAM: &str = "raft-admin";
@@ -90,7 +91,7 @@ enum Command {
     /// Certificates of the cluster.
     #[command(subcommand)]
     Certificate(trust::CertificateCommand),
-    /// Revoked certificates.
+    /// Revoked certificates and credentials.
     #[command(subcommand)]
     Revocation(trust::RevocationCommand),
     /// Manage which meta nodes are members. Each change applies to all groups.
@@ -194,13 +195,31 @@ async fn bootstrap(
         if transient { failure.hint("start all meta nodes of the plan; --timeout waits longer") } else { failure }
     })?;
     let cluster = plan.cluster;
-    let metas = plan.metas.len();
-    let shards = plan.shards;
+    let (metas, shards) = found_instead_of(plan, trust).await.unwrap_or((plan.metas.len(), plan.shards as usize));
     line(match format {
         Format::Json => json!({ "cluster": cluster.to_string(), "metas": metas, "shards": shards }).to_string(),
         Format::Text => format!("cluster {cluster} has {} and {}", plural(metas, "meta node"), plural(shards, "shard")),
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The numbers of meta nodes and shards, with a warning, if the cluster existed and differs from `plan`. That is no
+/// error, because a deployment repeats its bootstrap after the members have changed.
+async fn found_instead_of(plan: &BootstrapPlan, trust: &Trust) -> Option<(usize, usize)> {
+    let named: Vec<String> = plan.metas.iter().map(|it| it.address.clone()).collect();
+    let (_, answers) = admin::status_of_present(trust, &named, admin::PROBE_TIMEOUT).await;
+    let leader = admin::leader_of(answers.iter().flatten(), admin::DIRECTORY)?;
+    let reply = answers.iter().flatten().find(|reply| reply.node == leader.0)?;
+    let metas: BTreeSet<u64> = reply.metas.iter().map(|it| it.node).filter(|it| !reply.retired.contains(it)).collect();
+    let shards = reply.groups.len().saturating_sub(1);
+    if metas == plan.metas.iter().map(|it| it.node).collect() && shards == plan.shards as usize {
+        return None;
+    }
+    quarry::stderr::line(format_args!(
+        "warning: the plan was not applied: the cluster exists, with the meta nodes {metas:?} and {}; raft-admin member changes its members",
+        plural(shards, "shard")
+    ));
+    Some((metas.len(), shards))
 }
 
 async fn finish_upgrade(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {

@@ -54,7 +54,7 @@ pub(crate) fn data_node(known: &Known, node: u64) -> Result<&quarry_proto::v1::D
     })
 }
 
-pub(crate) async fn known(target: &ClusterArgs, trust: &Trust, metas: &[String]) -> Result<Known, Failure> {
+async fn known(target: &ClusterArgs, trust: &Trust, metas: &[String]) -> Result<Known, Failure> {
     Ok(regions::known(trust, metas, target.timeout).await?)
 }
 

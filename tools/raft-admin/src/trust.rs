@@ -1,6 +1,9 @@
-//! `raft-admin certificate` and `raft-admin revocation`: list and revoke certificates.
+//! `raft-admin certificate` and `raft-admin revocation`: list certificates, and publish revocations.
 
-use crate::ClusterArgs;
+use crate::{
+    ClusterArgs,
+    revoked_credentials::{Nodes, Outcome},
+};
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use quarry::{
@@ -13,7 +16,7 @@ use quarry::{
     stdout::line,
 };
 use serde_json::{Value, json};
-use std::{path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CertificateCommand {
@@ -23,11 +26,18 @@ pub(crate) enum CertificateCommand {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum RevocationCommand {
-    /// Publish a revocation list created by `quarry keys revoke`. Safe to repeat.
+    /// Publish a revocation list created by `quarry keys revoke`. Safe to repeat. If the list revokes TLS credentials,
+    /// the command also rotates all read keys, and succeeds only once every node refuses the credentials.
     Apply {
         /// The list.
         #[arg(value_name = "FILE")]
         list: PathBuf,
+        /// Publish the list even if it revokes the credentials of a node of the cluster.
+        #[arg(long)]
+        force: bool,
+        /// How long to wait for the nodes to refuse revoked credentials; --timeout applies to each request.
+        #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = humantime::parse_duration)]
+        wait: Duration,
         #[command(flatten)]
         target: ClusterArgs,
     },
@@ -72,19 +82,24 @@ pub(crate) async fn certificate(command: CertificateCommand, format: Format) -> 
 }
 
 pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Result<ExitCode, Failure> {
-    let RevocationCommand::Apply { list: path, target } = command;
+    let RevocationCommand::Apply { list: path, force, wait, target } = command;
     let cluster = named::cluster(&target.cluster, target.credentials.as_deref())?;
     let trust = cluster.trust().map_err(Failure::of)?;
     let list = List::read(&path, cluster.uuid, cluster.root).map_err(Failure::of)?;
     let list = list.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no file {}", path.display())))?;
-    let answer = revocations::apply(&trust, &cluster.metas, &list.signed, target.timeout).await;
-    let reply = answer?;
+    let before = regions::current(&trust, &cluster.metas, target.timeout, format).await?;
+    let credentials = revocations::of_credentials(&before, &list.signed.statement);
+    let added = &credentials - &revocations::of_credentials(&before, &revocations::published(&before));
+    let nodes = Nodes { trust: &trust, metas: &cluster.metas, timeout: target.timeout };
+    nodes.check(cluster.uuid, &added, force).await?;
+    let reply = revocations::apply(&trust, &cluster.metas, &list.signed, target.timeout).await?;
+    let outcome = if credentials.is_empty() { Outcome::default() } else { nodes.enforce(&credentials, wait).await };
     let serials = list.signed.statement.serials.len();
     // The list is already applied, so a failure to query its effects is not an error.
     let newest = regions::newest(&trust, &cluster.metas, target.timeout).await.ok();
     let silenced = newest.as_ref().map(|it| revocations::silenced(it, &list.signed.statement)).unwrap_or_default();
     let unknown = newest.as_ref().map(|it| revocations::unknown(it, &list.signed.statement));
-    let certificates = unknown.as_ref().map(|unknown| serials - unknown.len());
+    let certificates = unknown.as_ref().map(|unknown| serials.saturating_sub(unknown.len() + credentials.len()));
     line(match format {
         Format::Json => json!({
             "number": reply.number,
@@ -92,10 +107,14 @@ pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Re
             "certificates": certificates,
             "unknown": unknown,
             "silenced": silenced,
+            "credentials": credentials,
+            "rotated": outcome.rotated,
+            "problems": outcome.problems,
         })
         .to_string(),
         Format::Text => {
             let count = match certificates {
+                Some(0) if !credentials.is_empty() => "no signing certificate is revoked".to_owned(),
                 Some(1) => "1 certificate is revoked".to_owned(),
                 Some(count) => format!("{count} certificates are revoked"),
                 None => "raft-admin certificate list shows which certificates are revoked".to_owned(),
@@ -112,8 +131,11 @@ pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Re
                     "\ndata node {node} has no other certificate: its copies are dropped, and it takes no writes until it has another key ({hint})"
                 );
             }
+            if !credentials.is_empty() && outcome.problems.is_empty() {
+                text += &format!("\n{}", outcome.text(credentials.len()));
+            }
             text
         }
     })?;
-    Ok(ExitCode::SUCCESS)
+    outcome.verdict().map(|()| ExitCode::SUCCESS)
 }

@@ -3,6 +3,7 @@
 //! Certificates and revocation lists carry the root's signature, so any meta node may deliver them.
 
 use quarry_proto::{convert, v1};
+use quarry_trust::Trust;
 use quarry_wire::{
     certificate::{Certificate, Revocations},
     ids::{FeedNumber, Generation, NodeId},
@@ -18,15 +19,16 @@ use std::{
 #[derive(Debug)]
 pub struct ClusterView {
     keyring: Keyring,
+    trust: Trust,
     seen: Option<FeedNumber>,
     data_nodes: BTreeMap<NodeId, String>,
     retired: BTreeSet<NodeId>,
 }
 
 impl ClusterView {
-    /// A view that knows no node yet.
-    pub fn new(keyring: Keyring) -> Self {
-        Self { keyring, seen: None, data_nodes: BTreeMap::new(), retired: BTreeSet::new() }
+    /// A view that knows no node yet. It passes revocations on to `trust`, which refuses the revoked credentials.
+    pub fn new(keyring: Keyring, trust: Trust) -> Self {
+        Self { keyring, trust, seen: None, data_nodes: BTreeMap::new(), retired: BTreeSet::new() }
     }
 
     /// The keyring that verifies signed statements.
@@ -100,12 +102,19 @@ impl ClusterView {
             }
         }
         if !changes.revocations.is_empty() {
-            match convert::signed::<Revocations>(&changes.revocations).map(|list| self.keyring.revoke(&list)) {
+            match convert::signed::<Revocations>(&changes.revocations).map(|list| self.revoke(&list)) {
                 Ok(Ok(()) | Err(TrustError::OldRevocations { .. })) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "revocation list from the directory failed verification"),
                 Err(error) => tracing::warn!(%error, "malformed revocation list from the directory"),
             }
         }
+    }
+
+    fn revoke(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
+        let result = self.keyring.revoke(list);
+        // The keyring takes the serials of every list that the root signed, even of an outdated one, and of no other.
+        self.trust.revoke(list.statement.serials.iter().copied().filter(|serial| self.keyring.is_revoked(*serial)));
+        result
     }
 }
 
@@ -116,7 +125,7 @@ mod tests {
 
     fn view() -> ClusterView {
         let root = SecretKey::from_seed(&[1; 32]).public();
-        let mut view = ClusterView::new(Keyring::new(ClusterUuid([7; 16]), root).unwrap());
+        let mut view = ClusterView::new(Keyring::new(ClusterUuid([7; 16]), root).unwrap(), Trust::off());
         view.see_generation(Generation(1));
         view
     }

@@ -3,7 +3,10 @@
 //! There is no CA file: the cluster id and root public key suffice to verify any certificate. The issuer name includes
 //! the id, so two clusters that share a root key do not trust each other.
 
-use crate::identity::{Identity, IdentityError};
+use crate::{
+    identity::{Identity, IdentityError},
+    revoked::{Issued, Revoked},
+};
 use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
@@ -74,8 +77,13 @@ pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Identity, 
     name.parse().map_err(invalid)
 }
 
-fn check_cluster(certificate: &CertificateDer<'_>, cluster: ClusterUuid) -> Result<(), Error> {
-    let identity = identity_of(certificate)?;
+/// Checks that a certificate with a valid chain is of this cluster and not revoked.
+fn check_peer(certificate: &CertificateDer<'_>, cluster: ClusterUuid, revoked: &Revoked) -> Result<(), Error> {
+    let issued = Issued::of(certificate)?;
+    if revoked.covers(&issued) {
+        return Err(CertificateError::Revoked.into());
+    }
+    let identity = issued.identity;
     if identity.cluster() == cluster {
         return Ok(());
     }
@@ -90,6 +98,7 @@ pub(crate) struct ServerVerifier {
     pub(crate) cluster: ClusterUuid,
     pub(crate) roots: RootCertStore,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
+    pub(crate) revoked: Arc<Revoked>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -103,7 +112,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
-        check_cluster(end_entity, self.cluster)?;
+        check_peer(end_entity, self.cluster, &self.revoked)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -135,12 +144,13 @@ impl ServerCertVerifier for ServerVerifier {
 pub(crate) struct ClientVerifier {
     cluster: ClusterUuid,
     chain: Arc<dyn ClientCertVerifier>,
+    revoked: Arc<Revoked>,
 }
 
 impl ClientVerifier {
-    pub(crate) fn new(cluster: ClusterUuid, roots: RootCertStore) -> Self {
+    pub(crate) fn new(cluster: ClusterUuid, roots: RootCertStore, revoked: Arc<Revoked>) -> Self {
         let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-        Self { cluster, chain: chain.build().expect("one root without CRLs is a valid configuration") }
+        Self { cluster, chain: chain.build().expect("one root without CRLs is a valid configuration"), revoked }
     }
 }
 
@@ -156,7 +166,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        check_cluster(end_entity, self.cluster)?;
+        check_peer(end_entity, self.cluster, &self.revoked)?;
         Ok(verified)
     }
 

@@ -5,13 +5,14 @@
 //! credentials stay in use. A reload repeats the startup checks, so a node accepts only its own identity.
 
 use crate::{
-    anchor::{ClientVerifier, ServerVerifier, identity_of, provider, roots},
+    anchor::{ClientVerifier, ServerVerifier, provider, roots},
     identity::Identity,
+    revoked::{Issued, Revoked},
     secret::{self, SecretError},
     validity::ValidityError,
 };
 use parking_lot::Mutex;
-use quarry_wire::{certificate::Role, ids::ClusterUuid, signed::PublicKey};
+use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
 use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,
@@ -97,6 +98,8 @@ pub(crate) struct Credentials {
     cluster: ClusterUuid,
     root: PublicKey,
     state: Mutex<ReloadState>,
+    /// The peers to refuse. It outlasts reloads.
+    pub(crate) revoked: Arc<Revoked>,
 }
 
 #[derive(Debug)]
@@ -127,7 +130,7 @@ impl FileVersion {
 /// Parsed and verified credentials.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) issued: Issued,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) not_after: UnixTime,
@@ -137,12 +140,14 @@ pub(crate) struct Loaded {
 impl Credentials {
     pub(crate) fn read(path: &Path, cluster: ClusterUuid, root: PublicKey) -> Result<Self, CredentialsError> {
         let version = FileVersion::of(path);
-        let loaded = Arc::new(Loaded::read(path, cluster, root)?);
+        let revoked = Arc::default();
+        let loaded = Arc::new(Loaded::read(path, cluster, root, &revoked)?);
         Ok(Self {
             path: path.to_owned(),
             cluster,
             root,
             state: Mutex::new(ReloadState { checked_at: Instant::now(), version, loaded, reload_error: None }),
+            revoked,
         })
     }
 
@@ -168,9 +173,9 @@ impl Credentials {
             return Arc::clone(&state.loaded);
         }
         state.version = version;
-        match self.reload(&state.loaded.identity) {
+        match self.reload(&state.loaded.issued.identity) {
             Ok(loaded) => {
-                tracing::info!(identity = %loaded.identity, path = %self.path.display(), "new credentials are in use");
+                tracing::info!(identity = %loaded.issued.identity, path = %self.path.display(), "new credentials are in use");
                 state.loaded = Arc::new(loaded);
                 state.reload_error = None;
             }
@@ -187,22 +192,23 @@ impl Credentials {
     /// Reads the file again. A client may change its name and roles; a node may not, since its peers expect its
     /// identity. A client may not change its namespaces: its writer ID and its view of the feed depend on them.
     fn reload(&self, in_use: &Identity) -> Result<Loaded, CredentialsError> {
-        let loaded = Loaded::read(&self.path, self.cluster, self.root)?;
-        if (in_use.is(Role::Meta) || in_use.is(Role::DataNode)) && *loaded.identity != *in_use {
-            let why = format!(
-                "they must be those of {in_use}, found {}; make new ones with quarry keys node",
-                loaded.identity
-            );
+        let loaded = Loaded::read(&self.path, self.cluster, self.root, &self.revoked)?;
+        let found = &*loaded.issued.identity;
+        if in_use.is_node() && found != in_use {
+            let why = format!("they must be those of {in_use}, found {found}; make new ones with quarry keys node");
             return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });
         }
-        if !loaded.identity.namespaces().eq(in_use.namespaces()) {
-            let why = format!(
-                "they must have the namespaces of {in_use}, found {}; restart the client to change them",
-                loaded.identity
-            );
+        if !found.namespaces().eq(in_use.namespaces()) {
+            let why =
+                format!("they must have the namespaces of {in_use}, found {found}; restart the client to change them");
             return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });
         }
         Ok(loaded)
+    }
+
+    /// The expiry of a peer's certificate, which a handshake has verified.
+    pub(crate) fn expiry_of(&self, certificate: &CertificateDer<'_>) -> UnixTime {
+        not_after(certificate, self.cluster, self.root)
     }
 
     /// Why the last reload failed, if it did.
@@ -218,7 +224,12 @@ impl Credentials {
 }
 
 impl Loaded {
-    fn read(path: &Path, cluster: ClusterUuid, root: PublicKey) -> Result<Self, CredentialsError> {
+    fn read(
+        path: &Path,
+        cluster: ClusterUuid,
+        root: PublicKey,
+        revoked: &Arc<Revoked>,
+    ) -> Result<Self, CredentialsError> {
         let owned = || path.to_owned();
         let pem = secret::read(path).map_err(|error| match error {
             SecretError::Io(source) => CredentialsError::Io { path: owned(), source },
@@ -239,13 +250,13 @@ impl Loaded {
             }
             other => needs_reissue(other.to_string()),
         })?;
-        let identity = identity_of(&certificate).map_err(|error| needs_reissue(error.to_string()))?;
-        if identity.cluster() != cluster {
-            return Err(needs_reissue(format!("they belong to {identity}")));
+        let issued = Issued::of(&certificate).map_err(|error| needs_reissue(error.to_string()))?;
+        if issued.identity.cluster() != cluster {
+            return Err(needs_reissue(format!("they belong to {}", issued.identity)));
         }
-        let (client, server) = configs(cluster, root, &Arc::new(SingleCertAndKey::from(key)));
+        let (client, server) = configs(cluster, root, &Arc::new(SingleCertAndKey::from(key)), revoked);
         let not_after = not_after(&certificate, cluster, root);
-        Ok(Self { identity: Arc::new(identity), client, server, not_after, certificate })
+        Ok(Self { issued, client, server, not_after, certificate })
     }
 }
 
@@ -292,9 +303,10 @@ fn configs(
     cluster: ClusterUuid,
     root: PublicKey,
     own: &Arc<SingleCertAndKey>,
+    revoked: &Arc<Revoked>,
 ) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
     let algorithms = provider().signature_verification_algorithms;
-    let servers = ServerVerifier { cluster, roots: roots(cluster, root), algorithms };
+    let servers = ServerVerifier { cluster, roots: roots(cluster, root), algorithms, revoked: Arc::clone(revoked) };
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
@@ -308,7 +320,7 @@ fn configs(
     let mut server = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
-        .with_client_cert_verifier(Arc::new(ClientVerifier::new(cluster, roots(cluster, root))))
+        .with_client_cert_verifier(Arc::new(ClientVerifier::new(cluster, roots(cluster, root), Arc::clone(revoked))))
         .with_cert_resolver(Arc::clone(own) as _);
     server.alpn_protocols = vec![HTTP2.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});

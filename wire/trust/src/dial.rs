@@ -7,6 +7,7 @@
 use crate::{
     credentials::Credentials,
     identity::Identity,
+    revoked::Issued,
     stream::{Inner, Stream},
     validity::ValidityError,
 };
@@ -180,11 +181,12 @@ impl Connector {
         let mut stream =
             TlsConnector::from(Arc::clone(&own.client)).connect(server_name, socket).await.map_err(explain)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let peer = certificate.map(crate::anchor::identity_of);
+        let peer = certificate.map(Issued::of);
         let Some(Ok(peer)) = peer else {
             return Err(DialError::Untrusted(format!("{address} presented no certificate with a valid identity")));
         };
-        if !self.expect.is_met_by(&peer) {
+        if !self.expect.is_met_by(&peer.identity) {
+            let peer = peer.identity;
             return Err(DialError::Untrusted(format!("at {address} {} was expected, found {peer}", self.expect)));
         }
         let first = stream.fill_buf().await.map_err(explain)?;
@@ -195,7 +197,8 @@ impl Connector {
             )
             .into());
         }
-        Ok(Stream { inner: Inner::Tls { stream: Box::new(stream.into()), peer: Arc::new(peer) }, watchdog: None })
+        let cutoff = credentials.revoked.watch(peer);
+        Ok(Stream { inner: Inner::Tls { stream: Box::new(stream.into()), cutoff, expiry: None }, watchdog: None })
     }
 
     /// Converts a handshake error into an actionable message.
@@ -212,6 +215,7 @@ impl Connector {
                     CertificateError::UnknownIssuer => {
                         format!("was issued for another root, or for a cluster other than {cluster}")
                     }
+                    CertificateError::Revoked => "is revoked".to_owned(),
                     CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
                         "is a client's, not a node's".to_owned()
                     }
@@ -228,10 +232,15 @@ impl Connector {
                 )
             }
             rustls::Error::AlertReceived(AlertDescription::CertificateUnknown)
-                if credentials.current().identity.is_limited() =>
+                if credentials.current().issued.identity.is_limited() =>
             {
                 format!(
                     "{address} rejected the credentials {file}: its build cannot limit clients to namespaces; update all nodes"
+                )
+            }
+            rustls::Error::AlertReceived(AlertDescription::CertificateRevoked) => {
+                format!(
+                    "{address} rejected the credentials {file}: they are revoked; create new ones with quarry keys, under another name if their name is revoked"
                 )
             }
             rustls::Error::AlertReceived(alert) => {

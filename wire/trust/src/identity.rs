@@ -119,6 +119,18 @@ impl Identity {
         self.cluster
     }
 
+    /// A client's name, or a node's number.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Whether this is a meta node or a data node.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        self.roles.iter().any(|role| is_node(*role))
+    }
+
     /// Whether the identity has `role`.
     #[must_use]
     pub fn is(&self, role: Role) -> bool {

@@ -5,7 +5,8 @@
 //! [`Limits`] bounds resource use. Services use [`Caller`] to check calls that concern a specific node or writer. This
 //! crate issues no certificates: that requires the root key, which no running process holds.
 //!
-//! Maintains *Known callers*: every call is authorized by role, and no caller can impersonate a node or writer.
+//! Maintains *Known callers*: every call is authorized by role, no caller can impersonate a node or writer, and
+//! [`revoked`] credentials have no connection.
 #![warn(missing_docs)]
 
 mod anchor;
@@ -18,6 +19,7 @@ mod limits;
 mod listener;
 mod multiplex;
 pub mod permissions;
+pub mod revoked;
 mod scope;
 pub mod secret;
 mod status;
@@ -46,7 +48,7 @@ use credentials::Credentials;
 use dial::TrustFailures;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
-    ids::{ClusterUuid, WriterId},
+    ids::{CertificateSerial, ClusterUuid, WriterId},
     signed::PublicKey,
 };
 use std::{path::Path, sync::Arc, time::Duration};
@@ -86,7 +88,7 @@ impl Trust {
     /// This process's identity, or `None` without TLS.
     #[must_use]
     pub fn identity(&self) -> Option<Arc<Identity>> {
-        self.credentials.as_ref().map(|it| Arc::clone(&it.current().identity))
+        self.credentials.as_ref().map(|it| Arc::clone(&it.current().issued.identity))
     }
 
     /// Verifies this process's certificate as of now plus `ahead`, and returns the error if that fails. Always `None`
@@ -94,6 +96,28 @@ impl Trust {
     #[must_use]
     pub fn ends_within(&self, ahead: Duration) -> Option<String> {
         self.credentials.as_ref().and_then(|it| it.ends_within(ahead))
+    }
+
+    /// Refuses peers with the credentials among `serials` from now on, and cuts their open connections. The serials
+    /// must come from a list that the root has signed. Does nothing without TLS.
+    pub fn revoke(&self, serials: impl IntoIterator<Item = CertificateSerial>) {
+        if let Some(credentials) = &self.credentials {
+            credentials.revoked.extend(serials);
+        }
+    }
+
+    /// The serials of the credentials that this process refuses, ascending.
+    #[must_use]
+    pub fn revoked(&self) -> Vec<CertificateSerial> {
+        self.credentials.as_ref().map(|it| it.revoked.serials()).unwrap_or_default()
+    }
+
+    /// Waits until [`Self::revoked`] has grown since the last call. Only one task may wait.
+    pub async fn more_revoked(&self) {
+        match &self.credentials {
+            Some(credentials) => credentials.revoked.grown().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Creates a writer id for this process. `random` must come from the operating system's generator.

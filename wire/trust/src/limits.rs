@@ -49,7 +49,7 @@ pub(crate) const CALL_MAX: Duration = Duration::from_secs(65);
 pub(crate) const SMALL_REPLY_BYTES: usize = 64 << 10;
 /// A connection is closed if the client leaves a reply unread for this long.
 pub(crate) const REPLY_MAX: Duration = Duration::from_secs(30);
-/// Interval between checks of [`REPLY_MAX`].
+/// Interval between checks of [`REPLY_MAX`], and of the expiry of a client's certificate.
 pub(crate) const REPLY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval and timeout of HTTP/2 keepalive pings.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);

@@ -12,18 +12,26 @@ impl Trust {
     /// Checks that the certificate in use is valid now. Reloads the credentials if their file changed.
     ///
     /// # Errors
-    /// If the certificate is not valid now. The message gives the cause and the remedy.
+    /// If the certificate is not valid now, or is known to be revoked. The message gives the cause and the remedy.
     pub fn check_validity(&self) -> Result<(), String> {
         let invalid = |why: String| Err(format!("new TLS connections fail: {why}; quarry keys renews the credentials"));
+        if self.credentials.as_ref().is_some_and(|it| it.revoked.covers(&it.current().issued)) {
+            return invalid("the certificate is revoked".to_owned());
+        }
         self.ends_within(Duration::ZERO).map_or(Ok(()), invalid)
     }
 
-    /// The expiry of the certificate in use and the result of the last reload; none without TLS.
+    /// Describes the certificate in use, the last reload and the revoked credentials; none without TLS.
     #[must_use]
     pub fn status(&self) -> Option<v1::CredentialsStatus> {
         let credentials = self.credentials.as_ref()?;
-        let expires_at_ms = credentials.current().not_after.as_secs().saturating_mul(1_000);
-        Some(v1::CredentialsStatus { expires_at_ms, reload_error: credentials.reload_error().unwrap_or_default() })
+        let own = credentials.current();
+        Some(v1::CredentialsStatus {
+            expires_at_ms: own.not_after.as_secs().saturating_mul(1_000),
+            reload_error: credentials.reload_error().unwrap_or_default(),
+            serials: own.issued.serials().map(|serial| serial.0).to_vec(),
+            revoked: Some(v1::RevokedCredentials { serials: self.revoked().iter().map(|serial| serial.0).collect() }),
+        })
     }
 
     /// Sets the gauges of [`Trust::status`]. They are absent without TLS.

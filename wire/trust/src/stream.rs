@@ -1,14 +1,17 @@
 //! A TLS or plaintext connection and the identity of its peer.
 //!
-//! A watchdog closes an accepted connection if the client is too slow to send the HTTP/2 preface or to read a reply.
+//! A watchdog closes an accepted connection if the client is too slow to send the HTTP/2 preface or to read a reply,
+//! or if its certificate expires. Any connection ends when the peer's credentials are revoked.
 
 use crate::{
     dial::TrustFailures,
     identity::Identity,
     limits::{PREFACE_MAX, REFUSED_LINGER, REPLY_CHECK_INTERVAL, REPLY_MAX},
     listener::connections::{CONNECTIONS_CUT, ConnectionPermit, ConnectionState},
+    revoked::Cutoff,
 };
 use metrics::counter;
+use rustls::pki_types::UnixTime;
 use std::{
     io::{self, IoSlice},
     pin::Pin,
@@ -51,8 +54,8 @@ impl Watchdog {
         Self { permit, next_check: Box::pin(sleep(first)), received_bytes: 0 }
     }
 
-    /// Fails when the client is too slow, or when an over-limit connection is due to be closed.
-    fn poll(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    /// Fails when the client is too slow, after `expiry`, or when an over-limit connection is due to be closed.
+    fn poll(&mut self, cx: &mut Context<'_>, expiry: Option<UnixTime>) -> io::Result<()> {
         while self.next_check.as_mut().poll(cx).is_ready() {
             if self.permit.state.refusal.is_some() {
                 return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "connection limit exceeded"));
@@ -67,6 +70,9 @@ impl Watchdog {
             if self.permit.state.is_slow(REPLY_MAX) {
                 return cut("reply", "the client did not read a reply in time");
             }
+            if expiry.is_some_and(|expiry| UnixTime::now() > expiry) {
+                return cut("expired", "the client's certificate has expired");
+            }
             self.next_check.as_mut().reset(Instant::now() + REPLY_CHECK_INTERVAL);
         }
         Ok(())
@@ -75,7 +81,14 @@ impl Watchdog {
 
 impl<S> Stream<S> {
     fn watchdog(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        self.watchdog.as_mut().map_or(Ok(()), |watchdog| watchdog.poll(cx))
+        let expiry = match &self.inner {
+            Inner::Tls { cutoff, .. } if cutoff.is_cut(cx) => {
+                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer's credentials are revoked"));
+            }
+            Inner::Tls { expiry, .. } => *expiry,
+            Inner::Plain { .. } => None,
+        };
+        self.watchdog.as_mut().map_or(Ok(()), |watchdog| watchdog.poll(cx, expiry))
     }
 }
 
@@ -89,7 +102,9 @@ pub(crate) enum Inner<S> {
     },
     Tls {
         stream: Box<TlsStream<S>>,
-        peer: Arc<Identity>,
+        cutoff: Arc<Cutoff>,
+        /// On a connection from a client: when its certificate expires.
+        expiry: Option<UnixTime>,
     },
 }
 
@@ -98,7 +113,7 @@ impl<S> Inner<S> {
     pub(crate) fn peer(&self) -> Option<&Arc<Identity>> {
         match self {
             Self::Plain { .. } => None,
-            Self::Tls { peer, .. } => Some(peer),
+            Self::Tls { cutoff, .. } => Some(&cutoff.peer.identity),
         }
     }
 }

@@ -6,6 +6,7 @@ pub mod backups;
 pub mod durability;
 pub mod durable;
 pub mod encryption;
+pub mod enforcement;
 mod health;
 pub mod lag;
 pub mod members;

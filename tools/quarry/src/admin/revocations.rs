@@ -12,7 +12,7 @@ use crate::{
     output::plural,
 };
 use quarry_proto::v1;
-use quarry_trust::Trust;
+use quarry_trust::{Trust, revoked::is_of_credentials};
 use quarry_wire::{
     certificate::{Certificate, Revocations, Role},
     ids::{CertificateSerial, ClusterUuid},
@@ -200,8 +200,7 @@ pub struct Admitted {
 /// Signatures are not verified, because no trust decision depends on the result.
 #[must_use]
 pub fn certificates(changes: &v1::Changes) -> (Vec<Admitted>, u64) {
-    let list = Signed::<Revocations>::decode(&changes.revocations).ok().map(|signed| signed.statement);
-    let list = list.unwrap_or_default();
+    let list = published(changes);
     let decode = |bytes: &bytes::Bytes| Signed::<Certificate>::decode(bytes).ok().map(|signed| signed.statement);
     let admitted = |certificate: Certificate| {
         let revoked = list.serials.contains(&certificate.serial);
@@ -212,11 +211,27 @@ pub fn certificates(changes: &v1::Changes) -> (Vec<Admitted>, u64) {
     (all, list.number)
 }
 
-/// The serials of `list` that belong to no certificate of the directory.
+/// The serials of `list` that belong to no certificate of the directory, and not to TLS credentials.
 #[must_use]
 pub fn unknown(changes: &v1::Changes, list: &Revocations) -> Vec<u64> {
+    not_admitted(changes, list).filter(|serial| !is_of_credentials(*serial)).map(|serial| serial.0).collect()
+}
+
+/// The serials of `list` that revoke TLS credentials.
+#[must_use]
+pub fn of_credentials(changes: &v1::Changes, list: &Revocations) -> BTreeSet<u64> {
+    not_admitted(changes, list).filter(|serial| is_of_credentials(*serial)).map(|serial| serial.0).collect()
+}
+
+fn not_admitted(changes: &v1::Changes, list: &Revocations) -> impl Iterator<Item = CertificateSerial> {
     let known: BTreeSet<_> = certificates(changes).0.iter().map(|it| it.certificate.serial).collect();
-    list.serials.difference(&known).map(|serial| serial.0).collect()
+    list.serials.iter().copied().filter(move |serial| !known.contains(serial))
+}
+
+/// The list of a full directory description. Its signature is not verified.
+#[must_use]
+pub fn published(changes: &v1::Changes) -> Revocations {
+    Signed::<Revocations>::decode(&changes.revocations).map(|signed| signed.statement).unwrap_or_default()
 }
 
 /// The commands that give a data node a new signing key.

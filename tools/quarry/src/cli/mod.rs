@@ -147,8 +147,19 @@ pub(crate) struct RevokeArgs {
     /// Give the list a number above NUMBER, the number of the cluster's list. Use this if the file is lost or outdated.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) after: Option<u32>,
-    /// Serials of the certificates, as raft-admin certificate list shows them.
-    #[arg(value_name = "SERIAL", required_unless_present = "after", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Revoke the TLS credentials in this file; may be repeated.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) credentials: Vec<PathBuf>,
+    /// Revoke all credentials of the client with this name, also future ones; may be repeated. Also takes the
+    /// quarry://.. identity that quarry keys client printed.
+    #[arg(long = "name", value_name = "NAME")]
+    pub(crate) names: Vec<String>,
+    /// Revoke all TLS credentials of this node, also future ones; may be repeated. For a node that was removed.
+    #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) nodes: Vec<u64>,
+    /// Serials of signing certificates, as raft-admin certificate list shows them, or of TLS credentials, as quarry keys
+    /// printed them.
+    #[arg(value_name = "SERIAL", required_unless_present_any = ["after", "credentials", "names", "nodes"], value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) serials: Vec<u64>,
 }
 
@@ -222,9 +233,9 @@ pub(crate) struct UpArgs {
     /// Shards of a new cluster; only a restore changes them [default: 1, more with 64 or more processor cores]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(quarry_meta::SHARDS_MAX)))]
     pub(crate) shards: Option<u32>,
-    /// Memory that each data node of a new cluster lends.
-    #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = region)]
-    pub(crate) region: u64,
+    /// Memory that each data node of a new cluster lends [default: 256MiB]
+    #[arg(long, value_name = "BYTES", value_parser = region)]
+    pub(crate) region: Option<u64>,
     /// Prefault the memory of a new cluster at startup, as deployed nodes do; otherwise first writes are slower.
     #[arg(long)]
     pub(crate) populate: bool,
@@ -260,8 +271,8 @@ pub(crate) struct ValidityArgs {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum KeysCommand {
-    /// Revoke signing certificates by adding their serials to the revocation list. Publish the list with raft-admin
-    /// revocation apply.
+    /// Revoke TLS credentials or signing certificates by adding them to the revocation list. Publish the list with
+    /// raft-admin revocation apply.
     Revoke(RevokeArgs),
     /// Create the root key of a new cluster; prints the cluster's id and the public key. Keep the file offline.
     Root {
@@ -315,7 +326,7 @@ pub(crate) enum KeysCommand {
         /// Limit a writer or reader to the namespace with this name; may be repeated. Default: all namespaces.
         #[arg(long = "namespace", value_name = "NAME")]
         namespaces: Vec<String>,
-        /// The file to create or replace.
+        /// The file to create, or the credentials to replace.
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
         #[command(flatten)]

@@ -12,12 +12,15 @@ use quarry::{
     admin::revocations::List,
     config::NODE_CREDENTIALS,
     credentials::{self, Validity},
-    identity::{Identity as Signer, IdentityError, Root, random},
+    identity::{Identity as Signer, IdentityError, Root, random, write_secret_over},
     master_key::MasterKeyFile,
     stdout::line,
 };
 use quarry_client::{Clock as _, SystemClock};
-use quarry_trust::Identity;
+use quarry_trust::{
+    Identity,
+    revoked::{Issued, serial_of_name},
+};
 use quarry_wire::{
     certificate::Role,
     ids::{CertificateSerial, NodeId},
@@ -38,15 +41,19 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
         KeysCommand::Master { out, new_key } => master(&out, new_key, format),
         KeysCommand::Node { root, role, id, addresses, out, new_key, lasting } => {
             let root = read(&root)?;
+            let identity = Identity::node(root.cluster, role, NodeId(id)).map_err(Failure::usage)?;
+            // Issue first, so that an invalid address does not cost the signing key.
+            let pem = credentials::issue(&root, &identity, &addresses, validity(&lasting)).map_err(Failure::of)?;
             ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
-            node(&root, role, NodeId(id), &addresses, &out, &lasting, format)
+            install(&pem, &[&out.join(NODE_KEY), &out.join(NODE_CREDENTIALS)], &lasting, format)
         }
         KeysCommand::Client { root, roles, name, namespaces, out, lasting } => {
             let root = read(&root)?;
             let identity = Identity::client(root.cluster, &roles, &name).and_then(|it| it.limited_to(&namespaces));
             let identity = identity.map_err(Failure::usage)?;
-            credentials::write(&out, &root, &identity, &[], validity(&lasting)).map_err(Failure::of)?;
-            made(&identity, &[&out], &lasting, format)
+            check_replaceable(&out)?;
+            let pem = credentials::issue(&root, &identity, &[], validity(&lasting)).map_err(Failure::of)?;
+            install(&pem, &[&out], &lasting, format)
         }
     }
 }
@@ -92,21 +99,6 @@ fn master(out: &Path, is_addition: bool, format: Format) -> Result<(), Failure> 
     })?)
 }
 
-fn node(
-    root: &Root,
-    role: Role,
-    id: NodeId,
-    addresses: &[String],
-    out: &Path,
-    lasting: &ValidityArgs,
-    format: Format,
-) -> Result<(), Failure> {
-    let identity = Identity::node(root.cluster, role, id).map_err(Failure::usage)?;
-    let file = out.join(NODE_CREDENTIALS);
-    credentials::write(&file, root, &identity, addresses, validity(lasting)).map_err(Failure::of)?;
-    made(&identity, &[&out.join(NODE_KEY), &file], lasting, format)
-}
-
 /// Creates the node's signing key if it is missing, or replaces it if `new`. Refuses the key of another node.
 fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<(), Failure> {
     fs::create_dir_all(out).map_err(|error| Failure::of_file(out, &error))?;
@@ -123,8 +115,9 @@ fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool
             return Ok(());
         }
     }
-    // The serial is random, so that the operator need not track the serials already issued.
-    let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?).max(1));
+    // The serial is random, so that the operator need not track the serials already issued. Its highest bit keeps
+    // it apart from those of TLS credentials.
+    let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?) | 1 << 63);
     let made = root.certify(serial, id, role).map_err(Failure::error)?;
     if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
 }
@@ -132,10 +125,12 @@ fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool
 /// Adds serials to the revocation list file and advances its number.
 fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
     let root = read(&args.root)?;
+    let named = named_credentials(args, &root)?;
     let _lock = lock_folder_of(&args.list)?;
     let before = List::read(&args.list, root.cluster, root.public()).map_err(Failure::of)?;
     let floor = args.after.map_or(0, u64::from);
-    let list = List::after_number(before.as_ref(), floor, &root, args.serials.iter().copied().map(CertificateSerial));
+    let added = args.serials.iter().copied().map(CertificateSerial).chain(named.iter().map(|(serial, _)| *serial));
+    let list = List::after_number(before.as_ref(), floor, &root, added);
     list.write(&args.list).map_err(Failure::of)?;
     let statement = &list.signed.statement;
     let serials: Vec<u64> = statement.serials.iter().map(|serial| serial.0).collect();
@@ -147,14 +142,49 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
         if created { "\nthe file is new: the cluster refuses it if it lacks a serial revoked earlier" } else { "" };
     Ok(line(match format {
         Format::Json => {
-            json!({ "list": args.list, "number": number, "serials": serials, "created": created }).to_string()
+            let named: Vec<_> =
+                named.iter().map(|(serial, what)| json!({ "serial": serial.0, "revokes": what })).collect();
+            json!({ "list": args.list, "number": number, "serials": serials, "created": created, "credentials": named })
+                .to_string()
         }
         Format::Text => {
-            format!(
-                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {path}"
-            ) + note
+            let text = format!(
+                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {path}{note}"
+            );
+            named.iter().fold(text, |text, (serial, what)| format!("{text}\nserial {} revokes {what}", serial.0))
         }
     })?)
+}
+
+/// The serials of the credentials that the options name, each with what it revokes.
+fn named_credentials(args: &RevokeArgs, root: &Root) -> Result<Vec<(CertificateSerial, String)>, Failure> {
+    let check_cluster = |identity: &Identity| {
+        let foreign = || Failure::error(format!("{identity} is not of the root key's cluster {}", root.cluster));
+        (identity.cluster() == root.cluster).then_some(()).ok_or_else(foreign)
+    };
+    let mut named = Vec::new();
+    for path in &args.credentials {
+        let pem = fs::read(path).map_err(|error| Failure::of_file(path, &error))?;
+        let unfit = || Failure::error(format!("{} holds no TLS credentials of Quarry", path.display()));
+        let issued = Issued::from_pem(&pem).ok_or_else(unfit)?;
+        check_cluster(&issued.identity)?;
+        named.push((issued.serial, format!("the credentials of {} in {}", issued.identity, path.display())));
+    }
+    // The roles do not enter the serial of a name.
+    let client = |name: &String| {
+        if name.contains("://") { name.parse() } else { Identity::client(root.cluster, &[Role::Reader], name) }
+    };
+    let nodes = args.nodes.iter().map(|node| Identity::node(root.cluster, Role::DataNode, NodeId(*node)));
+    for identity in args.names.iter().map(client).chain(nodes) {
+        let identity = identity.map_err(Failure::usage)?;
+        check_cluster(&identity)?;
+        let kind = if identity.is_node() { "node" } else { "the client" };
+        named.push((
+            serial_of_name(&identity),
+            format!("all present and future credentials of {kind} {}", identity.name()),
+        ));
+    }
+    Ok(named)
 }
 
 /// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update
@@ -186,12 +216,40 @@ fn validity(lasting: &ValidityArgs) -> Validity {
     Validity::lasting(SystemClock.wall_ms(), DAY * lasting.days)
 }
 
-fn made(identity: &Identity, files: &[&Path], lasting: &ValidityArgs, format: Format) -> Result<(), Failure> {
+/// Refuses to overwrite anything but credentials: the wrong file could be the root key or a master key.
+fn check_replaceable(path: &Path) -> Result<(), Failure> {
+    if !path.is_file() {
+        return Ok(());
+    }
+    let bytes = fs::read(path).map_err(|error| Failure::of_file(path, &error))?;
+    if bytes.trim_ascii().is_empty() || Issued::from_pem(&bytes).is_some() {
+        return Ok(());
+    }
+    let what = format!("{} exists and holds no TLS credentials of Quarry: it was not replaced", path.display());
+    Err(Failure::new(Code::Conflict, what).hint("name another file with --out, or remove this one"))
+}
+
+/// Writes `pem` to the last of `files`, and prints the serials of the new credentials and of those that they replace.
+fn install(pem: &str, files: &[&Path], lasting: &ValidityArgs, format: Format) -> Result<(), Failure> {
+    let file = files.last().expect("the credentials have a file");
+    let replaced = file.is_file().then(|| Issued::from_pem(&fs::read(file).ok()?)).flatten().map(|it| it.serial.0);
+    write_secret_over(file, pem).map_err(Failure::of)?;
+    let Issued { identity, serial, .. } = Issued::from_pem(pem.as_bytes()).expect("new credentials are well-formed");
+    let (days, serial) = (lasting.days, serial.0);
     Ok(line(match format {
-        Format::Json => json!({ "identity": identity.to_string(), "files": files, "days": lasting.days }).to_string(),
+        Format::Json => {
+            json!({ "identity": identity.to_string(), "files": files, "days": days, "serial": serial, "replaced": replaced }).to_string()
+        }
         Format::Text => {
             let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            format!("{identity}, for {}: {}", plural(lasting.days, "day"), files.join(" "))
+            let replaced = replaced.map_or_else(String::new, |it| {
+                format!("; copies of the replaced ones, with serial {it}, work until they expire or are revoked")
+            });
+            format!(
+                "{identity}, for {}: {}\nserial {serial} revokes these credentials{replaced}",
+                plural(days, "day"),
+                files.join(" ")
+            )
         }
     })?)
 }

@@ -9,7 +9,7 @@ use crate::{
 use quarry::{
     config::RaftSection,
     local::{LocalCluster, LocalSpec, Member},
-    machine::Memory,
+    machine::{Memory, size},
     stderr,
     stdout::line,
 };
@@ -23,6 +23,8 @@ use std::{
 /// Default node counts of a new cluster.
 const METAS: u32 = 3;
 const DATA_NODES: u32 = 2;
+/// Default memory of each data node of a new cluster.
+const REGION_BYTES: u64 = 256 << 20;
 /// Timeout for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for exited processes.
@@ -50,6 +52,12 @@ fn check_options(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
         let message = format!("--plaintext is for a new cluster: {dir} holds one with TLS");
         return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
     }
+    if args.region.is_some_and(|each| each.saturating_mul(data_nodes as u64) != cluster.region_bytes()) {
+        stderr::line(format_args!(
+            "warning: --region is for a new cluster and has no effect: the data nodes in {dir} lend {} together; memory.region_bytes in their config.toml changes that",
+            size(cluster.region_bytes())
+        ));
+    }
     Ok(())
 }
 
@@ -65,7 +73,7 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         raft: RaftSection { shards, ..default.raft.clone() },
         metas: args.metas.unwrap_or(METAS),
         data_nodes: args.data_nodes.unwrap_or(DATA_NODES),
-        region_bytes: vec![args.region],
+        region_bytes: vec![args.region.unwrap_or(REGION_BYTES)],
         populate: args.populate,
         plaintext: args.plaintext,
         ..default

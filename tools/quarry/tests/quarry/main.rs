@@ -13,6 +13,7 @@ mod equality;
 mod exits;
 mod files;
 mod folders;
+mod keys;
 mod library;
 mod local;
 mod multipart;

@@ -55,7 +55,7 @@ pub(crate) enum NodeCommand {
     ForgetDisk(disk::ForgetDiskArgs),
     /// Switch a data node to the key now in its key file (written by `quarry keys node --new-key`) and re-sign its
     /// data. On success, its older certificates can be revoked. Open grants can delay this by 30 s; repeat the command
-    /// to resume.
+    /// to resume. Fails if the file has no new key.
     RotateKey {
         /// The data node.
         node: u64,
@@ -292,7 +292,9 @@ async fn rotate_key(
     format: Format,
 ) -> Result<ExitCode, Failure> {
     let (metas, trust) = crate::configured_metas(target)?;
-    let known = region::known(target, &trust, &metas).await?;
+    let before = regions::newest(&trust, &metas, target.timeout).await?;
+    let (admitted, _) = revocations::certificates(&before);
+    let known = regions::Known::of(before);
     let address = &region::data_node(&known, node)?.address;
     let answer = regions::rotate_key(&trust, node, address, why, wait).await;
     let rotated = answer?;
@@ -306,6 +308,23 @@ async fn rotate_key(
     };
     let (certificates, _) = revocations::certificates(&newest);
     let older: Vec<u64> = certificates.iter().filter(|it| is_older(it)).map(|it| it.certificate.serial.0).collect();
+    let revoke = older
+        .iter()
+        .fold("quarry keys revoke --root ROOT.KEY --list FILE".to_owned(), |line, it| format!("{line} {it}"));
+    // An older release does not say whether the key is new.
+    let was_unknown = admitted.iter().all(|it| it.certificate.serial.0 != rotated.serial);
+    if !rotated.is_new.unwrap_or(was_unknown || rotated.resigned > 0) {
+        let what = format!(
+            "the key file of node {node} has no new key: the node signs with the known certificate {}",
+            rotated.serial
+        );
+        let mut hint = format!("install a new node.key on the node: {}", revocations::new_key_hint(node));
+        if !older.is_empty() {
+            hint +=
+                &format!("; if a restart or an earlier run has loaded your new key, only revoke the others: {revoke}");
+        }
+        return Err(Failure::error(what).hint(hint));
+    }
     line(match format {
         Format::Json => {
             json!({ "node": node, "serial": rotated.serial, "resigned": rotated.resigned, "older": older }).to_string()
@@ -319,11 +338,7 @@ async fn rotate_key(
             if older.is_empty() {
                 signs
             } else {
-                let older: Vec<String> = older.iter().map(u64::to_string).collect();
-                let older = older.join(" ");
-                format!(
-                    "{signs}; its older certificates are now unused; to revoke them: quarry keys revoke --root ROOT.KEY --list FILE {older}"
-                )
+                format!("{signs}; its older certificates are now unused; to revoke them: {revoke}")
             }
         }
     })?;

@@ -5,9 +5,9 @@
 
 use super::connections::{ConnectionLimiter, register_gauge};
 use crate::{
-    anchor::identity_of,
     credentials::Credentials,
     limits::{ACCEPT_PAUSE, HANDSHAKE_GRACE, HANDSHAKE_MAX, HANDSHAKES_MAX},
+    revoked::Issued,
     stream::{Inner, Stream, Watchdog},
     validity::ValidityError,
 };
@@ -44,7 +44,7 @@ pub(crate) const REFUSED: &str = "quarry_tls_handshakes_refused_total";
 pub(crate) const HANDSHAKES: &str = "quarry_tls_handshakes_in_flight";
 
 /// Values of the `reason` label for failed handshakes.
-const REASONS: [&str; 11] = [
+const REASONS: [&str; 12] = [
     "broken",
     "certificate",
     "crowded_out",
@@ -55,6 +55,7 @@ const REASONS: [&str; 11] = [
     "not_tls",
     "other_root",
     "protocol",
+    "revoked",
     "turned_down_by_client",
 ];
 
@@ -225,9 +226,13 @@ where
     let (reason, why) = match timeout(HANDSHAKE_MAX, accept).await {
         Ok(Ok(stream)) => {
             let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            match certificate.map(identity_of) {
+            match certificate.map(Issued::of) {
                 Some(Ok(peer)) => {
-                    return Some(Inner::Tls { stream: Box::new(stream.into()), peer: Arc::new(peer) });
+                    // Nodes keep their connections: their certificates tend to expire together, and a forgotten
+                    // renewal must not stop the running clients too.
+                    let expiry = certificate.filter(|_| !peer.identity.is_node()).map(|it| credentials.expiry_of(it));
+                    let cutoff = credentials.revoked.watch(peer);
+                    return Some(Inner::Tls { stream: Box::new(stream.into()), cutoff, expiry });
                 }
                 Some(Err(error)) => ("name", error.to_string()),
                 None => ("no_certificate", "no certificate".to_owned()),
@@ -286,6 +291,7 @@ fn reason(error: &io::Error) -> &'static str {
         Error::NoCertificatesPresented => "no_certificate",
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => "expired",
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => "other_root",
+        Error::InvalidCertificate(CertificateError::Revoked) => "revoked",
         Error::InvalidCertificate(_) => "certificate",
         Error::InvalidMessage(_) => "not_tls",
         Error::AlertReceived(_) => "turned_down_by_client",

@@ -146,7 +146,7 @@ impl ConnectionLimiter {
         for resource in [TOTAL_CONNECTIONS, CLIENT_CONNECTIONS] {
             drop(counter!(CONNECTIONS_REFUSED, "listener" => "grpc", "resource" => resource));
         }
-        for why in ["hello", "reply"] {
+        for why in ["expired", "hello", "reply"] {
             drop(counter!(CONNECTIONS_CUT, "why" => why));
         }
         Arc::new(Self {

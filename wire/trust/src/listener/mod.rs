@@ -105,7 +105,7 @@ pub(crate) fn describe_metrics() {
     describe_counter!(
         connections::CONNECTIONS_CUT,
         Unit::Count,
-        "Connections closed because the client was too slow to send the HTTP/2 preface (hello) or to read a reply."
+        "Connections closed because the client was too slow to send the HTTP/2 preface (hello) or to read a reply, or because its certificate expired."
     );
     describe_gauge!(
         admission::CALLS,

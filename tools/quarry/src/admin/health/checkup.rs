@@ -5,7 +5,9 @@
 
 use crate::{
     admin::{
-        CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, leader_of, node_status,
+        CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption,
+        enforcement::Gap,
+        leader_of, node_status,
         replicas::{self, Verdict},
     },
     output::plural,
@@ -16,7 +18,7 @@ use quarry_trust::Trust;
 use quarry_wire::ids::NodeId;
 use serde::Serialize;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, UNIX_EPOCH},
 };
 use tokio::task::JoinSet;
@@ -79,6 +81,7 @@ impl Checkup {
             }
             Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
         }
+        checkup.revocations(&metas, &data_nodes);
         let now_ms = SystemClock.wall_ms();
         for (address, reply) in metas {
             checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());
@@ -104,7 +107,7 @@ impl Checkup {
     }
 
     fn credentials(&mut self, now_ms: u64, owner: &str, status: Option<&v1::CredentialsStatus>) {
-        let Some(v1::CredentialsStatus { expires_at_ms, reload_error }) = status else { return };
+        let Some(v1::CredentialsStatus { expires_at_ms, reload_error, .. }) = status else { return };
         if !reload_error.is_empty() {
             let problem = format!("{owner} keeps its old credentials and would not start again: {reload_error}");
             self.health.add(State::Degraded, problem);
@@ -112,6 +115,21 @@ impl Checkup {
         if expires_at_ms.saturating_sub(now_ms) < EXPIRY_WARNING_MS {
             let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*expires_at_ms));
             self.expiring.push(format!("the certificate of {owner} expires at {date}"));
+        }
+    }
+
+    /// Every node must refuse what any node refuses. After a restore, only the data nodes may remember a revocation.
+    fn revocations(&mut self, metas: &[(&String, &v1::StatusReply)], data_nodes: &[DataReply]) {
+        let metas = metas.iter().map(|(_, it)| (format!("meta node {}", it.node), it.credentials.as_ref()));
+        let data_nodes = data_nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+        let data_nodes = data_nodes.map(|it| (format!("data node {}", it.node), it.credentials.as_ref()));
+        let nodes: Vec<_> = metas.chain(data_nodes).collect();
+        let refused = nodes.iter().filter_map(|(_, status)| status.as_ref()?.revoked.as_ref());
+        let revoked: BTreeSet<u64> = refused.flat_map(|it| it.serials.iter().copied()).collect();
+        for (node, status) in nodes {
+            if let Some(gap) = Gap::of(status, &revoked) {
+                self.health.add(State::Degraded, format!("{node} {gap}"));
+            }
         }
     }
 

@@ -158,6 +158,9 @@ impl Health {
             };
             health.add(State::Degraded, problem);
         }
+        for problem in directory.data_nodes.iter().flat_map(duplicates) {
+            health.add(State::Degraded, problem);
+        }
         let late_after = late_after_ms(directory);
         let is_late = |node: &&v1::DataNodeStatus| node.alive && node.silent_ms > late_after;
         let mut late = 0;
@@ -233,6 +236,16 @@ impl Support {
     pub const fn is_majority(self) -> bool {
         self.following * 2 > self.voters
     }
+}
+
+/// Describes each process that is refused because `node` has its number.
+fn duplicates(node: &v1::DataNodeStatus) -> impl Iterator<Item = String> {
+    node.duplicates.iter().map(|other| {
+        format!(
+            "data node {} at {} has a duplicate that advertises {other}: stop one of the two processes, or the duplicate takes the number and voids the node's memory once the node is silent",
+            node.node, node.address
+        )
+    })
 }
 
 /// Describes the shortage if too few data nodes are in use for the namespace that needs the most.
