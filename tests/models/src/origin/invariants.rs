@@ -71,12 +71,16 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
         Record::Expired | Record::Conflict => &[Recheck, Head, Report],
         Record::Tombstone => &[Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone],
     };
+    let had_successors = state.shard.successors > 0;
     let calm = [Action::Link, Action::Leader(0, Stop), Action::LeasesEnd];
     for action in calm.into_iter().chain(steps.iter().map(|step| Action::Leader(0, *step))) {
         let mut next = state;
         if next.apply(rules, action).is_some() {
             state = next;
         }
+    }
+    if had_successors {
+        return state.shard.successors == 0 && settles(rules, state);
     }
     match state.shard.record {
         Record::Absent => true,

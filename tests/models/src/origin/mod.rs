@@ -8,6 +8,9 @@
 //! With overwrites, a life may begin before the last one has ended (*Overwritten stays overwritten*). The model keeps the
 //! inherited leases with the record's own, and omits the aborts of inherited uploads, which fence nothing.
 //!
+//! An overwrite may also let the replaced upload finish. The record then goes on describing the replaced life, and only
+//! counts the later ones, which have pages and get no request until they take over.
+//!
 //! An object has one part. That is the worst case, because one late part then suffices for a late commit. The model
 //! omits the states `never` and `failed`, and a restore to a backup from before the current life.
 

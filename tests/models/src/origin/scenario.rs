@@ -22,6 +22,8 @@ pub(super) struct Scenario {
     pub(super) has_found: bool,
     /// A put may replace a manifest or a tombstone.
     pub(super) has_overwrites: bool,
+    /// An overwrite may let the replaced upload finish.
+    pub(super) has_successors: bool,
     /// A leader may upload by one request, with or without a HEAD before it.
     pub(super) has_singles: bool,
     pub(super) mutant: Option<Mutant>,
@@ -90,4 +92,8 @@ pub(super) enum Mutant {
     UnsentSuccessorLeavesNoTombstone,
     TombstoneSparesEarlierVersions,
     ReadAcceptsEarlierVersion,
+    SuccessorDoesNotWait,
+    ReplacedUploadCountsForSuccessor,
+    DeleteForgetsReplacedUpload,
+    FailedReplacedUploadBlocks,
 }

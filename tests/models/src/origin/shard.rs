@@ -47,6 +47,8 @@ pub(super) struct Shard {
     inherited: Life,
     /// The leases are those of earlier lives, so no upload may begin.
     is_unsettled: bool,
+    /// The lives that were published after this one, and wait for the end of its upload.
+    pub(super) successors: Life,
 }
 
 impl Shard {
@@ -78,6 +80,27 @@ impl Shard {
         self.publish(record)
     }
 
+    /// Publishes the next life, and lets the upload of this one go on. A replaced life has no hold.
+    pub(super) fn overwrite_and_finish(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.is_due())?;
+        (self.successors, self.is_held) = (self.successors + 1, true);
+        if rules.has(Mutant::SuccessorDoesNotWait) {
+            self.take_over(rules);
+        }
+        Some(())
+    }
+
+    /// Ends the upload of a replaced life, if there is one, as an overwrite by the last of its successors would.
+    pub(super) fn take_over(&mut self, rules: &Scenario) {
+        let Some(skipped) = std::mem::take(&mut self.successors).checked_sub(1) else { return };
+        let (replaced, is_uploaded) = (self.life, self.record == Record::Uploaded);
+        self.overwrite(rules, Record::Pending).expect("a replaced life has a manifest");
+        (self.life, self.inherited) = (self.life + skipped, replaced);
+        if is_uploaded && rules.has(Mutant::ReplacedUploadCountsForSuccessor) {
+            self.record = Record::Uploaded;
+        }
+    }
+
     /// The earlier life that `blob` is, if `life` is the current one and has inherited it.
     pub(super) fn earlier(&self, life: Life, blob: Blob) -> Option<Life> {
         let Blob::Ours { version, .. } = blob else { return None };
@@ -92,7 +115,7 @@ impl Shard {
     }
 
     pub(super) fn end_hold(&mut self, rules: &Scenario) -> Option<()> {
-        require(self.is_held)?;
+        require(self.is_held && self.successors == 0)?;
         self.is_held = false;
         if self.record != Record::Uploading || rules.has(Mutant::HoldCutsUpload) {
             self.expire();
@@ -129,6 +152,7 @@ impl Shard {
         self.record = Record::Pending;
         self.has_begun &= !rules.has(Mutant::RetryForgetsThatUploadBegan);
         self.expire();
+        self.take_over(rules);
         Some(())
     }
 
@@ -146,6 +170,9 @@ impl Shard {
             self.forget_leases();
         }
         self.expire();
+        if is_ours || !rules.has(Mutant::FailedReplacedUploadBlocks) {
+            self.take_over(rules);
+        }
         Some(())
     }
 
@@ -162,6 +189,9 @@ impl Shard {
 
     pub(super) fn take_lease(&mut self, rules: &Scenario, leader: usize, request: Request) -> Option<()> {
         match request {
+            Request::Commit { life, .. } if life < self.life && rules.has(Mutant::SuccessorDoesNotWait) => {
+                self.leased[leader].commit = true;
+            }
             Request::Commit { life, upload, .. } => {
                 require(life == self.life && self.record == Record::Uploading && self.upload == Some(upload))?;
                 self.leased[leader].commit = !rules.has(Mutant::CommitsWithoutLease);
@@ -208,6 +238,12 @@ impl Shard {
 
     pub(super) fn delete(&mut self, rules: &Scenario) -> Option<()> {
         require(self.is_live())?;
+        if self.successors > 0 && rules.has(Mutant::DeleteForgetsReplacedUpload) {
+            self.life += self.successors;
+            self.remove();
+            return Some(());
+        }
+        self.take_over(rules);
         *self = Self { record: Record::Tombstone, has_pages: false, is_held: false, ..*self };
         self.has_begun |= self.inherited > 0 && !rules.has(Mutant::UnsentSuccessorLeavesNoTombstone);
         if !self.has_begun {
@@ -240,6 +276,7 @@ impl Shard {
     /// Returns to a backup from just after the publish. Anything may have happened since, and the shard assumes so.
     pub(super) fn restore(&mut self, rules: &Scenario) -> Option<()> {
         require(self.has_pages && self.is_held)?;
+        self.take_over(rules);
         self.forget_leases();
         (self.record, self.upload) = (Record::Pending, None);
         self.has_begun = !rules.has(Mutant::RestoreForgetsThatUploadBegan);

@@ -36,6 +36,8 @@ pub(super) enum Action {
     PutManual,
     Overwrite,
     OverwriteManual,
+    /// An overwrite that lets the replaced upload finish.
+    OverwriteAndFinish,
     Persist,
     Delete,
     /// The origin has an object that the shard does not know, and a client deletes it.
@@ -70,12 +72,14 @@ impl State {
             Action::Put => shard.publish(Record::Pending)?,
             Action::PutManual => shard.publish(Record::Manual)?,
             Action::Overwrite | Action::OverwriteManual => {
+                shard.take_over(rules);
                 shard.overwrite(
                     rules,
                     if matches!(action, Action::Overwrite) { Record::Pending } else { Record::Manual },
                 )?;
                 self.is_robbed = false;
             }
+            Action::OverwriteAndFinish => shard.overwrite_and_finish(rules)?,
             Action::Persist => shard.record = (shard.record == Record::Manual).then_some(Record::Pending)?,
             Action::Delete => shard.delete(rules)?,
             Action::DeleteFound => {
@@ -181,7 +185,7 @@ impl Model for Scenario {
         let rechecks =
             (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
         let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();
-        let optional: [(bool, &[Action]); 8] = [
+        let optional: [(bool, &[Action]); 9] = [
             (!self.strangers.is_empty(), &[Action::StrangerDeletes]),
             (self.has_holds, &[Action::PutManual, Action::Persist, Action::EndHold]),
             (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
@@ -189,6 +193,7 @@ impl Model for Scenario {
             (self.has_rechecks, &rechecks),
             (self.has_overwrites, &[Action::Overwrite, Action::Leader(0, WaitOut)]),
             (self.has_overwrites && self.has_holds, &[Action::OverwriteManual]),
+            (self.has_successors, &[Action::OverwriteAndFinish]),
             (self.has_found, &[Action::DeleteFound]),
         ];
         actions.extend(optional.into_iter().filter(|(is_on, _)| *is_on).flat_map(|(_, more)| more));
@@ -198,7 +203,8 @@ impl Model for Scenario {
     fn step(&self, before: &State, action: Action) -> Option<State> {
         let mut state = *before;
         state.apply(self, action)?;
-        (state != *before && state.shard.life <= self.lives && state.store.begun <= self.uploads).then_some(state)
+        let lives = state.shard.life + state.shard.successors;
+        (state != *before && lives <= self.lives && state.store.begun <= self.uploads).then_some(state)
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {

@@ -1,6 +1,7 @@
 //! Each test checks the protocol in one scenario, and then the mutants that the scenario must expose.
 
 use super::{
+    Life,
     invariants::{
         FALSE_MISS, FOREIGN_DELETED, MIXED, NOT_UPLOADED, OVERTAKEN, RESURRECTED, STALE_READ, STUCK, UNPINNED,
     },
@@ -22,6 +23,7 @@ const AZURE: Scenario = Scenario {
     has_rechecks: false,
     has_found: false,
     has_overwrites: false,
+    has_successors: false,
     has_singles: false,
     mutant: None,
 };
@@ -151,6 +153,30 @@ fn an_overwrite_waits_for_the_late_requests_of_earlier_versions_and_spares_a_str
 }
 
 #[test]
+fn a_replaced_upload_that_finishes_neither_overtakes_its_successor_nor_outlives_a_delete() {
+    let mutants = [
+        (SuccessorDoesNotWait, RESURRECTED),
+        (ReplacedUploadCountsForSuccessor, OVERTAKEN),
+        (DeleteForgetsReplacedUpload, RESURRECTED),
+    ];
+    let scenario = Scenario { has_overwrites: true, has_successors: true, ..AZURE };
+    verify(scenario, &mutants);
+    expose(Scenario { strangers: &[Blob::Foreign], ..scenario }, &[(FailedReplacedUploadBlocks, STUCK)]);
+    verify(Scenario { has_singles: true, uploads: 0, backend: Backend::S3, ..scenario }, &[]);
+}
+
+#[test]
+fn a_key_that_is_overwritten_after_every_step_of_its_upload_reaches_the_origin() {
+    let upload = [Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report];
+    let round = upload.map(|it| [Action::OverwriteAndFinish, Action::Leader(0, it)]).concat();
+    let scenario = Scenario { has_overwrites: true, has_successors: true, lives: Life::MAX, ..S3 };
+    let step = |state, action: &Action| scenario.step(&state, *action).unwrap_or_else(|| panic!("{action:?}"));
+    let first = round.iter().fold(step(scenario.initial(), &Action::Put), step);
+    let second = round.iter().fold(first, step);
+    assert_eq!([first.store.blob, second.store.blob], [1, 10].map(|it| Some(Blob::Ours { version: it, bytes: it })));
+}
+
+#[test]
 fn a_read_never_returns_an_overwritten_version() {
     let scenario = Scenario { has_overwrites: true, has_holds: true, ..AZURE };
     expose(scenario, &[(ReadAcceptsEarlierVersion, STALE_READ)]);
@@ -199,6 +225,9 @@ fn the_protocol_holds_within_wider_bounds() {
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
     }
     verify(Scenario { has_overwrites: true, ..FOLDER }, &[]);
+    for scenario in [S3, FOLDER, Scenario { has_restores: true, ..AZURE }] {
+        verify(Scenario { has_overwrites: true, has_successors: true, ..scenario }, &[]);
+    }
     verify(Scenario { has_overwrites: true, has_holds: true, ..AZURE }, &[]);
     verify(Scenario { has_overwrites: true, strangers: &[Blob::Foreign], ..AZURE }, &[]);
     verify(Scenario { has_reads: true, has_holds: true, ..AZURE }, &[]);
