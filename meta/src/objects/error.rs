@@ -8,6 +8,8 @@ use std::time::Duration;
 pub(super) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// The delay after a failure that needs an operator.
 pub(super) const RETRY_SLOW: Duration = Duration::from_secs(60);
+/// The delays after a refusal of one key. Its cause may be a file or folder of that name, whose delete is under way.
+const RETRY_REFUSED: Backoff = Backoff::new(Duration::from_secs(1), RETRY_SLOW);
 
 /// A failed step of an upload, a delete or a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,6 +71,10 @@ impl Cause {
 
     /// The delay until the next attempt, after `failures` earlier ones.
     pub(super) fn delay(self, failures: u32) -> Duration {
-        if self.is_lasting() { RETRY_SLOW } else { RETRY.delay(failures) }
+        match self {
+            Self::Origin(Kind::Refused) => RETRY_REFUSED.delay(failures),
+            _ if self.is_lasting() => RETRY_SLOW,
+            _ => RETRY.delay(failures),
+        }
     }
 }

@@ -53,7 +53,7 @@ impl Dir {
                     Ok(()) | Err(Errno::EXIST) => dir.sync()?,
                     Err(error) => return Err(dir.failure("create", name, error)),
                 }
-                dir.child(name)?.ok_or_else(|| dir.collision(name, "a file, but the key needs a folder there"))?
+                dir.child(name)?.ok_or_else(|| dir.file_in_the_way(name))?
             };
         }
         Ok(dir)
@@ -152,6 +152,10 @@ impl Dir {
 
     pub(super) fn collision(&self, name: &str, what: &str) -> OriginError {
         FailureKind::Refused.because(format!("{} is {what}", self.path.join(name).display()))
+    }
+
+    pub(super) fn file_in_the_way(&self, name: &str) -> OriginError {
+        self.collision(name, "a file, but the key needs a folder there; the upload goes on once that file is deleted")
     }
 
     fn duplicate(&self) -> Result<Self> {

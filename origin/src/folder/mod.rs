@@ -9,6 +9,7 @@ pub(crate) mod identity;
 mod list;
 mod staging;
 mod tree;
+mod vacancy;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, PutReply, Reply, Revision,

@@ -15,6 +15,7 @@ use super::{
     identity::Expectations,
     list::list,
     staging::{Staging, gone},
+    vacancy,
 };
 use crate::{
     Change, FailureKind, Listing, OriginTime, Settings, Stored,
@@ -152,11 +153,14 @@ impl Tree {
         for name in self.parent_path(key).split_terminator('/') {
             let Some(dir) = found else { break };
             if dir.regular(name)?.is_some() {
-                return Err(dir.collision(name, "a file, but the key needs a folder there"));
+                return Err(dir.file_in_the_way(name));
             }
             found = dir.child(name)?;
         }
-        found.map(|parent| is_taken(&parent, file_name(key))).transpose()?;
+        if let Some(parent) = found {
+            vacancy::check(&parent, file_name(key))?;
+            parent.regular(file_name(key))?;
+        }
         let id = self.upload_id(key, version);
         Staging::create(&container, &id).map(|()| id)
     }
@@ -176,7 +180,8 @@ impl Tree {
         }
         let container = self.container()?.ok_or_else(gone)?;
         let parent = container.ensure(&self.parent_path(key))?;
-        if is_taken(&parent, file_name(key))? {
+        vacancy::clear(&parent, file_name(key))?;
+        if parent.regular(file_name(key))?.is_some() {
             return Ok(Change::ConditionFailed);
         }
         let (path, name) = self.metadata_place(key);
@@ -297,12 +302,4 @@ fn metadata_of(dir: &Dir, name: &str, etag: &str) -> Result<String> {
 
 fn file_name(key: &ObjectKey) -> &str {
     key.as_str().rsplit('/').next().expect("a split has a last item")
-}
-
-/// Whether an object has this name. Any other entry under it is an error.
-fn is_taken(parent: &Dir, name: &str) -> Result<bool> {
-    if parent.child(name)?.is_some() {
-        return Err(parent.collision(name, "a folder, but the key needs a file there"));
-    }
-    Ok(parent.regular(name)?.is_some())
 }

@@ -98,6 +98,25 @@ async fn a_key_that_collides_with_a_folder_or_runs_through_a_file_is_refused() {
 }
 
 #[tokio::test]
+async fn empty_directories_give_way_to_a_file_and_any_other_entry_keeps_them_all() {
+    let (store, container) = store();
+    let origin = &*store.open("");
+    for path in ["a/b/c", "a/d", "a/e"] {
+        fs::create_dir_all(container.join(path)).unwrap();
+    }
+    let mut object = Object::new("a", "bytes");
+    let receipts = object.stage(origin).await;
+    symlink("../d", container.join("a/b/link")).unwrap();
+    let Change::Failed(refusal) = object.commit(origin, &receipts).await else { panic!("the link is gone") };
+    assert!(refusal.kind == FailureKind::Refused && refusal.why.contains("a/b/link"), "{refusal}");
+    assert!(["a/b/c", "a/d", "a/e"].iter().all(|path| container.join(path).is_dir()));
+
+    fs::remove_file(container.join("a/b/link")).unwrap();
+    assert_eq!(object.commit(origin, &receipts).await, Change::Done);
+    assert_eq!(fs::read(container.join("a")).unwrap(), b"bytes");
+}
+
+#[tokio::test]
 async fn a_commit_checks_its_deadline_after_it_gets_the_lock() {
     let (store, container) = store();
     let (origin, clock) = (&*store.open(""), Store::folder());
