@@ -77,7 +77,7 @@ impl Checkup {
         match objects {
             Ok(objects) => {
                 objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it));
-                checkup.warn("origin", objects.origin_warnings);
+                checkup.warn("origin", objects.warnings());
             }
             Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
         }

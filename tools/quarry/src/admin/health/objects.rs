@@ -12,12 +12,18 @@ use quarry_wire::object::UploadState;
 use serde_json::{Map, Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     time::Duration,
 };
 use tonic::Code;
 
 /// The states of objects that the cluster still has to upload.
 const DUE: [UploadState; 3] = [UploadState::Pending, UploadState::Uploading, UploadState::Failed];
+
+/// Health warns once the origin is this far behind for some key. A large upload can take as long.
+const BEHIND_WARNING: Duration = Duration::from_secs(60);
+/// From here on the cluster is degraded. The alert on the backlog has the same threshold.
+const BEHIND_DEGRADED: Duration = Duration::from_secs(3600);
 
 /// The objects of a cluster, each shard as its most advanced replica reports it.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +32,7 @@ pub struct ObjectCounts {
     shards: Vec<v1::ShardObjects>,
     /// What any meta node reports about origins.
     origin_problems: BTreeSet<String>,
-    pub(super) origin_warnings: BTreeSet<String>,
+    origin_warnings: BTreeSet<String>,
 }
 
 impl ObjectCounts {
@@ -81,7 +87,28 @@ impl ObjectCounts {
             let (objects, _) = count(&self.shards, &[state]);
             (objects > 0).then(|| format!("{} in state {state}: {advice}", plural(objects, "object")))
         });
-        self.origin_problems.iter().cloned().chain(found).chain(self.refused_deletes()).collect()
+        let behind = self.behind(BEHIND_DEGRADED..Duration::MAX);
+        self.origin_problems.iter().cloned().chain(found).chain(self.refused_deletes()).chain(behind).collect()
+    }
+
+    /// The findings that do not degrade it.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.origin_warnings.iter().cloned().chain(self.behind(BEHIND_WARNING..BEHIND_DEGRADED)).collect()
+    }
+
+    /// The age of the oldest change that the origin lacks, if it is in `range`.
+    fn behind(&self, range: Range<Duration>) -> Option<String> {
+        let oldest = Duration::from_secs(self.shards.iter().map(|shard| shard.oldest_due_ms).max()? / 1_000);
+        let (objects, bytes) = count(&self.shards, &DUE);
+        range.contains(&oldest).then(|| {
+            format!(
+                "the origin is {} behind for at least one key, with {} ({}) to upload: check the origin and \
+                 upload_rate; quarry ls --long shows the states",
+                humantime::format_duration(oldest),
+                plural(objects, "object"),
+                size(bytes),
+            )
+        })
     }
 
     fn refused_deletes(&self) -> Option<String> {
@@ -173,6 +200,19 @@ mod tests {
         let problems = counts.problems();
         let found: Vec<_> = problems.iter().filter_map(|it| it.split(':').next()).collect();
         assert_eq!(found, ["expired", "conflict", "failed"].map(|state| format!("2 objects in state {state}")));
+    }
+
+    #[test]
+    fn an_origin_that_falls_behind_is_a_warning_and_later_a_problem() {
+        let findings = |seconds: u64| {
+            let mut reply = reply(1, 0, &[UploadState::Uploading]);
+            reply.shards[0].oldest_due_ms = seconds * 1_000;
+            let counts = ObjectCounts::merge(vec![Ok(reply)]).unwrap();
+            (counts.warnings(), counts.problems())
+        };
+        let counts = [59, 60, 3599, 3600].map(findings).map(|(warnings, problems)| (warnings.len(), problems.len()));
+        assert_eq!(counts, [(0, 0), (1, 0), (1, 0), (0, 1)]);
+        assert!(findings(90).0[0].starts_with("the origin is 1m 30s behind for at least one key, with 2 objects"));
     }
 
     #[test]
