@@ -3,7 +3,7 @@
 use crate::{
     proxy::Step,
     rig::Rig,
-    site::{PATIENCE, SMALL, Site, assert_fails, content},
+    site::{ONE_PART, PATIENCE, SMALL, Site, assert_fails, content},
     store::Backend,
 };
 use futures::{StreamExt as _, future::join_all, stream};
@@ -144,6 +144,30 @@ async fn a_conditional_delete_spares_every_other_object() {
     let second = site.wait_until("theirs", "has changed", |stat| stat.etag != first.etag).await;
     assert_eq!(delete(&site.objects, &second).await.unwrap(), Deletion::Done);
     assert_eq!(site.store.get("theirs").await, None);
+}
+
+#[tokio::test]
+async fn a_large_key_that_is_overwritten_during_each_of_its_uploads_reaches_the_origin() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = site(&rig, backend).await;
+        let first = site.store.trap(Step::Stage, "key");
+        site.put("key", ONE_PART).await;
+        let mut part = first.sprung().await;
+        // The first overwrite cancels its upload. Each later one finds the origin behind, and lets it finish.
+        for round in 1..=3 {
+            let next = site.store.trap(Step::Stage, "key");
+            site.put("key", ONE_PART + round).await;
+            site.assert_reads("key", ONE_PART + round).await;
+            part.release().await;
+            part = next.sprung().await;
+            let expected = (round > 1).then(|| content("key", ONE_PART + round - 1));
+            assert!(site.store.get("key").await == expected, "{backend:?} in round {round}");
+        }
+        part.release().await;
+        site.assert_uploads("key", ONE_PART + 3).await;
+    };
+    join_all(Backend::CLOUDS.map(check)).await;
 }
 
 #[tokio::test]

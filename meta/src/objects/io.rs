@@ -142,7 +142,7 @@ impl AttemptIo for LeaderIo<'_> {
     type Turn = OwnedSemaphorePermit;
 
     fn record(&self) -> Option<Arc<ObjectRecord>> {
-        self.shard.hosted.read(|state| state.object_version(self.id).cloned())
+        self.shard.hosted.read(|state| state.upload_record(self.id).cloned())
     }
 
     fn log_now(&self) -> Option<LogTime> {

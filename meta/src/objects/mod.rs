@@ -183,7 +183,7 @@ impl Uploader {
     fn start(&self, Attempts { queues, running, tasks }: &mut Attempts, log_now: LogTime) {
         let shard = self.shard();
         for id in shard.objects.take_requested() {
-            if let Some(work) = shard.hosted.read(|state| Work::of(state.object_version(&id)?)) {
+            if let Some(work) = shard.hosted.read(|state| Work::of(state.upload_record(&id)?)) {
                 queues.entry((id.namespace, work)).or_default().request(id);
             }
         }

@@ -96,7 +96,7 @@ impl Staging<'_> {
             bytes.end - bytes.start
         };
         let is_uploading = |state: &Shard| {
-            state.object_version(self.id).and_then(|record| record.state()) == Some(UploadState::Uploading)
+            state.upload_record(self.id).and_then(|record| record.state()) == Some(UploadState::Uploading)
         };
         let mut staged_bytes = receipts.keys().copied().map(bytes_of).sum();
         let mut missing: Vec<u32> = (0..self.layout.parts()).rev().filter(|it| !receipts.contains_key(it)).collect();

@@ -276,7 +276,7 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
                 durable::scenario(&world, profile, &log, options).await;
             }
         };
-        LocalSet::new().run_until(phases).await;
+        LocalSet::new().run_until(Box::pin(phases)).await;
     }
     // The history of an interrupted run lacks the operations in flight.
     let is_interrupted = scenario != Scenario::Cache && world.checks.has_violation();

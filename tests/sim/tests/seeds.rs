@@ -127,8 +127,13 @@ fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin
 
 #[test]
 fn objects_stay_overwritten_through_every_fault_of_every_origin() {
-    let mut missing =
-        vec!["overwritten", "tombstone taken over", "waited for an earlier version", "replaced in the origin"];
+    let mut missing = vec![
+        "overwritten",
+        "tombstone taken over",
+        "waited for an earlier version",
+        "replaced in the origin",
+        "replaced upload finished",
+    ];
     for seed in 0..12 {
         let report = run_without_violations(Scenario::Overwrites, seed);
         missing.retain(|event| !report.coverage.contains_key(*event));

@@ -92,15 +92,17 @@ const fn pause_left(now: LogTime) -> Duration {
 }
 
 /// During a pause, delays the publish of `object` until the object that it replaces is uploaded. An overwrite cancels
-/// the upload, so the origin would otherwise get no version of a key that is overwritten all the time.
+/// the upload, so the origin would otherwise get no version of a key that is overwritten all the time. From state version 10
+/// the shard lets that upload finish, so only markers need the pause.
 pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, deadline: Instant) {
     let may_finish = |record: &ObjectRecord| {
         let is_small = record.manifest.as_ref().is_some_and(|it| it.length <= SINGLE_REQUEST_BYTES_MAX);
         is_small && record.wants_upload() && record.failures == 0
     };
     let may_publish = |state: &Shard| {
+        let needs_pause = |record: &ObjectRecord| may_finish(record) && (record.is_marker() || !state.has_version_10());
         state.session_overwrite(object).is_none()
-            || !state.object(object.namespace, &object.key).is_some_and(|record| may_finish(record))
+            || !state.object(object.namespace, &object.key).is_some_and(|record| needs_pause(record))
     };
     let now = Instant::now();
     let left = shard.hosted.log_now().map_or(Duration::ZERO, pause_left);

@@ -240,7 +240,7 @@ impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
-    type Version10 = objects::StoredDigests;
+    type Version10 = (objects::StoredDigests, objects::StoredReplaced);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -261,11 +261,11 @@ impl snapshot::Stored for Shard {
     }
 
     fn extension_10(&self) -> Option<impl Serialize> {
-        self.has_version_10.then(|| self.objects.stored_digests())
+        self.has_version_10.then(|| (self.objects.stored_digests(), self.objects.stored_replaced()))
     }
 
-    fn extended_10(self, digests: Self::Version10) -> Self {
-        Self { objects: self.objects.with_digests(digests), has_version_10: true, ..self }
+    fn extended_10(self, (digests, replaced): Self::Version10) -> Self {
+        Self { objects: self.objects.with_digests(digests).with_replaced(replaced), has_version_10: true, ..self }
     }
 }
 

@@ -114,8 +114,7 @@ impl AttemptIo for SimIo {
 
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         if !self.is_deposed.get() {
-            self.last_read
-                .replace(self.read(|state| Some((state.object_version(&self.id)?.clone(), state.log_time()))));
+            self.last_read.replace(self.read(|state| Some((state.upload_record(&self.id)?.clone(), state.log_time()))));
         }
         self.last_read.borrow().as_ref().map(|(record, _)| Arc::clone(record))
     }

@@ -75,7 +75,7 @@ async fn propose(client: &mut Client, shard: ShardId, command: ObjectCommand) ->
 
 /// Runs the scenario. Requires a `LocalSet`.
 pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, overwrites: bool) {
-    if let Err(why) = bootstrap(world).await {
+    if let Err(why) = bootstrap(world, overwrites).await {
         return world.checks.violation(format!("bootstrap failed: {why}"));
     }
     let origin = Origin::draw(Arc::clone(&world.checks), world.mutant() == Some(Mutant::UnversionedBlocks));
@@ -122,7 +122,7 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
     link.wait_for_late_requests().await;
 }
 
-async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
+async fn bootstrap(world: &Rc<World>, overwrites: bool) -> Result<(), String> {
     run::bootstrap(world).await?;
     let create = DirectoryCommand::CreateObjectNamespace {
         request: RequestId { at: LogTime(0), random: 2 },
@@ -145,6 +145,10 @@ async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
             pause(50, 50).await;
         }
         client.propose(shard, ShardCommand::Cold(ColdCommand::Enable)).await;
+        // Overwrites differ between the versions, and a cluster may run on either.
+        if overwrites && sim::chance(750) {
+            client.propose(shard, ShardCommand::EnableVersion10).await;
+        }
     }
     Ok(())
 }

@@ -100,6 +100,11 @@ impl Oracle {
         let mut findings = Vec::new();
         let deleted: BTreeSet<&ObjectKey> = commands.iter().flat_map(deleted_keys).collect();
         let vanished: BTreeSet<&ObjectId> = commands.iter().filter_map(vanished_object).collect();
+        for replaced in before.due_uploads(OBJECTS).filter(|it| before.object_version(&it.id).is_none()) {
+            if after.upload_record(&replaced.id).is_none() && self.life(&replaced.id).landed {
+                findings.push(Ok("replaced upload finished"));
+            }
+        }
         for old in before.list_objects(OBJECTS, b"", None) {
             let new = after.object_version(&old.id);
             let is_published = |command| published_key(command) == Some(&old.id.key);

@@ -21,11 +21,12 @@ impl Shard {
             let is_valid = self.admit_object(put.0, &session.id.key).is_ok()
                 && session.end > self.now
                 && !self.is_deleted(put.0)
-                && objects.table.owner_of(put).is_none();
+                && !objects.has_owner(put);
             Violation::unless(is_valid, Invariant::NothingLeaks, || format!("invalid {session:?}"))?;
             self.check_attempts(session)?;
         }
-        objects.table.records().values().try_for_each(|record| self.check_record(record))?;
+        objects.all_records().try_for_each(|record| self.check_record(record))?;
+        Violation::unless(self.are_replaced_valid(), Invariant::NothingLeaks, || "replaced versions".to_owned())?;
         Violation::unless(self.are_released_valid(), Invariant::NothingLeaks, || "released objects".to_owned())?;
         Violation::unless(self.are_name_lists_valid(), Invariant::IndexAgrees, || "lists of markers".to_owned())?;
         self.check_page_owners()
@@ -67,7 +68,7 @@ impl Shard {
     /// *Nothing leaks*: every value in a namespace of objects is a page of a session or a manifest.
     fn check_page_owners(&self) -> Result<(), Violation> {
         let sessions = self.objects.sessions.by_put().keys().copied();
-        let records = self.objects.table.records().values().filter(|it| it.has_pages()).map(|it| it.id.put());
+        let records = self.objects.all_records().filter(|it| it.has_pages()).map(|it| it.id.put());
         let owned: usize = sessions.chain(records).map(|put| self.durable.catalog.pages_of(put).count()).sum();
         let listed: usize = self.object_namespaces().map(|namespace| self.list(namespace, b"", None).count()).sum();
         let are_durable = self.object_namespaces().all(|namespace| self.is_durable(namespace));

@@ -12,6 +12,7 @@
 //! | `digests` | the fields that state version 10 adds |
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `overwrite` | the conditions of a put, and what a version inherits from earlier ones |
+//! | `replaced` | earlier versions whose uploads finish before the next begins |
 //! | `markers` | the lists of objects that are uploaded before another |
 //! | `tombstones` | deletes |
 //! | `purge` | dropping objects without a delete in the origin |
@@ -37,6 +38,7 @@ mod overwrite;
 mod purge;
 mod read;
 mod record;
+mod replaced;
 mod restore;
 mod sessions;
 mod table;
@@ -60,6 +62,7 @@ pub use multipart::{MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
 pub use overwrite::{Condition, Overwrite};
 pub use read::{ObjectCount, ObjectTotals};
 pub use record::{Manifest, ObjectRecord};
+pub(super) use replaced::StoredReplaced;
 pub use tombstones::TOMBSTONE_QUOTA_BYTES;
 
 use super::{Shard, durable::PutId};
@@ -84,6 +87,9 @@ pub(crate) struct Objects {
     namespaces: BTreeSet<NamespaceId>,
     sessions: Sessions,
     table: Table,
+    /// Snapshots store this field separately, and only from version 10.
+    #[serde(skip)]
+    replaced: Table,
     /// The outcomes of opens and deletes.
     requests: Requests<ObjectOutcome>,
     counters: Counters,
@@ -220,13 +226,16 @@ impl Shard {
 
     /// A copy of the record of `id` for [`Shard::store`], if the statement `applies` to it.
     fn edit(&self, id: &ObjectId, applies: impl FnOnce(&ObjectRecord) -> bool) -> Result<ObjectRecord, ObjectRefusal> {
-        let record = self.object_version(id).ok_or(ObjectRefusal::Ended)?;
+        let record = self.upload_record(id).ok_or(ObjectRefusal::Ended)?;
         if applies(record) { Ok((**record).clone()) } else { Err(ObjectRefusal::Outdated { state: record.state() }) }
     }
 
     /// Inserts or replaces a record, and frees its pages if it no longer has them.
     fn store(&mut self, mut record: ObjectRecord) -> Arc<ObjectRecord> {
         record.revision += 1;
+        if self.is_replaced(&record.id) {
+            return self.store_replaced(record);
+        }
         if !record.has_pages() {
             record.extras.parts = None;
         }
@@ -250,7 +259,7 @@ impl Shard {
     }
 
     fn remove_record(&mut self, id: &ObjectId) {
-        if self.objects.table.remove(id).is_some_and(|record| record.has_pages()) {
+        if self.objects.table.remove(id).is_some_and(|record| record.has_pages()) && !self.is_replaced(id) {
             self.free_pages(id.put());
         }
         self.purges.released.remove(&(id.namespace, id.key.clone().into()));
@@ -275,9 +284,18 @@ impl Shard {
 }
 
 impl Objects {
+    /// The manifests and tombstones, and the replaced versions.
+    fn all_records(&self) -> impl Iterator<Item = &Arc<ObjectRecord>> {
+        self.table.records().values().chain(self.replaced.records().values())
+    }
+
+    fn has_owner(&self, put: &PutId) -> bool {
+        self.table.owner_of(put).or_else(|| self.replaced.owner_of(put)).is_some()
+    }
+
     fn unuploaded_puts(&self) -> BTreeSet<PutId> {
         let sessions = self.sessions.by_put().values().filter(|it| it.awaits_upload()).map(|it| it.id.put());
-        let records = self.table.records().values().filter(|it| it.awaits_upload()).map(|it| it.id.put());
+        let records = self.all_records().filter(|it| it.awaits_upload()).map(|it| it.id.put());
         sessions.chain(records).collect()
     }
 }

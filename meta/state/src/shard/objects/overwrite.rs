@@ -58,7 +58,7 @@ struct Unsettled {
 
 impl Inherited {
     /// What the successor of `old` inherits; `None` if the origin has nothing of the key.
-    fn of(old: Option<&ObjectRecord>, in_origin: Option<HybridClock>) -> Option<Self> {
+    pub(super) fn of(old: Option<&ObjectRecord>, in_origin: Option<HybridClock>) -> Option<Self> {
         let earlier = old.and_then(|old| old.extras.inherited.as_deref());
         let exposed = old.filter(|old| old.exposed);
         let up_to = in_origin.max(earlier.map(|it| it.up_to)).max(exposed.map(|old| old.id.version.clock))?;
@@ -121,10 +121,21 @@ impl Shard {
 
     /// Removes the record that `new` replaces, if any, and returns `new` with its inheritance.
     pub(super) fn succeed(&mut self, mut new: ObjectRecord, overwrite: Option<Overwrite>) -> ObjectRecord {
+        self.wait_for_replaced(&mut new);
         let old = self.object(new.id.namespace, &new.id.key).cloned();
-        new.extras.inherited = Inherited::of(old.as_deref(), overwrite.and_then(|it| it.in_origin)).map(Box::new);
+        let mut inherited = Inherited::of(old.as_deref(), overwrite.and_then(|it| it.in_origin));
+        if let Some(replaced) = self.replaced(&new.id) {
+            // The replaced version keeps its own requests, and may reach the origin at any moment.
+            let up_to = inherited.map(|it| it.up_to).unwrap_or_default().max(replaced.id.version.clock);
+            inherited = Some(Inherited { up_to, unsettled: Vec::new() });
+        }
+        new.extras.inherited = inherited.map(Box::new);
         new.exposed |= new.has_unsettled();
         if let Some(old) = old {
+            if self.has_version_10() && old.wants_upload() && new.wants_upload() {
+                // An overwrite does not bring the origin closer.
+                new.since = old.since;
+            }
             self.remove_record(&old.id);
         }
         new
@@ -149,7 +160,7 @@ impl Shard {
 
     /// Returns a lease of the earlier version `id` to its successor. Returns whether that had the lease.
     pub(super) fn return_inherited_lease(&mut self, id: &ObjectId, lease: LeaseId) -> bool {
-        let Some(mut record) = self.object(id.namespace, &id.key).map(|it| ObjectRecord::clone(it)) else {
+        let Some(mut record) = self.first_record(id).map(|it| ObjectRecord::clone(it)) else {
             return false;
         };
         let mut entries = record.extras.inherited.iter_mut().flat_map(|it| &mut it.unsettled);
@@ -200,6 +211,10 @@ impl ObjectRecord {
     #[must_use]
     pub const fn has_inheritance(&self) -> bool {
         self.extras.inherited.is_some()
+    }
+
+    pub(super) fn inherited_clock(&self) -> Option<HybridClock> {
+        self.extras.inherited.as_ref().map(|it| it.up_to)
     }
 
     /// Whether an earlier version may still change the origin.

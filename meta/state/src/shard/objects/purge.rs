@@ -31,6 +31,8 @@ impl Shard {
                 purged.kept += 1;
                 continue;
             }
+            self.end_replaced(&record.id);
+            let record = self.object_version(&record.id).cloned().unwrap_or(record);
             let is_dropped = record.manifest.is_none() || self.is_released(&record.id);
             purged.dropped += u64::from(!is_dropped);
             if reach.unsettled || record.is_settled() {
@@ -90,9 +92,9 @@ impl Shard {
 }
 
 impl ObjectRecord {
-    /// Whether the cluster has the object and the origin is not known to.
+    /// Whether the cluster has the object and the origin is not known to. A folder has no bytes to lose.
     pub(super) fn is_only_copy(&self) -> bool {
-        self.has_pages() && self.state() != Some(UploadState::Uploaded)
+        self.has_pages() && self.state() != Some(UploadState::Uploaded) && !self.id.key.is_folder()
     }
 
     /// Whether it is a manifest whose upload has succeeded, or has left nothing in the origin.

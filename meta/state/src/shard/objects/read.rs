@@ -34,7 +34,7 @@ pub struct ObjectTotals {
     pub sessions: u64,
     /// Tombstones.
     pub tombstones: u64,
-    /// Since when the oldest object that is pending, uploading or failed has been due.
+    /// Since when the oldest object that is pending, uploading or failed has been due, or a version that it replaced.
     pub oldest_due: Option<LogTime>,
     /// When the oldest tombstone's object was deleted.
     pub oldest_tombstone: Option<LogTime>,
@@ -103,7 +103,7 @@ impl Shard {
     /// The bytes of all copies of the pages that can be evicted, now or after an upload that is due.
     #[must_use]
     pub fn reclaimable_object_bytes(&self, namespace: NamespaceId) -> u64 {
-        self.objects.table.usage(namespace).reclaimable_bytes
+        self.objects.table.usage(namespace).reclaimable_bytes + self.objects.replaced.usage(namespace).reclaimable_bytes
     }
 
     /// Lazily lists the manifests and tombstones whose keys start with `prefix` and follow `after`, in byte order.
@@ -125,8 +125,10 @@ impl Shard {
     }
 
     /// The objects that are pending, uploading or failed, ordered by [`ObjectRecord::due_at`], which may lie ahead.
+    /// A replaced version stands in for the successor that waits for it.
     pub fn due_uploads(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
-        self.objects.table.queued(&self.objects.table.uploads, namespace)
+        let due = self.objects.table.queued(&self.objects.table.uploads, namespace);
+        due.map(|record| self.replaced(&record.id).unwrap_or(record))
     }
 
     /// The tombstones, and the objects in conflict or expired that need a HEAD, ordered like [`Shard::due_uploads`].
@@ -176,7 +178,7 @@ impl Shard {
     /// The pages of a multipart object; `None` for any other object, and once the pages are gone.
     #[must_use]
     pub fn multipart_pages(&self, id: &ObjectId) -> Option<PageMap> {
-        self.object_version(id)?.extras.parts.clone().map(Into::into)
+        self.object_version(id).or_else(|| self.upload_record(id))?.extras.parts.clone().map(Into::into)
     }
 
     /// The journal bytes on `node` of sessions and objects that are still to be uploaded.

@@ -18,7 +18,8 @@ pub struct ObjectRecord {
     pub manifest: Option<Manifest>,
     /// Rises with every change of the record.
     pub revision: u64,
-    /// When it was published, first persisted, uploaded, abandoned or deleted, whichever came last.
+    /// When it was published, first persisted, uploaded, abandoned or deleted, whichever came last. From state
+    /// version 10, an object that wants an upload keeps the time of the unuploaded versions that it replaced.
     pub since: LogTime,
     /// When the leader should next contact the origin about it. `None` if there is nothing to do.
     pub due_at: Option<LogTime>,

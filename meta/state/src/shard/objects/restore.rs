@@ -12,6 +12,9 @@ impl Shard {
         for session in Vec::<Session>::from(self.objects.sessions.clone()) {
             self.end_session(&session.id);
         }
+        for replaced in Vec::from(self.objects.replaced.clone()) {
+            self.end_replaced(&replaced.id);
+        }
         let records = self.objects.table.records().clone();
         for record in records.values().filter(|it| it.state() != Some(UploadState::Never) || it.has_inheritance()) {
             let mut record = ObjectRecord::clone(record);
@@ -57,6 +60,11 @@ impl Shard {
                 to.purges.released.insert((record.id.namespace, record.id.key.clone().into()), ());
             }
             to.objects.table.insert(Arc::new(record));
+        }
+        for record in self.objects.replaced.records().values() {
+            let shifted =
+                ObjectRecord { since: shift(record.since), due_at: record.due_at.map(shift), ..(**record).clone() };
+            new[home(&record.id)].objects.replaced.insert(Arc::new(shifted));
         }
     }
 }

@@ -146,7 +146,7 @@ impl Shard {
         self.admit_put(&id, terms.upload, extra.overwrite)?;
         let put = id.put();
         let is_taken = self.objects.sessions.by_put.get(&put).is_some_and(|other| other.id != id);
-        if is_taken || self.objects.table.owner_of(&put).is_some() {
+        if is_taken || self.objects.has_owner(&put) {
             return Err(ObjectRefusal::VersionTaken);
         }
         match self.objects.sessions.get(&id) {

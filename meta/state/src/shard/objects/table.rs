@@ -60,6 +60,11 @@ impl Table {
         &self.records
     }
 
+    /// The record of the key of `id`, in any version.
+    pub(super) fn get(&self, id: &ObjectId) -> Option<&Arc<ObjectRecord>> {
+        self.records.get(&key_of(id))
+    }
+
     /// The manifest that has the pages of `put`.
     pub(super) fn owner_of(&self, put: &PutId) -> Option<&Arc<ObjectRecord>> {
         self.records.get(&(put.0, self.owners.get(put)?.clone()))

@@ -52,6 +52,7 @@ impl Shard {
     }
 
     fn delete_object(&mut self, namespace: NamespaceId, key: &ObjectKey) -> Option<Version> {
+        self.end_replaced(&self.object(namespace, key)?.id.clone());
         let mut record = (**self.object(namespace, key)?).clone();
         let version = record.id.version;
         if !record.exposed && !record.has_inheritance() {
@@ -132,6 +133,6 @@ impl Shard {
 
     /// The quota bytes of `namespace` that eviction can free, now or after the uploads that are under way.
     pub(in crate::shard) fn reclaimable_bytes(&self, namespace: NamespaceId) -> u64 {
-        self.objects.table.usage(namespace).reclaimable_bytes
+        self.reclaimable_object_bytes(namespace)
     }
 }

@@ -9,7 +9,8 @@
 //! uploaded ───────────────────────────── it has vanished ─> pending, or removed if it has no pages
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
-//! uploaded. It waits while the object is uploading. An object that hides an earlier version in the origin expires.
+//! uploaded. It waits while the object or a version that it replaced is uploading.
+//! An object that hides an earlier version in the origin expires.
 
 use super::{Detail, LeaseId, ObjectId, ObjectRecord, ObjectRefusal, OriginRequest, UploadEnd};
 use crate::shard::Shard;
@@ -107,7 +108,7 @@ impl Shard {
     }
 
     pub(super) fn return_lease(&mut self, id: &ObjectId, lease: LeaseId) -> Result<(), ObjectRefusal> {
-        if self.object_version(id).is_none() && self.return_inherited_lease(id, lease) {
+        if self.upload_record(id).is_none() && self.return_inherited_lease(id, lease) {
             return Ok(());
         }
         let mut record = self.edit(id, |_| true)?;
@@ -129,6 +130,10 @@ impl Shard {
     pub(super) fn end_object_holds(&mut self) {
         while let Some((_, record)) = self.objects.table.next_hold_end().filter(|(end, _)| *end <= self.now) {
             let mut record = record.clone();
+            if self.replaced(&record.id).is_some() {
+                self.extend_hold(record);
+                continue;
+            }
             let is_never = record.state() == Some(UploadState::Never);
             if is_never && !record.has_inheritance() {
                 self.remove_record(&record.id);

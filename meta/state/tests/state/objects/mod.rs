@@ -7,6 +7,7 @@ mod multipart;
 mod overwrites;
 mod purges;
 mod random;
+mod replaced;
 mod restores;
 mod sessions;
 mod tombstones;

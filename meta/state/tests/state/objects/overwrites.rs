@@ -35,7 +35,7 @@ impl Store {
         Ok(id)
     }
 
-    fn overwrite(&mut self, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
+    pub(super) fn overwrite(&mut self, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
         let id = id("latest", clock);
         self.open_over(&id, (upload, hold_ms), Condition::Any).unwrap();
         self.write(&id, 0, LENGTH).unwrap();

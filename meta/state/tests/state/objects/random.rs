@@ -14,6 +14,7 @@ use proptest::{
 use quarry_meta_state::{
     Shard,
     directory::Removal,
+    shard::ShardCommand,
     shard::objects::{Condition, Detail, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd},
 };
 use quarry_wire::{
@@ -73,10 +74,12 @@ impl History {
         let _ = self.store.commit_value(Store::page_entry(id, number, LENGTH), nodes, BULK);
     }
 
-    /// Usually the current life of a key, sometimes any.
+    /// Usually the current life of a key or the one that is uploaded first, sometimes any.
     fn target(&mut self) -> ObjectId {
         let (any, _) = self.pick(&self.puts.clone());
         let current = self.store.shard.object(SPACE, &any.key).map(|record| record.id.clone());
+        let due = self.store.shard.due_uploads(SPACE).find(|it| it.id.key == any.key).map(|it| it.id.clone());
+        let current = due.filter(|_| self.roll(2) == 0).or(current);
         current.filter(|_| self.roll(5) > 0).unwrap_or(any)
     }
 
@@ -170,7 +173,8 @@ impl History {
         let scan =
             |wanted: &dyn Fn(&ObjectRecord) -> bool| ids(shard.list_objects(SPACE, b"", None).filter(|it| wanted(it)));
         let is_cached = |it: &ObjectRecord| it.state() == Some(UploadState::Uploaded) && it.has_pages();
-        assert_eq!(ids(shard.due_uploads(SPACE)), scan(&|it| it.wants_upload() && !it.is_marker()));
+        let current = shard.due_uploads(SPACE).filter_map(|it| shard.object(SPACE, &it.id.key));
+        assert_eq!(ids(current), scan(&|it| it.wants_upload() && !it.is_marker()));
         assert_eq!(ids(shard.due_markers(SPACE)), scan(&|it| it.wants_upload() && it.is_marker()));
         assert!(shard.due_uploads(SPACE).is_sorted_by_key(|it| it.due_at));
         assert_eq!(ids(shard.due_checks(SPACE)), scan(&|it| it.is_abandoned() && it.due_at.is_some()));
@@ -185,10 +189,11 @@ impl History {
             let counted = totals.states.get(&state).map_or(0, |count| count.objects);
             assert_eq!(counted, scan(&|it| it.state() == Some(state)).len() as u64);
         }
-        let awaits_upload = |(id, mode): &&(ObjectId, UploadMode)| match shard.object_version(id) {
-            Some(record) => record.wants_upload() || record.state() == Some(UploadState::Manual),
-            None => *mode != UploadMode::Never && shard.session_end(id).is_some(),
-        };
+        let awaits_upload =
+            |(id, mode): &&(ObjectId, UploadMode)| match shard.object_version(id).or_else(|| shard.upload_record(id)) {
+                Some(record) => record.wants_upload() || record.state() == Some(UploadState::Manual),
+                None => *mode != UploadMode::Never && shard.session_end(id).is_some(),
+            };
         let copies: Vec<NodeId> =
             self.puts.iter().filter(awaits_upload).flat_map(|it| holders(&it.0).concat()).collect();
         let on = |node| copies.iter().filter(|it| it.0 == node).count() as u64 * PAGE_SLOT;
@@ -230,6 +235,9 @@ fn any_order_of_commands_keeps_the_invariants_and_leaks_nothing() {
         eprintln!("seed {seed}");
         let (rng, store) = (TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(8)), Store::new());
         let mut history = History { rng, backup: store.shard.clone(), store, puts: Vec::new(), delayed: Vec::new() };
+        if seed % 2 == 1 {
+            history.store.apply(ShardCommand::EnableVersion10);
+        }
         history.put();
         for _ in 0..STEPS {
             history.step();
