@@ -21,11 +21,7 @@ pub(crate) fn classify(name: &str, Properties { etag, length, modified }: Proper
     if is_stub || is_own(name) {
         return None;
     }
-    Some(
-        ObjectKey::for_reading(name)
-            .map(|key| Entry { key, etag, length, modified })
-            .map_err(|error| invalid(name, error)),
-    )
+    Some(ObjectKey::new(name).map(|key| Entry { key, etag, length, modified }).map_err(|error| invalid(name, error)))
 }
 
 pub(crate) fn is_own(name: &str) -> bool {
@@ -34,7 +30,6 @@ pub(crate) fn is_own(name: &str) -> bool {
 
 pub(crate) fn invalid(name: &str, error: ObjectKeyError) -> LeftOut {
     let why = match error {
-        // The error's own text states the stricter rule for writing.
         ObjectKeyError::Segment => "its name has a leading, trailing or double slash, or a segment . or ..".to_owned(),
         ObjectKeyError::Character(found) => format!("its name has the character {found:?}"),
         other => other.to_string(),

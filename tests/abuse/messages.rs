@@ -271,7 +271,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
     send_mutants(&shard, "/quarry.v1.Control/Exists", &exists, &mut seed).await;
     let reply: v1::ExistsReply = expect_reply(&shard, "/quarry.v1.Control/Exists", &exists).await;
     assert_eq!(reply.present, &b"\x01"[..]);
-    let list = v1::ListRequest { shard: SHARD, namespace, prefix: key.clone(), after: Bytes::new(), limit: 9, seen };
+    let list = v1::ListRequest { shard: SHARD, namespace, prefix: key.clone(), limit: 9, seen, ..Default::default() };
     send_mutants(&shard, "/quarry.v1.Control/List", &list, &mut seed).await;
     let _: v1::ListReply = expect_reply(&shard, "/quarry.v1.Control/List", &list).await;
     // Neither the key nor the pin exists.
@@ -522,7 +522,16 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     send_with_mutants(shard, "/quarry.v1.Objects/DescribeObjects", &describe, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/StatObjects", &keys("k"), seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/PersistObjects", &keys("k"), seed).await;
-    let list = v1::ListRequest { shard: SHARD, namespace, prefix: "k".into(), after: "a".into(), limit: 9, seen };
+    let list = v1::ListRequest {
+        shard: SHARD,
+        namespace,
+        prefix: "k".into(),
+        after: "a".into(),
+        limit: 9,
+        seen,
+        all_keys: true,
+        folders: true,
+    };
     send_with_mutants(shard, "/quarry.v1.Objects/ListObjects", &list, seed).await;
     let delete =
         v1::DeleteObjectsRequest { keys: Some(keys("absent")), request: request(SHARD), found: None, only: None };

@@ -7,6 +7,7 @@ mod crashes;
 mod deletes;
 mod digests;
 mod encryption;
+mod keys;
 mod life;
 mod listings;
 mod markers;

@@ -98,6 +98,17 @@ func TestAFailedSourceStoresNothing(t *testing.T) {
 	})
 }
 
+func TestSegmentsMayEndWithADotOrHaveABackslash(t *testing.T) {
+	each(t, once, func(t *testing.T, objects quarry.Objects) {
+		for _, key := range []string{"k=Acme Inc./0.parquet", `logs\today`, "notes."} {
+			must(put(objects, key, key, plain))
+			equal(t, get(objects, key, whole), key)
+			equal(t, must(objects.List(ctx, quarry.ListOptions{Prefix: key})).Objects[0].Key, key)
+			must(objects.Delete(ctx, key))
+		}
+	})
+}
+
 func TestInvalidArgumentsAreRefused(t *testing.T) {
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
 		for _, key := range []string{"", "dir/", "/a", "a//b", "../a", "a\n", "\xff", strings.Repeat("a/", 256) + "a"} {

@@ -389,9 +389,9 @@ def test_a_listing_warns_of_unreadable_names_and_can_skip_the_origin(objects: Ob
     with pytest.warns(RuntimeWarning, match="break' is left out"):
         assert list(objects.list()) == ["notes.", "ours"]
     assert objects.get("notes.") == b"theirs"
-    with pytest.raises(qs.InvalidArgumentError, match="ends with a dot"):
-        objects.put("new.", b"")
-    assert list(objects.list(cluster_only=True)) == ["ours"]
+    objects.put("k=Acme Inc./0", b"row", wait_for_origin=True)
+    assert (origin / "k=Acme Inc." / "0").read_bytes() == b"row"
+    assert list(objects.list(cluster_only=True)) == ["k=Acme Inc./0", "ours"]
 
 
 def test_a_get_starts_over_if_the_origins_object_was_replaced(objects: Objects, origin: Path) -> None:

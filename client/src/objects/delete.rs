@@ -3,6 +3,7 @@
 use super::{
     Objects,
     error::ObjectError,
+    keys::is_key_refused,
     limits::poll_pause,
     options::ObjectOptions,
     overwrite::mismatch,
@@ -48,6 +49,7 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
         }
     }
     let results = objects.delete_many(keys.clone()).await;
+    Box::pin(objects.delete_folders(prefix)).await?;
     Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out })
 }
 
@@ -58,7 +60,7 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
     let own = delete_once(objects, key.clone(), Target::Any).await?;
     // Reads would still return the origin's object, also one that the deleted object has hidden.
     let is_open = own == Deletion::NotFound || own == Deletion::Done && objects.options.include_origin_only;
-    if !is_open || !asks_origin(objects) {
+    if !is_open || !asks_origin(objects, &key) {
         return Ok(own);
     }
     let deadline = objects.limit()?.step();
@@ -96,7 +98,7 @@ async fn delete_if(objects: &Objects, key: ObjectKey) -> Result<Deletion, Object
         None => None,
     };
     let stat =
-        if asks_origin(objects) { objects.origin().stat_fresh(&key, lookup.mark, deadline).await? } else { None };
+        if asks_origin(objects, &key) { objects.origin().stat_fresh(&key, lookup.mark, deadline).await? } else { None };
     let found = match stat {
         Some(stat) if stat.version == *if_version && (if_version.is_some() || stat.etag == *if_etag) => {
             admit_found(objects, stat)?
@@ -111,8 +113,8 @@ async fn delete_if(objects: &Objects, key: ObjectKey) -> Result<Deletion, Object
     delete_once(objects, key, Target::Found(&found)).await
 }
 
-fn asks_origin(objects: &Objects) -> bool {
-    objects.policy().origin.is_some() && !objects.options.cluster_only
+fn asks_origin(objects: &Objects, key: &ObjectKey) -> bool {
+    objects.may_be_in_origin(key) && !objects.options.cluster_only
 }
 
 /// Checks that the options allow the delete of an object that only the origin has.
@@ -138,9 +140,16 @@ async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> R
         Ok(Ok(None)) => return Ok(Deletion::NotFound),
         Ok(Err(other)) => return Err(mismatch(&key, other)?),
         Err(CallError::Indeterminate { why }) => return Err(ObjectError::Indeterminate { key, why }),
+        // Such a shard has no record of the key, and cannot keep a tombstone for the origin's object.
+        Err(error) if is_key_refused(&error) => {
+            return match target {
+                Target::Any | Target::Version(_) => Ok(Deletion::NotFound),
+                Target::AnyOr(_) | Target::Found(_) => Err(ObjectError::ClusterTooOld),
+            };
+        }
         Err(error) => return Err(error.into()),
     };
-    if objects.policy().origin.is_none() {
+    if !objects.may_be_in_origin(&key) {
         return Ok(Deletion::Done);
     }
     // The delete has taken effect, so a failed poll is not an error.

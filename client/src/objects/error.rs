@@ -83,7 +83,9 @@ pub enum ObjectError {
         name: String,
     },
     /// A node runs a release without objects, or without this call or option.
-    #[error("the cluster is too old for objects, or for this use of them: upgrade all its nodes")]
+    #[error(
+        "the cluster is too old for objects, or for this use of them: upgrade all its nodes, and run raft-admin finish-upgrade"
+    )]
     ClusterTooOld,
     /// The key is taken, in the cluster or in the origin.
     #[error("the object {key} exists already{}; {OVERWRITE_RULE}", if version.is_some() { "" } else { " in the origin" })]

@@ -6,6 +6,7 @@
 //! | `multipart` | puts whose parts arrive in any order, from any process |
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
 //! | `list`, `persist`, `delete`, `namespaces` | the other calls |
+//! | `keys` | the keys that a handle accepts, and the folders of S3 tools |
 //! | `overwrite` | the conditions of a put |
 //! | `run` | the checkpoints of a training run, and their markers: objects that are uploaded after others |
 //! | `batch` | sharing requests among concurrent calls |
@@ -16,6 +17,7 @@ mod batch;
 mod delete;
 mod error;
 mod get;
+mod keys;
 pub(crate) mod limits;
 mod list;
 mod multipart;
@@ -93,6 +95,8 @@ pub struct Objects {
     options: Arc<ObjectOptions>,
     /// Set if concurrent calls share requests.
     batches: Option<Arc<Batches>>,
+    /// Whether keys may end with a slash.
+    has_folders: bool,
 }
 
 #[derive(Debug)]
@@ -115,7 +119,7 @@ impl Objects {
             bookmarks: Bookmarks::default(),
             outage: Outage::default(),
         });
-        Self { shared, namespace, options: Arc::default(), batches: None }
+        Self { shared, namespace, options: Arc::default(), batches: None, has_folders: false }
     }
 
     /// The settings that this namespace has in common with one of durable values.
@@ -155,7 +159,7 @@ impl Objects {
         bytes: impl Into<Bytes>,
         digests: Digests,
     ) -> Result<ObjectStat, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = self.key(key);
         let bytes = bytes.into();
         self.call("put_object", async {
             let mut writer = ObjectWriter::open(self, key?, Some(bytes.len() as u64)).await?;
@@ -174,7 +178,7 @@ impl Objects {
         key: impl AsRef<[u8]>,
         reader: impl AsyncRead + Unpin + Send,
     ) -> Result<ObjectStat, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = self.key(key);
         self.call("put_object", async {
             let mut writer = ObjectWriter::open(self, key?, self.options.expected_length).await?;
             writer.append_reader(reader).await?;
@@ -195,7 +199,7 @@ impl Objects {
         file: &File,
         range: Range<u64>,
     ) -> Result<ObjectStat, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = self.key(key);
         self.call("put_object", async {
             let window = FileWindow::open(file, range.clone(), self.limit()?.step()).await?;
             let mut writer = ObjectWriter::open(self, key?, Some(range.end - range.start)).await?;
@@ -215,7 +219,7 @@ impl Objects {
     /// [`ObjectError::Exists`] if the cluster or the origin has the key; [`ObjectError::DeletePending`] if a delete of
     /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin refuses the check or may not be written.
     pub async fn create(&self, key: impl AsRef<[u8]>) -> Result<ObjectWriter, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = self.key(key);
         self.call("create_object", async { ObjectWriter::open(self, key?, self.options.expected_length).await }).await
     }
 
@@ -224,7 +228,7 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Origin`] if the origin cannot be queried; [`ObjectError::Expired`] if the object's bytes are gone.
     pub async fn open(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
-        let key = ObjectKey::for_reading(key);
+        let key = self.key(key);
         self.call("open_object", async { self.open_key(&key?).await }).await
     }
 
@@ -233,7 +237,7 @@ impl Objects {
     /// # Errors
     /// As for [`open`](Self::open) and [`Object::read`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ObjectError> {
-        let key = ObjectKey::for_reading(key);
+        let key = self.key(key);
         self.call("get_object", async { self.get_latest(&key?).await }).await
     }
 
@@ -242,7 +246,7 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Origin`] if the cluster does not know the key and the origin cannot be queried.
     pub async fn stat(&self, key: impl AsRef<[u8]>) -> Result<Option<ObjectStat>, ObjectError> {
-        let key = ObjectKey::for_reading(key);
+        let key = self.key(key);
         self.call("stat_object", async { Ok(self.find(&key?, self.limit()?).await?.0) }).await
     }
 
@@ -301,12 +305,13 @@ impl Objects {
     /// [`ObjectError::DeleteRefused`] if the origin refuses to remove it;
     /// [`ObjectError::Indeterminate`] if the shard's reply was lost.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deletion, ObjectError> {
-        let key = ObjectKey::new(key);
+        let key = self.key(key);
         self.call("delete_object", async { delete::delete(self, key?).await }).await
     }
 
     /// Deletes all objects whose keys start with `prefix`, which is not empty. `run/1` also covers `run/10`: end the
-    /// prefix with a slash for a folder. Objects fail independently, as in [`delete`](Self::delete).
+    /// prefix with a slash for a folder. Objects fail independently, as in [`delete`](Self::delete). It ends with
+    /// [`delete_folders`](Self::delete_folders).
     ///
     /// # Errors
     /// As for [`list`](Self::list). Nothing is deleted unless the listing is complete.
@@ -352,7 +357,7 @@ impl Objects {
         mark: Option<v1::MissMark>,
         deadline: Instant,
     ) -> Result<Option<ObjectStat>, ObjectError> {
-        if self.policy().origin.is_none() { Ok(None) } else { self.origin().stat(key, mark, deadline).await }
+        if self.may_be_in_origin(key) { self.origin().stat(key, mark, deadline).await } else { Ok(None) }
     }
 
     /// Runs and counts the public call `name`.

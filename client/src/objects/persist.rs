@@ -120,7 +120,7 @@ async fn poll(
     let mut heads = Vec::new();
     for (wait, Lookup { record, mark, .. }) in batch.iter_mut().zip(lookups) {
         let uploaded = match record {
-            None if wait.seen.is_none() && objects.policy().origin.is_some() => None,
+            None if wait.seen.is_none() && objects.may_be_in_origin(&wait.key) => None,
             Some(Record::Object(stat)) if wait.seen.is_none() && stat.state == Some(UploadState::Uploaded) => {
                 Some(stat)
             }

@@ -160,7 +160,7 @@ impl Record {
     }
 
     fn validate(info: v1::ObjectInfo) -> Result<Self, Refusal> {
-        let key = objects::key(&info.key)?;
+        let key = objects::record_key(&info.key)?;
         let version: Version = convert::required("version", info.version)?.try_into()?;
         if info.deleted {
             let since = Duration::from_millis(info.deleted_for_ms);

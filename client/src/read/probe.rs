@@ -277,6 +277,7 @@ async fn part(
         after: after.map(|key| Bytes::copy_from_slice(key.as_bytes())).unwrap_or_default(),
         limit: u32::try_from(limit).expect("at most KEYS_PER_CALL_MAX"),
         seen: control.view().read().seen(),
+        ..Default::default()
     };
     let reply = control
         .call_leader(shard.0, "List", &request, deadline, |mut meta, request| async move { meta.list(request).await })

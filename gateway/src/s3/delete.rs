@@ -90,7 +90,7 @@ async fn delete(
             other => failed(other),
         });
     }
-    if ObjectKey::for_reading(key).is_err() {
+    if ObjectKey::or_folder(key).is_err() {
         return Ok(Deletion::NotFound);
     }
     match objects.delete(key).await {

@@ -111,7 +111,7 @@ pub(super) async fn stat(objects: &Objects, key: &str) -> S3Result<ObjectStat> {
     found(objects.stat(key).await)
 }
 
-/// Tools probe for names such as `dir/`, which no object can have.
+/// Tools probe for names such as `a//b`, which no object can have.
 fn found<T>(result: Result<Option<T>, ObjectError>) -> S3Result<T> {
     match result {
         Ok(None) | Err(ObjectError::InvalidKey(_)) => Err(no_such_key()),

@@ -23,7 +23,8 @@ pub(super) async fn version_1(
     let prefix = text(&input.prefix);
     let delimiter = text(&input.delimiter);
     let marker = text(&input.marker);
-    let page = fetch(store, &input.bucket, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
+    let page =
+        fetch(store, &input.bucket, &request.headers, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
     Ok(S3Response::new(dto::ListObjectsOutput {
         name: Some(input.bucket.clone()),
         // Unlike in version 2, clients do not decode it.
@@ -52,7 +53,8 @@ pub(super) async fn version_2(
     let token = hex::decode(text(&input.continuation_token)).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let token = token.ok_or_else(|| invalid("the continuation token is not one of this gateway"))?;
     let marker = if token.is_empty() { text(&input.start_after) } else { token.as_str() };
-    let page = fetch(store, &input.bucket, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
+    let page =
+        fetch(store, &input.bucket, &request.headers, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
     Ok(S3Response::new(dto::ListObjectsV2Output {
         name: Some(input.bucket.clone()),
         prefix: Some(encode(prefix)),
@@ -73,10 +75,11 @@ pub(super) async fn version_2(
 async fn fetch(
     store: &Store,
     bucket: &str,
+    headers: &http::HeaderMap,
     prefix: &str,
     mut listing: Listing<ObjectStat>,
 ) -> S3Result<Listing<ObjectStat>> {
-    let objects = store.bucket(bucket).await?;
+    let objects = store.bucket(bucket).await?.with_folders(super::folders::are_listed(headers));
     while let Some((after, keys)) = listing.wanted() {
         let page = objects.list(prefix, after.as_ref(), keys).await.map_err(failed)?;
         listing.add(page.entries, |stat| stat.key.as_str(), page.after);

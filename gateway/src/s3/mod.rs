@@ -2,6 +2,7 @@
 
 mod buckets;
 mod delete;
+mod folders;
 mod get;
 mod input;
 mod list;
@@ -55,7 +56,7 @@ impl Store {
         let mut handles = self.handles.lock();
         // A failed open also drops the previous handle.
         let kept = handles.remove(name);
-        let fresh = opened.map_err(failed)?;
+        let fresh = opened.map_err(failed)?.with_folders(true);
         let is_current = |it: &Objects| {
             it.info() == fresh.info() && it.policy() == fresh.policy() && it.overwrites() == fresh.overwrites()
         };

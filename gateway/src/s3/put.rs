@@ -17,12 +17,10 @@ use crate::{
 use bytes::{Buf as _, Bytes};
 use futures::TryStreamExt as _;
 use http::HeaderMap;
-use quarry_client::{ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
+use quarry_client::{ObjectError, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
 use s3s::{S3Request, S3Response, S3Result, dto};
 use std::{ops::Range, sync::Arc};
 
-/// The ETag of a `dir/` that is not stored: the MD5 of no bytes, which clients may verify.
-const FOLDER_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInput>) -> Reply<dto::PutObjectOutput> {
@@ -32,11 +30,9 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
     let key = request.input.key.as_str();
     let headers = &request.headers;
     let host_range = options::host_range(headers)?;
-    if let Some(folder) = key.strip_suffix('/').filter(|_| input.length == Some(0) && host_range.is_none()) {
-        ObjectKey::new(folder).map_err(failed)?;
+    if key.ends_with('/') && input.length == Some(0) && host_range.is_none() {
         while input.next().await?.is_some() {}
-        let e_tag = Some(dto::ETag::Strong(FOLDER_ETAG.to_owned()));
-        return Ok(S3Response::new(dto::PutObjectOutput { e_tag, ..Default::default() }));
+        return super::folders::put(&objects, key, headers).await;
     }
     let put = Put::new(objects, key, headers, Attributes::of_request(headers)?).await?;
     let stat = match host_range {

@@ -511,6 +511,47 @@ async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_older_builds_cannot_decode_waits_for_the_upgrade_and_is_listed_only_on_request() {
+    let cluster = Cluster::blank_of(1, 1, as_updated).await;
+    cluster.bootstrap().await;
+    let mut request = create_request(&cluster, "saved", 0).await;
+    request.policy.as_mut().unwrap().origin = "s3://saved".to_owned();
+    let create = async |node: &Node| node.objects().create_object_namespace(request.clone()).await;
+    let writer = Writer::new(&cluster.call_leader(create).await.unwrap().namespace.unwrap());
+    let store = Arc::default();
+    let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
+    let fixture = Fixture { cluster, node, writer, store };
+    for key in ["b./c", "d/"] {
+        let open = fixture.open_request(key, UploadMode::Never).await;
+        assert_malformed(&fixture.open(&open).await.unwrap_err(), "key");
+        let abort = async |node: &Node| node.objects().abort_object(open.session.clone().unwrap()).await;
+        assert_malformed(&fixture.cluster.call_leader(abort).await.unwrap_err(), "key");
+        let (keys, request) = (Some(fixture.keys(key).await), Some(fixture.cluster.request(1).await));
+        let request = v1::DeleteObjectsRequest { keys, request, found: None, only: None };
+        let delete = async |node: &Node| node.objects().delete_objects(request.clone()).await;
+        assert_malformed(&fixture.cluster.call_leader(delete).await.unwrap_err(), "key");
+        assert_eq!(fixture.stat(key).await, None);
+    }
+
+    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
+    fixture.cluster.call_leader(finish).await.unwrap();
+    for key in ["a", "b./c", "d/", "e"] {
+        fixture.put(key, 0, UploadMode::Never).await;
+    }
+    let list = async |limit, all_keys, folders| {
+        let namespace = fixture.writer.namespace.0;
+        let request = v1::ListRequest { shard: 1, namespace, limit, all_keys, folders, ..Default::default() };
+        let list = async |node: &Node| node.objects().list_objects(request.clone()).await;
+        let reply = fixture.cluster.call_leader(list).await.unwrap();
+        assert!(!reply.more);
+        reply.entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>()
+    };
+    assert_eq!(list(2, false, false).await, ["a", "e"]);
+    assert_eq!(list(3, true, false).await, ["a", "b./c", "e"]);
+    assert_eq!(list(4, true, true).await, ["a", "b./c", "d/", "e"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_put_outlasts_a_store_that_does_not_answer_its_check_but_is_not_uploaded_unchecked() {
     let fixture = Fixture::with_origin("s3://saved", Store { delays_checks: true, ..Store::default() }).await;
     fixture.put("a", 0, UploadMode::Auto).await;

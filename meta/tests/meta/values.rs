@@ -74,7 +74,8 @@ async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
     assert_eq!(reply.present[..], [0b1101]);
     let call = async |prefix: &[u8], after: &[u8], limit| {
         let (prefix, after) = (prefix.to_vec().into(), after.to_vec().into());
-        let list = v1::ListRequest { shard: 1, namespace: writer.namespace.0, prefix, after, limit, seen: None };
+        let list =
+            v1::ListRequest { shard: 1, namespace: writer.namespace.0, prefix, after, limit, ..Default::default() };
         cluster.call_leader(async |node: &Node| node.control().list(list.clone()).await).await
     };
     let names = |reply: &v1::ListReply| {

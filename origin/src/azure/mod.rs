@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use http::Method;
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
-use quarry_wire::object::{ObjectKey, OriginUrl};
+use quarry_wire::object::{ObjectKey, OriginKind, OriginUrl};
 use reqsign_core::hash::{base64_decode, base64_encode};
 use std::{ops::Range, sync::Arc};
 
@@ -130,13 +130,9 @@ impl Azure {
     }
 }
 
-/// Azure may take a backslash for a slash and drop a trailing dot, and would then answer for another object.
+/// Azure would answer for another object.
 fn check_name(key: &ObjectKey) -> Result<(), OriginError> {
-    if key.as_str().split('/').any(|segment| segment.contains('\\') || segment.ends_with('.')) {
-        let why = format!("{key} has a backslash or a segment that ends with a dot, which Azure may rewrite");
-        return Err(FailureKind::Refused.because(why));
-    }
-    Ok(())
+    key.check_for(OriginKind::Azure).map_err(|error| FailureKind::Refused.because(format!("{key} is refused: {error}")))
 }
 
 impl Origin for Azure {

@@ -140,11 +140,12 @@ fn entry(root: &str, name: String, properties: Properties) -> Option<(String, Li
 }
 
 /// The directories that a seek to `name` skips in tree order, although their keys are greater. SeaweedFS also skips
-/// the directory `name` itself.
+/// the directory `name` itself, so that one gets a cursor with or without its slash.
 fn directories_before(name: &str, from: usize) -> Vec<String> {
     let ends = (from..=name.len()).filter(|&at| name.as_bytes().get(at).is_none_or(|byte| LOW.contains(byte)));
     let stems = ends.map(|at| &name[..at]).filter(|stem| !stem.is_empty() && !stem.ends_with('/'));
-    stems.map(|stem| format!("{stem}/")).collect()
+    let own = name.strip_suffix('/').filter(|_| name.len() > from);
+    stems.chain(own).map(|stem| format!("{stem}/")).collect()
 }
 
 /// The scopes of wanted keys that are less than `name`, but follow it in tree order.
@@ -264,7 +265,8 @@ mod tests {
             let names: Vec<_> = (0..all.len()).filter(|bit| subset >> bit & 1 == 1).map(|bit| all[bit]).collect();
             for slash in ["/", "\0"] {
                 let (s3, azure) = (Store::<true>::new(&names, slash), Store::<false>::new(&names, slash));
-                for (prefix, after) in [("", ""), ("a", "a-2"), ("", "a.j"), ("a/", "a"), ("a/b", "a/b.c"), ("a", "b")]
+                for (prefix, after) in
+                    [("", ""), ("", "a/"), ("a", "a-2"), ("", "a.j"), ("a/", "a"), ("a/b", "a/b.c"), ("a", "b")]
                 {
                     let is_wanted = |name: &&str| name.starts_with(prefix) && *name > after && !name.ends_with('/');
                     let expected: Vec<_> = names.iter().copied().filter(is_wanted).collect();

@@ -59,7 +59,7 @@ impl Walk<'_> {
                 self.leave_out(LeftOut { name: found, why: why.to_owned() });
             } else if let Some(name) = name.strip_suffix('/') {
                 // The length of a key also limits the depth of the recursion.
-                if let Err(error) = ObjectKey::for_reading(format!("{found}x")) {
+                if let Err(error) = ObjectKey::new(format!("{found}x")) {
                     self.leave_out(invalid(&found, error));
                 } else if let Some(child) = dir.child(name)? {
                     self.visit(&child, &found)?;

@@ -23,12 +23,12 @@ pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
     ObjectKey::new(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
 }
 
-/// Validates the name of an object to read from an origin.
+/// Validates the key of a shard's record, which may be that of a folder.
 ///
 /// # Errors
 /// [`Refusal::Malformed`].
-pub fn readable_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
-    ObjectKey::for_reading(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+pub fn record_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
+    ObjectKey::or_folder(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
 }
 
 /// Validates the names of a marker's list.

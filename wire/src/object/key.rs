@@ -6,12 +6,13 @@
 //! All fields are lower-case hexadecimal. The anchor is the key's `{tag}`, so an object's manifest and pages share a
 //! shard at any shard count.
 
+use super::OriginKind;
 use crate::{
     ids::{NamespaceId, ShardId, WriterId},
     key::{Key, KeyLengthError},
     version::{HybridClock, Version},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use sha2::{Digest, Sha256};
 use std::{fmt, str};
 
@@ -22,10 +23,9 @@ const RESERVED: &str = ".quarry";
 
 /// The key of an object: a relative path without the segments `.` and `..`.
 ///
-/// Quarry writes only keys that every origin stores under exactly this name. Other programs' objects may have
-/// [more names](Self::for_reading).
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Key", into = "Key")]
+/// Some origins [cannot hold](Self::check_for) every key. The key of a [folder](Self::or_folder) ends with a slash.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(into = "Key")]
 pub struct ObjectKey(Key);
 
 /// Why bytes are not the key of an object.
@@ -38,18 +38,21 @@ pub enum ObjectKeyError {
     /// The key is not text.
     #[error("an object's key is UTF-8 text")]
     NotText,
-    /// Origins drop or rewrite this character.
-    #[error("an object's key has no backslash or control character, found {0:?}")]
+    /// The character would break a line of output, or the XML of a listing.
+    #[error("an object's key has no control character, found {0:?}")]
     Character(char),
-    /// Origins would store the object under another name.
-    #[error("an object's key has no leading, trailing or double slash, and no segment that ends with a dot")]
+    /// The key is not a plain relative path.
+    #[error("an object's key has no leading, trailing or double slash, and no segment . or ..")]
     Segment,
     /// A segment is too long for a file name.
-    #[error("an object's key has at most {SEGMENT_BYTES_MAX} bytes between slashes, found {0}")]
+    #[error("a key in a folder origin has at most {SEGMENT_BYTES_MAX} bytes between slashes, found {0}")]
     LongSegment(usize),
     /// The first segment is reserved.
     #[error("the name {RESERVED} is reserved at the start of an object's key")]
     Reserved,
+    /// Azure may take a backslash for a slash and drop a final dot, and would then store another name.
+    #[error("a key in an Azure origin has no backslash, and no segment that ends with a dot")]
+    RenamedByAzure,
 }
 
 impl ObjectKey {
@@ -61,21 +64,59 @@ impl ObjectKey {
         Key::new(bytes)?.try_into()
     }
 
-    /// Validates the name of an object to read. Unlike [`new`](Self::new), it allows backslashes, long segments and
-    /// segments that end with a dot. Only an origin can have such an object.
+    /// The same as [`new`](Self::new): Quarry can write every name that it can read.
     ///
     /// # Errors
-    /// [`ObjectKeyError`] names the rule that it breaks.
+    /// As for [`new`](Self::new).
     pub fn for_reading(bytes: impl AsRef<[u8]>) -> Result<Self, ObjectKeyError> {
-        let key = Key::new(bytes)?;
-        check_readable(key.as_bytes())?;
+        Self::new(bytes)
+    }
+
+    /// Like [`new`](Self::new), but also accepts a key followed by a slash. S3 tools mark a folder by an empty object of
+    /// such a name.
+    ///
+    /// # Errors
+    /// As for [`new`](Self::new).
+    pub fn or_folder(bytes: impl AsRef<[u8]>) -> Result<Self, ObjectKeyError> {
+        Self::checked_or_folder(Key::new(bytes)?)
+    }
+
+    fn checked_or_folder(key: Key) -> Result<Self, ObjectKeyError> {
+        let bytes = key.as_bytes();
+        check_path(bytes.strip_suffix(b"/").unwrap_or(bytes))?;
         Ok(Self(key))
+    }
+
+    /// Whether the key ends with a slash.
+    #[must_use]
+    pub fn is_folder(&self) -> bool {
+        self.0.as_bytes().ends_with(b"/")
     }
 
     /// Whether [`new`](Self::new) accepts this key.
     #[must_use]
     pub fn is_writable(&self) -> bool {
-        check_writable(self.as_str()).is_ok()
+        !self.is_folder()
+    }
+
+    /// Whether every origin can hold this key. Builds before state version 10 decode no other key.
+    #[must_use]
+    pub fn is_portable(&self) -> bool {
+        !self.is_folder() && [OriginKind::Azure, OriginKind::Folder].into_iter().all(|it| self.check_for(it).is_ok())
+    }
+
+    /// Checks that an origin of this kind stores the key under exactly this name.
+    ///
+    /// # Errors
+    /// [`ObjectKeyError::RenamedByAzure`] or [`ObjectKeyError::LongSegment`].
+    pub fn check_for(&self, origin: OriginKind) -> Result<(), ObjectKeyError> {
+        self.as_str().split('/').try_for_each(|segment| match origin {
+            OriginKind::Azure if segment.contains('\\') || segment.ends_with('.') => {
+                Err(ObjectKeyError::RenamedByAzure)
+            }
+            OriginKind::Folder if segment.len() > SEGMENT_BYTES_MAX => Err(ObjectKeyError::LongSegment(segment.len())),
+            OriginKind::Azure | OriginKind::Folder | OriginKind::S3 => Ok(()),
+        })
     }
 
     /// The key as text.
@@ -108,13 +149,19 @@ impl TryFrom<Key> for ObjectKey {
     type Error = ObjectKeyError;
 
     fn try_from(key: Key) -> Result<Self, ObjectKeyError> {
-        check_writable(check_readable(key.as_bytes())?)?;
+        check_path(key.as_bytes())?;
         Ok(Self(key))
     }
 }
 
+impl<'de> Deserialize<'de> for ObjectKey {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::checked_or_folder(Key::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
 /// The rules that keep a name on one line of output, and a download inside its folder.
-fn check_readable(bytes: &[u8]) -> Result<&str, ObjectKeyError> {
+fn check_path(bytes: &[u8]) -> Result<(), ObjectKeyError> {
     let text = str::from_utf8(bytes).map_err(|_| ObjectKeyError::NotText)?;
     // U+FFFE and U+FFFF cannot appear in the XML of a listing.
     if let Some(found) = text.chars().find(|it| it.is_control() || matches!(it, '\u{fffe}' | '\u{ffff}')) {
@@ -125,22 +172,6 @@ fn check_readable(bytes: &[u8]) -> Result<&str, ObjectKeyError> {
     }
     if text.split('/').next() == Some(RESERVED) {
         return Err(ObjectKeyError::Reserved);
-    }
-    Ok(text)
-}
-
-/// The further rules that make every origin store a name unchanged.
-fn check_writable(text: &str) -> Result<(), ObjectKeyError> {
-    if text.contains('\\') {
-        return Err(ObjectKeyError::Character('\\'));
-    }
-    for segment in text.split('/') {
-        if segment.ends_with('.') {
-            return Err(ObjectKeyError::Segment);
-        }
-        if segment.len() > SEGMENT_BYTES_MAX {
-            return Err(ObjectKeyError::LongSegment(segment.len()));
-        }
     }
     Ok(())
 }
@@ -208,28 +239,35 @@ mod tests {
     use crate::{frame, object::PAGE_PAYLOAD_BYTES};
 
     #[test]
-    fn a_key_that_an_origin_would_rename_is_refused() {
+    fn a_name_that_could_leave_a_folder_or_a_line_is_refused() {
         for key in ["a", "step 1/part+0.bin", "größe/%2F?#", ".hidden/x", "a/.quarry", "{tag}/x"] {
-            assert_eq!(ObjectKey::new(key).unwrap().as_str(), key);
+            assert!(ObjectKey::new(key).unwrap().is_portable(), "{key}");
         }
-        for key in ["/a", "a/", "a//b", ".", "../a", "a/./b", "a."] {
+        for key in ["/", "/a", "a//", "a//b", ".", "..", "./", "../a", "a/../", "a/../../b", "a/./b"] {
             assert_eq!(ObjectKey::new(key), Err(ObjectKeyError::Segment), "{key}");
+            assert_eq!(ObjectKey::or_folder(key), Err(ObjectKeyError::Segment), "{key}");
         }
         assert_eq!(ObjectKey::new("a\r"), Err(ObjectKeyError::Character('\r')));
-        assert_eq!(ObjectKey::new("a\\b"), Err(ObjectKeyError::Character('\\')));
         assert_eq!(ObjectKey::new([0xff]), Err(ObjectKeyError::NotText));
-        assert_eq!(ObjectKey::new("x".repeat(256)), Err(ObjectKeyError::LongSegment(256)));
         assert_eq!(ObjectKey::new(".quarry/lock"), Err(ObjectKeyError::Reserved));
     }
 
     #[test]
-    fn reading_allows_more_names_but_none_that_leaves_a_folder() {
-        for key in ["notes.", "a\\b", ".../x", "..\\x", &"x".repeat(256)] {
-            assert!(!ObjectKey::for_reading(key).unwrap().is_writable() && ObjectKey::new(key).is_err(), "{key}");
-        }
-        for key in ["", "/a", "a/", "a//b", ".", "..", "../a", "a/../../b", "a/./b", "a\0", "a\n", ".quarry/lock"] {
-            assert!(ObjectKey::for_reading(key).is_err(), "{key}");
-        }
+    fn a_key_is_refused_only_for_the_origins_that_cannot_hold_it() {
+        let fits = |key: &str| {
+            let key = ObjectKey::new(key).unwrap();
+            assert!(!key.is_portable());
+            [OriginKind::S3, OriginKind::Folder, OriginKind::Azure].map(|origin| key.check_for(origin).is_ok())
+        };
+        assert_eq!(["k=Acme Inc./0.parquet", "notes.", ".../x", "a\\b"].map(fits), [[true, true, false]; 4]);
+        assert_eq!(fits(&"x".repeat(256)), [true, false, true]);
+    }
+
+    #[test]
+    fn a_folder_is_a_key_only_on_request() {
+        let folder = ObjectKey::or_folder("a/b/").unwrap();
+        assert!(folder.is_folder() && !folder.is_portable());
+        assert_eq!(ObjectKey::new(&folder), Err(ObjectKeyError::Segment));
     }
 
     #[test]

@@ -87,11 +87,12 @@ impl FromStr for OriginUrl {
         let kinds = [OriginKind::Folder, OriginKind::S3, OriginKind::Azure];
         let kind = kinds.into_iter().find(|kind| kind.scheme().eq_ignore_ascii_case(scheme));
         let kind = kind.ok_or_else(|| invalid("its scheme is unknown"))?;
+        let is_portable = |path: &str| ObjectKey::new(path).is_ok_and(|key| key.is_portable());
         let mut next_name = || {
             let name;
             (name, rest) = rest.split_once('/').unwrap_or((rest, ""));
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            let name = (is_plain && ObjectKey::new(name).is_ok()).then(|| name.to_owned());
+            let name = (is_plain && is_portable(name)).then(|| name.to_owned());
             name.ok_or_else(|| invalid("a name is missing, or is not made of letters, digits, '-', '_' and '.'"))
         };
         let account = if kind == OriginKind::Azure { next_name()? } else { String::new() };
@@ -101,7 +102,8 @@ impl FromStr for OriginUrl {
         let container = next_name()?;
         let prefix = match rest.trim_end_matches('/') {
             "" => String::new(),
-            path => format!("{}/", ObjectKey::new(path).map_err(|_| invalid("its prefix is not a valid key"))?),
+            path if is_portable(path) => format!("{path}/"),
+            _ => return Err(invalid("its prefix is not a valid key")),
         };
         Ok(Self { kind, account, container, prefix })
     }

@@ -13,7 +13,7 @@ import (
 	"unicode/utf8"
 )
 
-// Key checks the key of a read. The origin may have objects whose keys Quarry would not write.
+// Key checks the key of a read.
 func Key(key string) error {
 	if key == "." || !fs.ValidPath(key) {
 		return errors.New(`a key is a relative path in UTF-8, without empty segments, "." and ".."`)
@@ -24,15 +24,10 @@ func Key(key string) error {
 	return nil
 }
 
-// NewKey checks the key of a put.
+// NewKey checks the key of a put. Only the gateway knows whether the namespace's origin can hold the name.
 func NewKey(key string) error {
-	for index, segment := range strings.Split(key, "/") {
-		if len(segment) > 255 || strings.Contains(segment, `\`) || strings.HasSuffix(segment, ".") {
-			return errors.New("a key's segment has at most 255 bytes, no backslash and no final dot")
-		}
-		if index == 0 && segment == ".quarry" {
-			return errors.New("the folder .quarry is reserved")
-		}
+	if first, _, _ := strings.Cut(key, "/"); first == ".quarry" {
+		return errors.New("the folder .quarry is reserved")
 	}
 	return Key(key)
 }

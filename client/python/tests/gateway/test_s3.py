@@ -168,7 +168,6 @@ def test_odd_keys_are_stored_listed_copied_and_deleted(s3: Any, bucket: str) -> 
     keys = ["a b+c", "d/%41&=?#", "d/e/<f>'\"", "größe/☃"]
     for key in keys:
         s3.put_object(Bucket=bucket, Key=key, Body=key.encode(), Metadata={"a": "b"})
-    s3.put_object(Bucket=bucket, Key="empty/")
     for key in "a//b", "full/":
         with refused("InvalidArgument"):
             s3.put_object(Bucket=bucket, Key=key, Body=b"x")
@@ -185,6 +184,33 @@ def test_odd_keys_are_stored_listed_copied_and_deleted(s3: Any, bucket: str) -> 
     named = [*keys, "copy", "empty/", "missing"]
     deleted = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": key} for key in named]})
     assert ([entry["Key"] for entry in deleted["Deleted"]], names(s3, bucket)) == (named, [])
+
+
+def test_an_empty_folder_is_listed_read_and_deleted_and_native_commands_ignore_it(
+    s3: Any, cluster: LocalCluster, gateway: LocalGateway, bucket: str, tmp_path: Path
+) -> None:
+    etag = s3.put_object(Bucket=bucket, Key="a/empty/", Metadata={"mtime": "1"})["ETag"]
+    found = s3.head_object(Bucket=bucket, Key="a/empty/")
+    assert (found["ETag"], found["Metadata"], read(s3, bucket, "a/empty/")) == (etag, {"mtime": "1"}, b"")
+    assert etag.strip('"') == hashlib.md5(b"").hexdigest()
+    with refused("PreconditionFailed"):
+        s3.put_object(Bucket=bucket, Key="a/empty/", IfNoneMatch="*")
+    for key in "a/", "a/", "a/file", "b/", "c/":
+        s3.put_object(Bucket=bucket, Key=key)
+    assert names(s3, bucket, MaxKeys=1) == ["a/", "a/empty/", "a/file", "b/", "c/"]
+    assert names(s3, bucket, Delimiter="/", Prefix="a/", MaxKeys=1) == ["a/", "a/empty/", "a/file"]
+    by_go = call(gateway, "GET", f"/{bucket}?list-type=2", {"user-agent": "Go-http-client/1.1"})
+    assert re.findall(rb"<Key>(.*?)<", by_go.body) == [b"a/file"]
+
+    native = f"--cluster={cluster.file}"
+    quarry("cp", "-r", native, f"quarry://{bucket}/a", tmp_path)
+    assert [path.name for path in (tmp_path / "a").iterdir()] == ["file"]
+    quarry("rm", "-r", native, f"quarry://{bucket}/a", f"quarry://{bucket}/b/")
+    assert names(s3, bucket) == ["c/"]
+    with refused("BucketNotEmpty"):
+        s3.delete_bucket(Bucket=bucket)
+    s3.delete_object(Bucket=bucket, Key="c/")
+    s3.delete_bucket(Bucket=bucket)
 
 
 def test_1500_keys_of_the_cluster_and_its_origin_come_in_pages(s3: Any, cluster: LocalCluster, bucket: str) -> None:
@@ -276,10 +302,13 @@ def test_pyarrow_writes_a_dataset_twice_and_reads_it(gateway: LocalGateway, buck
     store = pyarrow.fs.S3FileSystem(endpoint_override=gateway.endpoint, region=REGION, **keys, **timeouts)
     options = {"filesystem": store, "format": "parquet"}
     for values in [1, 2, 3], [4, 5, 6]:
-        table = pyarrow.table({"day": ["a", "b", "a"], "value": values})
+        table = pyarrow.table({"day": ["a", "Acme Inc.", "a"], "value": values})
         again = {"partitioning": ["day"], "existing_data_behavior": "delete_matching"}
         pyarrow.dataset.write_dataset(table, f"{bucket}/set", **options, **again)
         assert sorted(pyarrow.dataset.dataset(f"{bucket}/set", **options).to_table()["value"].to_pylist()) == values
+    store.create_dir(f"{bucket}/empty")
+    assert store.get_file_info(f"{bucket}/empty").type == pyarrow.fs.FileType.Directory
+    assert store.get_file_info(pyarrow.fs.FileSelector(f"{bucket}/empty")) == []
     data = payload("arrow", 11 * MIB)
     with store.open_output_stream(f"{bucket}/large") as stream:
         stream.write(data)

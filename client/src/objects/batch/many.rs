@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use quarry_wire::object::{OBJECTS_PER_CALL_MAX, ObjectKey};
+use quarry_wire::object::OBJECTS_PER_CALL_MAX;
 use std::time::Duration;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -61,7 +61,7 @@ impl Objects {
         let budget = &Semaphore::new(TRANSFER_BYTES as usize);
         let get = |key: Vec<u8>| {
             objects.call("get_object", async move {
-                let key = ObjectKey::for_reading(key)?;
+                let key = objects.key(key)?;
                 let Some(object) = objects.open_key(&key).await? else { return Ok(None) };
                 let _permit = admit(budget, object.stat().length).await;
                 match object.collect(0..u64::MAX, Access::Leased).await {

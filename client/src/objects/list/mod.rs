@@ -114,7 +114,8 @@ impl Query<'_> {
     async fn of_shard(&self, shard: ShardId) -> Result<Listing, ObjectError> {
         let shards = self.objects.shards();
         let after = self.after.as_ref();
-        let (records, more) = shards.list(shard, &self.prefix, after, self.entries, self.limit.step()).await?;
+        let (records, more) =
+            shards.list(shard, &self.prefix, after, self.entries, self.objects.has_folders, self.limit.step()).await?;
         Ok(Listing::new(records, more, &self.prefix, after)?)
     }
 

@@ -61,6 +61,8 @@ pub(super) async fn list(
             after: after.map(|(key, _)| key_bytes(key)).unwrap_or_default(),
             limit,
             seen: shards.seen(),
+            all_keys: true,
+            folders: false,
         };
         let after_version = after.and_then(|(_, version)| version).map(Into::into);
         let request = v1::ListMultipartsRequest { list: Some(list), after_version };

@@ -65,6 +65,7 @@ impl Objects {
             let mut options = (*self.options).clone();
             options.multipart = true;
             options.check(self.policy())?;
+            self.check_put(&upload.session.key, None)?;
             upload.session.open(&options, &self.namespace.outage, self.limit()?).await?;
             Ok(upload)
         })

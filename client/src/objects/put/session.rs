@@ -7,6 +7,7 @@ use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
+        keys::is_key_refused,
         limits::{TimeLimit, poll_pause},
         options::ObjectOptions,
         overwrite::mismatch,
@@ -86,6 +87,7 @@ impl PutSession {
                 Ok(Err(error)) => error,
                 // At the deadline, report the previous reply: it names the cause, and the timeout does not.
                 Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| not_opened(error))),
+                Err(error) if is_key_refused(&error) => return Err(ObjectError::ClusterTooOld),
                 Err(error) => return Err(error.into()),
             };
             if !error.is_retryable() || !self.pause(began, deadline).await {

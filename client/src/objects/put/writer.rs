@@ -59,6 +59,7 @@ impl ObjectWriter {
         let shared = &objects.shared;
         let options = &objects.options;
         options.check(objects.policy())?;
+        objects.check_put(&key, length)?;
         length.map(check_length).transpose()?;
         let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
         session.open(options, &objects.namespace.outage, objects.limit()?).await?;

@@ -5,6 +5,7 @@ use crate::{
     objects::{
         batch::Batches,
         error::{OriginFailure, unimplemented},
+        keys::is_key_refused,
         limits::turns::Queues,
         types::Record,
     },
@@ -111,25 +112,42 @@ impl Shards {
         query: Query,
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
+        match self.look_up_among(shard, keys, |_| true, query, deadline).await {
+            // A leader of an older release has only portable keys, and refuses a call with others.
+            Err(error) if is_key_refused(&error) => {
+                Box::pin(self.look_up_among(shard, keys, ObjectKey::is_portable, query, deadline)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Sends only the keys that the shard `may_have`.
+    async fn look_up_among(
+        &self,
+        shard: ShardId,
+        keys: &[&ObjectKey],
+        may_have: fn(&ObjectKey) -> bool,
+        query: Query,
+        deadline: Instant,
+    ) -> Result<Vec<Lookup>, CallError> {
         let persist = matches!(query, Query::Persist | Query::Recheck);
         let send = |link, request| async move {
             let mut objects = control::objects(link);
             if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
         };
         let method = if persist { "PersistObjects" } else { "StatObjects" };
-        // A shard never has a key that only other programs can write, and refuses it.
-        let writable: Vec<&ObjectKey> = keys.iter().copied().filter(|key| key.is_writable()).collect();
+        let sent: Vec<&ObjectKey> = keys.iter().copied().filter(|key| may_have(key)).collect();
         let recheck = query == Query::Recheck;
         let awaited = query == Query::Await;
-        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &writable) };
+        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &sent) };
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
-        if reply.items.len() != writable.len() {
-            return Err(untrusted(&format!("expected {} results, found {}", writable.len(), reply.items.len())));
+        if reply.items.len() != sent.len() {
+            return Err(untrusted(&format!("expected {} results, found {}", sent.len(), reply.items.len())));
         }
         let mut items = reply.items.into_iter();
         let decode = |key: &&ObjectKey| {
-            let info = if key.is_writable() { items.next().and_then(|item| item.info) } else { None };
+            let info = if may_have(key) { items.next().and_then(|item| item.info) } else { None };
             let refusal = info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
             let record = info.map(Record::decode).transpose()?;
             if record.as_ref().is_some_and(|record| record.key() != *key) {
@@ -147,6 +165,7 @@ impl Shards {
         prefix: &Bytes,
         after: Option<&ObjectKey>,
         limit: u32,
+        folders: bool,
         deadline: Instant,
     ) -> Result<(Vec<Record>, bool), CallError> {
         let request = v1::ListRequest {
@@ -156,6 +175,8 @@ impl Shards {
             after: after.map(key_bytes).unwrap_or_default(),
             limit,
             seen: self.seen(),
+            all_keys: true,
+            folders,
         };
         let send = |link, request| async move { control::objects(link).list_objects(request).await };
         let reply = self.control().call_leader_over(shard.0, "ListObjects", &request, deadline, send).await?;

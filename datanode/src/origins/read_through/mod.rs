@@ -91,7 +91,7 @@ impl ReadThrough {
         request: v1::StatOriginRequest,
         deadline: Instant,
     ) -> Result<v1::LookReply, OriginCallError> {
-        let key = objects::readable_key(&request.key)?;
+        let key = objects::key(&request.key)?;
         let mark = messages::mark(request.mark)?;
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         if request.fresh {
@@ -152,7 +152,7 @@ impl ReadThrough {
         request: v1::ReadOriginRequest,
         deadline: Instant,
     ) -> Result<PageStream, OriginCallError> {
-        let key = objects::readable_key(&request.key)?;
+        let key = objects::key(&request.key)?;
         let options = request.options.unwrap_or_default();
         self.staging.release(&options.released);
         let layout = objects::layout(request.length)?;

@@ -76,7 +76,7 @@ impl ObjectsService {
             let is_unknown = shard
                 .hosted
                 .read(|state| state.object(id.namespace, &id.key).is_none() && state.session_end(&id).is_none());
-            (id.namespace == namespace && uploads && is_unknown).then_some((index, id.key))
+            (id.namespace == namespace && uploads && is_unknown && id.key.is_portable()).then_some((index, id.key))
         };
         let (indexes, keys): (Vec<usize>, Vec<ObjectKey>) = items.iter().enumerate().filter_map(unknown_key).unzip();
         if policy.origin.is_none() || keys.len() < LISTED_KEYS_MIN {

@@ -32,6 +32,7 @@ impl ObjectsService {
         let (shard, object) = self.session(required("session", session)?, &caller, "NameObjects")?;
         check_version_9(shard, "put a marker")?;
         let names = objects::named(objects)?;
+        names.iter().try_for_each(|(key, _)| super::keys::check_version(shard, key))?;
         let found: u64 = names.iter().map(named_bytes).sum();
         if found > NAMED_BYTES_PER_CALL_MAX {
             let what = "named objects".to_owned();

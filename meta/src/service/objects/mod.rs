@@ -3,6 +3,7 @@
 //! `multipart` continues the sessions of multipart uploads, and `overwrite` checks the conditions of a put.
 
 mod batches;
+mod keys;
 mod mark;
 mod markers;
 mod multipart;
@@ -100,7 +101,7 @@ impl ObjectsService {
 
     /// Parses a key and checks that it belongs to `shard`.
     fn key(&self, shard: &HostedShard, namespace: NamespaceId, bytes: &[u8]) -> Result<ObjectKey, Refusal> {
-        let key = quarry_proto::objects::key(bytes)?;
+        let key = quarry_proto::objects::record_key(bytes)?;
         let expected = key.shard(namespace, self.groups.shard_count());
         if expected != shard.id {
             return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));

@@ -1,6 +1,12 @@
 //! The calls of a multipart upload after its `OpenObject`. Any writer may make them, not only the one that opened it.
 
-use super::{ObjectsService, records::has_version_10, refused, sessions::publish_reply};
+use super::{
+    ObjectsService,
+    keys::{self, is_listed},
+    records::has_version_10,
+    refused,
+    sessions::publish_reply,
+};
 use crate::{
     groups::proposer::AppliedCommand,
     service::{
@@ -186,7 +192,8 @@ impl ObjectsService {
         let version = request.after_version.map(Version::try_from).transpose()?;
         let (shard, _) = self.enter(list.shard, namespace, list.seen, deadline).await?;
         let read = |state: &Shard, now| {
-            let mut found = state.list_multiparts(namespace, &list.prefix, after.clone().map(|key| (key, version)));
+            let found = state.list_multiparts(namespace, &list.prefix, after.clone().map(|key| (key, version)));
+            let mut found = found.filter(|upload| is_listed(&upload.id.key, &list));
             let info = |upload: OpenUpload<'_>| v1::MultipartInfo {
                 key: upload.id.key.to_string().into(),
                 version: Some(upload.id.version.into()),
@@ -222,7 +229,9 @@ impl ObjectsService {
         let version = Version::try_from(required("version", session.version)?)?;
         let namespace = NamespaceId(session.namespace);
         let (shard, _) = self.enter(session.shard, namespace, None, deadline).await?;
-        Ok((shard, ObjectId { namespace, key: self.key(shard, namespace, &session.key)?, version }))
+        let key = self.key(shard, namespace, &session.key)?;
+        keys::check_version(shard, &key)?;
+        Ok((shard, ObjectId { namespace, key, version }))
     }
 }
 

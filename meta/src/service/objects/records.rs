@@ -1,6 +1,11 @@
 //! The calls about manifests and tombstones. The reads share read-index rounds with `Resolve`.
 
-use super::{ObjectsService, mark::miss_mark, overwrite, refused};
+use super::{
+    ObjectsService,
+    keys::{self, is_listed},
+    mark::miss_mark,
+    overwrite, refused,
+};
 use crate::{
     service::{
         messages,
@@ -116,6 +121,7 @@ impl ObjectsService {
         let mut keys = required("keys", request.keys)?;
         keys.keys.extend(request.only.as_ref().map(|only| only.key.clone()));
         let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
+        keys.iter().try_for_each(|key| keys::check_version(shard, key))?;
         let found = request.found.map(|found| admit_found(shard, found, &caller)).transpose()?;
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
         let command = match (found, request.only, &keys[..]) {
@@ -158,7 +164,8 @@ impl ObjectsService {
         let (after, limit) = list_bounds(&request)?;
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
         let read = |state: &Shard, now| {
-            let mut found = state.list_objects(namespace, &request.prefix, after.as_ref());
+            let found = state.list_objects(namespace, &request.prefix, after.as_ref());
+            let mut found = found.filter(|record| is_listed(&record.id.key, &request));
             let mut entries = Vec::new();
             let mut bytes = 0;
             while entries.len() < limit

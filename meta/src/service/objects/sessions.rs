@@ -1,7 +1,7 @@
 //! `OpenObject`, `RenewObject`, `AbortObject` and `PublishObject`: the session of one put.
 
 use super::{
-    ObjectsService,
+    ObjectsService, keys,
     markers::announced,
     overwrite,
     records::{check_version_9, has_version_10, info},
@@ -84,7 +84,7 @@ impl ObjectsService {
         if !is_plain {
             check_version_9(shard, "put an object with these options")?;
         }
-        let mut terms = object_terms(request, &policy)?;
+        let mut terms = keys::admit(&object.key, object_terms(request, &policy)?, extra.multipart, &policy)?;
         let unchecked =
             match self.check_key(shard, &object, terms.upload, &mut extra.overwrite, origin, deadline).await? {
                 KeyCheck::Passed => false,
@@ -217,6 +217,9 @@ impl ObjectsService {
     ) -> Result<v1::PublishObjectReply, Refusal> {
         let (shard, object) = self.session(required("session", session)?, &caller, "PublishObject")?;
         objects::layout(length)?;
+        if object.key.is_folder() && length > 0 {
+            return Err(keys::folder_with_bytes());
+        }
         let digests = objects::digests(&digests)?;
         overwrite::yield_to_upload(shard, &object, deadline).await;
         let namespace = object.namespace;
@@ -238,6 +241,7 @@ impl ObjectsService {
     ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let (shard, object) = self.own_session(session, caller, method)?;
         shard.hosted.leads()?;
+        keys::check_version(shard, &object.key)?;
         shard.check_history(object.namespace)?;
         self.groups.directory.read(|directory| check_not_deleted(directory, object.namespace))?;
         Ok((shard, object))

@@ -183,16 +183,16 @@ async fn a_namespace_is_changed_cleared_and_deleted_only_with_consent_and_its_or
 #[tokio::test]
 async fn bad_names_links_and_arguments_are_refused_with_their_cause() {
     let saved = Saved::new("").await;
-    for name in ["line\nbreak", "back\\slash", "dot.", "good", "sub/file"] {
+    for name in ["line\nbreak", "good", "sub/file"] {
         saved.0.file(&format!("run/{name}"), b"bytes");
     }
     fs::write(saved.path("run").join(OsStr::from_bytes(b"latin-\xe9")), b"bytes").unwrap();
     symlink("loop", saved.path("run/loop")).unwrap();
     symlink("..", saved.path("run/sub/up")).unwrap();
     let failures = text(&saved.run("cp -r run quarry://saved/", 2).stdout);
-    let causes = ["backslash", "ends with a dot", "UTF-8", "line\\nbreak", "levels of symbolic", "link to a folder"];
+    let causes = ["UTF-8", "line\\nbreak", "levels of symbolic", "link to a folder"];
     assert!(
-        failures.lines().count() == 6 && failures.lines().zip(causes).all(|(it, cause)| it.contains(cause)),
+        failures.lines().count() == 4 && failures.lines().zip(causes).all(|(it, cause)| it.contains(cause)),
         "{failures}"
     );
     assert_eq!(text(&saved.run("ls", 0).stdout), "run/good\nrun/sub/file\n");
@@ -486,7 +486,7 @@ async fn ls_and_cp_serve_what_they_can_and_name_what_is_missing() {
     assert_eq!(tree(&saved.path("out")), files.map(|(name, bytes)| (name.into(), bytes.into())).into());
     assert_eq!(saved.run("cp quarry://saved/run/notes. -", 0).stdout, b"theirs");
     saved.run("persist --prefix run/", 0);
-    saved.refuses("cp file quarry://saved/run/new.", 2, "ends with a dot");
+    saved.refuses("cp file quarry://saved/run/notes.", 4, "exists");
     assert_eq!(text(&saved.run("ls --cluster-only", 0).stdout), "run/ours\n");
 
     fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();

@@ -10,7 +10,7 @@ use crate::{
     exit::{Code, Failure, Format},
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects};
+use quarry_client::{Client, Deletion, Key, ObjectError, ObjectOptions, ObjectStat, Objects};
 use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::timeout;
@@ -42,9 +42,7 @@ impl Deleter {
         if stat.state.is_none() && !self.include_origin_only {
             return Err(ObjectError::OnlyInOrigin { key: stat.key.clone() }.into());
         }
-        let key = ObjectKey::new(&stat.key).map_err(|error| {
-            Failure::error(format!("Quarry cannot delete this name: {error}")).hint("use the origin's own tools")
-        })?;
+        let key = stat.key.clone();
         if self.dry_run {
             return Ok((json!({ "deletion": "dry_run", "bytes": stat.length }), "would be deleted".to_owned()));
         }
@@ -118,8 +116,17 @@ pub(in crate::commands::values) async fn rm(
         Ok((fields, format!("{name}: {text}")))
     };
     let result = report(&args.form, &keys, stream::iter(&keys).map(&row).buffered(DELETES_MAX), format).await;
+    let result = if result.is_ok() && !args.dry_run { delete_folders(&objects, scopes).await } else { result };
     close(client).await;
     result
+}
+
+/// Removes what S3 tools have put to mark the emptied folders.
+async fn delete_folders(objects: &Objects, scopes: &[Scope]) -> Result<(), Failure> {
+    for scope in scopes.iter().filter(|scope| scope.has_room()) {
+        objects.delete_folders(&scope.folder).await?;
+    }
+    Ok(())
 }
 
 /// Each object, or why it cannot be deleted.
@@ -142,7 +149,9 @@ async fn list(objects: &Objects, scope: &Scope, cluster_only: bool) -> Result<Fo
     if let Some(key) = &scope.key {
         found.extend(objects.stat(key.as_bytes()).await?.map(|stat| (key.clone(), Ok(stat))));
     }
-    if found.is_empty() {
+    // An empty folder of an S3 tool is no missing name.
+    let folders = objects.with_folders(true).with_options(ObjectOptions::new().cluster_only(true));
+    if found.is_empty() && (!scope.has_room() || folders.list(&scope.folder, None, 1).await?.entries.is_empty()) {
         found.insert(scope.name(), Err(Failure::new(Code::NotFound, "there is no such object or folder")));
     }
     Ok(found)

@@ -137,7 +137,7 @@ mod tests {
             ("quarry:/saved/key", "the scheme quarry"),
             ("quarry:///key", "no namespace"),
             ("quarry://saved//key", "double slash"),
-            ("quarry://saved/../key", "ends with a dot"),
+            ("quarry://saved/../key", "no segment . or .."),
             ("", "empty"),
         ] {
             let message = parse(text).unwrap_err().to_string();

@@ -1,0 +1,43 @@
+//! The keys that not every origin can hold, and those of folders. Both need state version 10, and older clients must not
+//! meet them in a listing.
+
+use crate::shard::HostedShard;
+use quarry_meta_state::{Shard, shard::objects::ObjectTerms};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadMode};
+
+/// Refuses a key for a command that the replicas of older builds could not decode. Clients rely on the field `key`,
+/// with which those builds refuse it too.
+pub(super) fn check_version(shard: &HostedShard, key: &ObjectKey) -> Result<(), Refusal> {
+    if key.is_portable() || shard.hosted.read(Shard::has_version_10) {
+        return Ok(());
+    }
+    Err(Refusal::malformed("key", "one that every origin can hold, before raft-admin finish-upgrade", key))
+}
+
+/// Checks the key of a put against its origin. A folder has no place there, so it is never uploaded and has no hold.
+pub(super) fn admit(
+    key: &ObjectKey,
+    terms: ObjectTerms,
+    is_multipart: bool,
+    policy: &ObjectPolicy,
+) -> Result<ObjectTerms, Refusal> {
+    if key.is_folder() {
+        return if is_multipart {
+            Err(folder_with_bytes())
+        } else {
+            Ok(ObjectTerms { upload: UploadMode::Never, hold: None, ..terms })
+        };
+    }
+    let fits = policy.origin.as_ref().map_or(Ok(()), |origin| key.check_for(origin.kind()));
+    fits.map(|()| terms).map_err(|error| Refusal::malformed("name", "one that the origin can hold", error))
+}
+
+pub(super) fn folder_with_bytes() -> Refusal {
+    Refusal::malformed("object", "an empty one, as its key ends with a slash", "one with bytes or parts")
+}
+
+/// Whether the caller of a listing has asked for such a key.
+pub(super) fn is_listed(key: &ObjectKey, request: &v1::ListRequest) -> bool {
+    if key.is_folder() { request.folders } else { request.all_keys || key.is_portable() }
+}
