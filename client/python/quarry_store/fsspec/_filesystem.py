@@ -216,6 +216,22 @@ class QuarryFileSystem(AsyncFileSystem):
             await self._each(enter, [name for name, details in found.items() if details["type"] == "directory"])
         return found
 
+    # The base class skips a folder whose listing times out or is refused.
+    def walk(
+        self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **options: Any
+    ) -> Any:
+        return super().walk(path, maxdepth, topdown, on_error or _raise_unless_missing, **options)
+
+    def _walk(
+        self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = None, **options: Any
+    ) -> Any:
+        return super()._walk(path, maxdepth, topdown=topdown, on_error=on_error or _raise_unless_missing, **options)
+
+    def rmdir(self, path: str) -> None:
+        """An empty folder is not stored, so there is nothing to remove."""
+        if self.isdir(path) and self.ls(path):
+            raise OSError(errno.ENOTEMPTY, "the folder is not empty", path)
+
     async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         """Checks that the namespace exists. Folders are not stored."""
         await self._makedirs(path)
@@ -343,9 +359,10 @@ class QuarryFileSystem(AsyncFileSystem):
         planner = _Planner(self)
         await AsyncFileSystem._get(planner, rpath, lpath, recursive, maxdepth=maxdepth)
         callback.set_size(len(planner.pairs))
+        order = _order(planner.pairs)
 
         async def download(pair: Pair) -> None:
-            if is_marker(os.fspath(pair[0])) and _order(planner.pairs) != "any":
+            if is_marker(os.fspath(pair[0])) and order != "any":
                 await complete_async(_checkpoints.check_source(await self._entry(pair[0])))
             with callback.branched(*pair) as child:
                 await self._get_file(*pair, callback=child)
@@ -435,10 +452,11 @@ class QuarryFileSystem(AsyncFileSystem):
         planner = _Planner(self)
         await AsyncFileSystem._put(planner, lpath, rpath, recursive, maxdepth=maxdepth)
         callback.set_size(len(planner.pairs))
+        order = _order(planner.pairs)
 
         async def upload(pair: Pair) -> None:
             with callback.branched(*pair) as child:
-                await self._upload(*pair, _order(planner.pairs), child, **options)
+                await self._upload(*pair, order, child, **options)
             callback.relative_update(1)
 
         await self._markers_last(upload, planner.pairs)
@@ -613,8 +631,13 @@ class QuarryFileSystem(AsyncFileSystem):
 
 
 def _order(pairs: list[Pair]) -> Order:
-    """A call that transfers one file may be one of many, which together copy a checkpoint."""
-    return "any" if len(pairs) == 1 else "markers last"
+    """A call that transfers one file, or no marker, may be one of many that together copy a checkpoint."""
+    return "markers last" if len(pairs) > 1 and any(is_marker(str(target)) for _, target in pairs) else "any"
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
 
 
 class _Planner:

@@ -75,7 +75,7 @@ def test_files_in_any_order_make_a_checkpoint_with_the_last_also_over_leftovers(
 
 
 def test_a_process_reports_a_waiting_marker_and_another_completes_it(
-    fs: AbstractFileSystem, once: Objects, capfd: pytest.CaptureFixture[str]
+    fs: AbstractFileSystem, once: Objects, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     script = """
         import fsspec, sys
@@ -85,7 +85,9 @@ def test_a_process_reports_a_waiting_marker_and_another_completes_it(
     run_python(script, f"quarry://{once.name}/1/.metadata", files("a")[".metadata"].hex())
     assert "1 is not a checkpoint yet" in capfd.readouterr().err
     assert [it.state for it in Run(once).steps()] == ["incomplete"]
-    write(fs, f"{once.name}/1", "a", *SHARDS)
+    for name in SHARDS:
+        (tmp_path / name).write_bytes(files("a")[name])
+    fs.put(f"{tmp_path}/", f"{once.name}/1", recursive=True)
     assert_whole(once, "1", "a")
 
 

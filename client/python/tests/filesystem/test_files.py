@@ -14,7 +14,7 @@ import fsspec
 import pytest
 from fsspec import AbstractFileSystem
 
-from quarry_store import ConflictError, LocalCluster, Namespace, Objects, UnavailableError
+from quarry_store import ConflictError, DeadlineError, LocalCluster, Namespace, Objects, UnavailableError
 from quarry_store._native import PAGE_BYTES
 from quarry_store.fsspec import _ranges, _writing
 from quarry_store.fsspec._entry import Entry
@@ -177,6 +177,8 @@ def test_folders_include_the_origin_and_moves_lose_nothing(
         fs.mv(f"{root}/ab", f"{root}/")
     with pytest.raises(IsADirectoryError):
         fs.rm(f"{root}/a")
+    with pytest.raises(OSError, match="not empty"):
+        fs.rmdir(f"{root}/a")
     with pytest.raises(FileNotFoundError):
         fs.rm(f"{root}/missing")
     fs.mv(f"{root}/a/", f"{root}/d/", recursive=True, maxdepth=1)
@@ -201,6 +203,14 @@ def test_an_outage_does_not_look_like_a_missing_file(
     for ask in (fs.exists, fs.isfile, fs.isdir, fs.find):
         with pytest.raises(UnavailableError):
             ask(f"{once.name}/step-1/.metadata")
+
+    def time_out(_: Entry) -> None:
+        raise DeadlineError("the cluster is down")
+
+    assert list(fs.walk("no-such-namespace")) == []
+    monkeypatch.setattr(Entry, "children", time_out)
+    with pytest.raises(TimeoutError):
+        list(fs.walk(once.name))
 
 
 def test_a_pickled_file_continues_in_its_version(fs: AbstractFileSystem, mutable: Objects) -> None:
