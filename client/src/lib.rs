@@ -56,7 +56,7 @@ pub use namespace::buffers::{Buffer, Buffers};
 pub use namespace::pins::Pin;
 pub use namespace::put_options::PutOptions;
 pub use namespace::reserve::{Reserved, ReservedMany};
-pub use objects::{Checkpoint, CheckpointState, Pruned, Pruning, Retention, Run, Steps};
+pub use objects::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Retention, Run, Steps};
 pub use objects::{
     Deletion, FolderPage, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream,
     ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,

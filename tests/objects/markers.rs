@@ -7,8 +7,8 @@ use crate::{
     store::{Backend, Cloud},
 };
 use quarry_client::{
-    CheckpointState, NAMED_MAX, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Pruning, Retention, Run, UploadMode,
-    UploadState, Version,
+    CheckpointState, NAMED_MAX, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Pruning, Removal, Retention, Run,
+    UploadMode, UploadState, Version,
 };
 use quarry_proto::v1::{TransferLeaderRequest, admin_client::AdminClient};
 use quarry_tests::{LocalSpec, Member, calls, eventually};
@@ -148,22 +148,31 @@ async fn a_run_resumes_during_an_outage_and_loses_no_part_while_the_origin_has_i
     let latest = eventually(PATIENCE, "the cluster names a checkpoint", async || hasty.latest().await.ok()).await;
     assert!(latest.is_some_and(|it| (it.step, it.in_cluster, it.in_origin) == (3, true, false)));
     assert!(empty.latest().await.is_err(), "the origin might have checkpoints");
+    let options = ObjectOptions::new().timeout(Duration::from_secs(2)).cluster_only(true);
+    let unasked = Run::new(site.objects.with_options(options), "empty").unwrap();
+    assert!(unasked.latest().await.is_err(), "only the origin can show that a run is new");
+    assert!(hasty.rewind(1, Removal::new()).await.is_err(), "the origin might have later steps");
     let postponed = async || hasty.keep_last(1).await.ok()?.remove(0).result.ok();
     assert!(matches!(eventually(PATIENCE, "a prune ends", postponed).await, Pruning::Postponed(_)));
     site.assert_reads("run/step-1/.metadata", SMALL).await;
 
-    // As after a prune that was interrupted: the origin still has `.metadata`, which no listing shows.
+    // A prune is interrupted. The origin still has `.metadata`, which no listing shows.
     let trap = site.store.trap(Step::Delete, "run/step-1/.metadata");
     site.store.set_down(false);
-    let deleting = tokio::spawn({
-        let objects = site.objects.clone();
-        async move { objects.delete("run/step-1/.metadata").await }
+    let pruning = tokio::spawn({
+        let run = run.clone();
+        async move {
+            loop {
+                run.keep_last(1).await.ok();
+            }
+        }
     });
     let request = trap.sprung().await;
+    pruning.abort();
     let action = prune(&run).await[0].1;
     assert!(action == "postponed" || site.store.get("run/step-1/.metadata").await.is_none(), "{action}");
     request.release().await;
-    deleting.await.unwrap().unwrap();
+    // The name of the part does not show that it is ours. The note of the first prune does.
     let is_pruned = async || (prune(&run).await == [(2, "kept"), (3, "kept")]).then_some(());
     eventually(PATIENCE, "only the newest and the newest uploaded checkpoint remain", is_pruned).await;
     site.assert_gone("run/step-1/part").await;

@@ -8,6 +8,7 @@ use super::{
     options::ObjectOptions,
     overwrite::mismatch,
     requests::shards::Target,
+    run::is_of_other_step,
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
 use crate::error::CallError;
@@ -48,9 +49,10 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
             break;
         }
     }
+    let spared = keys.extract_if(.., |key| is_of_other_step(prefix, key.as_str())).collect();
     let results = objects.delete_many(keys.clone()).await;
-    Box::pin(objects.delete_folders(prefix)).await?;
-    Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out })
+    Box::pin(objects.delete_folders_except(prefix, |key| is_of_other_step(prefix, key.as_str()))).await?;
+    Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out, spared })
 }
 
 pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {

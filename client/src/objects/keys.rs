@@ -22,13 +22,22 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Call`] if a shard does not answer.
     pub async fn delete_folders(&self, prefix: impl AsRef<[u8]>) -> Result<usize, ObjectError> {
+        self.delete_folders_except(prefix.as_ref(), |_| false).await
+    }
+
+    pub(super) async fn delete_folders_except(
+        &self,
+        prefix: &[u8],
+        stays: impl Fn(&ObjectKey) -> bool,
+    ) -> Result<usize, ObjectError> {
         let options = ObjectOptions::new().cluster_only(true);
         let objects = self.with_folders(true).with_options(ObjectOptions { timeout: self.options.timeout, ..options });
         let mut deleted = 0;
         let mut after = None;
         loop {
-            let page = objects.list(prefix.as_ref(), after.as_ref(), usize::MAX).await?;
-            let folders: Vec<_> = page.entries.into_iter().map(|stat| stat.key).filter(ObjectKey::is_folder).collect();
+            let page = objects.list(prefix, after.as_ref(), usize::MAX).await?;
+            let folders: Vec<_> =
+                page.entries.into_iter().map(|stat| stat.key).filter(|key| key.is_folder() && !stays(key)).collect();
             for result in objects.delete_many(folders).await {
                 result?;
                 deleted += 1;

@@ -36,7 +36,7 @@ pub use get::stream::ObjectStream;
 pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
-pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Retention, Run, Steps};
+pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Retention, Run, Steps};
 pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};
 
 use crate::{
@@ -313,6 +313,9 @@ impl Objects {
     /// prefix with a slash for a folder. Objects fail independently, as in [`delete`](Self::delete). It ends with
     /// [`delete_folders`](Self::delete_folders).
     ///
+    /// A prefix that ends in `step-10`, as [`Run::key`] returns it, spares the folders of other steps, such as
+    /// `step-100/`.
+    ///
     /// # Errors
     /// As for [`list`](Self::list). Nothing is deleted unless the listing is complete.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<PrefixDeletion, ObjectError> {
@@ -428,7 +431,8 @@ mod tests {
         send((writer.write_file(file, 0..1), objects.completed_parts(object.stat())));
         let run = Run::new(objects.clone(), "a").unwrap();
         send((objects.named_by("a"), run.latest(), run.steps(), run.wait_for(1, Duration::ZERO)));
-        send(run.prune(Retention::last(1)));
+        send((run.prune(Retention::last(1)), run.persist(1, Duration::ZERO)));
+        send((run.delete(1, Removal::new()), run.rewind(1, Removal::new())));
         send(writer.write_page(0, "b"));
         send(writer.finish());
     }

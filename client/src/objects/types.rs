@@ -92,6 +92,8 @@ pub struct PrefixDeletion {
     pub results: Vec<(ObjectKey, Result<Deletion, ObjectError>)>,
     /// The origin's objects that Quarry can neither read nor delete.
     pub left_out: Vec<LeftOut>,
+    /// The keys that stay because the prefix names a step of a run, and they belong to another step.
+    pub spared: Vec<ObjectKey>,
 }
 
 /// An object of the origin that Quarry cannot read, usually because its name is no key.

@@ -266,10 +266,15 @@ def delete_prefix(
 ) -> Steps[list[str]]:
     """Deletes the objects that `scan` finds, and returns their keys. Unlike `run/1/`, `run/1` covers `run/10`.
 
+    A prefix that ends in `step-10`, as `Run.key` returns it, spares other steps such as `step-100/`, with a warning.
+
     Nothing is deleted if the listing fails. After that, items fail independently, with `BatchError`.
     """
     terms = Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only)
-    keys, results, left_out = yield from step(self._native.with_options(terms).delete_prefix(prefix))
+    keys, results, left_out, spared = yield from step(self._native.with_options(terms).delete_prefix(prefix))
+    if spared:
+        message = f"{spared} objects of other steps begin with {prefix!r} too, and stay: Run.delete deletes one step"
+        warnings.warn(message, RuntimeWarning, stacklevel=4)
     refused = [RefusedError(f"the origin's object is left out: {why}") for _, why in left_out]
     checked([*keys, *(name for name, _ in left_out)], [*results, *refused])
     return [*keys]

@@ -2,6 +2,7 @@
 
 import operator
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -9,9 +10,9 @@ from .. import _native
 from .._core.batches import checked
 from .._core.calls import Steps, awaitable, blocking
 from .._core.calls import step as call
-from ..errors import InvalidArgumentError
+from ..errors import InvalidArgumentError, LostError, QuarryError, UnavailableError
 from .handles import AsyncObjects, Objects
-from .options import Seconds, Terms, seconds
+from .options import UPLOAD_TIMEOUT, Seconds, Terms, seconds
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,7 @@ class _Base:
         return f"<{type(self).__name__} {self.prefix!r} in {self.objects.name!r}>"
 
     def key(self, step: int) -> str:
-        """Returns the folder for a new checkpoint: `PREFIX/step-N`."""
+        """Returns the folder for a new checkpoint: `PREFIX/step-N`. `delete` removes it."""
         return self._open(Terms()).key(_number("step", step))
 
     def _open(self, terms: Terms) -> _native.Run:
@@ -56,13 +57,27 @@ def _number(name: str, value: int) -> int:
     return number
 
 
-def latest(self: _Base, *, cluster_only: bool = False, timeout: float | None = None) -> Steps[Checkpoint | None]:
+def _warn(messages: Iterable[str]) -> None:
+    for message in messages:
+        warnings.warn(message, RuntimeWarning, stacklevel=5)
+
+
+def latest(
+    self: _Base, *, strict: bool = False, cluster_only: bool = False, timeout: float | None = None
+) -> Steps[Checkpoint | None]:
     """Returns the complete checkpoint with the highest step, or `None` if the run has none.
 
-    While the origin is down, this returns the newest one in the cluster. Without one it raises `OriginError`, so that
-    a trainer does not start over. `cluster_only` does not ask the origin.
+    A `RuntimeWarning` says if a later step cannot be loaded, or if a lower one was saved last. With `strict`, a run
+    whose checkpoints are all broken raises `LostError`, so that a trainer does not take it for a new one.
+
+    While the origin is down, this returns the newest one in the cluster. Without one it raises the origin's error.
+    `cluster_only` asks the origin only if the cluster has no checkpoint.
     """
-    fields = yield from call(self._open(Terms(timeout=timeout, cluster_only=cluster_only)).latest())
+    run = self._open(Terms(timeout=timeout, cluster_only=cluster_only))
+    fields, messages, has_passed_over = yield from call(run.resume())
+    if strict and has_passed_over and not fields:
+        raise LostError(f"{messages[0]}; to start over, delete the broken steps or pass strict=False")
+    _warn(messages)
     return Checkpoint(**fields) if fields else None
 
 
@@ -79,10 +94,20 @@ def wait_for(self: _Base, step: int, timeout: Seconds = 3600.0) -> Steps[Checkpo
     return Checkpoint(**(yield from call(self._open(Terms()).wait_for(_number("step", step), seconds(timeout)))))
 
 
+def persist(self: _Base, step: int, timeout: Seconds = UPLOAD_TIMEOUT) -> Steps[Checkpoint]:
+    """Uploads a step and waits for the origin, or raises `UploadTimeoutError` after `timeout` seconds.
+
+    A step that `persist_every` skipped becomes a milestone. This process first copies it twice within the cluster,
+    which needs room for one more checkpoint, and can make a concurrent load of that step fail.
+    """
+    return Checkpoint(**(yield from call(self._open(Terms()).persist(_number("step", step), seconds(timeout)))))
+
+
 def keep_last(
     self: _Base,
     n: int,
     *,
+    keep_every: int | None = None,
     grace: Seconds | None = None,
     include_origin_only: bool = False,
     dry_run: bool = False,
@@ -90,22 +115,70 @@ def keep_last(
 ) -> Steps[list[int]]:
     """Deletes all but the `n` newest complete checkpoints, here and in the origin. Returns the deleted steps.
 
-    The newest uploaded checkpoint stays, and so do up to two newer ones that are being uploaded. The leftovers of a
-    failed save go once a later step is complete and nothing has been written to them for `grace`, an hour by default.
+    These stay too: the `n` that were saved last, the newest uploaded one, up to two newer ones that are being uploaded,
+    the newest one without a hold, and the milestones. Those are the multiples of `keep_every`, none if it is 0, and by
+    default the steps that `persist_every` uploaded.
+
+    The leftovers of a failed save go once a later step is complete and nothing has been written to them for `grace`, an
+    hour by default. A folder without `.metadata` that has other files stays.
     A delete that has to wait for the origin causes a `RuntimeWarning`, and a later call finishes it.
 
     Checkpoints fail independently, with `BatchError`. One that only the origin has needs `include_origin_only`.
     """
     run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only))
-    found, results = yield from call(run.keep_last(_number("n", n), seconds(grace), dry_run))
-    checkpoints = [Checkpoint(**fields) for fields in found]
-    deleted = []
-    for checkpoint, (action, why) in zip(checkpoints, checked([it.key for it in checkpoints], results), strict=True):
-        if action == "deleted":
-            deleted.append(checkpoint.step)
-        elif action == "postponed":
-            warnings.warn(f"{checkpoint.key} is not deleted yet: {why}", RuntimeWarning, stacklevel=4)
+    every = None if keep_every is None else _number("keep_every", keep_every)
+    found, results, messages = yield from call(run.keep_last(_number("n", n), every, seconds(grace), dry_run))
+    _warn(messages)
+    outcomes = list(zip(found, checked([it["key"] for it in found], results), strict=True))
+    _warn(f"{it['key']} is not deleted yet: {why}" for it, (action, why) in outcomes if action == "postponed")
+    return [it["step"] for it, (action, _) in outcomes if action == "deleted"]
+
+
+def delete(
+    self: _Base,
+    step: int,
+    *,
+    include_origin_only: bool = False,
+    cluster_only: bool = False,
+    dry_run: bool = False,
+    timeout: float | None = None,
+) -> Steps[bool]:
+    """Deletes the folder of one step, here and in the origin, with `.metadata` first. Returns whether it existed.
+
+    A delete that has not finished raises `BatchError`, which is `retryable` if it only has to wait.
+    """
+    run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only))
+    deleted, _ = yield from _finish(run.delete(_number("step", step), dry_run))
+    return bool(deleted)
+
+
+def rewind(
+    self: _Base, step: int, *, include_origin_only: bool = False, dry_run: bool = False, timeout: float | None = None
+) -> Steps[list[int]]:
+    """Deletes all steps after `step`, milestones too, so that the run resumes from it. Returns the deleted steps.
+
+    Stop the trainer first. Nothing is deleted unless `step` is complete and the origin answers. A rewind that has not
+    finished raises `BatchError`, which is `retryable` if it only has to wait.
+    """
+    run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only))
+    deleted, kept = yield from _finish(run.rewind(_number("step", step), dry_run))
+    _warn(kept)
     return deleted
+
+
+def _finish(removal: "_native.Call[_native._Pruned]") -> Steps[tuple[list[int], list[str]]]:
+    """Returns the deleted steps and a sentence on each kept one, or raises if a delete is unfinished."""
+    found, results, _ = yield from call(removal)
+    items: list[tuple[str, str] | QuarryError] = []
+    for fields, result in zip(found, results, strict=True):
+        if isinstance(result, tuple) and result[0] == "postponed":
+            items.append(error := UnavailableError(f"{fields['key']} is not deleted yet: {result[1]}"))
+            error.retryable = True
+        else:
+            items.append(result)
+    outcomes = list(zip(found, checked([it["key"] for it in found], items), strict=True))
+    kept = [f"{it['key']} stays: {why}" for it, (action, why) in outcomes if action == "kept"]
+    return [it["step"] for it, (action, _) in outcomes if action == "deleted"], kept
 
 
 class Run(_Base):
@@ -118,7 +191,10 @@ class Run(_Base):
     latest = blocking(latest)
     steps = blocking(steps)
     wait_for = blocking(wait_for)
+    persist = blocking(persist)
     keep_last = blocking(keep_last)
+    delete = blocking(delete)
+    rewind = blocking(rewind)
 
 
 class AsyncRun(_Base):
@@ -127,4 +203,7 @@ class AsyncRun(_Base):
     latest = awaitable(latest)
     steps = awaitable(steps)
     wait_for = awaitable(wait_for)
+    persist = awaitable(persist)
     keep_last = awaitable(keep_last)
+    delete = awaitable(delete)
+    rewind = awaitable(rewind)

@@ -209,4 +209,7 @@ def put_options(
         raise InvalidArgumentError(f"persist_every needs an origin, and the namespace {folder.objects.name} has none")
     # A hold frees the pages even before their upload, so the persisted steps get none.
     options.update({"upload": "never", "hold": hold} if step % persist_every else {"upload": "auto"})
+    # `keep_last` spares a milestone. If no step is skipped, that would leave it nothing to delete.
+    if persist_every > 1 and step % persist_every == 0:
+        options["metadata"] = {"milestone": "true"}
     return options

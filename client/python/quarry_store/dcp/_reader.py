@@ -70,14 +70,16 @@ def load_latest(
     *,
     planner: LoadPlanner | None = None,
     process_group: Any = None,
+    strict: bool = True,
     timeout: float = TIMEOUT,
 ) -> int | None:
     """Loads the newest checkpoint of `run` in place and returns its step, or `None` if there is none.
 
-    All ranks must call it. The first one chooses the step.
+    All ranks must call it. The first one chooses the step, and warns if it passes over a later one. If the run has
+    checkpoints and all are broken, this raises `LostError`; without `strict` it warns and returns `None`.
     """
     ranks = Ranks(process_group)
-    latest = ranks.on_first(lambda: run.latest(timeout=timeout))
+    latest = ranks.on_first(lambda: run.latest(strict=strict, timeout=timeout))
     if latest is None:
         return None
     reader = QuarryReader(run, latest, timeout=timeout)

@@ -180,7 +180,7 @@ impl Objects {
         Call::new(None, async move { Ok(items(objects.delete_many(keys).await, deletion_name)) }.boxed())
     }
 
-    /// The listed keys, the result for each, and the names and reasons of the objects left out.
+    /// The listed keys, the result for each, the names and reasons of the objects left out, and the number spared.
     fn delete_prefix(&self, prefix: &Bound<'_, PyAny>) -> PyResult<Call> {
         let objects = self.0.get()?.clone();
         let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
@@ -189,7 +189,7 @@ impl Objects {
             let (keys, results): (Vec<_>, Vec<_>) =
                 deleted.results.into_iter().map(|(key, result)| (key.to_string(), result)).unzip();
             let left_out = Vec::from_iter(deleted.left_out.into_iter().map(|it| (it.name, it.why)));
-            Ok((keys, items(results, deletion_name), left_out))
+            Ok((keys, items(results, deletion_name), left_out, deleted.spared.len()))
         };
         Call::new(None, delete.boxed())
     }

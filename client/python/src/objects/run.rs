@@ -4,12 +4,12 @@ use super::Objects;
 use crate::{
     arguments::seconds,
     call::Call,
-    failure::{Exception, items},
+    failure::{Exception, Item, items},
     process::ProcessLocal,
 };
 use futures::FutureExt as _;
 use pyo3::prelude::*;
-use quarry_client::{Checkpoint, Pruning, Retention};
+use quarry_client::{Checkpoint, Pruned, Pruning, Removal, Retention};
 use std::time::Duration;
 
 #[pyclass(frozen, module = "quarry_store._native")]
@@ -27,9 +27,15 @@ impl Run {
         self.0.inherited().key(step)
     }
 
-    fn latest(&self) -> PyResult<Call> {
+    /// The checkpoint, the warnings, and whether a checkpoint was passed over.
+    fn resume(&self) -> PyResult<Call> {
         let run = self.0.get()?.clone();
-        Call::new(None, async move { Ok(run.latest().await?.map(Fields::from)) }.boxed())
+        let resume = async move {
+            let resume = run.resume().await?;
+            let warnings = resume.warnings();
+            Ok((resume.checkpoint.map(Fields::from), warnings, !resume.passed_over.is_empty()))
+        };
+        Call::new(None, resume.boxed())
     }
 
     /// The checkpoints, and the origin's failure.
@@ -49,18 +55,40 @@ impl Run {
         Call::new(None, async move { Ok(Fields::from(run.wait_for(step, timeout).await?)) }.boxed())
     }
 
-    /// The checkpoints, and for each what became of it and why.
-    fn keep_last(&self, count: usize, grace: Option<f64>, dry_run: bool) -> PyResult<Call> {
+    fn persist(&self, step: u64, timeout: f64) -> PyResult<Call> {
+        let run = self.0.get()?.clone();
+        let timeout = span("timeout", timeout)?;
+        Call::new(None, async move { Ok(Fields::from(run.persist(step, timeout).await?)) }.boxed())
+    }
+
+    fn keep_last(&self, count: usize, every: Option<u64>, grace: Option<f64>, dry_run: bool) -> PyResult<Call> {
         let run = self.0.get()?.clone();
         let grace = grace.map(|grace| span("grace", grace)).transpose()?;
         let retention = grace.into_iter().fold(Retention::last(count).dry_run(dry_run), Retention::grace);
-        let prune = async move {
-            let (checkpoints, results): (Vec<_>, Vec<_>) =
-                run.prune(retention).await?.into_iter().map(|it| (Fields::from(it.checkpoint), it.result)).unzip();
-            Ok((checkpoints, items(results, |it: Pruning| (it.name(), it.why().to_owned()))))
-        };
-        Call::new(None, prune.boxed())
+        let retention = every.into_iter().fold(retention, Retention::keep_every);
+        Call::new(None, async move { Ok(report(run.prune(retention).await?)) }.boxed())
     }
+
+    fn delete(&self, step: u64, dry_run: bool) -> PyResult<Call> {
+        let run = self.0.get()?.clone();
+        let removal = Removal::new().dry_run(dry_run);
+        Call::new(None, async move { Ok(report(run.delete(step, removal).await?)) }.boxed())
+    }
+
+    fn rewind(&self, step: u64, dry_run: bool) -> PyResult<Call> {
+        let run = self.0.get()?.clone();
+        Call::new(None, async move { Ok(report(run.rewind(step, Removal::new().dry_run(dry_run)).await?)) }.boxed())
+    }
+}
+
+/// The checkpoints, for each what became of it and why, and the warnings.
+type Report = (Vec<Fields>, Vec<Item<(&'static str, String)>>, Vec<String>);
+
+fn report(pruned: Vec<Pruned>) -> Report {
+    let warnings = pruned.iter().filter_map(|it| it.warning.clone()).collect();
+    let (checkpoints, results): (Vec<_>, Vec<_>) =
+        pruned.into_iter().map(|it| (Fields::from(it.checkpoint), it.result)).unzip();
+    (checkpoints, items(results, |it: Pruning| (it.name(), it.why().to_owned())), warnings)
 }
 
 /// Like [`seconds`], but allows zero.

@@ -248,7 +248,8 @@ def test_a_step_whose_shard_is_gone_is_not_the_latest_and_can_be_saved_again(run
         save(run, step, {"persist_every": 2})
     _, shard = run.objects.list(run.key(3))
     run.objects.delete(shard)
-    assert check_latest(run) == 2
+    with pytest.warns(RuntimeWarning, match="step-3 is broken"):
+        assert check_latest(run) == 2
     save(run, 3)
     assert check_latest(run) == 3
 

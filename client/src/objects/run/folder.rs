@@ -1,12 +1,15 @@
 //! Judges whether the folder of a checkpoint loads, and from where. No I/O.
 
-use super::names::METADATA;
+use super::names::{BEST_STEP, DELETING, METADATA, MILESTONE, SAVED_MS, STAGE_SUFFIX, is_written_by_save};
 use crate::objects::types::{ObjectStat, Record};
 use quarry_wire::{
     object::{ObjectKey, UploadState},
     version::Version,
 };
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 /// The folder of one step.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +39,7 @@ pub enum CheckpointState {
     Complete,
     /// It has no `.metadata`: its save is in progress or has failed, or it is being deleted.
     Incomplete,
-    /// A part is missing, replaced, expired or lost.
+    /// A part is missing, replaced, truncated, expired or lost.
     Broken,
     /// The cluster does not have all of it, and the origin is down or was not asked.
     Unavailable,
@@ -55,8 +58,21 @@ impl CheckpointState {
     }
 }
 
-/// A part of a checkpoint, with its version if a marker names it.
-pub(super) type Part = (ObjectKey, Option<Version>);
+/// An object that a checkpoint needs.
+#[derive(Clone, Debug)]
+pub(super) struct Part {
+    pub(super) key: ObjectKey,
+    /// Its version, if a marker names it.
+    pub(super) version: Option<Version>,
+    /// The end of the last item that `.metadata` locates in it.
+    pub(super) length_min: u64,
+}
+
+impl Part {
+    pub(super) const fn any(key: ObjectKey) -> Self {
+        Self { key, version: None, length_min: 0 }
+    }
+}
 
 /// What the shards and the origin have of a folder and its parts.
 #[derive(Default)]
@@ -65,18 +81,66 @@ pub(super) struct Facts {
     pub(super) records: BTreeMap<ObjectKey, Option<Record>>,
     /// `None` if the origin is down or was not asked.
     pub(super) origin: Option<BTreeMap<ObjectKey, ObjectStat>>,
+    /// Whether the origin has objects in the folder that Quarry cannot read.
+    pub(super) has_left_out: bool,
+    /// Whether the bytes of `.metadata` end too early.
+    pub(super) is_truncated: bool,
 }
 
 /// A checkpoint, and what a prune needs to know of it.
 #[derive(Clone, Debug)]
 pub(super) struct Folder {
     pub(super) checkpoint: Checkpoint,
-    /// The objects in the folder.
+    /// The objects in the folder, without `note`.
     pub(super) files: Vec<ObjectStat>,
-    /// Its parts in other folders.
-    pub(super) borrowed: Vec<ObjectKey>,
+    /// The object [`DELETING`].
+    pub(super) note: Option<ObjectStat>,
+    /// Its parts, in this folder or in others.
+    pub(super) parts: Vec<Part>,
+    /// When its `.metadata` was first put.
+    pub(super) saved: Option<SystemTime>,
+    /// The step that its `.metadata` calls the best.
+    pub(super) best_step: Option<u64>,
+    /// A key of the folder under which the origin has another program's object.
+    pub(super) taken_in_origin: Option<ObjectKey>,
     /// Whether the upload of its `.metadata` is due.
     pub(super) is_uploading: bool,
+    /// Whether it needs an object that is never uploaded.
+    pub(super) is_cluster_only: bool,
+    /// Whether a hold will end it, unless it is uploaded before.
+    pub(super) is_held: bool,
+    pub(super) is_milestone: bool,
+    /// Whether its `.metadata` names the parts. Otherwise half a copy would look complete.
+    pub(super) is_verified: bool,
+    /// Whether it is a checkpoint, or provably the rest of a save or of a delete.
+    pub(super) is_ours: bool,
+}
+
+impl Folder {
+    pub(super) fn is_complete(&self) -> bool {
+        self.checkpoint.state == CheckpointState::Complete
+    }
+
+    /// The folders beside this one that hold its parts, with repeats.
+    pub(super) fn lenders(&self) -> impl Iterator<Item = &str> {
+        let own = self.checkpoint.key.as_str();
+        let run = &own[..own.rfind('/').map_or(0, |slash| slash + 1)];
+        let folders = self.parts.iter().filter_map(move |part| {
+            let key = part.key.as_str();
+            Some(&key[..run.len() + key.strip_prefix(run)?.find('/')?])
+        });
+        folders.filter(move |folder| *folder != own)
+    }
+
+    /// Whether the files would be known as leftovers without `.metadata`.
+    pub(super) fn has_only_leftovers(&self) -> bool {
+        let noted = self.note.as_ref().and_then(|note| note.modified);
+        let is_leftover = |file: &ObjectStat| {
+            let name = &file.key.as_str()[self.checkpoint.key.len() + 1..];
+            name == METADATA || is_written_by_save(name) || file.modified.is_some_and(|at| Some(at) <= noted)
+        };
+        self.checkpoint.key.ends_with(STAGE_SUFFIX) || self.files.iter().all(is_leftover)
+    }
 }
 
 /// Where one object can be read.
@@ -91,6 +155,12 @@ pub(super) fn metadata_key(folder: &str) -> Result<ObjectKey, quarry_wire::objec
     ObjectKey::new(format!("{folder}/{METADATA}"))
 }
 
+/// When the checkpoint with this `.metadata` was saved.
+pub(super) fn saved(metadata: &ObjectStat) -> Option<SystemTime> {
+    let stated = metadata.metadata.get(SAVED_MS).and_then(|text| text.parse().ok());
+    stated.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))).or(metadata.modified)
+}
+
 impl Facts {
     /// The object that a read of `key` finds.
     fn visible(&self, key: &ObjectKey) -> Option<&ObjectStat> {
@@ -102,15 +172,18 @@ impl Facts {
     }
 
     pub(super) fn is_readable(&self, key: &ObjectKey) -> bool {
-        self.locate(key, None).fault.is_none()
+        self.locate(&Part::any(key.clone())).fault.is_none()
     }
 
-    fn locate(&self, key: &ObjectKey, version: Option<Version>) -> Places {
+    fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
         use CheckpointState::{Broken, Unavailable};
         let nowhere = |state, why| Places { in_cluster: false, in_origin: false, fault: Some((state, why)) };
+        if self.visible(key).is_some_and(|stat| stat.length < *length_min) {
+            return nowhere(Broken, "is truncated");
+        }
         let listed = self.origin.as_ref().map(|origin| origin.get(key));
         let stat = match (self.records.get(key).and_then(Option::as_ref), listed) {
-            (Some(Record::Object(stat)), _) if version.is_none() || version == stat.version => stat,
+            (Some(Record::Object(stat)), _) if version.is_none() || *version == stat.version => stat,
             (Some(Record::Object(_)), _) => return nowhere(Broken, "was replaced"),
             (Some(Record::Tombstone { .. }), _) | (None, Some(None)) => return nowhere(Broken, "is missing"),
             (None, Some(Some(_))) => return Places { in_cluster: false, in_origin: true, fault: None },
@@ -134,39 +207,67 @@ impl Facts {
         use CheckpointState::{Broken, Complete, Incomplete};
         let start = format!("{key}/");
         let is_inside = |key: &&ObjectKey| key.as_str().starts_with(&start);
-        let files: Vec<ObjectStat> =
+        let mut files: Vec<ObjectStat> =
             self.records.keys().filter(is_inside).filter_map(|key| self.visible(key)).cloned().collect();
-        if parts.is_empty() {
-            parts.extend(files.iter().filter(|it| it.key != *metadata).map(|it| (it.key.clone(), None)));
+        let note = files.extract_if(.., |it| it.key.as_str().strip_prefix(&start) == Some(DELETING)).next();
+        let is_verified = !parts.is_empty();
+        if !is_verified {
+            parts.extend(files.iter().filter(|it| it.key != *metadata).map(|it| Part::any(it.key.clone())));
         }
+        let mut is_cluster_only = false;
+        let mut is_held = false;
         let mut in_cluster = true;
         let mut in_origin = true;
         let mut state = Complete;
         let mut detail = self.visible(metadata).map(|it| it.detail.clone()).unwrap_or_default();
-        for (key, version) in [&(metadata.clone(), None)].into_iter().chain(&parts) {
-            let places = self.locate(key, *version);
+        for part in [&Part::any(metadata.clone())].into_iter().chain(&parts) {
+            let places = self.locate(part);
+            if let Some(stat) = self.visible(&part.key) {
+                is_cluster_only |= stat.state == Some(UploadState::Never);
+                is_held |= stat.hold_left.is_some() && !places.in_origin;
+            }
             in_cluster &= places.in_cluster;
             in_origin &= places.in_origin;
             if let Some((found, why)) = places.fault.filter(|(found, _)| state != Broken && state != *found) {
-                (state, detail) = (found, format!("{key} {why}"));
+                (state, detail) = (found, format!("{} {why}", part.key));
             }
         }
         let record = self.records.get(metadata).and_then(Option::as_ref);
         if self.visible(metadata).is_none() && (record.is_some() || self.origin.is_some()) {
             let why = if record.is_some() { "is being deleted" } else { "is missing" };
             (state, detail) = (Incomplete, format!("{METADATA} {why}"));
+        } else if self.is_truncated {
+            (state, detail) = (Broken, format!("{METADATA} is truncated"));
+            (in_cluster, in_origin) = (false, false);
         } else if state == Complete && parts.is_empty() {
             (state, detail) = (Broken, format!("the folder has nothing but {METADATA}"));
             (in_cluster, in_origin) = (false, false);
         }
-        let upload = self.visible(metadata).and_then(|stat| stat.state);
+        let marker = self.visible(metadata);
+        let stated = |name| marker.and_then(|stat| stat.metadata.get(name));
+        let upload = marker.and_then(|stat| stat.state);
+        let is_taken = |file: &&ObjectStat| {
+            matches!(file.state, None | Some(UploadState::Never | UploadState::Conflict))
+                && self.origin.as_ref().is_some_and(|origin| origin.contains_key(&file.key))
+        };
         let bytes = files.iter().map(|stat| stat.length).sum();
-        Folder {
-            is_uploading: matches!(upload, Some(UploadState::Pending | UploadState::Uploading | UploadState::Failed)),
-            borrowed: parts.iter().map(|(key, _)| key).filter(|key| !is_inside(key)).cloned().collect(),
+        let mut folder = Folder {
             checkpoint: Checkpoint { step, key, state, in_cluster, in_origin, bytes, detail },
+            taken_in_origin: files.iter().find(is_taken).map(|file| file.key.clone()),
             files,
-        }
+            note,
+            parts,
+            saved: marker.and_then(saved),
+            best_step: stated(BEST_STEP).and_then(|text| text.parse().ok()),
+            is_uploading: matches!(upload, Some(UploadState::Pending | UploadState::Uploading | UploadState::Failed)),
+            is_cluster_only,
+            is_held,
+            is_milestone: stated(MILESTONE) == Some("true"),
+            is_verified,
+            is_ours: marker.is_some() || record.is_some(),
+        };
+        folder.is_ours |= !self.has_left_out && folder.has_only_leftovers();
+        folder
     }
 }
 
@@ -176,7 +277,6 @@ mod tests {
     use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
     use UploadState::{Expired, Manual, Uploaded};
     use quarry_proto::v1;
-    use std::time::Duration;
 
     fn key(name: &str) -> ObjectKey {
         ObjectKey::new(format!("1/{name}")).unwrap()
@@ -194,8 +294,10 @@ mod tests {
         let facts = Facts {
             records: [(key(METADATA), metadata), (key("a"), part)].into(),
             origin: origin.map(|names| names.iter().map(|name| (key(name), listed(name))).collect()),
+            ..Facts::default()
         };
-        let found = facts.judge(1, "1".into(), &key(METADATA), vec![(key("a"), Some(Version::default()))]).checkpoint;
+        let part = Part { version: Some(Version::default()), ..Part::any(key("a")) };
+        let found = facts.judge(1, "1".into(), &key(METADATA), vec![part]).checkpoint;
         (found.state, found.in_cluster, found.in_origin)
     }
 
@@ -213,6 +315,23 @@ mod tests {
         assert_eq!(with(stat(Expired, false), None), (Broken, false, false));
         assert_eq!(with(ObjectStat { lost_page: Some(0), ..stat(Manual, true) }, one), (Broken, false, false));
         assert_eq!(with(ObjectStat { version: None, ..stat(Uploaded, true) }, both), (Broken, false, false));
+    }
+
+    #[test]
+    fn a_folder_without_metadata_is_ours_only_if_a_save_or_a_delete_left_every_file() {
+        let is_ours = |files: &[(&str, u64)], has_left_out| {
+            let record = |(name, second): &(&str, u64)| {
+                let modified = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(*second));
+                (key(name), Some(Record::Object(ObjectStat { key: key(name), modified, ..stat(Manual, true) })))
+            };
+            let facts = Facts { records: files.iter().map(record).collect(), has_left_out, ..Facts::default() };
+            facts.judge(1, "1".into(), &key(METADATA), Vec::new()).is_ours
+        };
+        assert!(is_ours(&[("__0_0.distcp", 1), (".metadata.tmp", 1)], false));
+        assert!(!is_ours(&[("__0_0.distcp", 1)], true));
+        assert!(!is_ours(&[("__0_0.distcp", 1), ("model.safetensors", 1)], false));
+        assert!(is_ours(&[("model.safetensors", 1), (DELETING, 2), ("__0_0.distcp", 3)], false));
+        assert!(!is_ours(&[(DELETING, 2), ("model.safetensors", 3)], false));
     }
 
     #[test]

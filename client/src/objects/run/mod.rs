@@ -2,23 +2,34 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `names` | the steps in folder names, and the files that a `.metadata` of PyTorch refers to |
+//! | `names` | the steps in folder names, and the names that a save leaves |
+//! | `contents` | the files that the bytes of a `.metadata` refer to |
 //! | `survey` | collecting what the shards and the origin have in a folder |
 //! | `folder` | deciding from a survey whether a checkpoint loads, and from where |
+//! | `resume` | choosing the checkpoint to continue from |
 //! | `retention` | choosing the folders to keep |
 //! | `prune` | deleting the others |
+//! | `rewind` | deleting the steps that the caller names |
+//! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
 
+mod contents;
 mod folder;
 pub(super) mod markers;
 mod names;
+mod persist;
 mod prune;
+mod resume;
 mod retention;
+mod rewind;
 mod survey;
 
 pub use folder::{Checkpoint, CheckpointState};
+pub(super) use names::is_of_other_step;
 pub use prune::{Pruned, Pruning};
+pub use resume::Resume;
 pub use retention::Retention;
+pub use rewind::Removal;
 
 use super::{Objects, error::ObjectError};
 use crate::error::CallError;
@@ -34,7 +45,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The checkpoints in the folders `step-N`, `step_N`, `checkpoint-N` and `N` below one prefix. It keeps no state.
 ///
 /// If `.metadata` was put as a marker, the checkpoint's parts are the objects on the marker's list. Otherwise they are
-/// the `.distcp` files that the contents of `.metadata` refer to, or else all objects in the folder.
+/// the files that its contents refer to, if PyTorch or Python's `QuarryCallback` wrote it, or else all objects in the
+/// folder.
 ///
 /// The handle's [`timeout`](crate::ObjectOptions::timeout), [`cluster_only`](crate::ObjectOptions::cluster_only) and
 /// [`include_origin_only`](crate::ObjectOptions::include_origin_only) apply. An origin that is down delays a call by
@@ -69,24 +81,31 @@ impl Run {
         Ok(Self { objects, prefix })
     }
 
-    /// The folder for a new checkpoint: `PREFIX/step-N`.
+    /// The folder for a new checkpoint: `PREFIX/step-N`. [`delete`](Self::delete) removes it.
     #[must_use]
     pub fn key(&self, step: u64) -> String {
         format!("{}step-{step}", self.prefix)
     }
 
-    /// The complete checkpoint with the highest step. While the origin is down, that is the newest one in the cluster.
+    /// Returns the checkpoint of [`resume`](Self::resume), and logs its warnings.
+    ///
+    /// # Errors
+    /// As for [`resume`](Self::resume).
+    pub async fn latest(&self) -> Result<Option<Checkpoint>, ObjectError> {
+        let resume = self.resume().await?;
+        for warning in resume.warnings() {
+            tracing::warn!(run = self.prefix, warning, "run may not resume from its last save");
+        }
+        Ok(resume.checkpoint)
+    }
+
+    /// Finds the complete checkpoint with the highest step. While the origin is down, that is the newest one in the
+    /// cluster. If the cluster has none, the origin is asked even with `cluster_only`.
     ///
     /// # Errors
     /// [`ObjectError::Origin`] if the origin is down and the cluster has none, so that a trainer does not start over.
-    pub async fn latest(&self) -> Result<Option<Checkpoint>, ObjectError> {
-        let survey = Survey::new(self.objects.clone());
-        let mut folders = survey.folders(&self.prefix).await?;
-        folders.reverse();
-        match survey.first_complete(folders).await? {
-            None => survey.origin_failure().map_or(Ok(None), Err),
-            found => Ok(found),
-        }
+    pub async fn resume(&self) -> Result<Resume, ObjectError> {
+        Box::pin(resume::resume(&self.objects, &self.prefix)).await
     }
 
     /// Describes all checkpoints.
@@ -163,5 +182,40 @@ impl Run {
     /// deleted then.
     pub async fn prune(&self, retention: Retention) -> Result<Vec<Pruned>, ObjectError> {
         Box::pin(prune::prune(&self.objects, &self.prefix, retention)).await
+    }
+
+    /// Deletes the folder of `step` with all its files, in the order of a [`prune`](Self::prune). Returns one result per
+    /// folder of that step, so none if it has none.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidOption`] if another checkpoint has a part in it; [`ObjectError::Origin`] if the cluster
+    /// lacks the step and the origin is down. Nothing is deleted then.
+    pub async fn delete(&self, step: u64, removal: Removal) -> Result<Vec<Pruned>, ObjectError> {
+        Box::pin(rewind::delete(&self.objects, &self.prefix, step, removal)).await
+    }
+
+    /// Deletes all steps after `step`, milestones too, so that the run resumes from it. Stop the trainer first.
+    ///
+    /// Returns one result per later folder. The rewind is finished unless one is an error or
+    /// [postponed](Pruning::Postponed). A folder of another program is kept, since no run resumes from it.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidOption`] unless `step` is complete; [`ObjectError::Origin`] if the origin is down, because
+    /// it may have later steps. Nothing is deleted then.
+    pub async fn rewind(&self, step: u64, removal: Removal) -> Result<Vec<Pruned>, ObjectError> {
+        Box::pin(rewind::rewind(&self.objects, &self.prefix, step, removal)).await
+    }
+
+    /// Uploads the checkpoint of `step`, and waits at most `timeout` for the origin to have it.
+    ///
+    /// One that was saved with upload mode never is written again, and becomes a milestone. This process then copies it
+    /// twice within the cluster, which needs room for one more checkpoint. The step is complete all the time, though for
+    /// a while in the folder `step-N.persisting`, so a load that runs meanwhile can fail.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidOption`] unless `step` is complete and the namespace has an origin; otherwise as for a put
+    /// and for [`Objects::persist`]. Another call continues the work.
+    pub async fn persist(&self, step: u64, timeout: Duration) -> Result<Checkpoint, ObjectError> {
+        Box::pin(persist::persist(&self.objects, &self.prefix, step, timeout)).await
     }
 }

@@ -2,7 +2,8 @@
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},
-    names::METADATA,
+    names::{DELETING, METADATA},
+    resume::rollback_warning,
     retention::Retention,
     survey::Survey,
 };
@@ -10,18 +11,20 @@ use crate::{
     objects::{
         Objects,
         error::{ObjectError, refuse_unimplemented},
+        options::ObjectOptions,
         types::{Deletion, ObjectStat},
     },
     session::control,
 };
 use futures::{StreamExt as _, stream};
 use quarry_proto::v1;
-use quarry_wire::object::{ObjectKey, UploadState};
+use quarry_wire::object::{ObjectKey, UploadMode, UploadState};
 use std::time::{Duration, SystemTime};
 
 const FOLDERS_AT_ONCE: usize = 4;
+pub(super) const FOREIGN: &str = "it has no .metadata, and files that another program may have saved";
 
-/// The result of a prune for one checkpoint.
+/// The result of a prune, rewind or delete for one checkpoint.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Pruned {
@@ -29,6 +32,8 @@ pub struct Pruned {
     pub checkpoint: Checkpoint,
     /// What became of it. [`ObjectError::OnlyInOrigin`] leaves the folder as it is.
     pub result: Result<Pruning, ObjectError>,
+    /// Set by a prune for the last save, if the run would resume from another step.
+    pub warning: Option<String>,
 }
 
 /// What a prune did with a checkpoint.
@@ -39,7 +44,7 @@ pub enum Pruning {
     Kept(&'static str),
     /// It is gone from the cluster and the origin, or would be after a dry run.
     Deleted,
-    /// Its delete waits for the origin, for this reason. A later prune finishes it.
+    /// Its delete has to wait, usually for the origin, for this reason. The same call finishes it later.
     Postponed(String),
 }
 
@@ -65,9 +70,11 @@ impl Pruning {
     }
 }
 
-struct Pruner<'a> {
+pub(super) struct Pruner<'a> {
     objects: &'a Objects,
     dry_run: bool,
+    /// Whether the caller has named the folders, so that one that stays is work left undone.
+    is_requested: bool,
     origin_failure: Option<ObjectError>,
 }
 
@@ -79,27 +86,48 @@ pub(super) async fn prune(objects: &Objects, prefix: &str, retention: Retention)
     let folders = survey.all(prefix).await?;
     let now = SystemTime::UNIX_EPOCH + Duration::from_millis(objects.shared.session.options.clock.wall_ms());
     let reasons = retention.reasons(&folders, now);
-    let pruner = Pruner { objects, dry_run: retention.dry_run, origin_failure: survey.origin_failure() };
-    let mut calls = Vec::new();
-    for (folder, reason) in folders.into_iter().zip(reasons) {
-        calls.push(Box::pin(pruner.run(folder, reason)));
+    let complete = || folders.iter().enumerate().filter(|(_, it)| it.is_complete());
+    let highest = complete().map(|(_, it)| it.checkpoint.step).max().unwrap_or_default();
+    let saved_last = complete().max_by_key(|(_, it)| it.place_in_time()).map(|(index, _)| index);
+    let pruner = Pruner { is_requested: false, ..Pruner::on_request(objects, &survey, retention.dry_run) };
+    let mut results = pruner.run(folders.into_iter().zip(reasons).collect()).await;
+    if let Some(last) = saved_last.map(|index| &mut results[index]).filter(|it| it.checkpoint.step < highest) {
+        last.warning = Some(rollback_warning(last.checkpoint.step, highest));
     }
-    Ok(stream::iter(calls).buffered(FOLDERS_AT_ONCE).collect().await)
+    Ok(results)
 }
 
-impl Pruner<'_> {
-    async fn run(&self, folder: Folder, reason: Option<&'static str>) -> Pruned {
+impl<'a> Pruner<'a> {
+    pub(super) fn on_request(objects: &'a Objects, survey: &Survey, dry_run: bool) -> Self {
+        Self { objects, dry_run, is_requested: true, origin_failure: survey.origin_failure() }
+    }
+
+    /// Deletes the folders that have no reason to stay.
+    pub(super) async fn run(self, plan: Vec<(Folder, Option<&'static str>)>) -> Vec<Pruned> {
+        let mut calls = Vec::new();
+        for (folder, reason) in plan {
+            calls.push(Box::pin(self.run_one(folder, reason)));
+        }
+        stream::iter(calls).buffered(FOLDERS_AT_ONCE).collect().await
+    }
+
+    async fn run_one(&self, folder: Folder, reason: Option<&'static str>) -> Pruned {
         let result = match reason {
             Some(reason) => Ok(Pruning::Kept(reason)),
             None => self.delete(&folder).await,
         };
-        Pruned { checkpoint: folder.checkpoint, result }
+        Pruned { checkpoint: folder.checkpoint, result, warning: None }
     }
 
-    async fn delete(&self, Folder { checkpoint, files, .. }: &Folder) -> Result<Pruning, ObjectError> {
+    fn spare(&self, reason: &'static str) -> Pruning {
+        if self.is_requested { Pruning::Postponed(reason.to_owned()) } else { Pruning::Kept(reason) }
+    }
+
+    pub(super) async fn delete(&self, folder: &Folder) -> Result<Pruning, ObjectError> {
+        let Folder { checkpoint, files, .. } = folder;
         let metadata = metadata_key(&checkpoint.key)?;
         if self.has_open_puts(&checkpoint.key).await? {
-            return Ok(Pruning::Kept("a put in its folder is open"));
+            return Ok(self.spare("a put in its folder is open"));
         }
         let may_delete = |it: &ObjectStat| it.state.is_some() || self.objects.options.include_origin_only;
         if let Some(foreign) = files.iter().find(|it| !may_delete(it)) {
@@ -116,13 +144,42 @@ impl Pruner<'_> {
         }
         let pending = |what: &str| Pruning::Postponed(format!("the cluster is still removing {what} from the origin"));
         let (own, parts): (Vec<&ObjectStat>, Vec<&ObjectStat>) = files.iter().partition(|it| it.key == metadata);
-        if !self.delete_all(own).await? {
+        let note = Box::pin(self.leave_note(folder)).await?;
+        let is_gone = match own[..] {
+            // The step may have been saved again since the survey. A cluster without markers lacks the condition.
+            [marker] if marker.is_marker => {
+                let objects = self.objects.with_options(self.plain_options().if_unchanged(marker));
+                match objects.delete(&metadata).await {
+                    Err(ObjectError::VersionMismatch { .. }) => return Ok(self.spare("it was just saved again")),
+                    deletion => deletion? != Deletion::Pending,
+                }
+            }
+            _ => self.delete_all(own).await?,
+        };
+        if !is_gone {
             return Ok(pending(METADATA));
         }
-        match self.find_metadata(&metadata).await? {
-            None => Ok(if self.delete_all(parts).await? { Pruning::Deleted } else { pending("its parts") }),
-            Some(pruning) => Ok(pruning),
+        if let Some(pruning) = self.find_metadata(&metadata).await? {
+            return Ok(pruning);
         }
+        let is_done = self.delete_all(parts).await? && self.delete_all(note.iter().collect()).await?;
+        Box::pin(self.objects.delete_folders(format!("{}/", checkpoint.key))).await?;
+        Ok(if is_done { Pruning::Deleted } else { pending("its parts") })
+    }
+
+    /// Puts [`DELETING`] if only `.metadata` shows whose the files are, so that a later call can finish the delete.
+    async fn leave_note(&self, folder: &Folder) -> Result<Option<ObjectStat>, ObjectError> {
+        if folder.has_only_leftovers() {
+            return Ok(folder.note.clone());
+        }
+        self.delete_all(folder.note.iter().collect()).await?;
+        let objects = self.objects.with_options(self.plain_options().upload(UploadMode::Never));
+        // A full namespace must not prevent a delete. Without the note, an interrupted one leaves files, and says so.
+        Ok(objects.put(format!("{}/{DELETING}", folder.checkpoint.key), "").await.ok())
+    }
+
+    fn plain_options(&self) -> ObjectOptions {
+        ObjectOptions { timeout: self.objects.options.timeout, ..ObjectOptions::new() }
     }
 
     /// Why the parts must stay, if the folder has a `.metadata` again or its origin may still have one.

@@ -1,9 +1,12 @@
 //! Chooses the checkpoints that a prune keeps. No I/O.
 
-use super::folder::{CheckpointState, Folder};
+use super::{
+    folder::{CheckpointState, Folder},
+    prune::FOREIGN,
+};
 use crate::objects::types::ObjectStat;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, SystemTime},
 };
 
@@ -12,6 +15,7 @@ use std::{
 #[must_use]
 pub struct Retention {
     pub(super) count: usize,
+    every: Option<u64>,
     grace: Duration,
     pub(super) dry_run: bool,
 }
@@ -19,11 +23,21 @@ pub struct Retention {
 impl Retention {
     /// Keeps the complete checkpoints of the `count` highest steps, and these others:
     ///
-    /// - The newest one in the origin.
+    /// - The `count` that were saved last, which have lower steps after a rollback.
+    /// - The newest one in the origin, the newest without a hold, and the newest whose `.metadata` names its parts.
     /// - Of the newer ones whose upload is due, the first and the last, so that uploads finish even if saves are faster.
-    /// - Any folder from the newest complete step on, and any that holds a part of a kept checkpoint.
+    /// - The milestones; see [`keep_every`](Self::keep_every).
+    /// - Any folder from the newest complete step on, and any that holds a part or the best model of a kept checkpoint.
+    /// - Any folder without `.metadata` that has other files than a failed save or an interrupted delete leaves.
     pub const fn last(count: usize) -> Self {
-        Self { count, grace: Duration::from_secs(3600), dry_run: false }
+        Self { count, every: None, grace: Duration::from_secs(3600), dry_run: false }
+    }
+
+    /// Makes the multiples of `steps` the milestones, or no step if it is 0. By default the milestones are the
+    /// checkpoints whose `.metadata` has the user metadata `milestone=true`, which Python's `persist_every` sets.
+    pub const fn keep_every(mut self, steps: u64) -> Self {
+        self.every = Some(steps);
+        self
     }
 
     /// Sets how long a folder without `.metadata` counts as a save in progress after its last put: an hour by default.
@@ -40,64 +54,114 @@ impl Retention {
 
     /// For each of `folders`, which ascend by step, the reason to keep it.
     pub(super) fn reasons(self, folders: &[Folder], now: SystemTime) -> Vec<Option<&'static str>> {
-        let complete = || folders.iter().filter(|it| it.checkpoint.state == CheckpointState::Complete);
-        let steps: BTreeSet<u64> = complete().map(|it| it.checkpoint.step).collect();
-        let oldest_kept = steps.iter().rev().take(self.count).min().copied();
-        // Only a copy that is known to load counts, so the cluster's own stays while the origin is down.
-        let uploaded = complete().filter(|it| it.checkpoint.in_origin).map(|it| it.checkpoint.step).max();
-        let due =
-            || complete().filter(|it| it.is_uploading).map(|it| it.checkpoint.step).filter(|it| Some(*it) > uploaded);
-        let uploading = [due().min(), due().max()];
+        let by_step = Newest::of(folders, self.count, |it| (None, it.checkpoint.step));
+        let by_time = Newest::of(folders, self.count, Folder::place_in_time);
+        let highest = folders.iter().filter(|it| it.is_complete()).map(|it| it.checkpoint.step).max();
         let is_quiet = |stat: &ObjectStat| {
             stat.modified.is_some_and(|at| now.duration_since(at).unwrap_or_default() >= self.grace)
         };
-        let reason = |folder: &Folder| {
-            let step = Some(folder.checkpoint.step);
-            match folder.checkpoint.state {
-                CheckpointState::Complete if step >= oldest_kept => Some("it is among the newest"),
-                CheckpointState::Complete if step == uploaded => Some("it is the newest in the origin"),
-                CheckpointState::Complete if uploading.contains(&step) => Some("it is being uploaded"),
-                CheckpointState::Complete => None,
-                _ if step >= steps.last().copied() => Some("no later step is complete"),
-                CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
-                CheckpointState::Broken if step < oldest_kept => None,
-                CheckpointState::Broken | CheckpointState::Incomplete => {
-                    (!folder.files.iter().all(is_quiet)).then_some("it was written recently")
-                }
+        let reason = |folder: &Folder| match folder.checkpoint.state {
+            CheckpointState::Complete if by_step.has(folder) => Some("it is among the newest"),
+            CheckpointState::Complete if by_time.has(folder) => Some("it was saved after a later step"),
+            CheckpointState::Complete if self.is_milestone(folder) => Some("it is a milestone"),
+            CheckpointState::Complete => by_step.need_for(folder).or_else(|| by_time.need_for(folder)),
+            _ if Some(folder.checkpoint.step) >= highest => Some("no later step is complete"),
+            CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
+            _ if !folder.is_ours => Some(FOREIGN),
+            CheckpointState::Broken if !by_step.has(folder) && !by_time.has(folder) => None,
+            CheckpointState::Broken | CheckpointState::Incomplete => {
+                (!folder.files.iter().all(is_quiet)).then_some("it was written recently")
             }
         };
         let mut reasons: Vec<_> = folders.iter().map(reason).collect();
-        let mut unvisited: Vec<usize> = (0..folders.len()).filter(|index| reasons[*index].is_some()).collect();
-        while let Some(kept) = unvisited.pop() {
-            for (index, folder) in folders.iter().enumerate().filter(|_| !folders[kept].borrowed.is_empty()) {
-                let start = format!("{}/", folder.checkpoint.key);
-                let lends = || folders[kept].borrowed.iter().any(|key| key.as_str().starts_with(&start));
-                if reasons[index].is_none() && lends() {
-                    reasons[index] = Some("it holds a part of a kept checkpoint");
-                    unvisited.push(index);
-                }
+        keep_dependencies(folders, &mut reasons);
+        reasons
+    }
+
+    fn is_milestone(self, folder: &Folder) -> bool {
+        self.every.map_or(folder.is_milestone, |every| folder.checkpoint.step.checked_rem(every) == Some(0))
+    }
+}
+
+/// The position of a checkpoint in one order, from old to new.
+type Place = (Option<SystemTime>, u64);
+
+impl Folder {
+    pub(super) const fn place_in_time(&self) -> Place {
+        (self.saved, self.checkpoint.step)
+    }
+}
+
+/// The newest complete checkpoints of each kind, in one order.
+struct Newest {
+    place: fn(&Folder) -> Place,
+    oldest_kept: Option<Place>,
+    needed: [(Option<Place>, &'static str); 5],
+}
+
+impl Newest {
+    fn of(folders: &[Folder], count: usize, place: fn(&Folder) -> Place) -> Self {
+        let places = |is_wanted: fn(&Folder) -> bool| -> BTreeSet<Place> {
+            folders.iter().filter(|it| it.is_complete() && is_wanted(it)).map(place).collect()
+        };
+        // Only a copy that is known to load counts, so the cluster's own stays while the origin is down.
+        let uploaded = places(|it| it.checkpoint.in_origin).pop_last();
+        let mut due = places(|it| it.is_uploading);
+        due.retain(|it| Some(*it) > uploaded);
+        let needed = [
+            (uploaded, "it is the newest in the origin"),
+            (due.first().copied(), "it is being uploaded"),
+            (due.last().copied(), "it is being uploaded"),
+            (places(|it| !it.is_held).pop_last(), "it is the newest without a hold"),
+            (places(|it| it.is_verified).pop_last(), "it is the newest whose .metadata names its parts"),
+        ];
+        Self { place, oldest_kept: places(|_| true).into_iter().rev().take(count).min(), needed }
+    }
+
+    fn has(&self, folder: &Folder) -> bool {
+        Some((self.place)(folder)) >= self.oldest_kept
+    }
+
+    /// Why the newer checkpoints do not replace `folder`.
+    fn need_for(&self, folder: &Folder) -> Option<&'static str> {
+        self.needed.iter().find(|(place, _)| *place == Some((self.place)(folder))).map(|(_, reason)| *reason)
+    }
+}
+
+/// Adds the folders that the kept ones need.
+fn keep_dependencies(folders: &[Folder], reasons: &mut [Option<&'static str>]) {
+    let by_key: BTreeMap<&str, usize> = folders.iter().map(|it| it.checkpoint.key.as_str()).zip(0..).collect();
+    let complete = folders.iter().zip(0..).filter(|(it, _)| it.is_complete());
+    let by_step: BTreeMap<u64, usize> = complete.map(|(it, index)| (it.checkpoint.step, index)).collect();
+    let mut unvisited: Vec<usize> = (0..folders.len()).filter(|index| reasons[*index].is_some()).collect();
+    while let Some(kept) = unvisited.pop() {
+        let lenders = folders[kept].lenders().map(|key| (by_key.get(key), "it holds a part of a kept checkpoint"));
+        let best = folders[kept].best_step.map(|step| (by_step.get(&step), "it has the best model"));
+        for (index, reason) in lenders.chain(best) {
+            if let Some(&index) = index.filter(|index| reasons[**index].is_none()) {
+                reasons[index] = Some(reason);
+                unvisited.push(index);
             }
         }
-        reasons
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Checkpoint;
+    use crate::{Checkpoint, objects::run::folder::Part};
     use quarry_proto::v1;
     use quarry_wire::object::ObjectKey;
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// A letter per step: complete in the `c`luster, in the `o`rigin, or `p`ending; `i`ncomplete, `b`roken or
-    /// `u`navailable. A capital was written just now.
+    /// A letter per step: complete in the `c`luster, in the `o`rigin, `p`ending, with a `h`old, a `m`ilestone, or with
+    /// parts that are only `g`uessed; `i`ncomplete, `f`oreign, `b`roken or `u`navailable. A capital was written just now.
     fn run(letters: &str) -> Vec<Folder> {
         let folder = |(step, letter): (u64, char)| {
             let kind = letter.to_ascii_lowercase();
             let state = match kind {
-                'i' => CheckpointState::Incomplete,
+                'i' | 'f' => CheckpointState::Incomplete,
                 'b' => CheckpointState::Broken,
                 'u' => CheckpointState::Unavailable,
                 _ => CheckpointState::Complete,
@@ -106,13 +170,31 @@ mod tests {
             let mut file = ObjectStat::of_origin(ObjectKey::new("a").unwrap(), v1::OriginObject::default());
             file.modified = Some(SystemTime::UNIX_EPOCH + DAY * u32::from(letter != kind));
             let checkpoint = Checkpoint { step, key, state, in_cluster: true, in_origin, bytes: 0, detail };
-            Folder { checkpoint, files: vec![file], borrowed: Vec::new(), is_uploading: kind == 'p' }
+            Folder {
+                checkpoint,
+                saved: file.modified,
+                files: vec![file],
+                note: None,
+                parts: Vec::new(),
+                best_step: None,
+                taken_in_origin: None,
+                is_uploading: kind == 'p',
+                is_cluster_only: false,
+                is_held: kind == 'h',
+                is_milestone: kind == 'm',
+                is_verified: kind != 'g',
+                is_ours: kind != 'f',
+            }
         };
         (0..).zip(letters.chars()).map(folder).collect()
     }
 
     fn kept(count: usize, folders: &[Folder]) -> String {
-        let reasons = Retention::last(count).reasons(folders, SystemTime::UNIX_EPOCH + DAY);
+        kept_by(Retention::last(count), folders)
+    }
+
+    fn kept_by(retention: Retention, folders: &[Folder]) -> String {
+        let reasons = retention.reasons(folders, SystemTime::UNIX_EPOCH + DAY);
         reasons.iter().map(|reason| if reason.is_some() { 'k' } else { '-' }).collect()
     }
 
@@ -128,7 +210,9 @@ mod tests {
     #[test]
     fn leftovers_go_only_below_a_complete_step_and_after_the_grace() {
         assert_eq!(kept(1, &run("ibi")), "kkk");
-        assert_eq!(kept(2, &run("iIBcbBci")), "-k-k-kkk");
+        assert_eq!(kept(2, &run("iIBcbBci")), "-kkk-kkk");
+        assert_eq!(kept(1, &run("BC")), "-k");
+        assert_eq!(kept(1, &run("fic")), "k-k");
         let mut undated = run("ic");
         undated[0].files[0].modified = None;
         assert_eq!(kept(1, &undated), "kk");
@@ -137,8 +221,38 @@ mod tests {
     #[test]
     fn a_folder_stays_while_a_kept_checkpoint_has_a_part_in_it() {
         let mut folders = run("cccc");
-        folders[3].borrowed.push(ObjectKey::new("1/frozen").unwrap());
-        folders[1].borrowed.push(ObjectKey::new("0/frozen").unwrap());
+        folders[3].parts.push(Part::any(ObjectKey::new("1/frozen").unwrap()));
+        folders[1].parts.push(Part::any(ObjectKey::new("0/frozen").unwrap()));
         assert_eq!(kept(1, &folders), "kk-k");
+    }
+
+    #[test]
+    fn the_best_model_of_a_kept_checkpoint_stays() {
+        let mut folders = run("cccc");
+        (folders[2].best_step, folders[3].best_step) = (Some(0), Some(1));
+        assert_eq!(kept(1, &folders), "-k-k");
+    }
+
+    #[test]
+    fn after_a_rollback_the_last_saves_stay_beside_the_highest_steps() {
+        assert_eq!(kept(1, &run("cCccc")), "-k--k");
+        assert_eq!(kept(2, &run("cCCCccc")), "--kk-kk");
+        assert_eq!(kept(1, &run("oOCoo")), "-kk-k");
+    }
+
+    #[test]
+    fn a_checkpoint_that_expires_or_may_be_half_a_copy_does_not_replace_the_last_sure_one() {
+        assert_eq!(kept(1, &run("cchh")), "-k-k");
+        assert_eq!(kept(1, &run("ccgg")), "-k-k");
+        assert_eq!(kept(1, &run("hhgg")), "-k-k");
+        assert_eq!(kept(1, &run("hhh")), "--k");
+    }
+
+    #[test]
+    fn milestones_stay_unless_another_interval_is_given() {
+        let folders = run("cmcmcc");
+        assert_eq!(kept(1, &folders), "-k-k-k");
+        assert_eq!(kept_by(Retention::last(1).keep_every(4), &folders), "k---kk");
+        assert_eq!(kept_by(Retention::last(1).keep_every(0), &folders), "-----k");
     }
 }

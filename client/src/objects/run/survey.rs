@@ -1,8 +1,8 @@
 //! Collects what the shards and the origin have of a run. After the origin's first failure it asks only the shards.
 
 use super::{
-    folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key},
-    names::{parts_in, step_of},
+    folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
+    names::step_of,
 };
 use crate::{
     error::untrusted,
@@ -15,6 +15,7 @@ use crate::{
         types::{ObjectStat, Record},
     },
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quarry_proto::v1;
 use quarry_wire::{
@@ -24,6 +25,7 @@ use quarry_wire::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::OnceLock,
+    time::SystemTime,
 };
 
 const FOLDERS_AT_ONCE: usize = 4;
@@ -100,7 +102,19 @@ impl Survey {
         Ok(None)
     }
 
-    async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
+    /// The time and step of the last save among `folders`, as far as the cluster knows them.
+    pub(super) async fn saved_last(&self, folders: &[(u64, String)]) -> Result<Option<(SystemTime, u64)>, ObjectError> {
+        let keys = folders.iter().map(|(_, key)| metadata_key(key)).collect::<Result<Vec<_>, _>>()?;
+        let mut facts = Facts::default();
+        self.look_up(&mut facts, keys.clone()).await?;
+        let saves = keys.iter().zip(folders).filter_map(|(key, (step, _))| match facts.records.get(key)? {
+            Some(Record::Object(stat)) => Some((saved(stat)?, *step)),
+            _ => None,
+        });
+        Ok(saves.max())
+    }
+
+    pub(super) async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
         let start = format!("{key}/");
         let metadata = metadata_key(&key)?;
         let mut facts = Facts::default();
@@ -109,11 +123,12 @@ impl Survey {
         let is_known = matches!(facts.records.get(&metadata), Some(Some(Record::Object(_))));
         let mut parts = if is_known { self.named(&metadata).await? } else { Vec::new() };
         let mut keys = self.list_cluster(&start).await?;
-        keys.extend(parts.iter().map(|(key, _)| key.clone()));
+        keys.extend(parts.iter().map(|part| part.key.clone()));
         self.look_up(&mut facts, keys).await?;
         // After the records, so that the listing has every object that they call uploaded.
         if self.asks_origin() {
-            facts.origin = self.unless_down(self.list_origin(&start, &parts).await.map_err(blame_origin))?;
+            let listed = self.list_origin(&start, &parts, &mut facts.has_left_out).await;
+            facts.origin = self.unless_down(listed.map_err(blame_origin))?;
         }
         let listed: Vec<ObjectKey> = facts.origin.iter().flat_map(BTreeMap::keys).cloned().collect();
         self.look_up(&mut facts, listed).await?;
@@ -126,7 +141,9 @@ impl Survey {
     /// The objects that `metadata` names as a marker.
     async fn named(&self, metadata: &ObjectKey) -> Result<Vec<Part>, ObjectError> {
         match markers::read(&self.objects, metadata).await {
-            Ok(Some((_, names))) => Ok(names.into_iter().map(|(key, version)| (key, Some(version))).collect()),
+            Ok(Some((_, names))) => {
+                Ok(names.into_iter().map(|(key, version)| Part { version: Some(version), ..Part::any(key) }).collect())
+            }
             // An older cluster has no markers, and the read of a deleted object notices the delete.
             Ok(None) | Err(ObjectError::Deleted { .. } | ObjectError::ClusterTooOld) => Ok(Vec::new()),
             Err(error) => Err(error),
@@ -140,11 +157,11 @@ impl Survey {
         start: &str,
         metadata: &ObjectKey,
     ) -> Result<Vec<Part>, ObjectError> {
-        let read = match self.objects.get(metadata).await {
+        let read = match self.read(metadata).await {
             Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. } | ObjectError::Expired { .. }) => Ok(None),
             other => other,
         };
-        let Some(Some(pickle)) = self.unless_down(read)? else {
+        let Some(Some((stat, bytes))) = self.unless_down(read)? else {
             facts.records.insert(metadata.clone(), None);
             facts.origin = facts.origin.take().filter(|_| self.asks_origin());
             if let Some(origin) = &mut facts.origin {
@@ -152,12 +169,25 @@ impl Survey {
             }
             return Ok(Vec::new());
         };
-        let mut keys = Vec::new();
-        for path in parts_in(&pickle) {
-            keys.extend(ObjectKey::for_reading(format!("{start}{path}")).ok());
+        // A listing of the origin lacks the user metadata.
+        if let Some(listed) = facts.origin.as_mut().and_then(|origin| origin.get_mut(metadata)) {
+            listed.metadata = stat.metadata;
         }
-        self.look_up(facts, keys.clone()).await?;
-        Ok(keys.into_iter().map(|key| (key, None)).collect())
+        let Some(files) = Checkpoint::files_in(&bytes) else {
+            facts.is_truncated = true;
+            return Ok(Vec::new());
+        };
+        let part = |(path, length_min)| {
+            Some(Part { length_min, ..Part::any(ObjectKey::for_reading(format!("{start}{path}")).ok()?) })
+        };
+        let parts: Vec<Part> = files.into_iter().filter_map(part).collect();
+        self.look_up(facts, parts.iter().map(|part| part.key.clone()).collect()).await?;
+        Ok(parts)
+    }
+
+    async fn read(&self, key: &ObjectKey) -> Result<Option<(ObjectStat, Bytes)>, ObjectError> {
+        let Some(bytes) = self.objects.get(key).await? else { return Ok(None) };
+        Ok(self.objects.stat(key).await?.map(|stat| (stat, bytes)))
     }
 
     async fn list_cluster(&self, start: &str) -> Result<Vec<ObjectKey>, ObjectError> {
@@ -174,7 +204,12 @@ impl Survey {
     }
 
     /// The origin's objects in a folder, and its parts outside. An ordinary listing would hide them behind records.
-    async fn list_origin(&self, start: &str, parts: &[Part]) -> Result<BTreeMap<ObjectKey, ObjectStat>, ObjectError> {
+    async fn list_origin(
+        &self,
+        start: &str,
+        parts: &[Part],
+        has_left_out: &mut bool,
+    ) -> Result<BTreeMap<ObjectKey, ObjectStat>, ObjectError> {
         let mut found = BTreeMap::new();
         if self.objects.policy().origin.is_none() {
             return Ok(found);
@@ -189,6 +224,7 @@ impl Survey {
         };
         loop {
             let page = origin.list(&request, limit.step()).await?;
+            *has_left_out |= !page.left_out.is_empty();
             if let Some(last) = page.entries.last() {
                 request.after = key_bytes(&last.key);
             } else if !page.resume.is_empty() && page.resume == request.resume {
@@ -200,7 +236,7 @@ impl Survey {
                 break;
             }
         }
-        for (key, _) in parts {
+        for Part { key, .. } in parts {
             if !key.as_str().starts_with(start) {
                 let mark = self.objects.shards().stat(key, limit.step()).await?.mark;
                 found.extend(origin.stat_fresh(key, mark, limit.step()).await?.map(|stat| (key.clone(), stat)));

@@ -1,0 +1,163 @@
+//! Uploads one checkpoint on request.
+//!
+//! An object's upload mode is fixed, and a checkpoint's bytes name its parts. A checkpoint with mode never is therefore
+//! written again under the same keys. A copy in a second folder keeps the step complete meanwhile, so a persist may be
+//! interrupted anywhere, and the next one continues.
+
+use super::{
+    folder::{Checkpoint, Folder, metadata_key},
+    names::{MILESTONE, SAVED_MS, STAGE_SUFFIX},
+    prune::{Pruner, Pruning},
+    rewind::{complete, refuse_lenders},
+    survey::Survey,
+};
+use crate::{
+    error::CallError,
+    objects::{Objects, error::ObjectError, options::ObjectOptions, types::ObjectStat},
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quarry_wire::{
+    object::{Metadata, Named, ObjectKey, UploadMode},
+    units::millis,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, SystemTime},
+};
+use tokio::time::Instant;
+
+const COPIES_AT_ONCE: usize = 4;
+
+struct Mover<'a> {
+    objects: &'a Objects,
+    survey: &'a Survey,
+    step: u64,
+}
+
+pub(super) async fn persist(
+    objects: &Objects,
+    prefix: &str,
+    step: u64,
+    timeout: Duration,
+) -> Result<Checkpoint, ObjectError> {
+    if objects.policy().origin.is_none() {
+        return Err(ObjectError::invalid("the namespace", "one with an origin to upload to", "none"));
+    }
+    let objects = &objects.with_options(ObjectOptions { timeout: objects.options.timeout, ..ObjectOptions::new() });
+    let survey = &Survey::new(objects.clone());
+    let folders = survey.all(prefix).await?;
+    // A folder sorts before its stage.
+    let mut folder = complete(&folders, step).map_err(|error| survey.origin_failure().unwrap_or(error))?.clone();
+    let home = folder.checkpoint.key.trim_end_matches(STAGE_SUFFIX).to_owned();
+    let stage = format!("{home}{STAGE_SUFFIX}");
+    let mover = Mover { objects, survey, step };
+    if folder.checkpoint.key == home && folder.is_cluster_only {
+        // The way back must be free before the folder is deleted.
+        survey.origin_failure().map_or(Ok(()), Err)?;
+        refuse_lenders(&folders, |it| it.checkpoint.key == home)?;
+        if let Some(key) = folder.taken_in_origin.clone() {
+            return Err(ObjectError::Exists { key, version: None });
+        }
+        folder = Box::pin(mover.copy(&folder, &stage, UploadMode::Never)).await?;
+    }
+    if folder.checkpoint.key == stage {
+        folder = Box::pin(mover.copy(&folder, &home, UploadMode::Auto)).await?;
+    }
+    Box::pin(mover.clear(&stage)).await?;
+    let began = Instant::now();
+    let metadata = metadata_key(&home)?;
+    let is_marker = folder.files.iter().any(|file| file.key == metadata && file.is_marker);
+    let parts = folder.parts.iter().map(|part| part.key.clone()).collect();
+    // A marker goes first, so that the cluster finishes after a timeout. Any other `.metadata` would overtake its parts.
+    for keys in if is_marker { [vec![metadata], parts] } else { [parts, vec![metadata]] } {
+        for result in objects.persist(&keys, timeout.saturating_sub(began.elapsed())).await {
+            result?;
+        }
+    }
+    Ok(Box::pin(survey.folder(step, home)).await?.checkpoint)
+}
+
+impl Mover<'_> {
+    async fn clear(&self, key: &str) -> Result<(), ObjectError> {
+        let folder = Box::pin(self.survey.folder(self.step, key.to_owned())).await?;
+        if folder.files.is_empty() {
+            return Ok(());
+        }
+        match Pruner::on_request(self.objects, self.survey, false).delete(&folder).await? {
+            Pruning::Deleted => Ok(()),
+            other => Err(CallError::Deadline { last: format!("{key} is not deleted: {}", other.why()) }.into()),
+        }
+    }
+
+    /// Replaces the folder `target` with a copy of `source`, which is complete when this returns.
+    async fn copy(&self, source: &Folder, target: &str, upload: UploadMode) -> Result<Folder, ObjectError> {
+        Box::pin(self.clear(target)).await?;
+        if let Err(error) = Box::pin(self.copy_files(source, target, upload)).await {
+            // Half a stage only takes room. If it stays, the next persist or prune deletes it.
+            if upload == UploadMode::Never {
+                Box::pin(self.clear(target)).await.ok();
+            }
+            return Err(error);
+        }
+        let copy = Box::pin(self.survey.folder(self.step, target.to_owned())).await?;
+        complete(std::slice::from_ref(&copy), self.step).cloned()
+    }
+
+    async fn copy_files(&self, source: &Folder, target: &str, upload: UploadMode) -> Result<(), ObjectError> {
+        let metadata = metadata_key(&source.checkpoint.key)?;
+        let parts: BTreeSet<&ObjectKey> = source.parts.iter().map(|part| &part.key).collect();
+        let renamed = |key: &ObjectKey| format!("{target}{}", &key.as_str()[source.checkpoint.key.len()..]);
+        let mut calls = Vec::new();
+        for file in source.files.iter().filter(|file| file.key != metadata) {
+            // The marker starts the uploads of the parts, so an interrupted copy leaves none in the origin.
+            let waits = upload == UploadMode::Auto && parts.contains(&file.key);
+            let options = self.options_like(file).upload(if waits { UploadMode::Manual } else { upload });
+            calls.push(Box::pin(self.copy_file(file, renamed(&file.key), options)));
+        }
+        let copies: BTreeMap<ObjectKey, Named> =
+            stream::iter(calls).buffer_unordered(COPIES_AT_ONCE).try_collect().await?;
+        // The parts in other folders stay where they are.
+        let named = source
+            .parts
+            .iter()
+            .filter_map(|part| copies.get(&part.key).cloned().or_else(|| Some((part.key.clone(), part.version?))));
+        let marker = source.files.iter().find(|file| file.key == metadata);
+        let marker = marker.ok_or_else(|| ObjectError::NotFound { key: metadata.clone() })?;
+        let saved = source.saved.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
+        let saved = millis(saved).to_string();
+        let mut pairs: BTreeMap<&str, &str> = marker.metadata.iter().collect();
+        pairs.extend([(MILESTONE, "true"), (SAVED_MS, &saved)]);
+        let pairs = Metadata::new(pairs).map_err(|error| ObjectError::invalid("the metadata", "shorter", error))?;
+        let options = self.options_like(marker).upload(upload).metadata(pairs).after(named);
+        Box::pin(self.copy_file(marker, renamed(&metadata), options)).await.map(drop)
+    }
+
+    fn options_like(&self, file: &ObjectStat) -> ObjectOptions {
+        ObjectOptions {
+            copies: Some(file.copies).filter(|copies| *copies > 0),
+            content_type: file.content_type.clone().unwrap_or_default(),
+            metadata: file.metadata.clone(),
+            expected_length: Some(file.length),
+            ..(*self.objects.options).clone()
+        }
+    }
+
+    /// Returns the key of `file`, and the key and version of its copy.
+    async fn copy_file(
+        &self,
+        file: &ObjectStat,
+        target: String,
+        options: ObjectOptions,
+    ) -> Result<(ObjectKey, Named), ObjectError> {
+        let source = self.objects.open(&file.key).await?.filter(|it| it.stat().version == file.version);
+        let source = source.ok_or_else(|| ObjectError::Deleted { key: file.key.clone() })?;
+        let mut writer = self.objects.with_options(options).create(target).await?;
+        let mut chunks = source.stream(0..u64::MAX);
+        while let Some(chunk) = chunks.try_next().await? {
+            writer.write(&chunk).await?;
+        }
+        let copy = (writer.key().clone(), writer.version());
+        writer.finish().await?;
+        Ok((file.key.clone(), copy))
+    }
+}

@@ -1,0 +1,90 @@
+//! Deletes the steps that the caller names: one, or all after one.
+
+use super::{
+    folder::Folder,
+    prune::{FOREIGN, Pruned, Pruner},
+    survey::Survey,
+};
+use crate::objects::{Objects, error::ObjectError};
+use std::collections::BTreeSet;
+
+/// The options of [`Run::delete`](super::Run::delete) and [`Run::rewind`](super::Run::rewind).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[must_use]
+pub struct Removal {
+    dry_run: bool,
+}
+
+impl Removal {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Only reports what would be deleted.
+    pub const fn dry_run(mut self, dry_run: bool) -> Self {
+        self.dry_run = dry_run;
+        self
+    }
+}
+
+pub(super) async fn delete(
+    objects: &Objects,
+    prefix: &str,
+    step: u64,
+    removal: Removal,
+) -> Result<Vec<Pruned>, ObjectError> {
+    let survey = Survey::new(objects.clone());
+    let folders = survey.all(prefix).await?;
+    let is_named = |folder: &Folder| folder.checkpoint.step == step;
+    if !folders.iter().any(is_named) {
+        return survey.origin_failure().map_or(Ok(Vec::new()), Err);
+    }
+    refuse_lenders(&folders, is_named)?;
+    let plan = folders.into_iter().filter(is_named).map(|folder| (folder, None));
+    Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
+}
+
+pub(super) async fn rewind(
+    objects: &Objects,
+    prefix: &str,
+    step: u64,
+    removal: Removal,
+) -> Result<Vec<Pruned>, ObjectError> {
+    // A later step that only the origin has would be the next one to resume from.
+    let objects = &objects.with_options((*objects.options).clone().cluster_only(false));
+    let survey = Survey::new(objects.clone());
+    let folders = survey.all(prefix).await?;
+    survey.origin_failure().map_or(Ok(()), Err)?;
+    // A mistyped step must not cost the run all its checkpoints.
+    complete(&folders, step)?;
+    let is_later = |folder: &Folder| folder.checkpoint.step > step;
+    refuse_lenders(&folders, is_later)?;
+    let plan = folders.into_iter().filter(is_later).map(|folder| {
+        let reason = (!folder.is_ours).then_some(FOREIGN);
+        (folder, reason)
+    });
+    Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
+}
+
+/// The first complete checkpoint of `step`.
+pub(super) fn complete(folders: &[Folder], step: u64) -> Result<&Folder, ObjectError> {
+    let complete = || folders.iter().filter(|it| it.is_complete());
+    complete().find(|it| it.checkpoint.step == step).ok_or_else(|| {
+        let nearest = complete().map(|it| it.checkpoint.step).min_by_key(|it| it.abs_diff(step));
+        let hint = nearest.map_or_else(|| "the run has none".to_owned(), |it| format!("the nearest is {it}"));
+        ObjectError::invalid("the step", "that of a complete checkpoint", format_args!("{step}; {hint}"))
+    })
+}
+
+/// Fails if a folder that `goes` holds a part of a complete checkpoint that stays.
+pub(super) fn refuse_lenders(folders: &[Folder], goes: impl Fn(&Folder) -> bool) -> Result<(), ObjectError> {
+    let going: BTreeSet<&str> = folders.iter().filter(|it| goes(it)).map(|it| it.checkpoint.key.as_str()).collect();
+    for folder in folders.iter().filter(|it| !goes(it) && it.is_complete()) {
+        if let Some(lender) = folder.lenders().find(|lender| going.contains(lender)) {
+            let found = format!("{lender}, which {} needs", folder.checkpoint.key);
+            return Err(ObjectError::invalid("the folder", "free of parts of other checkpoints", found));
+        }
+    }
+    Ok(())
+}
