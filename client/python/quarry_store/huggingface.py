@@ -2,9 +2,12 @@
 
 import json
 import os
+import re
 import secrets
 import time
 import warnings
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +16,20 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from ._object_stat import ObjectStat
 from ._objects.options import PutOptions, Seconds
-from ._objects.run import Run
+from ._objects.run import Checkpoint, Run
 from .dcp._folder import METADATA, TIMEOUT, Folder, put_options, unique_name
 from .dcp._ranks import Ranks
-from .errors import InvalidArgumentError, ObjectNotFoundError, QuarryError
+from .errors import InvalidArgumentError, ObjectNotFoundError, QuarryError, UploadTimeoutError
+
+_STATE = "trainer_state.json"
 
 
 class QuarryCallback(TrainerCallback):
     """Copies each checkpoint of a Trainer to a step of `run`, and `download` fetches the newest one.
 
-    `keep_last` prunes the run after each save. The other options are those of `quarry_store.dcp.QuarryWriter`.
+    `keep_last` and `keep_every` prune the run after each save, as `Run.keep_last` does. The best model stays. The other
+    options are those of `quarry_store.dcp.QuarryWriter`, but `persist_every` also uploads the last save, and each best
+    model if the Trainer has `load_best_model_at_end`.
     """
 
     def __init__(
@@ -30,6 +37,7 @@ class QuarryCallback(TrainerCallback):
         run: Run,
         *,
         keep_last: int | None = None,
+        keep_every: int | None = None,
         persist_every: int | None = None,
         hold: Seconds | None = None,
         copies: int | None = None,
@@ -37,27 +45,43 @@ class QuarryCallback(TrainerCallback):
     ) -> None:
         if keep_last is not None and keep_last < 1:
             raise InvalidArgumentError(f"keep_last must be positive, found {keep_last}")
+        if keep_every is not None and (keep_every < 0 or keep_last is None):
+            raise InvalidArgumentError(f"keep_every needs keep_last and must not be negative, found {keep_every}")
         self._run = run
-        self._keep_last = keep_last
+        self._keep_last, self._keep_every = keep_last, keep_every
         self._settings = (persist_every, hold, copies)
         self._timeout = timeout
         self._saved: int | None = None
+        self._is_skipped = False
         # A wrong option should fail now, not after hours of training.
         put_options(Folder.of(run, 0, timeout), 0, *self._settings)
 
-    def download(self, args: Any) -> str | None:
-        """Copies the newest checkpoint into the `output_dir` of the `TrainingArguments` on every host.
+    def download(self, args: Any, *, strict: bool = True) -> str | None:
+        """Copies the newest checkpoint and the best one into the `output_dir` of the `TrainingArguments` on every host.
 
-        Returns its folder for `resume_from_checkpoint`, or `None` if the run has none. All ranks must call it.
+        Returns the folder for `resume_from_checkpoint`, or `None` if the run has no checkpoint. If all are broken, this
+        raises `LostError`; without `strict` it warns and returns `None`. All ranks must call it.
         """
         is_first_of_host = args.local_process_index == 0
         ranks = Ranks()
-        latest = ranks.on_first(lambda: self._run.latest(timeout=self._timeout))
+
+        def fetch(checkpoint: Checkpoint) -> Path:
+            folder, local = Folder.of(self._run, checkpoint, self._timeout), _local_folder(args, checkpoint.step)
+            ranks.on_each(lambda: _download(folder, local) if is_first_of_host else None)
+            return local
+
+        latest = ranks.on_first(lambda: self._run.latest(strict=strict, timeout=self._timeout))
         if latest is None:
             return None
-        folder, local = Folder.of(self._run, latest, self._timeout), _local_folder(args, latest.step)
-        ranks.on_each(lambda: _download(folder, local) if is_first_of_host else None)
+        local = fetch(latest)
+        if best := ranks.on_first(lambda: self._find_best(latest, local)):
+            path = local if best == latest else fetch(best)
+            ranks.on_each(lambda: _set_best(local, path) if is_first_of_host else None)
         return str(local)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        # Another `train` may reach the same step with other weights.
+        self._saved, self._is_skipped = None, False
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         step = state.global_step
@@ -65,9 +89,12 @@ class QuarryCallback(TrainerCallback):
         if step == self._saved:
             return
         folder, local, ranks = Folder.of(self._run, step, self._timeout), _local_folder(args, step), Ranks()
+        # This is also the barrier after which all ranks have written their files. Their states may differ.
+        save, best = ranks.on_first(lambda: (_begin(folder), _best_step(vars(state))))
         options = put_options(folder, step, *self._settings)
-        # This is also the barrier after which all ranks have written their files.
-        save = ranks.on_first(lambda: _begin(folder))
+        is_needed_at_end = best == step and getattr(args, "load_best_model_at_end", False)
+        if options.get("upload") == "never" and (is_needed_at_end or getattr(control, "should_training_stop", False)):
+            options.update({"upload": "auto", "hold": None})
         began = time.monotonic()
         seen = ranks.on_each(lambda: _files(local) if args.local_process_index == 0 else [])
         # Hosts may or may not share the folder. The first one that sees a file puts it.
@@ -79,22 +106,63 @@ class QuarryCallback(TrainerCallback):
             if not files:
                 raise FileNotFoundError(f"the Trainer has saved no files in {local}")
             index = json.dumps({"folder": save, "files": files}).encode()
-            folder.commit(index, [part for parts in put for part in parts], options, time.monotonic() - began)
+            marker = options.copy()
+            if best is not None:
+                # Every prune reads this, also that of another process.
+                marker["metadata"] = {**(options.get("metadata") or {}), "best_step": str(best)}
+            folder.commit(index, [part for parts in put for part in parts], marker, time.monotonic() - began)
             self._prune()
 
         ranks.on_first(commit)
-        self._saved = step
+        self._saved, self._is_skipped = step, options.get("upload") == "never"
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self._saved is None or not self._is_skipped or Ranks().rank != 0:
+            return
+        try:
+            # The cluster finishes the upload, as after any save.
+            with suppress(UploadTimeoutError):
+                self._run.persist(self._saved, timeout=0)
+        except QuarryError as error:
+            # An exception would keep the script from saving its final model.
+            message = f"step {self._saved} is only in the cluster, until Run.persist uploads it: {error}"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def _find_best(self, latest: Checkpoint, local: Path) -> Checkpoint | None:
+        step = _best_step(json.loads((local / _STATE).read_bytes())) if (local / _STATE).exists() else None
+        if step is None:
+            return None
+        for checkpoint in [latest] if step == latest.step else self._run.steps(timeout=self._timeout):
+            if checkpoint.step == step and checkpoint.state == "complete":
+                return checkpoint
+        message = f"the best model, of step {step}, cannot be downloaded: the Trainer may end with a worse one"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
+        return None
 
     def _prune(self) -> None:
         try:
             if self._keep_last:
-                self._run.keep_last(self._keep_last, include_origin_only=True)
+                self._run.keep_last(self._keep_last, keep_every=self._keep_every, include_origin_only=True)
         except QuarryError as error:
             warnings.warn(f"old checkpoints stay until the next save: {error}", RuntimeWarning, stacklevel=1)
 
 
 def _local_folder(args: Any, step: int) -> Path:
     return Path(args.output_dir) / f"{PREFIX_CHECKPOINT_DIR}-{step}"
+
+
+def _best_step(state: dict[str, Any]) -> int | None:
+    """The step of the best checkpoint in the fields of a `TrainerState`."""
+    # The best evaluation may have had no save, so the path comes first. The Trainer drops one that it cannot find.
+    match = re.search(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)/?$", state.get("best_model_checkpoint") or "")
+    return int(match[1]) if match else state.get("best_global_step")
+
+
+def _set_best(local: Path, best: Path) -> None:
+    """Points the saved state to the best checkpoint, since the `output_dir` may have changed."""
+    state = json.loads((local / _STATE).read_bytes())
+    if state.get("best_model_checkpoint") != str(best):
+        _write(local, _STATE, [json.dumps(state | {"best_model_checkpoint": str(best)}, indent=2).encode()])
 
 
 def _begin(folder: Folder) -> str:
@@ -122,12 +190,20 @@ def _download(folder: Folder, local: Path) -> None:
     for name in names:
         if Path(name).is_absolute() or ".." in Path(name).parts:
             raise InvalidArgumentError(f"{folder.url} names a file outside its folder: {name!r}")
-        (local / name).parent.mkdir(parents=True, exist_ok=True)
-        # Hosts that share the folder write the same files at once.
-        partial = local.with_name(f".quarry-{secrets.token_hex(8)}")
-        try:
-            with partial.open("wb") as file:
-                file.writelines(folder.objects.stream(folder.key(f"{save}/{name}"), timeout=folder.timeout))
-            os.replace(partial, local / name)
-        finally:
-            partial.unlink(missing_ok=True)
+        _write(local, name, folder.objects.stream(folder.key(f"{save}/{name}"), timeout=folder.timeout))
+    # They may be of an earlier save of this step, and the Trainer prefers some names to others.
+    if others := sorted(set(_files(local)).difference(names)):
+        message = f"{local} has {len(others)} files that {folder.url} lacks, such as {others[0]}"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def _write(local: Path, name: str, chunks: Iterable[bytes | memoryview]) -> None:
+    (local / name).parent.mkdir(parents=True, exist_ok=True)
+    # Hosts that share the folder write the same files at once.
+    partial = local.with_name(f".quarry-{secrets.token_hex(8)}")
+    try:
+        with partial.open("wb") as file:
+            file.writelines(chunks)
+        os.replace(partial, local / name)
+    finally:
+        partial.unlink(missing_ok=True)
