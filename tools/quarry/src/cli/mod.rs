@@ -111,7 +111,7 @@ pub(crate) enum Command {
     /// List and abort open multipart uploads.
     #[command(subcommand)]
     Multipart(MultipartCommand),
-    /// List and prune the checkpoints of a training run.
+    /// List, prune, rewind and persist the checkpoints of a training run.
     #[command(subcommand)]
     Checkpoint(CheckpointCommand),
     /// Check the object store behind a namespace.

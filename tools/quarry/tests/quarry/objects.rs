@@ -501,7 +501,7 @@ async fn ls_and_cp_serve_what_they_can_and_name_what_is_missing() {
 }
 
 #[tokio::test]
-async fn markers_make_checkpoints_that_are_listed_and_pruned() {
+async fn markers_make_checkpoints_that_are_listed_pruned_and_rewound() {
     let saved = Saved::new("--upload manual").await;
     fs::write(saved.path("file"), "bytes").unwrap();
     saved.run("checkpoint ls quarry://saved/run --latest", 3);
@@ -519,6 +519,21 @@ async fn markers_make_checkpoints_that_are_listed_and_pruned() {
     assert_eq!(column(&format!("{prune} --dry-run"), "action"), serde_json::json!(["dry_run", "kept"]));
     assert_eq!(column(prune, "action"), serde_json::json!(["deleted", "kept"]));
     saved.run("stat run/1/a", 3);
+
+    for (step, upload) in [(20, "manual"), (30, "manual"), (3, "never")] {
+        saved.run(&format!("put run/{step}/a file --upload {upload}"), 0);
+        saved.run(&format!("put run/{step}/.metadata file --after run/{step}/a --upload {upload}"), 0);
+    }
+    let kept = saved.run(&format!("{prune} --keep-every 10"), 0);
+    assert!(!text(&kept.stdout).contains("deleted") && text(&kept.stderr).contains("rewind it to step 3"));
+    saved.refuses("checkpoint rewind quarry://saved/run 4", 2, "the nearest is 3");
+    assert_eq!(column("checkpoint rewind quarry://saved/run 3", "step"), serde_json::json!([20, 30]));
+    assert_eq!(column("checkpoint persist quarry://saved/run 3", "in_origin"), serde_json::json!([true]));
+    saved.run("checkpoint rm quarry://saved/run 2", 0);
+    saved.run("checkpoint rm quarry://saved/run 2", 3);
+    assert_eq!(text(&saved.run("checkpoint ls quarry://saved/run --latest", 0).stdout), "quarry://saved/run/3\n");
+    saved.run("rm run/3/a", 0);
+    saved.refuses("checkpoint ls quarry://saved/run --latest", 1, "run/3 is broken");
 
     saved.run("put part file", 0);
     saved.run("put marker file --after part", 0);

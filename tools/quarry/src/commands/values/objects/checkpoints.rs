@@ -1,4 +1,4 @@
-//! `checkpoint ls` and `checkpoint prune`.
+//! The subcommands of `checkpoint`.
 
 use super::{
     super::{
@@ -13,9 +13,10 @@ use crate::{
     cli::{CheckpointCommand, CheckpointLsArgs, PruneArgs},
     exit::{Code, Failure, Format},
 };
-use quarry::stdout;
-use quarry_client::{Checkpoint, ObjectOptions, Pruned, Pruning, Retention, Run};
+use quarry::{stderr, stdout};
+use quarry_client::{Checkpoint, ObjectOptions, Pruned, Pruning, Removal, Retention, Run};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Result<(), Failure> {
     let options = ObjectOptions::new();
@@ -24,6 +25,10 @@ pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Re
         CheckpointCommand::Prune(args) => {
             (&args.run, &args.connect, options.include_origin_only(args.include_origin_only))
         }
+        CheckpointCommand::Rewind(args) | CheckpointCommand::Rm(args) => {
+            (&args.step.run, &args.step.connect, options.include_origin_only(args.include_origin_only))
+        }
+        CheckpointCommand::Persist(args) => (&args.step.run, &args.step.connect, options),
     };
     let Location::Remote { namespace, path, .. } = Location::parse(folder)? else {
         return Err(Failure::usage("expected the folder of a run as quarry://NAMESPACE/PREFIX"));
@@ -37,6 +42,9 @@ pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Re
             Box::pin(report.ls(args, wants_notice(&objects, args.cluster_only, format))).await
         }
         CheckpointCommand::Prune(args) => report.prune(args).await,
+        CheckpointCommand::Rewind(args) => report.rewind(args.step.number, args.dry_run).await,
+        CheckpointCommand::Rm(args) => report.rm(args.step.number, args.dry_run).await,
+        CheckpointCommand::Persist(args) => report.persist(args.step.number, args.wait).await,
     };
     close(client).await;
     result
@@ -53,10 +61,7 @@ struct Report {
 impl Report {
     async fn ls(&self, args: &CheckpointLsArgs, notifies: bool) -> Result<(), Failure> {
         if args.latest {
-            let latest = with_notice(notifies, Box::pin(self.run.latest()))
-                .await?
-                .ok_or_else(|| self.empty("complete checkpoint"))?;
-            return self.print(&latest, json!({}), &self.url(&latest));
+            return self.latest(notifies).await;
         }
         let steps = with_notice(notifies, Box::pin(self.run.steps())).await?;
         for checkpoint in &steps.checkpoints {
@@ -79,17 +84,55 @@ impl Report {
         }
     }
 
+    async fn latest(&self, notifies: bool) -> Result<(), Failure> {
+        let resume = with_notice(notifies, self.run.resume()).await?;
+        let warnings = resume.warnings();
+        match resume.checkpoint {
+            Some(latest) => {
+                warnings.iter().for_each(|warning| self.warn(warning));
+                self.print(&latest, json!({}), &self.url(&latest))
+            }
+            None if resume.passed_over.is_empty() => Err(self.empty("complete checkpoint")),
+            // A script takes "not found" for a new run.
+            None => Err(Failure::error(printable(&warnings.join("; ")))
+                .hint("to start over, delete the broken steps with quarry checkpoint rm")),
+        }
+    }
+
     async fn prune(&self, args: &PruneArgs) -> Result<(), Failure> {
         let retention = Retention::last(args.keep as usize).dry_run(args.dry_run);
+        let retention = args.keep_every.into_iter().fold(retention, Retention::keep_every);
         let pruned = self.run.prune(args.grace.into_iter().fold(retention, Retention::grace)).await?;
         if pruned.is_empty() {
             return Err(self.empty("checkpoint"));
         }
+        self.print_deletes(pruned, args.dry_run)
+    }
+
+    async fn rewind(&self, step: u64, dry_run: bool) -> Result<(), Failure> {
+        self.print_deletes(self.run.rewind(step, Removal::new().dry_run(dry_run)).await?, dry_run)
+    }
+
+    async fn rm(&self, step: u64, dry_run: bool) -> Result<(), Failure> {
+        let pruned = self.run.delete(step, Removal::new().dry_run(dry_run)).await?;
+        if pruned.is_empty() {
+            return Err(self.empty(&format!("step {step}")));
+        }
+        self.print_deletes(pruned, dry_run)
+    }
+
+    async fn persist(&self, step: u64, wait: Duration) -> Result<(), Failure> {
+        let checkpoint = self.run.persist(step, wait).await?;
+        self.print(&checkpoint, json!({}), &format!("{}: uploaded", self.url(&checkpoint)))
+    }
+
+    fn print_deletes(&self, pruned: Vec<Pruned>, dry_run: bool) -> Result<(), Failure> {
         let mut tally = Tally::default();
-        for Pruned { checkpoint, result, .. } in pruned {
+        for Pruned { checkpoint, result, warning, .. } in pruned {
+            warning.iter().for_each(|warning| self.warn(warning));
             let name = self.url(&checkpoint);
             let (fields, text, result) = match result.map_err(Failure::from) {
-                Ok(Pruning::Deleted) if args.dry_run => {
+                Ok(Pruning::Deleted) if dry_run => {
                     (json!({ "action": "dry_run" }), "would be deleted".to_owned(), Ok(()))
                 }
                 Ok(Pruning::Deleted) => (json!({ "action": "deleted" }), "deleted".to_owned(), Ok(())),
@@ -121,6 +164,13 @@ impl Report {
             Format::Json => fields.to_string(),
             Format::Text => printable(text),
         })?)
+    }
+
+    fn warn(&self, warning: &str) {
+        stderr::line(match self.format {
+            Format::Json => json!({ "warning": warning }).to_string(),
+            Format::Text => format!("quarry: warning: {}", printable(warning)),
+        });
     }
 
     fn url(&self, checkpoint: &Checkpoint) -> String {
