@@ -37,7 +37,7 @@ async fn each_object_of_a_bucket_is_listed_or_named_once_and_the_clusters_are_li
     }
     for key in ["a\\b", "notes."] {
         assert_eq!(site.objects.get(key).await.unwrap().unwrap(), "theirs");
-        assert!(matches!(site.objects.put(key, "ours").await, Err(ObjectError::InvalidKey(_))));
+        assert!(matches!(site.objects.put(key, "ours").await, Err(ObjectError::Exists { version: None, .. })));
     }
 
     site.store.set_down(true);

@@ -189,7 +189,7 @@ impl Shard {
 
     pub(super) fn take_lease(&mut self, rules: &Scenario, leader: usize, request: Request) -> Option<()> {
         match request {
-            Request::Commit { life, .. } if life < self.life && rules.has(Mutant::SuccessorDoesNotWait) => {
+            Request::Commit { life, .. } if life == self.inherited && rules.has(Mutant::SuccessorDoesNotWait) => {
                 self.leased[leader].commit = true;
             }
             Request::Commit { life, upload, .. } => {

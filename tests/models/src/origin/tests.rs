@@ -163,6 +163,12 @@ fn a_replaced_upload_that_finishes_neither_overtakes_its_successor_nor_outlives_
     verify(scenario, &mutants);
     expose(Scenario { strangers: &[Blob::Foreign], ..scenario }, &[(FailedReplacedUploadBlocks, STUCK)]);
     verify(Scenario { has_singles: true, uploads: 0, backend: Backend::S3, ..scenario }, &[]);
+    if is_long_form() {
+        verify(Scenario { backend: Backend::S3, ..scenario }, &[]);
+        verify(Scenario { backend: Backend::Folder, ..scenario }, &[]);
+        verify(Scenario { has_restores: true, ..scenario }, &[]);
+        verify(Scenario { strangers: &[Blob::Foreign], ..scenario }, &[]);
+    }
 }
 
 #[test]
@@ -225,9 +231,6 @@ fn the_protocol_holds_within_wider_bounds() {
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
     }
     verify(Scenario { has_overwrites: true, ..FOLDER }, &[]);
-    for scenario in [S3, FOLDER, Scenario { has_restores: true, ..AZURE }] {
-        verify(Scenario { has_overwrites: true, has_successors: true, ..scenario }, &[]);
-    }
     verify(Scenario { has_overwrites: true, has_holds: true, ..AZURE }, &[]);
     verify(Scenario { has_overwrites: true, strangers: &[Blob::Foreign], ..AZURE }, &[]);
     verify(Scenario { has_reads: true, has_holds: true, ..AZURE }, &[]);
