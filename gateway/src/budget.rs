@@ -1,4 +1,6 @@
 //! Bounds the memory that requests buffer together.
+//!
+//! A large transfer holds its buffers for as long as its client takes. So small requests also have a reserve of their own.
 
 use crate::rules::errors::refuse;
 use s3s::S3Result;
@@ -10,28 +12,75 @@ use tokio::{
 
 /// The most that one request buffers: some pages, or a page and a signed chunk.
 const REQUEST_BYTES_MAX: u64 = 16 << 20;
+/// The largest body of a small request.
+pub(crate) const SMALL_BYTES_MAX: u64 = 1 << 20;
+/// The reserve is this fraction of the shared buffers, and comes on top of them.
+const RESERVE_DIVISOR: u64 = 8;
 const UNIT_BYTES: u64 = 64 << 10;
 /// Shorter than the read timeouts of common clients, so that they see the refusal.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    buffers: Arc<Semaphore>,
+    shared: Arc<Semaphore>,
+    shared_bytes: u64,
+    reserve: Arc<Semaphore>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self { buffers: Arc::new(Semaphore::new(units(bytes.max(REQUEST_BYTES_MAX)) as usize)) }
+        let pool = |bytes: u64| Arc::new(Semaphore::new(units(bytes.max(REQUEST_BYTES_MAX)) as usize));
+        Self { shared: pool(bytes), shared_bytes: bytes.max(REQUEST_BYTES_MAX), reserve: pool(bytes / RESERVE_DIVISOR) }
     }
 
-    /// Reserves the buffers of a request that moves `bytes`. A request reserves only once, so none waits in a cycle.
+    /// Reserves the buffers of a request that moves `bytes`. A request holds one reservation, so none waits in a cycle.
     pub(crate) async fn reserve(&self, bytes: u64) -> S3Result<OwnedSemaphorePermit> {
-        let wanted = Arc::clone(&self.buffers).acquire_many_owned(units(bytes.min(REQUEST_BYTES_MAX)));
-        let permit = timeout(WAIT_MAX, wanted).await.ok().and_then(Result::ok);
+        self.reserve_whole(bytes.min(REQUEST_BYTES_MAX)).await
+    }
+
+    /// Like [`reserve`](Self::reserve), for a request that keeps all its bytes in memory.
+    pub(crate) async fn reserve_whole(&self, bytes: u64) -> S3Result<OwnedSemaphorePermit> {
+        self.take(bytes.min(self.shared_bytes), bytes <= 2 * SMALL_BYTES_MAX).await
+    }
+
+    /// Like [`reserve`](Self::reserve), for buffers that do not wait for the client.
+    pub(crate) async fn reserve_briefly(&self, bytes: u64) -> S3Result<OwnedSemaphorePermit> {
+        self.take(bytes.min(REQUEST_BYTES_MAX), true).await
+    }
+
+    async fn take(&self, bytes: u64, is_small: bool) -> S3Result<OwnedSemaphorePermit> {
+        let from = |pool: &Arc<Semaphore>| Arc::clone(pool).acquire_many_owned(units(bytes));
+        let either = async {
+            tokio::select! {
+                biased;
+                permit = from(&self.shared) => permit,
+                permit = from(&self.reserve), if is_small => permit,
+            }
+        };
+        let permit = timeout(WAIT_MAX, either).await.ok().and_then(Result::ok);
         permit.ok_or_else(|| refuse(503, "SlowDown", "the gateway's buffers are in use: try again"))
     }
 }
 
 fn units(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use std::pin::pin;
+
+    #[tokio::test]
+    async fn small_requests_pass_large_ones_that_hold_or_await_all_shared_buffers() {
+        let budget = Budget::new(REQUEST_BYTES_MAX);
+        let held = budget.reserve(u64::MAX).await.unwrap();
+        let mut waiting = pin!(budget.reserve(3 * SMALL_BYTES_MAX));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(budget.reserve(2 * SMALL_BYTES_MAX).now_or_never().is_some());
+        assert!(budget.reserve_briefly(u64::MAX).now_or_never().is_some());
+        drop(held);
+        assert!(waiting.await.is_ok());
+    }
 }

@@ -14,14 +14,18 @@ pub struct Settings {
     pub keys: Option<PathBuf>,
     /// The Unix socket for local clients.
     pub socket: Option<SocketSettings>,
+    /// A request to the host `BUCKET.DOMAIN` is for that bucket. All others have their bucket in the path.
+    pub domains: Vec<String>,
     /// The origin of a new bucket is this text, followed by the bucket's name.
     pub bucket_origin: Option<String>,
     /// The copies of a new bucket.
     pub bucket_copies: u8,
     /// Most open connections of each listener.
     pub connections: usize,
-    /// Most bytes that requests buffer together.
+    /// Most bytes that requests buffer together. Small requests have a further eighth to themselves.
     pub buffer_bytes: u64,
+    /// The largest object without an MD5 that the gateway reads to give rclone one.
+    pub rclone_md5_bytes: u64,
     /// How long a client may take for the headers or for 64 KiB of a body, and how long it may stay idle.
     pub client_timeout: Duration,
 }
@@ -51,6 +55,9 @@ impl Settings {
     pub const CONNECTIONS: usize = 1024;
     /// The default of [`buffer_bytes`](Self::buffer_bytes).
     pub const BUFFER_BYTES: u64 = 1 << 30;
+    /// The default of [`rclone_md5_bytes`](Self::rclone_md5_bytes). The usual tools store larger objects in parts, so
+    /// that S3 has no MD5 of them either.
+    pub const RCLONE_MD5_BYTES: u64 = 8 << 20;
     /// The default of [`client_timeout`](Self::client_timeout).
     pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -62,10 +69,12 @@ impl Settings {
             tls: None,
             keys: None,
             socket: None,
+            domains: Vec::new(),
             bucket_origin: None,
             bucket_copies: 2,
             connections: Self::CONNECTIONS,
             buffer_bytes: Self::BUFFER_BYTES,
+            rclone_md5_bytes: Self::RCLONE_MD5_BYTES,
             client_timeout: Self::CLIENT_TIMEOUT,
         }
     }

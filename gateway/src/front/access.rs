@@ -7,21 +7,16 @@ use crate::{
     rules::{
         errors::{denied, refuse},
         headers::number,
-        operations::{self, PERSIST},
-        query::Query,
+        operations,
     },
-    s3::Store,
     settings::Settings,
     watched::Watched,
 };
 use async_trait::async_trait;
-use http::{Extensions, HeaderMap, Method, Uri};
-use percent_encoding::percent_decode_str;
 use s3s::{
-    Body, S3Request, S3Response, S3Result,
+    S3Result,
     access::{S3Access, S3AccessContext},
     auth::{Credentials, S3Auth, SecretKey},
-    route::S3Route,
 };
 use std::{fs, sync::Arc};
 
@@ -52,33 +47,25 @@ impl Access {
         Ok((key.secret.as_str().into(), key.rights()))
     }
 
-    fn admit(
-        &self,
-        name: &str,
-        bucket: Option<&str>,
-        credentials: Option<&Credentials>,
-        headers: &HeaderMap,
-        exchange: &Exchange,
-    ) -> S3Result<Rights> {
-        let rights = match credentials {
-            Some(credentials) => self.key(&credentials.access_key)?.1,
+    /// The rights of a verified key, or else those of the Unix socket.
+    pub(super) fn rights(&self, credentials: Option<&Credentials>, is_local: bool) -> S3Result<Rights> {
+        match credentials {
+            Some(credentials) => Ok(self.key(&credentials.access_key)?.1),
             None => {
-                let local = self.local.clone().filter(|_| exchange.files.is_some());
-                local.ok_or_else(|| refuse(403, "AccessDenied", "the request is not signed"))?
+                let local = self.local.clone().filter(|_| is_local);
+                local.ok_or_else(|| refuse(403, "AccessDenied", "the request is not signed"))
             }
-        };
-        let operation = operations::named(name)?;
-        exchange.operation.get_or_init(|| operation.name);
-        if let Some(bucket) = bucket.filter(|bucket| !rights.allow(operation.role, bucket)) {
-            return Err(denied(operation.role, bucket));
         }
-        operation.check(headers, &exchange.query)?;
-        Ok(rights)
     }
 }
 
-fn exchange_of(extensions: &Extensions) -> Arc<Exchange> {
-    Arc::clone(extensions.get::<Arc<Exchange>>().expect("the front adds it to every request"))
+pub(super) fn admit(name: &str, bucket: Option<&str>, exchange: &Exchange) -> S3Result {
+    let operation = operations::named(name)?;
+    exchange.progress.operation.get_or_init(|| operation.name);
+    if let Some(bucket) = bucket.filter(|bucket| !exchange.rights.allow(operation.role, bucket)) {
+        return Err(denied(operation.role, bucket));
+    }
+    operation.check(&exchange.plain.headers, &exchange.plain.query)
 }
 
 #[async_trait]
@@ -91,51 +78,24 @@ impl S3Auth for Access {
 #[async_trait]
 impl S3Access for Access {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result {
-        let exchange = exchange_of(context.extensions_mut());
+        let exchange = Exchange::of(context.extensions_mut());
         let name = context.s3_op().name();
-        let bucket = context.s3_path().get_bucket_name();
-        let rights = self.admit(name, bucket, context.credentials(), context.headers(), &exchange)?;
-        // Operations on the bytes of objects reserve their own buffers.
-        let bytes = match name {
-            "ListObjects" | "ListObjectsV2" | "ListParts" | "ListMultipartUploads" => DOCUMENT_BYTES_MAX,
+        admit(name, context.s3_path().get_bucket_name(), &exchange)?;
+        let permit = match name {
+            "ListObjects"
+            | "ListObjectsV2"
+            | "ListObjectVersions"
+            | "ListParts"
+            | "ListMultipartUploads"
+            | "GetObjectAttributes" => self.budget.reserve_briefly(DOCUMENT_BYTES_MAX).await?,
             "CreateBucket" | "DeleteObjects" | "CompleteMultipartUpload" => {
-                number(context.headers(), "content-length")?.unwrap_or(DOCUMENT_BYTES_MAX).saturating_mul(4)
+                let length = number(context.headers(), "content-length")?.unwrap_or(DOCUMENT_BYTES_MAX);
+                self.budget.reserve(length.saturating_mul(4)).await?
             }
-            _ => 0,
+            // Operations on the bytes of objects reserve their own buffers.
+            _ => return Ok(()),
         };
-        if bytes > 0 {
-            let permit = self.budget.reserve(bytes).await?;
-            context.extensions_mut().insert(Arc::new(permit));
-        }
-        context.extensions_mut().insert(rights);
+        context.extensions_mut().insert(Arc::new(permit));
         Ok(())
-    }
-}
-
-/// `POST /BUCKET/KEY?persist`, the only request that S3 does not have.
-pub(super) struct PersistRoute {
-    pub(super) access: Access,
-    pub(super) store: Store,
-}
-
-#[async_trait]
-impl S3Route for PersistRoute {
-    fn is_match(&self, method: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        method == Method::POST && Query::of(uri).get("persist").is_some()
-    }
-
-    /// The default would refuse the Unix socket. `call` admits the request.
-    async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result {
-        Ok(())
-    }
-
-    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let path = percent_decode_str(request.uri.path()).decode_utf8_lossy();
-        let object = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-        let (bucket, key) = object.ok_or_else(|| refuse(400, "InvalidURI", "expected /BUCKET/KEY?persist"))?;
-        let exchange = exchange_of(&request.extensions);
-        self.access.admit(PERSIST, Some(bucket), request.credentials.as_ref(), &request.headers, &exchange)?;
-        let headers = self.store.persist(bucket, key, &request.headers).await?;
-        Ok(S3Response::with_headers(Body::empty(), headers))
     }
 }

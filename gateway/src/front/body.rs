@@ -2,15 +2,16 @@
 //!
 //! Nothing is read until `s3s` polls, which it does only for an admitted request.
 
-use super::{Exchange, chunks::Chunks};
+use super::{Progress, chunks::Chunks};
 use crate::rules::{
     digests::Verifier,
     errors::refuse,
     headers::{CONTENT_SHA256, DECODED_LENGTH, number, text},
+    plain::Plain,
 };
 use bytes::Bytes;
 use futures::stream;
-use http::{Method, request::Parts};
+use http::Method;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use s3s::{Body, S3Error, S3Result};
@@ -27,18 +28,23 @@ pub(super) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 /// A client must send this much within each timeout.
 const PACE_BYTES: usize = 64 << 10;
 
-pub(super) fn guard(head: &Parts, incoming: Incoming, exchange: Arc<Exchange>, timeout: Duration) -> S3Result<Body> {
+pub(super) fn guard(
+    method: &Method,
+    plain: &Plain,
+    incoming: Incoming,
+    progress: Arc<Progress>,
+    timeout: Duration,
+) -> S3Result<Body> {
     if incoming.is_end_stream() {
         return Ok(Body::empty());
     }
-    let headers = &head.headers;
-    let has_key = head.uri.path().trim_matches('/').contains('/');
-    let form = if head.method != Method::PUT || !has_key {
+    let headers = &plain.headers;
+    let form = if method != Method::PUT || !plain.has_key() {
         if incoming.size_hint().lower() > DOCUMENT_BYTES_MAX {
             return Err(too_long());
         }
         // The checksums of a completion are those of its object.
-        let checksums = exchange.query.get("uploadId").is_none();
+        let checksums = plain.query.get("uploadId").is_none();
         Form::Document(Vec::new(), Verifier::new(headers, checksums, true)?)
     } else if let Some(kind) = text(headers, CONTENT_SHA256)?.and_then(|it| it.strip_prefix("STREAMING-")) {
         Form::Chunked(Chunks::new(!kind.starts_with("UNSIGNED-"), number(headers, DECODED_LENGTH)?.unwrap_or(0)))
@@ -46,12 +52,12 @@ pub(super) fn guard(head: &Parts, incoming: Incoming, exchange: Arc<Exchange>, t
         Form::Plain
     };
     let pace = Pace { period: timeout, waited: Duration::ZERO, bytes: 0 };
-    let reader = Reader { incoming, pace, form: Some(form), ready: VecDeque::new(), exchange };
+    let reader = Reader { incoming, pace, form: Some(form), ready: VecDeque::new(), progress };
     let frames = stream::try_unfold(reader, |mut reader| async move {
         match reader.next().await {
             Ok(bytes) => Ok(bytes.map(|bytes| (Frame::data(bytes), reader))),
             Err(error) => {
-                *reader.exchange.fault.lock() = Some(error);
+                *reader.progress.fault.lock() = Some(error);
                 Err(io::Error::other("the body was refused"))
             }
         }
@@ -72,7 +78,7 @@ struct Reader {
     /// `None` after the end.
     form: Option<Form>,
     ready: VecDeque<Bytes>,
-    exchange: Arc<Exchange>,
+    progress: Arc<Progress>,
 }
 
 impl Reader {
@@ -111,7 +117,7 @@ impl Reader {
     }
 
     fn end(&mut self) -> S3Result {
-        self.exchange.is_body_read.store(true, Ordering::Relaxed);
+        self.progress.is_body_read.store(true, Ordering::Relaxed);
         match self.form.take() {
             Some(Form::Chunked(chunks)) => chunks.end()?,
             Some(Form::Document(text, mut verifier)) => {

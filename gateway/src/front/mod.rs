@@ -1,34 +1,41 @@
-//! Takes each request through `s3s`, and adds the checks that it lacks.
+//! Takes each request through `s3s` twice: as it was sent, to verify its signature, and in its plain form, to parse it.
 //!
-//! | module | check |
+//! | module | responsibility |
 //! | --- | --- |
 //! | `signature` | before `s3s`: the signature is SigV4, and covers every header that has an effect |
-//! | `access` | after the signature, before the body: the operation is supported, and the caller may use it |
+//! | `verify` | the first pass |
+//! | `access` | in the second pass, before the body: the operation is supported, and the caller may use it |
 //! | `body`, `chunks` | while the body is read: its pace, and the size of what `s3s` buffers |
+//! | `reply` | what every reply has: a request ID, and the code of an error |
 
 mod access;
 mod body;
 mod chunks;
+mod reply;
 mod signature;
+mod verify;
 
 use crate::{
     budget::Budget,
+    keys::Rights,
     metrics::{DURATION, REQUESTS},
-    rules::{errors::refuse, query::Query},
+    rules::{
+        errors::refuse,
+        operations::PERSIST,
+        plain::{Domains, Plain},
+    },
     s3::Store,
     settings::Settings,
 };
-use access::{Access, PersistRoute};
-use http::{
-    HeaderValue, Method, Request, Response, StatusCode,
-    header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER},
-};
+use access::Access;
+use http::{HeaderValue, Method, Request, Response, header::CONNECTION};
 use hyper::body::Incoming;
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use quarry_client::Client;
 use s3s::{
-    Body, S3Error, S3Result,
+    Body, S3Error, S3Request, S3Result, TrailingHeaders,
+    auth::Credentials,
     service::{S3Service, S3ServiceBuilder},
     validation::NameValidation,
 };
@@ -41,23 +48,50 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use tracing::{debug, warn};
+use verify::{Signatures, Verified};
 
 pub(crate) struct Front {
+    signatures: Signatures,
+    access: Access,
+    store: Store,
     service: S3Service,
+    domains: Domains,
     client_timeout: Duration,
 }
 
-/// What the layers before and behind `s3s` share about one request. It travels in the request's extensions.
+/// What the layers behind `s3s` report about one request.
 #[derive(Debug)]
-pub(crate) struct Exchange {
-    /// The attached files; `None` unless the request came by the Unix socket.
-    pub(crate) files: Option<Vec<File>>,
-    query: Query,
+struct Progress {
     operation: OnceLock<&'static str>,
     /// Why the body was refused. `s3s` hides this error in types of its own.
     fault: Mutex<Option<S3Error>>,
     is_body_read: AtomicBool,
+}
+
+/// A request whose signature holds. It passes `s3s` in the request's extensions.
+pub(crate) struct Exchange {
+    /// The attached files; `None` unless the request came by the Unix socket.
+    pub(crate) files: Option<Vec<File>>,
+    pub(crate) plain: Plain,
+    pub(crate) rights: Rights,
+    credentials: Option<Credentials>,
+    trailers: Option<TrailingHeaders>,
+    progress: Arc<Progress>,
+}
+
+impl Exchange {
+    pub(crate) fn of(extensions: &http::Extensions) -> Arc<Self> {
+        Arc::clone(extensions.get::<Arc<Self>>().expect("the front adds it to every request"))
+    }
+
+    /// Gives a parsed request the parts that its second pass did not show to `s3s`.
+    pub(crate) fn restore<T>(mut request: S3Request<T>) -> S3Request<T> {
+        let exchange = Self::of(&request.extensions);
+        request.headers.clone_from(&exchange.plain.headers);
+        request.credentials.clone_from(&exchange.credentials);
+        request.trailing_headers.clone_from(&exchange.trailers);
+        request
+    }
 }
 
 impl Front {
@@ -67,78 +101,78 @@ impl Front {
         let access = Access::new(settings, budget)?;
         let mut builder = S3ServiceBuilder::new(store.clone());
         builder.set_validation(NamespaceNames);
+        // `s3s` asks for admission only if it has keys, although this pass brings no signature.
         builder.set_auth(access.clone());
         builder.set_access(access.clone());
-        builder.set_route(PersistRoute { access, store });
-        Ok(Self { service: builder.build(), client_timeout: settings.client_timeout })
+        Ok(Self {
+            signatures: Signatures::new(access.clone()),
+            access,
+            store,
+            service: builder.build(),
+            domains: Domains::new(&settings.domains)?,
+            client_timeout: settings.client_timeout,
+        })
     }
 
     pub(crate) async fn serve(&self, request: Request<Incoming>, files: Option<Vec<File>>) -> Response<Body> {
         let began = Instant::now();
-        let exchange = Arc::new(Exchange {
-            files,
-            query: Query::of(request.uri()),
+        let progress = Arc::new(Progress {
             operation: OnceLock::new(),
             fault: Mutex::new(None),
             is_body_read: AtomicBool::new(hyper::body::Body::is_end_stream(request.body())),
         });
-        let is_head = request.method() == Method::HEAD;
-        let result = Box::pin(self.call(request, &exchange)).await;
-        let fault = exchange.fault.lock().take();
-        let mut response = fault.map_or(result, Err).unwrap_or_else(error_response);
-        if is_head && response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
-            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        }
-        if !exchange.is_body_read.load(Ordering::Relaxed) {
+        let result = Box::pin(self.call(request, files, &progress)).await;
+        let fault = progress.fault.lock().take();
+        let mut response = fault.map_or(result, Err).unwrap_or_else(reply::of_error);
+        if !progress.is_body_read.load(Ordering::Relaxed) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        let operation = exchange.operation.get().copied().unwrap_or("other");
-        if response.status().as_u16() >= 400 {
-            describe_error(&mut response, operation);
-        }
+        let operation = progress.operation.get().copied().unwrap_or("other");
+        reply::finish(&mut response, operation);
         counter!(REQUESTS, "operation" => operation, "status" => response.status().as_str().to_owned()).increment(1);
         histogram!(DURATION, "operation" => operation).record(began.elapsed());
         response
     }
 
-    async fn call(&self, request: Request<Incoming>, exchange: &Arc<Exchange>) -> S3Result<Response<Body>> {
-        let (mut head, incoming) = request.into_parts();
-        signature::check(&head.method, &head.headers, &exchange.query, exchange.files.is_some())?;
-        let body = body::guard(&head, incoming, Arc::clone(exchange), self.client_timeout)?;
-        head.extensions.insert(Arc::clone(exchange));
-        let response = self.service.call(Request::from_parts(head, body)).await;
-        response.map_err(|_| refuse(500, "InternalError", "the reply could not be encoded"))
+    async fn call(
+        &self,
+        request: Request<Incoming>,
+        files: Option<Vec<File>>,
+        progress: &Arc<Progress>,
+    ) -> S3Result<Response<Body>> {
+        let (head, incoming) = request.into_parts();
+        let method = head.method.clone();
+        let is_signed = signature::check(&method, &head.headers, &head.uri, files.is_some())?;
+        let plain = Plain::new(&head.uri, &head.headers, &self.domains)?;
+        let body = body::guard(&method, &plain, incoming, Arc::clone(progress), self.client_timeout)?;
+        let Verified { body, credentials, trailers } = if is_signed {
+            match self.signatures.verify(head, body).await? {
+                Ok(verified) => verified,
+                Err(refusal) => return Ok(refusal),
+            }
+        } else {
+            Verified { body, credentials: None, trailers: None }
+        };
+        let rights = self.access.rights(credentials.as_ref(), files.is_some())?;
+        let exchange = Exchange { files, plain, rights, credentials, trailers, progress: Arc::clone(progress) };
+        if method == Method::POST && exchange.plain.query.get("persist").is_some() {
+            return self.persist(&exchange).await;
+        }
+        let mut request = Request::new(body);
+        *request.method_mut() = method;
+        (*request.uri_mut(), *request.headers_mut()) = exchange.plain.for_parser()?;
+        request.extensions_mut().insert(Arc::new(exchange));
+        self.service.call(request).await.map_err(|_| reply::unencodable())
     }
-}
 
-fn error_response(error: S3Error) -> Response<Body> {
-    error.to_http_response().unwrap_or_else(|_| {
+    /// `POST /BUCKET/KEY?persist`, the only request that S3 does not have.
+    async fn persist(&self, exchange: &Exchange) -> S3Result<Response<Body>> {
+        let object = exchange.plain.object();
+        let (bucket, key) = object.ok_or_else(|| refuse(400, "InvalidURI", "expected /BUCKET/KEY?persist"))?;
+        access::admit(PERSIST, Some(&bucket), exchange)?;
         let mut response = Response::new(Body::empty());
-        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        response
-    })
-}
-
-/// Logs an error, and repeats its code in a header. The errors of `s3s` itself exist only as XML.
-fn describe_error(response: &mut Response<Body>, operation: &str) {
-    let xml = response.body().bytes().unwrap_or_default();
-    let xml = String::from_utf8_lossy(&xml);
-    let element = |name: &str| xml.split_once(&format!("<{name}>"))?.1.split('<').next();
-    let status = response.status();
-    let code = element("Code");
-    let why = element("Message");
-    if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-        warn!(operation, code, why, "request failed");
-    } else {
-        debug!(operation, code, why, "request refused");
-    }
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    if let Some(code) = code.and_then(|code| HeaderValue::from_str(code).ok()) {
-        headers.insert("x-quarry-error", code);
-    }
-    if status == StatusCode::SERVICE_UNAVAILABLE {
-        headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        *response.headers_mut() = self.store.persist(&bucket, &key, &exchange.plain.headers).await?;
+        Ok(response)
     }
 }
 

@@ -8,20 +8,21 @@ use crate::rules::{
     headers::{CONTENT_SHA256, text},
     query::Query,
 };
-use http::{HeaderMap, Method};
+use http::{HeaderMap, Method, Uri};
 use s3s::{S3Error, S3Result};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
-/// `is_local` allows a request without a signature.
-pub(super) fn check(method: &Method, headers: &HeaderMap, query: &Query, is_local: bool) -> S3Result {
+/// Returns whether the request has a signature. `is_local` allows one without.
+pub(super) fn check(method: &Method, headers: &HeaderMap, uri: &Uri, is_local: bool) -> S3Result<bool> {
+    let query = &Query::of(uri);
     if let Some(name) = query.repeated() {
         return Err(refuse(400, "InvalidArgument", format!("the parameter {name:?} is given twice")));
     }
     let guarded = || headers.keys().map(|name| name.as_str()).filter(|name| is_guarded(name));
-    // `s3s` leaves a value that is not text out of the signature, and ignores some repeated headers.
-    for name in guarded() {
+    // `s3s` ignores some repeated headers. Only metadata may have accents, and only lists may take several lines.
+    for name in guarded().filter(|name| !name.starts_with("x-amz-meta-") && !name.ends_with("object-attributes")) {
         text(headers, name)?;
     }
     // `s3s` would buffer a form before it knows the sender.
@@ -40,13 +41,13 @@ pub(super) fn check(method: &Method, headers: &HeaderMap, query: &Query, is_loca
         (None, None) if text(headers, CONTENT_SHA256)?.is_some_and(|it| it.starts_with("STREAMING-")) => {
             return Err(unsupported("aws-chunked without a signature"));
         }
-        (None, None) => return Ok(()),
+        (None, None) => return Ok(false),
     };
     // The payload's hash is a part of a header signature in any case, and can only restrict a presigned request.
     let mut needed = guarded().filter(|name| *name != CONTENT_SHA256).chain(["host"]);
     match needed.find(|name| !signed.split(';').any(|it| it == *name)) {
         Some(name) => Err(refuse(403, "AccessDenied", format!("the header {name} is not signed"))),
-        None => Ok(()),
+        None => Ok(true),
     }
 }
 
@@ -96,7 +97,7 @@ mod tests {
     const PRESIGNED: &str = "X-Amz-Signature=0&X-Amz-Credential=K%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host";
 
     fn remote(headers: &HeaderMap, query: &str) -> String {
-        code(check(&Method::PUT, headers, &Query::parse(query), false))
+        code(check(&Method::PUT, headers, &format!("/?{query}").parse().unwrap(), false))
     }
 
     #[test]
@@ -109,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_the_signature_would_skip_is_refused() {
+    fn an_option_that_is_repeated_or_not_ascii_is_refused() {
         let mut all = headers(&[SIGNED]);
-        all.insert("x-amz-meta-a", HeaderValue::from_bytes(b"\xff").unwrap());
+        all.insert("x-amz-copy-source", HeaderValue::from_bytes(b"\xff").unwrap());
         assert_eq!(remote(&all, ""), "InvalidArgument");
         assert_eq!(remote(&headers(&[SIGNED, SIGNED]), ""), "InvalidArgument");
     }
@@ -120,7 +121,7 @@ mod tests {
     fn only_version_4_and_at_most_seven_days_are_accepted() {
         let none = HeaderMap::new();
         assert_eq!(remote(&none, ""), "AccessDenied");
-        assert_eq!(code(check(&Method::PUT, &none, &Query::parse(""), true)), "ok");
+        assert_eq!(code(check(&Method::PUT, &none, &Uri::default(), true)), "ok");
         assert_eq!(remote(&headers(&[("authorization", "AWS K:0")]), ""), "InvalidRequest");
         assert_eq!(remote(&headers(&[SIGNED]), "%53ignature=0"), "InvalidRequest");
         assert_eq!(remote(&none, &format!("{PRESIGNED}&X-Amz-Expires=604800")), "ok");

@@ -34,7 +34,8 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 use unix::{Passed, PassingStream, Socket};
 
-const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Leaves room for a few thousand names in `x-quarry-after`.
+const HEAD_BYTES_MAX: usize = BUFFER_BYTES_MAX - (16 << 10);
 const HEADERS_MAX: usize = 100;
 /// The read buffer of a connection grows to this size during a put.
 const BUFFER_BYTES_MAX: usize = 256 << 10;

@@ -3,7 +3,9 @@
 use super::{
     errors::{invalid, refuse},
     etag,
-    headers::{set, text},
+    headers::{set, set_bytes},
+    query::Query,
+    words,
 };
 use http::HeaderMap;
 use quarry_client::{Metadata, MetadataError, ObjectOptions, ObjectStat};
@@ -25,25 +27,30 @@ pub(crate) struct Attributes {
 impl Attributes {
     pub(crate) fn of_request(headers: &HeaderMap) -> S3Result<Self> {
         let mut pairs = Vec::new();
-        for name in headers.keys().map(|name| name.as_str()) {
-            if let Some(own) = name.strip_prefix(USER) {
-                pairs.push((own.to_owned(), text(headers, name)?.unwrap_or_default().to_owned()));
+        for (name, value) in headers {
+            if let Some(own) = name.as_str().strip_prefix(USER) {
+                pairs.push((own.to_owned(), words::wrap_metadata(value.as_bytes())));
             }
         }
         for name in STORED {
-            let Some(value) = text(headers, name)? else { continue };
+            let items = headers.get_all(name).into_iter().flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
             // That coding belongs to the request, not to the object.
-            let items = value.split(',').filter(|item| name != "content-encoding" || item.trim() != "aws-chunked");
-            let value = items.collect::<Vec<_>>().join(",");
-            if !value.trim().is_empty() {
-                pairs.push((format!("{KEPT}{name}"), value.trim().to_owned()));
+            let items = items.filter(|item| name != "content-encoding" || item.trim_ascii() != b"aws-chunked");
+            let value = items.collect::<Vec<_>>().join(&b',');
+            if !value.trim_ascii().is_empty() {
+                pairs.push((format!("{KEPT}{name}"), words::wrap(value.trim_ascii())));
             }
         }
         let metadata = Metadata::new(pairs).map_err(|error| match error {
             MetadataError::TooLarge => refuse(400, "MetadataTooLarge", error),
             _ => invalid(error),
         })?;
-        Ok(Self { content_type: text(headers, "content-type")?.unwrap_or_default().to_owned(), metadata })
+        // Unlike metadata, a content type may have double spaces.
+        let content_type = headers.get("content-type").map(|value| match value.to_str() {
+            Ok(text) if !text.contains('\t') => text.to_owned(),
+            _ => words::wrap(value.as_bytes()),
+        });
+        Ok(Self { content_type: content_type.unwrap_or_default(), metadata })
     }
 
     pub(crate) fn of_object(stat: &ObjectStat) -> Self {
@@ -56,12 +63,21 @@ impl Attributes {
 
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
         let content_type = Some(self.content_type.as_str()).filter(|it| !it.is_empty());
-        set(headers, "content-type", content_type.unwrap_or("application/octet-stream"));
+        set_bytes(headers, "content-type", &words::unwrap(content_type.unwrap_or("application/octet-stream")));
         for (name, value) in self.metadata.iter() {
             match name.strip_prefix(KEPT).filter(|name| STORED.contains(name)) {
-                Some(name) => set(headers, name, value),
-                None => set(headers, &format!("{USER}{name}"), value),
+                Some(name) => set_bytes(headers, name, &words::unwrap(value)),
+                None => set_bytes(headers, &format!("{USER}{name}"), &words::unwrap(value)),
             }
+        }
+    }
+}
+
+/// Replaces the headers that the parameters `response-*` name.
+pub(crate) fn replace(query: &Query, headers: &mut HeaderMap) {
+    for name in STORED.into_iter().chain(["content-type"]) {
+        if let Some(value) = query.get(&format!("response-{name}")) {
+            set_bytes(headers, name, value.as_bytes());
         }
     }
 }

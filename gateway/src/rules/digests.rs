@@ -55,7 +55,7 @@ impl Algorithm {
         hasher.end()
     }
 
-    fn hasher(self) -> Box<dyn Hasher> {
+    pub(super) fn hasher(self) -> Box<dyn Hasher> {
         match self {
             Self::Crc32 => Box::new(Crc32::new()),
             Self::Crc32c => Box::new(Crc32c::new()),
@@ -66,7 +66,7 @@ impl Algorithm {
     }
 }
 
-trait Hasher: Send {
+pub(super) trait Hasher: Send {
     fn add(&mut self, bytes: &[u8]);
     fn end(self: Box<Self>) -> Vec<u8>;
 }
@@ -101,8 +101,8 @@ impl Verifier {
         let mut add = |header: &'static str, hasher: Box<dyn Hasher>, expected: Option<Vec<u8>>| {
             checks.push(Check { header, hasher, expected });
         };
-        if let Some(text) = text(headers, "content-md5")? {
-            add("content-md5", Box::new(Md5::new()), Some(decode(text)?));
+        if let Some(md5) = content_md5(headers)? {
+            add("content-md5", Box::new(Md5::new()), Some(md5.to_vec()));
         }
         if let Some(text) = text(headers, CONTENT_SHA256)?.filter(|it| payload && *it != "UNSIGNED-PAYLOAD") {
             add(CONTENT_SHA256, Box::new(Sha256::new()), Some(hex::decode(text).unwrap_or_default()));
@@ -152,6 +152,11 @@ impl Verifier {
         }
         Ok(verified)
     }
+}
+
+pub(crate) fn content_md5(headers: &HeaderMap) -> S3Result<Option<[u8; 16]>> {
+    let parse = |text| decode(text)?.try_into().map_err(|_| refuse(400, "InvalidDigest", "an MD5 has 16 bytes"));
+    text(headers, "content-md5")?.map(parse).transpose()
 }
 
 pub(crate) fn decode(text: &str) -> S3Result<Vec<u8>> {

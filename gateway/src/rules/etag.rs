@@ -1,8 +1,9 @@
-//! ETags and upload IDs. Both spell a version, so every gateway derives the same ones.
+//! ETags and upload IDs. Every gateway derives the same ones from what the cluster has stored.
 //!
-//! An ETag ends like that of a multipart upload, because clients take other ETags for an MD5 and report corruption.
+//! An ETag is the object's MD5 if its writer has stated one. Otherwise it spells the version and ends like that of a
+//! multipart upload, because clients take other ETags for an MD5 and report corruption. Conditions accept both forms.
 
-use quarry_client::{HybridClock, ObjectStat, Version, WriterId};
+use quarry_client::{DigestKind, HybridClock, ObjectStat, UploadState, Version, WriterId};
 use s3s::{
     crypto::{Checksum as _, Sha256},
     dto::ETag,
@@ -10,15 +11,37 @@ use s3s::{
 
 pub(super) const SUFFIX: &str = "-1";
 
+pub(crate) type Md5 = [u8; 16];
+
+/// The ETag in replies. An expired object shows no MD5, because a tool that finds it equal would not store it again.
 pub(crate) fn of(stat: &ObjectStat) -> ETag {
+    let md5 = stored_md5(stat).filter(|_| stat.state != Some(UploadState::Expired));
+    ETag::Strong(md5.map_or_else(|| of_version(stat), hex::encode))
+}
+
+/// The ETags that name the object in a condition.
+pub(crate) fn all(stat: &ObjectStat) -> Vec<String> {
+    stored_md5(stat).map(hex::encode).into_iter().chain([of_version(stat)]).collect()
+}
+
+pub(crate) fn stored_md5(stat: &ObjectStat) -> Option<Md5> {
+    stat.digests.get(DigestKind::Md5)?.try_into().ok()
+}
+
+fn of_version(stat: &ObjectStat) -> String {
     // A listing of the origin has no versions, and must agree with a head.
-    ETag::Strong(match stat.version.filter(|_| stat.state.is_some()) {
+    match stat.version.filter(|_| stat.state.is_some()) {
         Some(version) => upload_id(version) + SUFFIX,
         None => {
             let origin = stat.etag.as_deref().unwrap_or_default().trim_matches('"');
             hex::encode(&Sha256::checksum(origin.as_bytes())[..16]) + SUFFIX
         }
-    })
+    }
+}
+
+/// The MD5 in an ETag.
+pub(crate) fn md5(etag: &str) -> Option<Md5> {
+    hex::decode(etag.trim_matches('"')).ok()?.try_into().ok()
 }
 
 /// The version in an ETag, unless only the origin knows its object.

@@ -1,16 +1,20 @@
 //! S3's decisions as pure functions: what a request asks for, and what the reply says.
 
 pub(crate) mod attributes;
+pub(crate) mod checksums;
 pub(crate) mod conditions;
 pub(crate) mod digests;
 pub(crate) mod errors;
 pub(crate) mod etag;
 pub(crate) mod headers;
 pub(crate) mod listing;
+pub(crate) mod marker;
 pub(crate) mod operations;
 pub(crate) mod options;
 pub(crate) mod parts;
+pub(crate) mod plain;
 pub(crate) mod query;
+pub(crate) mod words;
 
 #[cfg(test)]
 pub(crate) mod testing {

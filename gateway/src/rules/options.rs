@@ -1,19 +1,17 @@
 //! Reads the `x-quarry-*` headers of a request.
 
 use super::{
-    errors::{failed, invalid},
-    etag,
+    errors::invalid,
     headers::{number, text},
-    query::Query,
 };
 use http::HeaderMap;
-use quarry_client::{ObjectKey, ObjectOptions, UploadMode};
+use quarry_client::{ObjectOptions, UploadMode};
 use s3s::S3Result;
 use std::{ops::Range, time::Duration};
 
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The options of a put. The client checks their ranges.
+/// The options of a put, without the names of a marker. The client checks their ranges.
 pub(crate) fn of_put(headers: &HeaderMap) -> S3Result<ObjectOptions> {
     let mut options = ObjectOptions::new();
     if let Some(copies) = number(headers, "x-quarry-copies")? {
@@ -32,14 +30,6 @@ pub(crate) fn of_put(headers: &HeaderMap) -> S3Result<ObjectOptions> {
     }
     if let Some(wait) = wait(headers)? {
         options = options.wait_for_origin(wait);
-    }
-    if let Some(named) = text(headers, "x-quarry-after")? {
-        let mut objects = Vec::new();
-        for (key, tag) in Query::parse(named).pairs() {
-            let unknown = || invalid(format!("x-quarry-after needs the ETag that the put of {key:?} has returned"));
-            objects.push((ObjectKey::new(key).map_err(failed)?, etag::version(tag).ok_or_else(unknown)?));
-        }
-        options = options.after(objects);
     }
     Ok(options)
 }
@@ -81,7 +71,6 @@ mod tests {
             ("x-quarry-upload", "Auto"),
             ("x-quarry-hold-ms", "1h"),
             ("x-quarry-wait-ms", "86400001"),
-            ("x-quarry-after", "a=1"),
         ] {
             assert_eq!(code(of_put(&headers(&[pair]))), "InvalidArgument", "{pair:?}");
         }

@@ -9,6 +9,7 @@
 //! A cluster names no attempts until its upgrade is finished, so older gateways understand the ETags until then.
 
 use super::{
+    checksums::composite,
     digests::{Algorithm, Verified, decode, encode},
     errors::refuse,
     etag::SUFFIX,
@@ -144,6 +145,34 @@ pub(crate) fn check_whole(headers: &HeaderMap, parts: &[Named], lengths: &[u64])
         }
     }
     Ok(())
+}
+
+/// Whether the completed object gets a CRC of its bytes, for which [`digests_of_whole`] needs the parts' lengths.
+pub(crate) fn wants_full_object(headers: &HeaderMap, parts: &[Named]) -> bool {
+    headers.get("x-amz-checksum-type").is_some_and(|name| name == "FULL_OBJECT")
+        || algorithm_of_whole(headers, parts).is_some_and(|algorithm| composite(algorithm).is_none())
+}
+
+fn algorithm_of_whole(headers: &HeaderMap, parts: &[Named]) -> Option<Algorithm> {
+    let stated = Algorithm::ALL.into_iter().find(|it| headers.contains_key(it.header()));
+    stated.or_else(|| Some(parts.first()?.sent.as_ref()?.0))
+}
+
+/// The checksum to store with the object, if its parts share an algorithm. One that the completion states decides the type.
+pub(crate) fn digests_of_whole(headers: &HeaderMap, parts: &[Named], lengths: Option<&[u64]>) -> Digests {
+    let checksum = || {
+        let algorithm = algorithm_of_whole(headers, parts)?;
+        let digests = parts.iter().map(|part| part.digest(algorithm).ok()).collect::<Option<Vec<_>>>()?;
+        let is_wanted = |crc: &Vec<u8>| match headers.get(algorithm.header()) {
+            Some(stated) => *stated == encode(crc),
+            None => wants_full_object(headers, parts),
+        };
+        match lengths.and_then(|lengths| combined(algorithm, &digests, lengths)).filter(is_wanted) {
+            Some(crc) => Some((algorithm.kind(), crc)),
+            None => Some((composite(algorithm)?, algorithm.digest(&digests.concat()))),
+        }
+    };
+    checksum().map(|(kind, digest)| Digests::new().with(kind, &digest)).unwrap_or_default()
 }
 
 /// The CRC of the concatenated parts, or `None` if `algorithm` is no CRC.

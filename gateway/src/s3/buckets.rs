@@ -1,6 +1,6 @@
 //! Buckets. Namespaces of values are none, and do not appear.
 
-use super::{Reply, Store, require};
+use super::{Reply, Store, owner, require};
 use crate::{
     keys::Role,
     rules::{
@@ -33,7 +33,7 @@ pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput
     // The cluster does not record when a namespace was created, but clients need a date.
     let bucket = |name| dto::Bucket { name: Some(name), creation_date: Some(Default::default()), bucket_region: None };
     let buckets = Some(names.into_iter().map(bucket).collect());
-    let owner = Some(dto::Owner { display_name: Some("quarry".into()), id: Some("quarry".into()) });
+    let owner = Some(owner());
     Ok(S3Response::new(dto::ListBucketsOutput { buckets, continuation_token, owner, prefix: request.input.prefix }))
 }
 
@@ -70,6 +70,25 @@ pub(super) async fn versioning(
 ) -> Reply<dto::GetBucketVersioningOutput> {
     confirm(store, &request.input.bucket).await?;
     Ok(S3Response::new(dto::GetBucketVersioningOutput::default()))
+}
+
+/// Answers the request for a configuration as S3 does for a bucket that has none.
+macro_rules! unconfigured {
+    ($($name:ident($input:ident) -> $output:ident = $code:literal;)*) => {
+        $(pub(super) async fn $name(store: &Store, request: S3Request<dto::$input>) -> Reply<dto::$output> {
+            confirm(store, &request.input.bucket).await?;
+            Err(refuse(404, $code, "the bucket has no such configuration"))
+        })*
+    };
+}
+
+unconfigured! {
+    cors(GetBucketCorsInput) -> GetBucketCorsOutput = "NoSuchCORSConfiguration";
+    lifecycle(GetBucketLifecycleConfigurationInput)
+        -> GetBucketLifecycleConfigurationOutput = "NoSuchLifecycleConfiguration";
+    policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = "NoSuchBucketPolicy";
+    tags(GetBucketTaggingInput) -> GetBucketTaggingOutput = "NoSuchTagSet";
+    lock(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = "ObjectLockConfigurationNotFoundError";
 }
 
 pub(super) async fn create(

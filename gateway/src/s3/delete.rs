@@ -1,13 +1,14 @@
-//! Deletes. As in S3, a missing key is an error only with a condition.
+//! Deletes. As in S3, a missing key is an error only with `If-Match`.
 
 use super::{Reply, Store, get, require};
 use crate::{
     keys::Role,
     rules::{
-        errors::{failed, precondition_failed, refuse, unsupported},
-        etag,
+        conditions::{Doomed, Validators},
+        errors::{failed, no_such_key, precondition_failed, refuse},
         headers::set,
         listing::NAMES_MAX,
+        operations::check_version,
     },
 };
 use futures::{StreamExt as _, stream};
@@ -17,13 +18,14 @@ use s3s::{S3Request, S3Response, S3Result, dto};
 const DELETES_AT_ONCE: usize = 64;
 
 pub(super) async fn one(store: &Store, request: S3Request<dto::DeleteObjectInput>) -> Reply<dto::DeleteObjectOutput> {
-    let dto::DeleteObjectInput { bucket, key, if_match, .. } = &request.input;
+    let dto::DeleteObjectInput { bucket, key, .. } = &request.input;
     let is_admin = require(&request, Role::Admin, bucket).is_ok();
-    let outcome = match delete(&store.bucket(bucket).await?, key, if_match.as_ref(), is_admin).await? {
-        Deletion::Done => "done",
-        Deletion::Pending => "pending",
-        Deletion::NotFound => "not-found",
-    };
+    let outcome =
+        match delete(&store.bucket(bucket).await?, key, &Doomed::of_headers(&request.headers)?, is_admin).await? {
+            Deletion::Done => "done",
+            Deletion::Pending => "pending",
+            Deletion::NotFound => "not-found",
+        };
     let mut reply = S3Response::new(dto::DeleteObjectOutput::default());
     set(&mut reply.headers, "x-quarry-deletion", outcome);
     Ok(reply)
@@ -40,27 +42,23 @@ pub(super) async fn many(
     }
     let objects = &store.bucket(&request.input.bucket).await?;
     let attempt = |it: dto::ObjectIdentifier| async move {
-        let is_plain =
-            it == dto::ObjectIdentifier { key: it.key.clone(), e_tag: it.e_tag.clone(), ..Default::default() };
-        let result = if is_plain {
-            let condition = it.e_tag.clone().map(dto::ETagCondition::ETag);
-            Box::pin(delete(objects, &it.key, condition.as_ref(), is_admin)).await
-        } else {
-            Err(unsupported("a delete with a version, size or time"))
+        let result = match check_version(it.version_id.as_deref()) {
+            Ok(()) => Box::pin(delete(objects, &it.key, &Doomed::of_entry(&it), is_admin)).await,
+            Err(error) => Err(error),
         };
-        (Some(it.key), result)
+        (Some(it.key), it.version_id, result)
     };
     let results: Vec<_> = stream::iter(named).map(attempt).buffered(DELETES_AT_ONCE).collect().await;
     let mut deleted = Vec::new();
     let mut errors = Vec::new();
-    for (key, result) in results {
+    for (key, version_id, result) in results {
         match result {
             Ok(_) if quiet == Some(true) => {}
-            Ok(_) => deleted.push(dto::DeletedObject { key, ..Default::default() }),
+            Ok(_) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
             Err(error) => {
                 let code = Some(error.code().as_str().to_owned());
                 let message = error.message().map(str::to_owned);
-                errors.push(dto::Error { code, key, message, version_id: None });
+                errors.push(dto::Error { code, key, message, version_id });
             }
         }
     }
@@ -73,15 +71,12 @@ pub(super) async fn many(
 
 /// The gateway's own credentials may allow more than the caller's, so it repeats the cluster's rule: only an admin
 /// deletes an object that Quarry did not upload.
-async fn delete(
-    objects: &Objects,
-    key: &str,
-    condition: Option<&dto::ETagCondition>,
-    is_admin: bool,
-) -> S3Result<Deletion> {
-    if let Some(condition) = condition {
-        let stat = get::stat(objects, key).await?;
-        if condition.as_etag().is_some_and(|wanted| !wanted.strong_cmp(&etag::of(&stat))) {
+async fn delete(objects: &Objects, key: &str, expected: &Doomed, is_admin: bool) -> S3Result<Deletion> {
+    if *expected != Doomed::default() {
+        let Some(stat) = get::find(objects, key).await? else {
+            return if expected.etags.is_some() { Err(no_such_key()) } else { Ok(Deletion::NotFound) };
+        };
+        if !expected.admits(&Validators::of(&stat)) {
             return Err(precondition_failed());
         }
         let options = ObjectOptions::new().if_unchanged(&stat).include_origin_only(is_admin || stat.version.is_some());
@@ -97,9 +92,17 @@ async fn delete(
         Err(error @ (ObjectError::OnlyInOrigin { .. } | ObjectError::InvalidKey(_))) => {
             match objects.stat(key).await.map_err(failed)? {
                 None => Ok(Deletion::NotFound),
-                Some(stat) if is_admin || stat.version.is_some() => {
+                Some(_) if is_admin => {
                     let including = objects.with_options(ObjectOptions::new().include_origin_only(true));
                     including.delete(key).await.map_err(failed)
+                }
+                // Another program's object may take its place before the delete.
+                Some(stat) if stat.version.is_some() => {
+                    let only_it = ObjectOptions::new().if_unchanged(&stat).include_origin_only(true);
+                    objects.with_options(only_it).delete(key).await.map_err(|error| match error {
+                        ObjectError::VersionMismatch { .. } => refuse(409, "ObjectChanged", error),
+                        other => failed(other),
+                    })
                 }
                 Some(_) => Err(failed(error)),
             }

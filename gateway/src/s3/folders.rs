@@ -13,7 +13,7 @@ const MD5_OF_NO_BYTES: [u8; 16] = 0xd41d_8cd9_8f00_b204_e980_0998_ecf8_427e_u128
 pub(super) async fn put(objects: &Objects, key: &str, headers: &HeaderMap) -> Reply<dto::PutObjectOutput> {
     let expected = Expected::of(headers)?;
     let options = Attributes::of_request(headers)?.apply(ObjectOptions::new());
-    let objects = objects.with_options(with_condition(objects, key, &expected, options).await?);
+    let objects = objects.with_options(with_condition(objects, key, &expected, options, None).await?);
     match objects.put_with(key, Bytes::new(), Digests::new().with(DigestKind::Md5, &MD5_OF_NO_BYTES)).await {
         // During an upgrade the cluster cannot store it yet, and the tools that write into it must go on working.
         Ok(_) | Err(ObjectError::ClusterTooOld) => {}

@@ -1,17 +1,17 @@
 //! Gets, heads and persists.
 
-use super::{Reply, Store, s3_number};
+use super::{Reply, Store, md5, s3_number};
 use crate::{
+    budget::SMALL_BYTES_MAX,
+    front::Exchange,
     metrics::BROKEN_READS,
     rules::{
         attributes::{self, Attributes},
-        conditions::{Verdict, judge},
-        digests::{Algorithm, encode},
+        checksums,
+        conditions::{Validators, Verdict, judge},
         errors::{failed, no_such_key, precondition_failed, refuse},
-        etag,
         headers::{set, text},
         options,
-        query::Query,
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -29,7 +29,7 @@ const PERSIST_WAIT: Duration = Duration::from_secs(30);
 pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) -> Reply<dto::GetObjectOutput> {
     let input = &request.input;
     // Tools download a large object in ranges of some MiB. Each would load its pages into memory, and evict others.
-    let is_piece = matches!(input.range, Some(dto::Range::Int { first, last: Some(last) })
+    let is_piece = matches!(range(&request.headers), Some(dto::Range::Int { first, last: Some(last) })
         if first > 0 && last.saturating_sub(first) >= PAGE_PAYLOAD_BYTES);
     let objects = store.bucket(&input.bucket).await?.with_options(ObjectOptions::new().read_once(is_piece));
     let mut opens = 0;
@@ -37,10 +37,14 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
         opens += 1;
         let object = open(&objects, &input.key).await?;
         let stat = object.stat();
-        let Selection { range, content_range, mut headers } =
-            select(stat, &request.headers, input.range, input.part_number)?;
+        let Selection { range, content_range, headers } = select(stat, &request, input.part_number)?;
         // A part of a page may keep the whole page in memory.
-        let permit = store.budget.reserve(stat.length.min(range.end - range.start + PAGE_PAYLOAD_BYTES)).await?;
+        let buffered = stat.length.min(range.end - range.start + PAGE_PAYLOAD_BYTES);
+        let permit = if range.end - range.start <= SMALL_BYTES_MAX {
+            store.budget.reserve_briefly(buffered).await?
+        } else {
+            store.budget.reserve(buffered).await?
+        };
         let mut rest = object.stream(range.clone());
         // The first page comes before the reply, so that most failures get a status.
         let first = match rest.try_next().await {
@@ -52,10 +56,6 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
             counter!(BROKEN_READS).increment(1);
             warn!(%error, "get failed after its reply had begun");
         });
-        // `s3s` sets the headers that these parameters replace.
-        for name in Query::of(&request.uri).pairs().filter_map(|(name, _)| name.strip_prefix("response-")) {
-            headers.remove(name);
-        }
         let output = dto::GetObjectOutput {
             body: Some(dto::StreamingBlob::wrap(body)),
             content_length: s3_number(range.end - range.start),
@@ -69,8 +69,10 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
 
 pub(super) async fn head(store: &Store, request: S3Request<dto::HeadObjectInput>) -> Reply<dto::HeadObjectOutput> {
     let input = &request.input;
-    let stat = stat(&store.bucket(&input.bucket).await?, &input.key).await?;
-    let Selection { range, content_range, headers } = select(&stat, &request.headers, input.range, input.part_number)?;
+    let objects = store.bucket(&input.bucket).await?;
+    let stat = stat(&objects, &input.key).await?;
+    let Selection { range, content_range, mut headers } = select(&stat, &request, input.part_number)?;
+    md5::offer(store, &objects, &stat, &request.headers, &mut headers).await?;
     let output = dto::HeadObjectOutput {
         content_length: s3_number(range.end - range.start),
         content_range,
@@ -104,20 +106,28 @@ impl Store {
 }
 
 pub(super) async fn open(objects: &Objects, key: &str) -> S3Result<Object> {
-    found(objects.open(key).await)
+    found(objects.open(key).await)?.ok_or_else(no_such_key)
 }
 
 pub(super) async fn stat(objects: &Objects, key: &str) -> S3Result<ObjectStat> {
+    find(objects, key).await?.ok_or_else(no_such_key)
+}
+
+pub(super) async fn find(objects: &Objects, key: &str) -> S3Result<Option<ObjectStat>> {
     found(objects.stat(key).await)
 }
 
 /// Tools probe for names such as `a//b`, which no object can have.
-fn found<T>(result: Result<Option<T>, ObjectError>) -> S3Result<T> {
+fn found<T>(result: Result<Option<T>, ObjectError>) -> S3Result<Option<T>> {
     match result {
-        Ok(None) | Err(ObjectError::InvalidKey(_)) => Err(no_such_key()),
-        Ok(Some(found)) => Ok(found),
-        Err(error) => Err(failed(error)),
+        Err(ObjectError::InvalidKey(_)) => Ok(None),
+        result => result.map_err(failed),
     }
+}
+
+/// As in S3, a malformed range or several ranges select the whole object, which the reply's status shows.
+fn range(sent: &HeaderMap) -> Option<dto::Range> {
+    dto::Range::parse(sent.get("range")?.to_str().ok()?).ok()
 }
 
 /// The bytes that a get or head asks for, and the headers of its reply.
@@ -127,10 +137,11 @@ struct Selection {
     headers: HeaderMap,
 }
 
-fn select(stat: &ObjectStat, sent: &HeaderMap, range: Option<dto::Range>, part: Option<i32>) -> S3Result<Selection> {
-    let etag = etag::of(stat);
+fn select<T>(stat: &ObjectStat, request: &S3Request<T>, part: Option<i32>) -> S3Result<Selection> {
+    let sent = &request.headers;
+    let validators = Validators::of(stat);
     let mut headers = attributes::of_state(stat);
-    match judge(sent, "", &etag, &attributes::modified_second(stat))? {
+    match judge(sent, "", &validators)? {
         Verdict::Proceed => {}
         Verdict::Failed => return Err(precondition_failed()),
         Verdict::NotModified => {
@@ -139,23 +150,23 @@ fn select(stat: &ObjectStat, sent: &HeaderMap, range: Option<dto::Range>, part: 
             return Err(error);
         }
     }
-    // As its ETag says, every object consists of one part.
+    // Reads treat every object as one part, because the origin does not keep the boundaries of an upload's parts.
     match part {
         None => {}
         Some(1) => set(&mut headers, "x-amz-mp-parts-count", 1),
         Some(_) => return Err(refuse(416, "InvalidPartNumber", "the object has one part")),
     }
     Attributes::of_object(stat).add_to(&mut headers);
+    attributes::replace(&Exchange::of(&request.extensions).plain.query, &mut headers);
     set(&mut headers, "accept-ranges", "bytes");
-    let is_current = text(sent, "if-range")?.is_none_or(|known| known.trim_matches('"') == etag.value());
+    let is_current = text(sent, "if-range")?.is_none_or(|known| validators.is_current(known));
     // Clients that ask for a part take the object's length from its range.
-    let range = range.or_else(|| part.map(|_| dto::Range::Suffix { length: u64::MAX }));
+    let range = range(sent).or_else(|| part.map(|_| dto::Range::Suffix { length: u64::MAX }));
     // The end of an empty object exists, but `Content-Range` cannot describe it.
     let is_empty_end = stat.length == 0 && matches!(range, Some(dto::Range::Suffix { length: 1.. }));
     let Some(range) = range.filter(|_| is_current && !is_empty_end) else {
-        if let Some(crc) = stat.checksum.filter(|_| sent.contains_key("x-amz-checksum-mode")) {
-            set(&mut headers, Algorithm::Crc32c.header(), encode(&crc.to_be_bytes()));
-            set(&mut headers, "x-amz-checksum-type", "FULL_OBJECT");
+        if sent.contains_key("x-amz-checksum-mode") {
+            checksums::add_all(stat, &mut headers);
         }
         return Ok(Selection { range: 0..stat.length, content_range: None, headers });
     };

@@ -6,20 +6,20 @@ use super::{Store, get, require};
 use crate::{
     keys::Role,
     rules::{
-        attributes,
-        conditions::{Verdict, judge},
-        digests::{Verified, Verifier, encode},
-        errors::{failed, precondition_failed, refuse, unsupported},
-        etag,
+        checksums::{self, Digester},
+        conditions::{Validators, Verdict, judge},
+        digests::{Verified, Verifier, content_md5, encode},
+        errors::{failed, invalid, precondition_failed, refuse, unsupported},
         headers::{CONTENT_SHA256, DECODED_LENGTH, number, set, text},
+        operations::check_version,
     },
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::HeaderMap;
-use quarry_client::{OBJECT_BYTES_MAX, Object, ObjectError, ObjectOptions};
+use quarry_client::{DigestKind, Digests, OBJECT_BYTES_MAX, Object, ObjectError, ObjectOptions};
 use s3s::{S3Request, S3Result, TrailingHeaders, dto};
-use std::ops::Range;
+use std::{mem, ops::Range};
 
 pub(super) struct Input {
     chunks: BoxStream<'static, S3Result<Bytes>>,
@@ -30,6 +30,11 @@ pub(super) struct Input {
     trailers: Option<TrailingHeaders>,
     /// The request's `x-amz-checksum-*`, once the input has ended.
     pub(super) verified: Vec<Verified>,
+    /// Whether the request's checksums also cover bytes before those of the object.
+    has_preface: bool,
+    /// Bytes that have been received and checked, and come before the rest of `chunks`.
+    unread: Bytes,
+    digester: Digester,
 }
 
 impl Input {
@@ -55,13 +60,58 @@ impl Input {
         // `s3s` checks the payload's SHA-256 only in a signed request.
         let verifier = Some(Verifier::new(headers, true, request.credentials.is_none())?);
         let trailers = request.trailing_headers.clone();
-        Ok(Self { chunks, length, received: 0, verifier, trailers, verified: Vec::new() })
+        Ok(Self { verifier, trailers, ..Self::new(chunks, length) })
     }
 
     pub(super) fn of_object(object: &Object, range: Range<u64>) -> Self {
-        let length = Some(range.end - range.start);
-        let chunks = object.stream(range).map_err(failed).boxed();
-        Self { chunks, length, received: 0, verifier: None, trailers: None, verified: Vec::new() }
+        Self::new(object.stream(range.clone()).map_err(failed).boxed(), Some(range.end - range.start))
+    }
+
+    fn new(chunks: BoxStream<'static, S3Result<Bytes>>, length: Option<u64>) -> Self {
+        Self {
+            chunks,
+            length,
+            received: 0,
+            verifier: None,
+            trailers: None,
+            verified: Vec::new(),
+            has_preface: false,
+            unread: Bytes::new(),
+            digester: Digester::default(),
+        }
+    }
+
+    /// Takes the first `length` bytes, which are not part of the object. They are verified only when the input ends.
+    pub(super) async fn take_preface(&mut self, length: u64) -> S3Result<Vec<u8>> {
+        let short = || invalid("the body is shorter than x-quarry-after-length");
+        let wanted = usize::try_from(length).map_err(|_| short())?;
+        let mut preface = Vec::new();
+        while preface.len() < wanted {
+            self.unread = self.receive().await?.ok_or_else(short)?;
+            preface.extend_from_slice(&self.unread.split_to(self.unread.len().min(wanted - preface.len())));
+        }
+        self.length = self.length.map(|all| all.checked_sub(length).ok_or_else(short)).transpose()?;
+        self.received -= length;
+        self.has_preface = true;
+        Ok(preface)
+    }
+
+    /// Computes the digests that the object gets besides the `known` ones and those that the request brings.
+    pub(super) fn digest(&mut self, headers: &HeaderMap, mut known: Digests, md5: bool) -> S3Result {
+        let mut algorithm = checksums::requested(headers)?;
+        if self.verifier.is_some() && !self.has_preface {
+            known = content_md5(headers)?.iter().fold(known, |all, md5| all.with(DigestKind::Md5, md5));
+            algorithm =
+                algorithm.filter(|it| !headers.contains_key(it.header()) && !headers.contains_key("x-amz-trailer"));
+        }
+        self.digester = Digester::new(known, md5, algorithm);
+        Ok(())
+    }
+
+    /// The object's digests, once the input has ended.
+    pub(super) fn take_digests(&mut self) -> Digests {
+        let verified = self.verified.iter().filter(|_| !self.has_preface);
+        verified.fold(mem::take(&mut self.digester).finish(), |all, (algorithm, it)| all.with(algorithm.kind(), it))
     }
 
     /// Adds the announced length to `options`, so that the put can reserve its room.
@@ -70,6 +120,11 @@ impl Input {
     }
 
     pub(super) async fn next(&mut self) -> S3Result<Option<Bytes>> {
+        let bytes = if self.unread.is_empty() { self.receive().await? } else { Some(mem::take(&mut self.unread)) };
+        Ok(bytes.inspect(|bytes| self.digester.update(bytes)))
+    }
+
+    async fn receive(&mut self) -> S3Result<Option<Bytes>> {
         if let Some(bytes) = self.chunks.try_next().await? {
             self.received += bytes.len() as u64;
             if let Some(verifier) = &mut self.verifier {
@@ -88,12 +143,12 @@ impl Input {
 
     /// Receives and verifies all bytes, which [`next`](Self::next) then returns from memory.
     pub(super) async fn gather(&mut self) -> S3Result {
-        let mut all = Vec::new();
-        while let Some(bytes) = self.next().await? {
+        let mut all = self.unread.to_vec();
+        while let Some(bytes) = self.receive().await? {
             all.extend_from_slice(&bytes);
         }
-        self.chunks = futures::stream::iter([Ok(Bytes::from(all))]).boxed();
-        self.received = 0;
+        self.unread = all.into();
+        self.chunks = futures::stream::empty().boxed();
         Ok(())
     }
 
@@ -111,13 +166,13 @@ pub(super) async fn open_source<T: Sync>(
     request: &S3Request<T>,
     source: &dto::CopySource,
 ) -> S3Result<Object> {
-    let dto::CopySource::Bucket { bucket, key, version_id: None } = source else {
-        return Err(unsupported("a copy from a version or an ARN"));
+    let dto::CopySource::Bucket { bucket, key, version_id } = source else {
+        return Err(unsupported("a copy from an ARN"));
     };
+    check_version(version_id.as_deref())?;
     require(request, Role::Reader, bucket)?;
     let object = get::open(&store.bucket(bucket).await?, key).await?;
-    let stat = object.stat();
-    match judge(&request.headers, "x-amz-copy-source-", &etag::of(stat), &attributes::modified_second(stat))? {
+    match judge(&request.headers, "x-amz-copy-source-", &Validators::of(object.stat()))? {
         Verdict::Proceed => Ok(object),
         Verdict::NotModified | Verdict::Failed => Err(precondition_failed()),
     }

@@ -1,15 +1,18 @@
 //! Listings of objects, uploads and parts.
 
-use super::{Reply, Store, multipart, s3_number};
+use super::{Reply, Store, multipart, owner, s3_number};
 use crate::rules::{
     attributes,
+    checksums::{self, Shown},
     errors::{failed, invalid, unsupported},
     etag,
     listing::{Listing, NAMES_MAX, escape, key_at_or_before},
+    operations::{ONLY_VERSION, check_version},
     parts,
 };
 use quarry_client::{Digests, MultipartStat, ObjectStat, Part};
 use s3s::{S3Request, S3Response, S3Result, dto};
+use tracing::warn;
 
 type Encode = fn(&str) -> String;
 
@@ -34,7 +37,7 @@ pub(super) async fn version_1(
         next_marker: page.is_truncated.then(|| encode(&page.last)),
         max_keys: s3_number(most as u64),
         is_truncated: Some(page.is_truncated),
-        contents: Some(contents(&page, encode)),
+        contents: Some(contents(&page, encode, true)),
         common_prefixes: Some(prefixes(&page, encode)),
         encoding_type: input.encoding_type.clone(),
         request_charged: None,
@@ -65,10 +68,52 @@ pub(super) async fn version_2(
         max_keys: s3_number(most as u64),
         key_count: s3_number((page.entries.len() + page.folders.len()) as u64),
         is_truncated: Some(page.is_truncated),
-        contents: Some(contents(&page, encode)),
+        contents: Some(contents(&page, encode, input.fetch_owner == Some(true))),
         common_prefixes: Some(prefixes(&page, encode)),
         encoding_type: input.encoding_type.clone(),
         request_charged: None,
+    }))
+}
+
+/// Each object has one version, as in a bucket of S3 that never had versioning.
+pub(super) async fn versions(
+    store: &Store,
+    request: S3Request<dto::ListObjectVersionsInput>,
+) -> Reply<dto::ListObjectVersionsOutput> {
+    let input = &request.input;
+    check_version(input.version_id_marker.as_deref().filter(|id| !id.is_empty()))?;
+    let encode = encoding(input.encoding_type.as_ref())?;
+    let most = most(input.max_keys)?;
+    let (prefix, delimiter, marker) = (text(&input.prefix), text(&input.delimiter), text(&input.key_marker));
+    let page =
+        fetch(store, &input.bucket, &request.headers, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
+    let version = |object: dto::Object| dto::ObjectVersion {
+        key: object.key,
+        size: object.size,
+        e_tag: object.e_tag,
+        last_modified: object.last_modified,
+        checksum_algorithm: object.checksum_algorithm,
+        checksum_type: object.checksum_type,
+        owner: object.owner,
+        storage_class: Some(dto::ObjectVersionStorageClass::from_static("STANDARD")),
+        version_id: Some(ONLY_VERSION.to_owned()),
+        is_latest: Some(true),
+        restore_status: None,
+    };
+    Ok(S3Response::new(dto::ListObjectVersionsOutput {
+        name: Some(input.bucket.clone()),
+        prefix: Some(encode(prefix)),
+        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        key_marker: Some(encode(marker)),
+        version_id_marker: Some(text(&input.version_id_marker).to_owned()),
+        next_key_marker: page.is_truncated.then(|| encode(&page.last)),
+        next_version_id_marker: page.is_truncated.then(|| ONLY_VERSION.to_owned()),
+        max_keys: s3_number(most as u64),
+        is_truncated: Some(page.is_truncated),
+        versions: Some(contents(&page, encode, true).into_iter().map(version).collect()),
+        common_prefixes: Some(prefixes(&page, encode)),
+        encoding_type: input.encoding_type.clone(),
+        ..Default::default()
     }))
 }
 
@@ -82,19 +127,30 @@ async fn fetch(
     let objects = store.bucket(bucket).await?.with_folders(super::folders::are_listed(headers));
     while let Some((after, keys)) = listing.wanted() {
         let page = objects.list(prefix, after.as_ref(), keys).await.map_err(failed)?;
+        // S3's listing has no place for this.
+        if let Some(first) = page.left_out.first() {
+            let (count, name) = (page.left_out.len(), &first.name);
+            warn!(bucket, count, ?name, why = first.why, "listing omits objects of the origin");
+        }
         listing.add(page.entries, |stat| stat.key.as_str(), page.after);
     }
     Ok(listing)
 }
 
-fn contents(page: &Listing<ObjectStat>, encode: Encode) -> Vec<dto::Object> {
-    let object = |stat: &ObjectStat| dto::Object {
-        key: Some(encode(stat.key.as_str())),
-        size: s3_number(stat.length),
-        e_tag: Some(etag::of(stat)),
-        last_modified: Some(attributes::modified(stat)),
-        storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
-        ..Default::default()
+fn contents(page: &Listing<ObjectStat>, encode: Encode, has_owner: bool) -> Vec<dto::Object> {
+    let object = |stat: &ObjectStat| {
+        let shown = Shown::stored(&stat.digests, stat.parts);
+        dto::Object {
+            key: Some(encode(stat.key.as_str())),
+            size: s3_number(stat.length),
+            e_tag: Some(etag::of(stat)),
+            last_modified: Some(attributes::modified(stat)),
+            storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
+            checksum_algorithm: shown.as_ref().map(|it| vec![checksums::name(it.algorithm)]),
+            checksum_type: shown.as_ref().map(Shown::checksum_type),
+            owner: has_owner.then(owner),
+            restore_status: None,
+        }
     };
     page.entries.iter().map(object).collect()
 }
@@ -171,7 +227,7 @@ fn text(parameter: &Option<String>) -> &str {
     parameter.as_deref().unwrap_or_default()
 }
 
-fn most(wanted: Option<i32>) -> S3Result<usize> {
+pub(super) fn most(wanted: Option<i32>) -> S3Result<usize> {
     let wanted = wanted.map_or(Ok(NAMES_MAX), usize::try_from);
     Ok(wanted.map_err(|_| invalid("the size of a page must not be negative"))?.min(NAMES_MAX))
 }

@@ -2,17 +2,24 @@
 
 mod buckets;
 mod delete;
+mod describe;
 mod folders;
 mod get;
 mod input;
 mod list;
+mod marker;
+mod md5;
 mod multipart;
 mod put;
 
 use crate::{
     budget::Budget,
-    keys::{Rights, Role},
-    rules::errors::{denied, failed},
+    front::Exchange,
+    keys::Role,
+    rules::{
+        errors::{denied, failed},
+        operations::OWNER,
+    },
     settings::Settings,
 };
 use async_trait::async_trait;
@@ -30,14 +37,15 @@ pub(crate) struct Store {
     budget: Budget,
     bucket_origin: Option<String>,
     bucket_copies: u8,
+    rclone_md5_bytes: u64,
     handles: Arc<Mutex<BTreeMap<String, Objects>>>,
 }
 
 impl Store {
     pub(crate) fn new(client: Client, settings: &Settings, budget: Budget) -> Result<Self, String> {
         let bucket_origin = settings.bucket_origin.clone();
-        let bucket_copies = settings.bucket_copies;
-        let store = Self { client, budget, bucket_origin, bucket_copies, handles: Arc::default() };
+        let Settings { bucket_copies, rclone_md5_bytes, .. } = *settings;
+        let store = Self { client, budget, bucket_origin, bucket_copies, rclone_md5_bytes, handles: Arc::default() };
         // An invalid `bucket_origin` fails the start, and not the first new bucket.
         store.origin_of("name")?;
         Ok(store)
@@ -68,8 +76,12 @@ impl Store {
 
 /// Checks a right beyond the one that the operation always needs.
 fn require<T>(request: &S3Request<T>, role: Role, bucket: &str) -> S3Result {
-    let is_allowed = request.extensions.get::<Rights>().is_some_and(|rights| rights.allow(role, bucket));
+    let is_allowed = Exchange::of(&request.extensions).rights.allow(role, bucket);
     if is_allowed { Ok(()) } else { Err(denied(role, bucket)) }
+}
+
+fn owner() -> dto::Owner {
+    dto::Owner { display_name: Some(OWNER.into()), id: Some(OWNER.into()) }
 }
 
 /// A length or count in the signed type of S3's messages.
@@ -87,7 +99,7 @@ macro_rules! operations {
                 fn boxed(store: &Store, request: S3Request<dto::$input>) -> BoxFuture<'_, Reply<dto::$output>> {
                     Box::pin($function(store, request))
                 }
-                boxed(self, request).await
+                boxed(self, Exchange::restore(request)).await
             })*
         }
     };
@@ -98,12 +110,20 @@ operations! {
     head_bucket(HeadBucketInput) -> HeadBucketOutput = buckets::head;
     get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput = buckets::location;
     get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput = buckets::versioning;
+    get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput = buckets::cors;
+    get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput)
+        -> GetBucketLifecycleConfigurationOutput = buckets::lifecycle;
+    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = buckets::policy;
+    get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput = buckets::tags;
+    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = buckets::lock;
     create_bucket(CreateBucketInput) -> CreateBucketOutput = buckets::create;
     delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = buckets::delete;
     list_objects(ListObjectsInput) -> ListObjectsOutput = list::version_1;
     list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::version_2;
+    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput = list::versions;
     get_object(GetObjectInput) -> GetObjectOutput = get::get;
     head_object(HeadObjectInput) -> HeadObjectOutput = get::head;
+    get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput = describe::attributes;
     get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput = get::tags;
     put_object(PutObjectInput) -> PutObjectOutput = put::put;
     copy_object(CopyObjectInput) -> CopyObjectOutput = put::copy;

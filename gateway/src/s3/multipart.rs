@@ -7,11 +7,13 @@ use super::{
 };
 use crate::rules::{
     attributes::{self, Attributes},
+    checksums::{self, Shown, with_checksum},
     conditions::Expected,
     errors::{failed, invalid, refuse},
-    etag, options, parts,
+    etag,
+    headers::text,
+    options, parts,
 };
-use http::HeaderMap;
 use quarry_client::{Digests, Multipart, ObjectError, ObjectOptions, Objects, Part};
 use s3s::{S3Request, S3Response, S3Result, dto};
 
@@ -20,6 +22,11 @@ pub(super) async fn begin(
     request: S3Request<dto::CreateMultipartUploadInput>,
 ) -> Reply<dto::CreateMultipartUploadOutput> {
     let options = Attributes::of_request(&request.headers)?.apply(options::of_put(&request.headers)?);
+    if request.headers.contains_key("x-quarry-after") {
+        return Err(invalid("a multipart upload cannot be a marker"));
+    }
+    let checksum_algorithm = checksums::requested(&request.headers)?.map(checksums::name);
+    let checksum_type = text(&request.headers, "x-amz-checksum-type")?.map(|name| name.to_owned().into());
     let input = request.input;
     let objects = store.bucket(&input.bucket).await?.with_options(options);
     let upload = objects.begin_multipart(&input.key).await.map_err(failed)?;
@@ -27,8 +34,8 @@ pub(super) async fn begin(
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(etag::upload_id(upload.version())),
-        checksum_algorithm: input.checksum_algorithm,
-        checksum_type: input.checksum_type,
+        checksum_algorithm,
+        checksum_type,
         ..Default::default()
     }))
 }
@@ -58,7 +65,10 @@ pub(super) async fn copy_part(
     let range = match copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..length,
         Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < length => first..last + 1,
-        Some(_) => return Err(invalid(format!("the source's range must be bytes=FIRST-LAST within {length} bytes"))),
+        Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
+            return Err(refuse(400, "InvalidRange", format!("the source has {length} bytes")));
+        }
+        Some(_) => return Err(invalid("the source's range must be bytes=FIRST-LAST")),
     };
     let mut input = Input::of_object(&source, range);
     let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
@@ -91,30 +101,37 @@ pub(super) async fn complete(
 ) -> Reply<dto::CompleteMultipartUploadOutput> {
     let dto::CompleteMultipartUploadInput { bucket, key, upload_id, multipart_upload, .. } = &request.input;
     let headers = &request.headers;
-    let named = parts::named(multipart_upload.as_ref().and_then(|it| it.parts.as_deref()).unwrap_or_default())?;
     let objects = store.bucket(bucket).await?;
+    let version = etag::parse_upload_id(upload_id).ok_or_else(no_such_upload)?;
+    let named = parts::named(multipart_upload.as_ref().and_then(|it| it.parts.as_deref()).unwrap_or_default())?;
     let expected = Expected::of(headers)?;
-    let options = with_condition(&objects, key, &expected, options::of_put(headers)?).await?;
+    let options = with_condition(&objects, key, &expected, options::of_put(headers)?, Some(version)).await?;
     let upload = open(&objects.with_options(options), key, upload_id)?;
-    if parts::describes_whole(headers) {
-        check_whole(&upload, headers, &named).await?;
+    let needs_lengths = parts::describes_whole(headers) || parts::wants_full_object(headers, &named);
+    let lengths = if needs_lengths { lengths(&upload, &named).await? } else { None };
+    if let Some(lengths) = &lengths {
+        parts::check_whole(headers, &named, lengths)?;
     }
+    let digests = parts::digests_of_whole(headers, &named, lengths.as_deref());
     let choices: Vec<_> = named.iter().map(parts::Named::choice).collect();
-    let stat = upload.complete_with(&choices, Digests::new()).await.map_err(|error| expected.explain(error))?;
+    let stat = upload.complete_with(&choices, digests).await.map_err(|error| expected.explain(error))?;
+    let shown = Shown::stored(&stat.digests, stat.parts);
     let output = dto::CompleteMultipartUploadOutput {
         bucket: Some(bucket.clone()),
         key: Some(key.clone()),
         location: Some(request.uri.path().to_owned()),
         e_tag: Some(etag::of(&stat)),
+        checksum_type: shown.as_ref().map(Shown::checksum_type),
         ..Default::default()
     };
-    Ok(S3Response::with_headers(output, attributes::of_state(&stat)))
+    Ok(S3Response::with_headers(with_checksum!(output, shown), attributes::of_state(&stat)))
 }
 
-async fn check_whole(upload: &Multipart, headers: &HeaderMap, named: &[parts::Named]) -> S3Result {
+/// The lengths of the named parts, if the upload is open.
+async fn lengths(upload: &Multipart, named: &[parts::Named]) -> S3Result<Option<Vec<u64>>> {
     let recorded = match upload.parts().await {
         // The completion may be a repeat, which the shard recognizes.
-        Err(ObjectError::NoSuchUpload { .. }) => return Ok(()),
+        Err(ObjectError::NoSuchUpload { .. }) => return Ok(None),
         recorded => recorded.map_err(failed)?,
     };
     let length = |part: &parts::Named| {
@@ -123,7 +140,7 @@ async fn check_whole(upload: &Multipart, headers: &HeaderMap, named: &[parts::Na
             .map(|index| recorded[index].length)
             .map_err(|_| parts::invalid_part(format!("part {} is missing", part.number)))
     };
-    parts::check_whole(headers, named, &named.iter().map(length).collect::<S3Result<Vec<_>>>()?)
+    named.iter().map(length).collect::<S3Result<_>>().map(Some)
 }
 
 pub(super) async fn abort(

@@ -3,25 +3,28 @@
 use super::{
     Reply, Store, get,
     input::{Input, open_source},
+    marker::resolve,
 };
 use crate::{
+    budget::SMALL_BYTES_MAX,
     front::Exchange,
     rules::{
         attributes::{self, Attributes},
-        conditions::Expected,
+        checksums::{self, Shown, with_checksum},
+        conditions::{Expected, Validators},
         digests::Verifier,
-        errors::{failed, invalid, precondition_failed, refuse, unsupported},
-        etag, options,
+        errors::{failed, invalid, no_such_key, precondition_failed, refuse, unsupported},
+        etag,
+        marker::{self, Names},
+        options,
     },
 };
 use bytes::{Buf as _, Bytes};
 use futures::TryStreamExt as _;
 use http::HeaderMap;
-use quarry_client::{ObjectError, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
+use quarry_client::{Digests, ObjectError, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState, Version};
 use s3s::{S3Request, S3Response, S3Result, dto};
-use std::{ops::Range, sync::Arc};
-
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+use std::ops::Range;
 
 pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInput>) -> Reply<dto::PutObjectOutput> {
     let body = request.input.body.take();
@@ -34,17 +37,33 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
         while input.next().await?.is_some() {}
         return super::folders::put(&objects, key, headers).await;
     }
-    let put = Put::new(objects, key, headers, Attributes::of_request(headers)?).await?;
+    let exchange = Exchange::of(&request.extensions);
+    let names = match marker::length_in_body(headers)? {
+        Some(length) => {
+            let _buffers = store.budget.reserve_whole(2 * length).await?;
+            marker::parse(&input.take_preface(length).await?)?
+        }
+        None => marker::of_headers(headers)?,
+    };
+    let put = Put::new(objects, key, headers, Attributes::of_request(headers)?, names).await?;
     let stat = match host_range {
         Some(range) => {
             if input.length != Some(0) || !Verifier::new(headers, true, false)?.is_empty() {
-                return Err(invalid("a host write has Content-Length: 0 and no checksum"));
+                return Err(invalid("a host write has no bytes of the object in its body, and no checksum"));
             }
-            put.host_write(request.extensions.get::<Arc<Exchange>>().map(Arc::as_ref), range).await?
+            input.gather().await?;
+            put.host_write(&exchange, range).await?
         }
-        None => put.store(store, &mut input).await?,
+        None => {
+            // Only clients of the TCP port expect an MD5, which is slow to compute.
+            input.digest(headers, Digests::new(), exchange.files.is_none())?;
+            put.store(store, &mut input).await?
+        }
     };
     let mut headers = attributes::of_state(&stat);
+    if let Some(shown) = Shown::stored(&stat.digests, None) {
+        shown.add_to(&mut headers);
+    }
     input.confirm(&mut headers);
     Ok(S3Response::with_headers(dto::PutObjectOutput::default(), headers))
 }
@@ -62,7 +81,11 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
         "COPY" => Attributes::of_object(source.stat()),
         other => return Err(unsupported(format!("the metadata directive {other:?}"))),
     };
-    let mut put = Put::new(store.bucket(bucket).await?, key, &request.headers, attributes).await?;
+    let headers = &request.headers;
+    let mut put = Put::new(store.bucket(bucket).await?, key, headers, attributes, marker::of_headers(headers)?).await?;
+    if is_itself {
+        put.keep_options(source.stat(), headers).await?;
+    }
     // A change of metadata must not undo a concurrent put.
     if let (Some(version), Some(_)) = (source.stat().version, source.stat().state)
         && is_itself
@@ -71,32 +94,45 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
     {
         put.options = put.options.if_version(version);
     }
-    let stat = put.store(store, &mut Input::of_object(&source, 0..source.stat().length)).await?;
-    let e_tag = Some(etag::of(&stat));
-    let last_modified = Some(attributes::modified(&stat));
-    let copy_object_result = Some(dto::CopyObjectResult { e_tag, last_modified, ..Default::default() });
+    let mut input = Input::of_object(&source, 0..source.stat().length);
+    let known = checksums::of_copy(&source.stat().digests, checksums::requested(headers)?);
+    input.digest(headers, known, Exchange::of(&request.extensions).files.is_none())?;
+    let stat = put.store(store, &mut input).await?;
+    let shown = Shown::stored(&stat.digests, stat.parts);
+    let result = dto::CopyObjectResult {
+        e_tag: Some(etag::of(&stat)),
+        last_modified: Some(attributes::modified(&stat)),
+        checksum_type: shown.as_ref().map(Shown::checksum_type),
+        ..Default::default()
+    };
+    let copy_object_result = Some(with_checksum!(result, shown));
     let output = dto::CopyObjectOutput { copy_object_result, ..Default::default() };
     Ok(S3Response::with_headers(output, attributes::of_state(&stat)))
 }
 
 /// Adds a put's condition to its options. The shard decides it when it publishes the object.
+///
+/// `upload` is the version that a completion publishes. If the key has it already, the completion is a repeat.
 pub(super) async fn with_condition(
     objects: &Objects,
     key: &str,
     expected: &Expected,
     options: ObjectOptions,
+    upload: Option<Version>,
 ) -> S3Result<ObjectOptions> {
-    let wanted = match expected {
-        Expected::Anything => return Ok(options),
-        Expected::Absent => return Ok(options.if_absent()),
-        Expected::Present(wanted) => wanted.as_etag(),
-    };
-    let named = wanted.and_then(dto::ETag::as_strong).and_then(etag::version);
-    if let Some(version) = named.filter(|_| objects.overwrites()) {
-        return Ok(options.if_version(version));
+    match (expected, expected.version()) {
+        (Expected::Anything, _) => return Ok(options),
+        (Expected::Absent, _) => return Ok(options.if_absent()),
+        (_, Some(version)) if objects.overwrites() => return Ok(options.if_version(version)),
+        _ => {}
     }
-    let stat = get::stat(objects, key).await?;
-    if wanted.is_some_and(|wanted| !wanted.strong_cmp(&etag::of(&stat))) {
+    let Some(stat) = get::find(objects, key).await? else {
+        return if expected.needs_object() { Err(no_such_key()) } else { Ok(options.if_absent()) };
+    };
+    if upload.is_some() && stat.version == upload {
+        return Ok(options.if_absent());
+    }
+    if !expected.admits(&Validators::of(&stat)) {
         return Err(precondition_failed());
     }
     match stat.version.filter(|_| objects.overwrites()) {
@@ -117,15 +153,44 @@ struct Put<'a> {
 }
 
 impl<'a> Put<'a> {
-    async fn new(objects: Objects, key: &'a str, headers: &HeaderMap, attributes: Attributes) -> S3Result<Self> {
+    async fn new(
+        objects: Objects,
+        key: &'a str,
+        headers: &HeaderMap,
+        attributes: Attributes,
+        names: Names,
+    ) -> S3Result<Self> {
         let expected = Expected::of(headers)?;
-        let options = with_condition(&objects, key, &expected, attributes.apply(options::of_put(headers)?)).await?;
+        let options = attributes.apply(options::of_put(headers)?).after(resolve(&objects, names).await?);
+        let options = with_condition(&objects, key, &expected, options, None).await?;
         let is_plain = expected == Expected::Anything && !options::has_any(headers);
         Ok(Self { objects, key, attributes, expected, options, is_plain })
     }
 
-    async fn host_write(self, exchange: Option<&Exchange>, range: Range<u64>) -> S3Result<ObjectStat> {
-        let Some([file]) = exchange.and_then(|it| it.files.as_deref()) else {
+    /// A change of metadata keeps what the request does not name. Otherwise it would upload an object that was meant to
+    /// stay in the cluster, or a marker before its objects.
+    async fn keep_options(&mut self, old: &ObjectStat, headers: &HeaderMap) -> S3Result {
+        let mut options = self.options.clone();
+        let is_open = |name: &str| !headers.contains_key(name);
+        if is_open("x-quarry-upload") && is_open("x-quarry-wait-ms") {
+            options = match old.state {
+                Some(UploadState::Manual) => options.upload(UploadMode::Manual),
+                Some(UploadState::Never) => options.upload(UploadMode::Never),
+                _ => options,
+            };
+        }
+        if is_open("x-quarry-copies") && old.cached {
+            options = options.copies(old.copies);
+        }
+        if is_open("x-quarry-after") && old.is_marker {
+            options = options.after(self.objects.named_by(self.key).await.map_err(failed)?.unwrap_or_default());
+        }
+        self.options = options;
+        Ok(())
+    }
+
+    async fn host_write(self, exchange: &Exchange, range: Range<u64>) -> S3Result<ObjectStat> {
+        let Some([file]) = exchange.files.as_deref() else {
             return Err(invalid("a host write comes by the Unix socket, with one file descriptor"));
         };
         let objects = self.objects.with_options(self.options);
@@ -149,7 +214,7 @@ impl<'a> Put<'a> {
         while let Some(bytes) = input.next().await? {
             writer.write(&bytes).await.map_err(explain)?;
         }
-        writer.finish().await.map_err(explain)
+        writer.finish_with(input.take_digests()).await.map_err(explain)
     }
 
     /// The existing object, if the put would only store it again. S3 clients repeat a put whose reply they have lost.

@@ -1,4 +1,4 @@
-"""The gateway, as the AWS command line, rclone, s5cmd and s3torchconnector use it with their default checksums.
+"""The gateway, as the AWS command line, rclone, s5cmd, s3torchconnector and the JavaScript SDK use it by default.
 
 Only `tools/test-python --s3-tools` runs this file, and installs the programs.
 """
@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from s3_rig import ISOLATED, REGION, connect, new_bucket
+from s3_rig import ISOLATED, REGION, names, new_bucket, read
 
-from quarry_store import LocalCluster
+from quarry_store import Client, LocalCluster
 from support import MIB, code_blocks, payload
 
 Run = Callable[..., str]
@@ -35,20 +35,13 @@ for _ in range(2):
 
 
 @pytest.fixture
-def s3(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Any:
-    assert cluster.gateway
-    for name, value in ISOLATED.items():
-        monkeypatch.setenv(name, value)
-    return connect(cluster.gateway)
-
-
-@pytest.fixture
 def run(cluster: LocalCluster, tmp_path: Path) -> Run:
     """Runs a program that knows only the gateway, and returns all its output."""
     gateway = cluster.gateway
     assert gateway
     environment = ISOLATED | {
         "PATH": os.environ["PATH"],
+        "NODE_PATH": os.environ["NODE_PATH"],
         "HOME": str(tmp_path),
         "AWS_ACCESS_KEY_ID": gateway.access_key,
         "AWS_SECRET_ACCESS_KEY": gateway.secret_key,
@@ -126,6 +119,40 @@ def test_a_tool_syncs_changes_and_moves(tool: str, s3: Any, run: Run, tmp_path: 
     assert contents(tmp_path / "down") == contents(source)
     run(*remove)
     assert bucket not in [entry["Name"] for entry in s3.list_buckets()["Buckets"]] or not etags()
+
+
+@pytest.mark.parametrize("command", ["cp --recursive", "mv --recursive", "sync"])
+def test_aws_copies_between_buckets(command: str, s3: Any, run: Run) -> None:
+    source, goal, files = new_bucket(s3), new_bucket(s3), {"large": payload("large", 9 * MIB), "small": b"data"}
+    for key, data in files.items():
+        s3.put_object(Bucket=source, Key=key, Body=data, Metadata={"a": "b"}, ContentDisposition="inline")
+    run("aws", "s3", *command.split(), f"s3://{source}", f"s3://{goal}")
+    assert {key: read(s3, goal, key) for key in names(s3, goal)} == files
+    assert s3.head_object(Bucket=goal, Key="small")["Metadata"] == {"a": "b"}
+    assert names(s3, source) == ([] if command.startswith("mv") else list(files))
+
+
+@pytest.mark.parametrize("command", ["sync", "move"])
+def test_rclone_notices_a_change_by_its_checksum(
+    command: str, s3: Any, client: Client, bucket: str, run: Run, tmp_path: Path
+) -> None:
+    source, rclone = tmp_path / "up", ["rclone", "--retries=1", "--checksum", "--s3-upload-cutoff=10M"]
+    source.mkdir()
+    (source / "single").write_bytes(b"old")
+    (source / "parts").write_bytes(payload("old", 11 * MIB))
+    run(*rclone, "copy", "up", f"q:{bucket}")
+    client.objects(bucket).put("native", b"old")
+    same = client.objects(bucket).put("same", b"old")
+    files = {"single": b"new", "parts": payload("new", 11 * MIB), "native": b"new", "same": b"old"}
+    for name, data in files.items():
+        (source / name).write_bytes(data)
+    run(*rclone, command, "up", f"q:{bucket}")
+    assert {key: read(s3, bucket, key) for key in files} == files
+    assert client.objects(bucket).stat("same").version == same.version
+
+
+def test_the_javascript_sdk_presigns_uploads_and_reads(bucket: str, run: Run) -> None:
+    run("node", str(Path(__file__).with_name("javascript.cjs")), bucket)
 
 
 def test_1500_files_are_listed_in_pages_by_every_tool(s3: Any, run: Run, tmp_path: Path) -> None:

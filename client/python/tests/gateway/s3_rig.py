@@ -1,11 +1,13 @@
 """Clients of a gateway, with explicit endpoints and keys, and gateways of a test's own."""
 
+import base64
 import http.client
 import json
 import os
 import socket
 import subprocess
 import uuid
+import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
@@ -46,6 +48,26 @@ def new_bucket(s3: Any) -> str:
     name = uuid.uuid4().hex
     s3.create_bucket(Bucket=name)
     return name
+
+
+def read(s3: Any, bucket: str, key: str, **options: Any) -> bytes:
+    return s3.get_object(Bucket=bucket, Key=key, **options)["Body"].read()
+
+
+def names(s3: Any, bucket: str, operation: str = "list_objects_v2", **options: Any) -> list[str]:
+    found = []
+    for page in s3.get_paginator(operation).paginate(Bucket=bucket, **options):
+        keys = [entry["Key"] for entry in page.get("Contents", [])]
+        found += sorted(keys + [entry["Prefix"] for entry in page.get("CommonPrefixes", [])])
+    return found
+
+
+def crc32(data: bytes) -> str:
+    return base64.b64encode(zlib.crc32(data).to_bytes(4)).decode()
+
+
+def target(url: str) -> str:
+    return urlsplit(url)._replace(scheme="", netloc="").geturl()
 
 
 @contextmanager
@@ -107,9 +129,9 @@ def sign(gateway: LocalGateway, method: str, path: str, headers: dict[str, str] 
     return dict(request.headers)
 
 
-def head(gateway: LocalGateway, method: str, path: str, headers: dict[str, str]) -> bytes:
+def head(gateway: LocalGateway, method: str, path: str, headers: dict[str, str], encoding: str = "utf-8") -> bytes:
     lines = [f"{method} {path} HTTP/1.1", f"host: {urlsplit(gateway.endpoint).netloc}"]
-    return "\r\n".join([*lines, *(f"{name}: {value}" for name, value in headers.items()), "", ""]).encode()
+    return "\r\n".join([*lines, *(f"{name}: {value}" for name, value in headers.items()), "", ""]).encode(encoding)
 
 
 def dial(gateway: LocalGateway, local: bool = False) -> socket.socket:
@@ -136,9 +158,10 @@ def send(
     *,
     local: bool = False,
     files: tuple[int, ...] = (),
+    encoding: str = "utf-8",
 ) -> Reply:
     """Sends a request as it is, by TCP or by the Unix socket."""
-    start = head(gateway, method, path, {"content-length": str(len(body))} | (headers or {}))
+    start = head(gateway, method, path, {"content-length": str(len(body))} | (headers or {}), encoding)
     with dial(gateway, local) as link:
         sent = socket.send_fds(link, [start[:1]], files) if files else 0
         link.sendall(start[sent:] + body)

@@ -8,14 +8,12 @@ import os
 import re
 import socket
 import uuid
-import zlib
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import pyarrow
 import pyarrow.dataset
@@ -25,71 +23,30 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from s3_rig import (
-    ISOLATED,
     REGION,
     TIMEOUT,
     call,
     connect,
+    crc32,
     dial,
     head,
     keys_file,
+    names,
     new_bucket,
     own_gateway,
     quarry,
+    read,
     receive,
     refused,
     send,
     sign,
+    target,
 )
 
 from quarry_store import Client, LocalCluster, LocalGateway
 from support import MIB, eventually, payload
 
 NEVER = {"x-quarry-upload": "never"}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _isolated() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in ISOLATED.items():
-            patch.setenv(name, value)
-        yield
-
-
-@pytest.fixture(scope="module")
-def gateway(cluster: LocalCluster) -> LocalGateway:
-    assert cluster.gateway
-    return cluster.gateway
-
-
-@pytest.fixture(scope="module")
-def s3(gateway: LocalGateway) -> Any:
-    return connect(gateway)
-
-
-@pytest.fixture
-def bucket(s3: Any) -> str:
-    return new_bucket(s3)
-
-
-def read(s3: Any, bucket: str, key: str, **options: Any) -> bytes:
-    return s3.get_object(Bucket=bucket, Key=key, **options)["Body"].read()
-
-
-def names(s3: Any, bucket: str, operation: str = "list_objects_v2", **options: Any) -> list[str]:
-    found = []
-    for page in s3.get_paginator(operation).paginate(Bucket=bucket, **options):
-        keys = [entry["Key"] for entry in page.get("Contents", [])]
-        found += sorted(keys + [entry["Prefix"] for entry in page.get("CommonPrefixes", [])])
-    return found
-
-
-def crc32(data: bytes) -> str:
-    return base64.b64encode(zlib.crc32(data).to_bytes(4)).decode()
-
-
-def target(url: str) -> str:
-    return urlsplit(url)._replace(scheme="", netloc="").geturl()
 
 
 def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client) -> None:
@@ -114,7 +71,7 @@ def test_an_object_keeps_its_bytes_headers_and_etag(s3: Any, gateway: LocalGatew
     data, where = payload("object", 5 * MIB), {"Bucket": bucket, "Key": "a/b"}
     kept = {"ContentType": "a/b", "CacheControl": "no-cache", "ContentEncoding": "br", "Metadata": {"run": "7"}}
     etag = s3.put_object(**where, Body=data, **kept)["ETag"]
-    assert re.fullmatch(r'"[0-9a-f]{48}-1"', etag)
+    assert etag == f'"{hashlib.md5(data).hexdigest()}"'
     assert call(gateway, "POST", f"/{bucket}/a/b?persist", {"x-quarry-wait-ms": "120000"}).status == 200
     for reply in s3.head_object(**where), s3.get_object(**where):
         assert {name: reply[name] for name in kept} == kept
@@ -458,7 +415,7 @@ def test_what_is_unsupported_or_oversized_is_refused(s3: Any, gateway: LocalGate
         s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     assert call(gateway, "DELETE", f"/{bucket}?unknown").code == "NotImplemented"
     assert send(gateway, "POST", f"/{bucket}", {"content-type": "multipart/form-data; boundary=a"}).status == 501
-    assert send(gateway, "GET", "/", {"padding": "a" * 70_000}).status == 431
+    assert send(gateway, "GET", "/", {"padding": "a" * 250_000}).status == 431
     for method, path, code in ("POST", "?delete", "MaxMessageLengthExceeded"), ("PUT", "/key", "EntityTooLarge"):
         assert call(gateway, method, f"/{bucket}{path}", {"content-length": str(1 << 41)}).code == code
     assert names(s3, bucket) == []

@@ -32,6 +32,9 @@ pub(crate) struct GatewayArgs {
     /// Limit the socket's clients to this namespace; may be repeated.
     #[arg(long = "socket-namespace", value_name = "NAME", requires = "socket")]
     pub(crate) socket_namespaces: Vec<String>,
+    /// Also serve virtual-host addresses, BUCKET.NAME; may be repeated.
+    #[arg(long = "domain", value_name = "NAME")]
+    pub(crate) domains: Vec<String>,
     /// Give each new bucket the origin URL/BUCKET. Without this flag it has none.
     #[arg(long, value_name = "URL")]
     pub(crate) bucket_origin: Option<String>,
@@ -41,9 +44,12 @@ pub(crate) struct GatewayArgs {
     /// Most open connections, for the address and the socket each.
     #[arg(long, value_name = "N", default_value_t = Settings::CONNECTIONS)]
     pub(crate) connections: usize,
-    /// Memory for the bodies of all requests; at least 16MiB.
+    /// Memory for the bodies of all requests; at least 16MiB. Small requests have a further eighth to themselves.
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = size::parse)]
     pub(crate) buffers: u64,
+    /// Read objects without an MD5 up to this size when rclone asks for one; it compares larger ones only by size.
+    #[arg(long, value_name = "BYTES", default_value = "8MiB", value_parser = size::parse)]
+    pub(crate) rclone_md5_up_to: u64,
     /// How long a client may stay idle, or take for the headers or for 64 KiB of a body.
     #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = quarry::span::deadline)]
     pub(crate) client_timeout: Duration,

@@ -79,10 +79,12 @@ fn settings(args: &GatewayArgs) -> Settings {
         tls: tls.map(|(certificate, key)| TlsSettings { certificate, key }),
         keys: args.keys.clone(),
         socket: args.socket.clone().map(|path| SocketSettings { path, mode: args.socket_mode, rights }),
+        domains: args.domains.clone(),
         bucket_origin: args.bucket_origin.clone(),
         bucket_copies: args.bucket_copies,
         connections: args.connections,
         buffer_bytes: args.buffers,
+        rclone_md5_bytes: args.rclone_md5_up_to,
         client_timeout: args.client_timeout,
     }
 }
