@@ -1,6 +1,7 @@
 package quarry
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -24,6 +25,7 @@ type call struct {
 	header          http.Header
 	body            *source  // of a put
 	file            *os.File // of a host write
+	names           []byte   // of a marker, if they precede the body
 }
 
 func (n *namespace) call(op, method, key string) *call {
@@ -82,9 +84,18 @@ func (c *call) attempt(ctx context.Context) (*http.Response, *Error) {
 	request.Header = c.header.Clone()
 	config, payload := c.client.config, sigv4.EmptyPayload
 	var loan *loan
+	var body io.Reader = bytes.NewReader(c.names)
+	request.ContentLength = int64(len(c.names))
 	if c.body != nil && c.body.size != 0 {
 		loan = c.body.lend()
-		request.Body, request.ContentLength = io.NopCloser(loan), c.body.size
+		body = io.MultiReader(body, loan)
+		if request.ContentLength += c.body.size; c.body.size == ToEnd {
+			request.ContentLength = ToEnd
+		}
+	}
+	isLong := request.ContentLength == ToEnd || request.ContentLength > expectBytesMin
+	if request.ContentLength != 0 {
+		request.Body = io.NopCloser(body)
 		if config.Socket == "" {
 			payload = sigv4.AddChecksum(request)
 		}
@@ -92,7 +103,7 @@ func (c *call) attempt(ctx context.Context) (*http.Response, *Error) {
 	if config.Socket == "" {
 		sigv4.Sign(request, config.AccessKey, config.SecretKey, payload, time.Now())
 	}
-	if loan != nil && (c.body.size == ToEnd || c.body.size > expectBytesMin) {
+	if isLong && c.file == nil {
 		request.Header.Set("Expect", "100-continue")
 	}
 

@@ -65,7 +65,8 @@ type PutOptions struct {
 	IfAbsent bool
 	// IfETag replaces only the version with this ETag.
 	IfETag string
-	// After makes the object a marker, which the origin gets after these objects. Only Key and ETag are used.
+	// After makes the object a marker, which the origin gets after these objects: at most 100,000. Only Key and ETag
+	// are used.
 	After []Stat
 }
 
@@ -87,7 +88,7 @@ const (
 type Stat struct {
 	Key  string
 	Size int64
-	// ETag names the version, and stays the same across the upload.
+	// ETag is the MD5 after a Put over TCP, and otherwise names the version. It stays the same across the upload.
 	ETag string
 	// Modified is the time of the put, in whole seconds. Only Stat, Get and List set it.
 	Modified time.Time

@@ -45,6 +45,7 @@ func (c *call) store(ctx context.Context, options PutOptions) (Stat, error) {
 	if err := rules.First(rules.NewKey(c.key), options.encode(c.header)); err != nil {
 		return Stat{}, invalid(c.op, c.key, err)
 	}
+	c.addNames(options.After)
 	header, err := c.headers(ctx)
 	if err != nil {
 		return Stat{}, err
@@ -52,14 +53,33 @@ func (c *call) store(ctx context.Context, options PutOptions) (Stat, error) {
 	return storedStat(c.key, header), nil
 }
 
+// Gateways of earlier releases take a marker's names only in a header, and limit all headers to 64 KiB.
+const namesInHeaderBytesMax = 63 << 10
+
+// addNames makes the object a marker. It follows the other headers, because they share the limit.
+func (c *call) addNames(after []Stat) {
+	if len(after) == 0 {
+		return
+	}
+	pairs := make([]string, len(after))
+	for index, stat := range after {
+		pairs[index] = sigv4.Escape(stat.Key) + "=" + sigv4.Escape(stat.ETag)
+	}
+	list := strings.Join(pairs, "&")
+	var others strings.Builder
+	_ = c.header.Write(&others) // a Builder never fails
+	if len(c.url())+others.Len()+len(list) <= namesInHeaderBytesMax {
+		c.header.Set("X-Quarry-After", list)
+		return
+	}
+	c.names = []byte(list)
+	c.header.Set("X-Quarry-After-Length", fmt.Sprint(len(list)))
+}
+
 func (o PutOptions) encode(header http.Header) error {
 	metadata, err := rules.Metadata(o.Metadata)
 	for name, value := range metadata {
 		header.Set(metadataPrefix+name, value)
-	}
-	var after []string
-	for _, stat := range o.After {
-		after = append(after, sigv4.Escape(stat.Key)+"="+sigv4.Escape(stat.ETag))
 	}
 	set := func(isGiven bool, name string, value any) {
 		if isGiven {
@@ -70,11 +90,10 @@ func (o PutOptions) encode(header http.Header) error {
 	set(o.Upload != "", "X-Quarry-Upload", o.Upload)
 	set(o.Hold != 0, "X-Quarry-Hold-Ms", milliseconds(o.Hold))
 	set(o.WaitForOrigin != 0, "X-Quarry-Wait-Ms", milliseconds(o.WaitForOrigin))
-	set(after != nil, "X-Quarry-After", strings.Join(after, "&"))
 	set(o.ContentType != "", "Content-Type", o.ContentType)
 	set(o.IfAbsent, "If-None-Match", "*")
 	set(o.IfETag != "", "If-Match", `"`+o.IfETag+`"`)
-	return rules.First(err, rules.Conditions(o.IfAbsent, o.IfETag),
+	return rules.First(err, rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
 		rules.Options(o.Copies, string(o.Upload), o.Hold, o.WaitForOrigin, o.ContentType))
 }
 
@@ -139,6 +158,11 @@ func (l *loan) Read(buffer []byte) (int, error) {
 	}
 	length, err := s.reader.Read(buffer)
 	s.taken += int64(length)
+	// A reader that verifies its bytes reports the damage with the last ones, which must then not complete the put.
+	if err != nil && err != io.EOF {
+		l.err = err
+		return 0, err
+	}
 	if s.taken == s.size || s.size == ToEnd && err == io.EOF {
 		l.isComplete = true
 		return length, nil

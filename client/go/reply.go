@@ -90,6 +90,14 @@ func storedStat(key string, header http.Header) Stat {
 // readStat reads the headers of a get or head.
 func readStat(key string, header http.Header) Stat {
 	stat := storedStat(key, header)
+	// A proxy may drop Quarry's headers, and the object must not look empty then.
+	if header.Get("X-Quarry-Length") == "" {
+		_, length, isRange := strings.Cut(header.Get("Content-Range"), "/")
+		if !isRange {
+			length = header.Get("Content-Length")
+		}
+		stat.Size, _ = strconv.ParseInt(length, 10, 64)
+	}
 	if modified, err := http.ParseTime(header.Get("Last-Modified")); err == nil {
 		stat.Modified = modified.UTC()
 	}

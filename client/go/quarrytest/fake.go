@@ -142,7 +142,7 @@ func (f *Fake) describe(key string, size int64, o quarry.PutOptions) (*object, e
 	if size < quarry.ToEnd {
 		err = fmt.Errorf("found the size %d", size)
 	}
-	return fresh, rules.First(err, rules.NewKey(key), rules.Conditions(o.IfAbsent, o.IfETag),
+	return fresh, rules.First(err, rules.NewKey(key), rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
 		rules.Options(o.Copies, string(o.Upload), o.Hold, o.WaitForOrigin, o.ContentType))
 }
 
@@ -160,10 +160,11 @@ func (f *Fake) refuse(old *object, options quarry.PutOptions) error {
 	return nil
 }
 
-// isRepeat reports whether a put without further options would store what is there.
+// isRepeat reports whether a put without further options would store what is there, and as safely.
 func isRepeat(old, fresh *object, options quarry.PutOptions) bool {
 	options.ContentType, options.Metadata = "", nil
-	return old != nil && reflect.ValueOf(options).IsZero() && bytes.Equal(old.data, fresh.data) &&
+	return old != nil && old.stat.State == quarry.StateUploaded && old.holdEnd.IsZero() &&
+		reflect.ValueOf(options).IsZero() && bytes.Equal(old.data, fresh.data) &&
 		old.stat.ContentType == fresh.stat.ContentType && reflect.DeepEqual(old.stat.Metadata, fresh.stat.Metadata)
 }
 

@@ -75,6 +75,12 @@ func TestADamagedOrCutDownloadIsAnError(t *testing.T) {
 	fails(t, errorOf(io.ReadAll(must(objects.Get(ctx, "key", whole)))), quarry.ErrUnavailable)
 }
 
+func TestAFileIsNotEmptyBehindAProxyThatDropsHeaders(t *testing.T) {
+	bare := func(writer http.ResponseWriter, _ *http.Request) { io.WriteString(writer, "data") }
+	objects, _ := scripted(t, bare, bare)
+	equal(t, string(must(io.ReadAll(must(quarry.Open(ctx, objects, "key"))))), "data")
+}
+
 func TestACancelledCallEnds(t *testing.T) {
 	cancelled, cancel := context.WithCancel(ctx)
 	objects, _ := scripted(t, func(_ http.ResponseWriter, request *http.Request) {

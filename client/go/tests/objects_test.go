@@ -2,7 +2,9 @@ package tests
 
 import (
 	"context"
+	"crypto/md5"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"math"
@@ -68,6 +70,8 @@ func TestOnlyANamespaceWithOverwriteReplacesObjects(t *testing.T) {
 		fails(t, errorOf(put(objects, "key", payload(1<<20), manual)), quarry.ErrExists)
 		fails(t, errorOf(put(objects, "key", "first", quarry.PutOptions{IfAbsent: true})), quarry.ErrExists)
 		equal(t, must(put(objects, "key", "first", plain)).ETag, first.ETag)
+		must(put(objects, "manual", "first", manual))
+		fails(t, errorOf(put(objects, "manual", "first", plain)), quarry.ErrExists)
 	})
 	each(t, mutable, func(t *testing.T, objects quarry.Objects) {
 		ifFirst := quarry.PutOptions{IfETag: must(put(objects, "key", "first", plain)).ETag}
@@ -86,6 +90,8 @@ func TestAFailedSourceStoresNothing(t *testing.T) {
 		broken := errors.New("broken")
 		body := io.MultiReader(strings.NewReader("part"), iotest.ErrReader(broken))
 		fails(t, errorOf(objects.Put(ctx, "key", body, 9, plain)), broken)
+		late := iotest.DataErrReader(io.MultiReader(strings.NewReader("part"), iotest.ErrReader(broken)))
+		fails(t, errorOf(objects.Put(ctx, "key", late, 4, plain)), broken)
 		fails(t, errorOf(objects.Put(ctx, "key", strings.NewReader("part"), 9, plain)), io.ErrUnexpectedEOF)
 		cancelled, cancel := context.WithCancel(ctx)
 		cancel()
@@ -176,6 +182,36 @@ func TestPersistUploadsAMarkerAfterItsPartsAndDeleteRemovesIt(t *testing.T) {
 		fails(t, errorOf(objects.Get(ctx, "never", whole)), quarry.ErrNotFound)
 		fails(t, errorOf(objects.Persist(ctx, "never")), quarry.ErrNotFound)
 	})
+}
+
+func TestAMarkerHasMoreNamesThanAHeaderHolds(t *testing.T) {
+	file := must(os.Open("objects_test.go"))
+	defer file.Close()
+	check := func(t *testing.T, objects quarry.Objects, store func(string, quarry.PutOptions) (quarry.Stat, error)) {
+		options := quarry.PutOptions{Upload: quarry.UploadManual}
+		part := must(put(objects, strings.Repeat("é", 120), "data", manual))
+		for len(options.After) < 400 {
+			options.After = append(options.After, part)
+		}
+		options.After = append(options.After, must(put(objects, "last", "data", manual)))
+		must(store("done", options))
+		equal(t, get(objects, "done", whole), "package")
+		must(objects.Persist(ctx, "done"))
+		equal(t, must(objects.Stat(ctx, "last")).State, quarry.StateUploaded)
+		options.After = make([]quarry.Stat, 100_001)
+		fails(t, errorOf(store("long", options)), quarry.ErrInvalid)
+	}
+	each(t, once, func(t *testing.T, objects quarry.Objects) {
+		check(t, objects, func(key string, options quarry.PutOptions) (quarry.Stat, error) {
+			return put(objects, key, "package", options)
+		})
+		equal(t, must(objects.Stat(ctx, "done")).ETag, fmt.Sprintf("%x", md5.Sum([]byte("package"))))
+	}, "tcp")
+	each(t, once, func(t *testing.T, objects quarry.Objects) {
+		check(t, objects, func(key string, options quarry.PutOptions) (quarry.Stat, error) {
+			return objects.HostWrite(ctx, key, file, 0, 7, options)
+		})
+	}, "fake", "socket")
 }
 
 func TestAnObjectExpiresAtTheEndOfItsHold(t *testing.T) {

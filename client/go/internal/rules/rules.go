@@ -61,6 +61,14 @@ func Conditions(ifAbsent bool, etag string) error {
 	return nil
 }
 
+// Names checks the number of objects that a marker names.
+func Names(count int) error {
+	if count > 100_000 {
+		return fmt.Errorf("a marker names at most 100,000 objects, found %d", count)
+	}
+	return nil
+}
+
 // Range checks the range of a get.
 func Range(offset, length int64) error {
 	if offset < 0 || length < 0 {
