@@ -404,6 +404,9 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
             assert_eq!(put(&format!("{round}/{number}")).await, Digests::new());
         }
         parts.push(upload.put_part(round, "old ").await.unwrap().choice());
+        let whole = objects.begin_multipart(format!("{round}/whole")).await.unwrap();
+        let part = whole.put_part(9, "whole").await.unwrap().choice();
+        assert_eq!(whole.complete_with(&[part], digests.clone()).await.unwrap().digests, Digests::new());
         let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
         assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
     }

@@ -2,7 +2,8 @@
 //!
 //! A client that uses [`Relays::cluster_file`] reaches only the relays: they replace each process address in a reply
 //! with the relay's address, which has the same length. To drop a reply, a relay waits for it and then closes all its
-//! inbound connections. It forwards each call of a multiplexed stream as a unary call.
+//! inbound connections. It forwards each call of a multiplexed stream as a unary call, and only the first message of a
+//! streamed reply, which suffices for a small page.
 
 use crate::{bare, calls::CALL_TIMEOUT};
 use bytes::Bytes;
@@ -187,6 +188,9 @@ async fn serve(shared: Arc<RelayState>, real: String, listener: TcpListener) {
         .add_service(RelayService::<Control>(relay.clone(), PhantomData))
         .add_service(RelayService::<Registry>(relay.clone(), PhantomData))
         .add_service(RelayService::<Admin>(relay.clone(), PhantomData))
+        .add_service(RelayService::<Objects>(relay.clone(), PhantomData))
+        .add_service(RelayService::<Durability>(relay.clone(), PhantomData))
+        .add_service(RelayService::<Journal>(relay.clone(), PhantomData))
         .add_service(RelayService::<DataNode>(relay, PhantomData))
         .serve_with_incoming(tokio_stream::StreamExt::map(Incoming(incoming), |it| it));
     tokio::join!(accept, async { server.await.expect("a relay serves until it is dropped") });
@@ -268,6 +272,7 @@ macro_rules! named {
     };
 }
 named!(Control "quarry.v1.Control", Registry "quarry.v1.Registry", Admin "quarry.v1.Admin", DataNode "quarry.v1.DataNode");
+named!(Objects "quarry.v1.Objects", Durability "quarry.v1.Durability", Journal "quarry.v1.Journal");
 
 impl<N: Named> NamedService for RelayService<N> {
     const NAME: &'static str = N::NAME;
