@@ -13,7 +13,9 @@ A destination is a folder if it ends with a slash, is a whole namespace or an ex
 sources. A source that ends with /. stands for the contents of its folder.
 
 An existing object with the same bytes counts as copied. Any other is replaced if the namespace has the option
-overwrite, and is otherwise a conflict.";
+overwrite, and is otherwise a conflict.
+
+A checkpoint's .metadata, like any other marker, is copied after its parts, and only if all of them are copied.";
 
 const MV_HELP: &str = "\
 Sources and destination are as in cp. If an origin has the source, it is deleted only once an origin has the copy.";
@@ -151,6 +153,12 @@ pub(crate) struct SyncArgs {
     /// Afterwards delete what only the destination has, unless anything has failed.
     #[arg(long)]
     pub(crate) delete: bool,
+    /// With --delete: if more than this many files would be deleted, delete none and fail after the copies.
+    #[arg(long, value_name = "N", requires = "delete")]
+    pub(crate) max_delete: Option<usize>,
+    /// With --delete: do not ask on a terminal before an empty source empties the destination.
+    #[arg(long, requires = "delete")]
+    pub(crate) yes: bool,
     /// Neither copy nor delete the matching files and folders; may be repeated.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<String>,

@@ -1,7 +1,7 @@
 //! A command skips a copy, or deletes its source, only if the bytes are equal.
 
 use crate::{objects::Saved, text};
-use std::fs;
+use std::{fs, os::unix::fs::FileExt as _};
 
 /// Appends the CRC-32C, as Zarr 3 does to a chunk. All such files have the same CRC-32C.
 fn sealed(bytes: &[u8]) -> Vec<u8> {
@@ -41,6 +41,19 @@ async fn other_bytes_with_the_same_length_and_crc_are_never_skipped() {
         assert!([read("out/small"), read("out/large")] == new && [read("new/small"), read("new/large")] == new);
         saved.refuses(&format!("sync quarry://{other} out"), 0, "2 of 2 keys already had the same bytes");
     }
+
+    // The quota evicts the pages of the first file, and the origin then gets other bytes that keep its ETag. Only a read
+    // of the object would notice that.
+    saved.run("namespace create tight --class objects --copies 1 --quota 8MiB", 0);
+    saved.run("sync old quarry://tight/first --exclude small --wait-origin", 0);
+    saved.run("cp new/large quarry://tight/second --wait-origin", 0);
+    let uploaded = fs::File::options().write(true).open(saved.path("cluster/origin/tight/first/large")).unwrap();
+    let modified = uploaded.metadata().unwrap().modified().unwrap();
+    uploaded.write_all_at(b"damage", 0).and_then(|()| uploaded.set_modified(modified)).unwrap();
+    for line in ["sync old quarry://tight/first --exclude small", "sync quarry://tight/first old"] {
+        saved.refuses(line, 0, "1 of 1 key already had the same bytes");
+    }
+    saved.refuses("cp quarry://tight/first/large damaged", 1, "failed verification");
 
     saved.run("put --files quarry://kv/key=old/small", 0);
     saved.run("put --files quarry://kv/key=new/small", 4);

@@ -1,10 +1,16 @@
 //! The commands on folders: `sync`, `mv`, `rm -r` and `ls` with a URL.
 
 use crate::{
+    code,
     objects::{Saved, tree},
     text,
 };
-use std::{fs, os::unix::fs::symlink};
+use std::{
+    fs,
+    io::Write as _,
+    os::unix::fs::symlink,
+    process::{Command, Stdio},
+};
 
 /// The lines of a command's output, with single spaces and `TIME` for a time.
 #[track_caller]
@@ -67,13 +73,57 @@ async fn sync_completes_a_folder_and_deletes_only_after_everything_else_has_succ
 }
 
 #[tokio::test]
+async fn sync_swaps_files_and_folders_and_guards_against_an_empty_source() {
+    let saved = Saved::new("").await;
+    let run = |line: &str, expected| lines(&saved, line, expected);
+    let up = "sync run quarry://saved/r --delete --wait-origin --origin-timeout 100s";
+    let down = "sync quarry://saved/r out --delete";
+    for name in ["run/folder/sub/a", "run/file"] {
+        saved.0.file(name, b"old");
+    }
+    run(up, 0);
+    run(down, 0);
+    fs::remove_dir_all(saved.path("run")).unwrap();
+    for name in ["run/folder", "run/file/b", "run/hollow"] {
+        saved.0.file(name, b"new");
+    }
+    for name in ["out/folder/empty", "out/hollow/empty"] {
+        fs::create_dir_all(saved.path(name)).unwrap();
+    }
+    run(up, 0);
+    run("sync quarry://saved/r out", 4);
+    run(&format!("{down} --max-delete 1"), 4);
+    assert_eq!(tree(&saved.path("out")).into_values().collect::<Vec<_>>(), [b"old"; 2]);
+    run(&format!("{down} --max-delete 2"), 0);
+    let files = tree(&saved.path("run"));
+    assert!(tree(&saved.in_origin("r")) == files && tree(&saved.path("out")) == files);
+
+    fs::create_dir(saved.path("unmounted")).unwrap();
+    let empty = "sync unmounted quarry://saved/r --delete";
+    saved.refuses(&format!("{empty} --max-delete 2"), 1, "the source lacks 3 files");
+    // `script` gives the command a terminal.
+    let mut asking = Command::new("script");
+    asking.args(["--quiet", "--return", "--command", &format!("\"$QUARRY\" {empty}"), "/dev/null"]);
+    asking.env("QUARRY", env!("CARGO_BIN_EXE_quarry")).env("QUARRY_CLUSTER", &saved.0.cluster).env("SHELL", "/bin/sh");
+    let mut asking = asking.current_dir(saved.path("")).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    asking.stdin.as_mut().unwrap().write_all(b"n\n").unwrap();
+    let asked = asking.wait_with_output().unwrap();
+    assert!(code(&asked) == 1 && text(&asked.stdout).contains("[y/N]"), "{}", text(&asked.stdout));
+    assert_eq!(run("ls", 0).len(), 3);
+    saved.refuses(empty, 0, "warning: unmounted has nothing to copy, so --delete removes 3 files");
+    assert!(run("ls", 0).is_empty());
+}
+
+#[tokio::test]
 async fn mv_and_rm_delete_only_what_is_copied_or_named() {
     let saved = Saved::new("").await;
     let run = |line: &str, expected| lines(&saved, line, expected);
     for name in ["run/1/a", "run/1/b/c", "run/10/a"] {
         saved.0.file(name, name.as_bytes());
     }
+    symlink("../10/a", saved.path("run/10/link")).unwrap();
     run("mv -r run quarry://saved/ --wait-origin", 0);
+    run("rm run/10/link", 0);
     assert!(!saved.path("run").exists());
     run("mv quarry://saved/run/10/a quarry://saved/run/10/b", 0);
     assert_eq!(tree(&saved.in_origin("run/10")), [("b".into(), b"run/10/a".into())].into());

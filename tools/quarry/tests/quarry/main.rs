@@ -16,6 +16,7 @@ mod folders;
 mod keys;
 mod library;
 mod local;
+mod markers;
 mod multipart;
 mod objects;
 mod overwrites;

@@ -36,6 +36,14 @@ async fn copies_replace_changed_objects_and_leave_the_others_alone() {
     saved.run("mv next quarry://saved/run/latest", 0);
     assert_eq!(saved.run("cat run/latest", 0).stdout, b"step-3");
 
+    // The first copy would replace the source of the second.
+    saved.run("cp run/same quarry://saved/run/sub/latest", 0);
+    saved.refuses("cp -r quarry://saved/run quarry://saved/run/sub", 2, "both a source and a target");
+    saved.run("cp run/same quarry://saved/tagged --metadata run=7", 0);
+    saved.refuses("mv quarry://saved/tagged quarry://saved/run/same --if-absent", 4, "without the metadata");
+    saved.run("mv quarry://saved/tagged quarry://saved/run/same", 0);
+    assert!(text(&saved.run("stat run/same", 0).stdout).contains("run=7"));
+
     write("cluster/origin/saved/theirs", "theirs");
     saved.refuses("cp run/same quarry://saved/theirs", 4, "unless Quarry wrote it");
     saved.run("namespace set saved --overwrite false", 0);

@@ -66,6 +66,17 @@ pub(super) fn make_folders(folder: &Path) -> Result<(), Failure> {
     })
 }
 
+/// Removes `folder` and those below it, as far as they are empty. Fails if `folder` stays.
+pub(super) fn remove_empty_folders(folder: &Path) -> io::Result<()> {
+    for entry in folder.read_dir()?.flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            // A subfolder that stays makes the last step fail.
+            let _ = remove_empty_folders(&entry.path());
+        }
+    }
+    fs::remove_dir(folder)
+}
+
 pub(super) fn in_the_way(path: &Path, kind: &str) -> Failure {
     Failure::new(Code::Conflict, format!("{} is in the way: it is {kind}", path.display()))
         .hint("remove or rename it, or write into another folder or file")
@@ -184,10 +195,12 @@ pub(super) fn is_temporary(path: &Path) -> bool {
     name.starts_with(".quarry-get-") && name.ends_with(".partial")
 }
 
-/// Removes a temporary file unless its writer is still running.
+/// Removes a temporary file unless its writer may still be running.
 pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
     match File::open(path).map(|file| file.try_lock_shared()) {
         Ok(Err(fs::TryLockError::WouldBlock)) => Ok(()),
+        // It is another user's, whose download may be running.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         _ => {
             fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
         }

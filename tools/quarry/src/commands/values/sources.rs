@@ -8,7 +8,7 @@ use quarry::stderr;
 use quarry_client::Key;
 use serde_json::Value;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
     fs::{self, File, Metadata},
     io::{self, ErrorKind},
@@ -23,6 +23,8 @@ pub(super) struct Source {
     pub(super) key: Result<Key, Failure>,
     /// A file, `-`, or the folder that cannot be read.
     pub(super) file: PathBuf,
+    /// Whether the command line names it, and not a folder above it.
+    pub(super) is_named: bool,
 }
 
 /// A path with its key bytes, or with the error from reading the folder.
@@ -31,7 +33,7 @@ type Found = (Result<Vec<u8>, Failure>, PathBuf);
 /// Lists the sources, expanding folders. Duplicate keys are an error.
 pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
     if let Some(key) = &args.key {
-        return Ok(vec![Source { key: Ok(args.form.read(key)?), file: args.file.clone() }]);
+        return Ok(vec![Source { key: Ok(args.form.read(key)?), file: args.file.clone(), is_named: true }]);
     }
     let prefix = args.prefix.as_deref().map_or(&b""[..], |prefix| prefix.as_bytes());
     let mut found = Vec::new();
@@ -56,6 +58,7 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
     let mut sources = Vec::new();
     let mut keys = BTreeMap::new();
     let mut takes_input = false;
+    let named: BTreeSet<&Path> = args.files.iter().map(|argument| split(argument).1).collect();
     for (key, file) in found {
         let key = key.and_then(|key| Key::new([prefix, &key].concat()).map_err(Failure::usage));
         if let Ok(key) = &key
@@ -70,7 +73,7 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
         if is_input(&file) && std::mem::replace(&mut takes_input, true) {
             return Err(Failure::usage("standard input can be one value only"));
         }
-        sources.push(Source { key, file });
+        sources.push(Source { key, is_named: named.contains(&*file), file });
     }
     Ok(sources)
 }

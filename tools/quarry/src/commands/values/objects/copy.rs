@@ -10,17 +10,17 @@ use super::{
     },
     input::Source,
     listing::{Listing, left_out_failure},
-    location::{Location, join, path_of, url},
-    parse_key, parse_readable_key, printable, stat_json,
+    location::{Location, address, join, path_of, url},
+    markers::{Markers, Place},
+    parse_key, printable, stat_json,
     transfer::{Copied, Job, Target, Transfers},
+    warn,
 };
 use crate::{
     cli::{CopyArgs, TransferArgs, UploadArgs},
     exit::{Failure, Format},
 };
-use quarry::stderr;
 use quarry_client::{Client, ObjectOptions, ObjectStat, Objects, UploadState};
-use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
     os::unix::ffi::OsStrExt as _,
@@ -45,17 +45,19 @@ pub(super) type Namespaces = BTreeMap<String, Objects>;
 /// The transfers of a `cp` or `mv`.
 pub(super) struct Plan {
     pub(super) client: Client,
+    pub(super) namespaces: Namespaces,
     pub(super) jobs: Vec<Job>,
     /// The source and the target of each job, as shown.
     pub(super) names: Vec<(String, String)>,
+    pub(super) markers: Markers,
     pub(super) progress: Progress,
     has_rows: bool,
 }
 
 pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
-    let Plan { client, jobs, names, progress, has_rows } = plan(&args, format).await?;
+    let Plan { client, jobs, names, markers, progress, has_rows, .. } = plan(&args, format).await?;
     let mut transfers = transfers(&args.transfer);
-    transfers.range = args.range;
+    (transfers.range, transfers.markers) = (args.range, markers);
     let row = |index: usize, result: &_| row(&names[index], result, format, names.len()).filter(|_| has_rows);
     transfers.run(client, jobs, progress, Tally::default(), row).await
 }
@@ -80,6 +82,7 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
     let (client, namespaces) = open_all(&args.transfer, &locations).await?;
     let mut jobs = Vec::new();
     let mut names = Vec::new();
+    let mut places = Vec::new();
     let mut sources_by_target = BTreeMap::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
@@ -91,7 +94,7 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
         {
             warn_of_nesting(root, above, format);
         }
-        for Entry { name, relative, source, .. } in entries {
+        for Entry { name, relative, source, stat } in entries {
             let (shown, target) = target(destination, &join(above, &relative), &namespaces);
             let plan = source.and_then(|source| Ok((source, target?)));
             if matches!(plan, Ok((_, Target::Object(..) | Target::InFolder(..))))
@@ -100,14 +103,18 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
                 return Err(Failure::usage(printable(&format!("two sources for {shown}: {other} and {name}"))));
             }
             jobs.push(Job { name: printable(&name), plan });
+            places.push(Place { target: shown.clone(), listed: stat, is_named: relative.is_empty() });
             names.push((name, shown));
         }
     }
+    check_overlap(&jobs)?;
+    let is_whole = args.range.is_none();
+    let markers = if is_whole { Markers::find(&mut jobs, &places, format).await } else { Markers::default() };
     let mut progress = Progress::new(&args.transfer.watch, format, count_keys(&jobs));
     if matches!(destination, Location::Local(_)) && args.recursive && !into_folder && !args.no_target_directory {
         progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";
     }
-    Ok(Plan { client, jobs, names, progress, has_rows: *destination != Location::Standard })
+    Ok(Plan { client, namespaces, jobs, names, markers, progress, has_rows: *destination != Location::Standard })
 }
 
 /// The jobs that are about one file or object.
@@ -125,15 +132,27 @@ fn has_earlier_copy(root: &Path, entries: &[Entry]) -> bool {
 }
 
 fn warn_of_nesting(root: &Path, name: &[u8], format: Format) {
-    let warning = printable(&format!(
+    let warning = format!(
         "{} seems to hold an earlier copy, and this one goes into {}; -T or quarry sync completes the earlier one",
         root.display(),
         root.join(path_of(name)).display()
-    ));
-    stderr::line(match format {
-        Format::Json => json!({ "warning": warning }).to_string(),
-        Format::Text => format!("quarry: warning: {warning}"),
+    );
+    warn(&warning, format);
+}
+
+/// Refuses a copy that would replace one of its own sources, perhaps before that is read.
+fn check_overlap(jobs: &[Job]) -> Result<(), Failure> {
+    let ends = jobs.iter().filter_map(|job| match &job.plan {
+        Ok((Source::Object(from, source), Target::Object(to, target))) => {
+            Some((address(from, source.as_str()), to.overwrites().then(|| address(to, target.as_str()))))
+        }
+        _ => None,
     });
+    let (sources, targets): (BTreeSet<_>, BTreeSet<_>) = ends.filter(|it| it.1.as_ref() != Some(&it.0)).unzip();
+    match targets.iter().flatten().find(|target| sources.contains(*target)) {
+        Some(both) => Err(Failure::usage(printable(&format!("{both} is both a source and a target")))),
+        None => Ok(()),
+    }
 }
 
 /// Refuses the combinations that make no sense, before any connection.
@@ -146,11 +165,6 @@ pub(super) fn check(args: &TransferArgs, sources: &[Location], destination: &Loc
         "either all sources or the destination must be quarry://NAMESPACE/KEY"
     } else if has_put_options && !is_remote(destination) {
         "--copies, --hold, --upload, --content-type, --if-absent, --if-version and --wait-origin need a destination in a namespace"
-    } else if let Location::Remote { namespace, path, .. } = destination
-        && !path.is_empty()
-    {
-        let about = |failure: Failure| failure.about(|why| format!("{}: {why}", url(namespace, path.as_bytes())));
-        return parse_key(path).map(drop).map_err(about);
     } else {
         return Ok(());
     };
@@ -197,7 +211,7 @@ async fn expand(source: &Location, args: &CopyArgs, namespaces: &Namespaces) -> 
                 Err(failure) => Err(failure),
                 Ok(_) if !source.is_folder() => {
                     let objects = objects.with_options(ObjectOptions::new().cluster_only(args.cluster_only));
-                    parse_readable_key(path).map(|key| Source::Object(objects, key))
+                    parse_key(path).map(|key| Source::Object(objects, key))
                 }
                 Ok(_) if recursive => Err(Failure::new(crate::exit::Code::NotFound, format!("{name} has no objects"))),
                 Ok(_) => Err(is_a_folder(&name)),

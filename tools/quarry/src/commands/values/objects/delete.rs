@@ -3,6 +3,7 @@
 use super::{
     super::{close, remove::Scope, tally::missing},
     listing::{Listing, left_out_failure},
+    markers::{Left, Removal},
     metadata::{Row, report},
 };
 use crate::{
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 
 /// The most deletes at once: two batches.
 pub(super) const DELETES_MAX: usize = 2 * quarry_wire::object::OBJECTS_PER_CALL_MAX;
+const PENDING: &str = "pending";
 const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a command deletes.
@@ -69,6 +71,16 @@ impl Deleter {
         }
     }
 
+    /// What a delete with this result has left.
+    pub(super) fn left(self, row: &Row) -> Left {
+        match row {
+            Ok((fields, _)) if fields["deletion"] == PENDING && !self.cluster_only => Left::InOrigin,
+            Ok(_) => Left::Nothing,
+            Err(failure) if failure.code == Code::NotFound => Left::Nothing,
+            Err(_) => Left::All,
+        }
+    }
+
     fn options(self) -> ObjectOptions {
         ObjectOptions::new().include_origin_only(self.include_origin_only).cluster_only(self.cluster_only)
     }
@@ -77,7 +89,7 @@ impl Deleter {
 fn describe(deletion: Deletion) -> (serde_json::Value, String) {
     let (deletion, text) = match deletion {
         Deletion::Done | Deletion::NotFound => ("done", "deleted"),
-        Deletion::Pending => ("pending", "deleted; the cluster is still removing it from the origin"),
+        Deletion::Pending => (PENDING, "deleted; the cluster is still removing it from the origin"),
     };
     (json!({ "deletion": deletion }), text.to_owned())
 }
@@ -107,7 +119,10 @@ pub(in crate::commands::values) async fn rm(
         found.append(&mut listed.map_err(|failure| failure.about(|why| format!("nothing is deleted: {why}")))?);
     }
     let keys = if args.recursive { found.keys().cloned().collect() } else { named };
-    let row = async |key: &Key| {
+    let paths = keys.iter().map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned()).collect();
+    let removal = Removal::plan(paths, |index| Some((&objects, found.get(&keys[index])?.as_ref().ok()?))).await;
+    let removal = removal.map_err(|failure| failure.about(|why| format!("nothing is deleted: {why}")))?;
+    let delete = async |key: &Key| {
         let name = args.form.text(key);
         let (fields, text) = match found.get(key) {
             Some(stat) => deleter.delete_found(&objects, stat.as_ref().map_err(Failure::clone)?).await?,
@@ -115,7 +130,10 @@ pub(in crate::commands::values) async fn rm(
         };
         Ok((fields, format!("{name}: {text}")))
     };
-    let result = report(&args.form, &keys, stream::iter(&keys).map(&row).buffered(DELETES_MAX), format).await;
+    let order = removal.order();
+    let ordered: Vec<Key> = order.iter().map(|index| keys[*index].clone()).collect();
+    let rows = stream::iter(order).map(|index| removal.run(index, delete(&keys[index]), |row| deleter.left(row)));
+    let result = report(&args.form, &ordered, rows.buffered(DELETES_MAX), format).await;
     let result = if result.is_ok() && !args.dry_run { delete_folders(&objects, scopes).await } else { result };
     close(client).await;
     result

@@ -7,7 +7,7 @@ use super::super::{
 use crate::{cli::ByteRange, exit::Failure};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quarry_client::{Object, ObjectKey, ObjectStat, ObjectStream, Objects};
+use quarry_client::{Object, ObjectKey, ObjectStat, ObjectStream, Objects, Version};
 use std::{
     fs::{File, Metadata},
     io::{self, ErrorKind, Read},
@@ -15,12 +15,19 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, SystemTime},
 };
 use tokio::task::spawn_blocking;
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// A file up to this length is read when it is opened, and its put shares its write with others.
 pub(super) const SMALL_BYTES: u64 = 64 << 10;
+
+/// The name in the metadata of a `.metadata` under which a run finds the time of the save, in milliseconds since 1970.
+pub(super) const SAVED_MS: &str = "saved_ms";
+
+/// Changes with the contents of a file or object: its length, time and version.
+pub(super) type Stamp = (Option<u64>, Option<SystemTime>, Option<Version>);
 
 /// A pipe or device that the command began to read before it knew the kind of namespace.
 pub(in crate::commands::values) struct Started {
@@ -51,6 +58,7 @@ pub(super) struct Input {
     /// The bytes to read; `None` for a stream.
     pub(super) length: Option<u64>,
     pub(super) stat: Option<ObjectStat>,
+    modified: Option<SystemTime>,
     chunks: Chunks,
     /// The length of the chunks so far.
     taken: u64,
@@ -101,7 +109,8 @@ impl Input {
                 let length = Some(range.end - range.start);
                 let stat = Some(object.stat().clone());
                 let stream = object.stream(range.clone());
-                Ok(Self { length, stat, chunks: Chunks::Remote(object, range, stream), taken: 0 })
+                let modified = object.stat().modified;
+                Ok(Self { length, stat, modified, chunks: Chunks::Remote(object, range, stream), taken: 0 })
             }
         }
     }
@@ -131,14 +140,21 @@ impl Input {
         }
         let range = select(range, before.len())?;
         let length = range.end - range.start;
+        let modified = before.modified().ok();
         let window = Window { path: path.to_owned(), file, range, before };
         let chunks =
             if length <= SMALL_BYTES { Chunks::Whole(window.read(0)?) } else { Chunks::Window(Arc::new(window)) };
-        Ok(Self { length: Some(length), stat: None, chunks, taken: 0 })
+        Ok(Self { length: Some(length), stat: None, modified, chunks, taken: 0 })
     }
 
     fn stream(path: PathBuf, head: Bytes, reader: Box<dyn Read + Send>) -> Self {
-        Self { length: None, stat: None, chunks: Chunks::Stream { path, head, reader: Some(reader) }, taken: 0 }
+        Self {
+            length: None,
+            stat: None,
+            modified: None,
+            chunks: Chunks::Stream { path, head, reader: Some(reader) },
+            taken: 0,
+        }
     }
 
     /// All bytes, if it is a small file.
@@ -189,6 +205,16 @@ impl Input {
         }
         self.taken = 0;
         true
+    }
+
+    pub(super) fn stamp(&self) -> Stamp {
+        (self.length, self.modified, self.stat.as_ref().and_then(|stat| stat.version))
+    }
+
+    /// When its checkpoint was saved, if it is a `.metadata`.
+    pub(super) fn saved(&self) -> Option<SystemTime> {
+        let stated = self.stat.as_ref().and_then(|stat| stat.metadata.get(SAVED_MS)?.parse().ok());
+        stated.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))).or(self.modified)
     }
 
     /// The object, if the input has all of it.

@@ -1,6 +1,6 @@
 //! Parses the arguments of `cp`. A key is taken literally, without percent-decoding.
 
-use super::{parse_readable_key, printable};
+use super::{parse_key, printable};
 use crate::exit::Failure;
 use quarry::named::names_an_object;
 use quarry_client::Objects;
@@ -57,7 +57,7 @@ impl Location {
             return Err(Failure::usage("expected quarry://NAMESPACE/KEY, found no namespace"));
         }
         let invalid = |why: &str| format!("{SCHEME}{}: {why}", printable(&String::from_utf8_lossy(bytes)));
-        let key = parts.next().map(parse_readable_key).transpose().map_err(|failure| failure.about(invalid))?;
+        let key = parts.next().map(parse_key).transpose().map_err(|failure| failure.about(invalid))?;
         Ok(Self::Remote { namespace, path: key.map(|key| key.to_string()).unwrap_or_default(), end })
     }
 

@@ -8,7 +8,7 @@ use super::{
     },
     list_all,
     listing::{Listing, left_out_failure, wants_notice, with_notice},
-    modified_text, parse_readable_key, printable, stat_json, state_name,
+    modified_text, parse_key, printable, stat_json, state_name,
 };
 use crate::{
     cli::{KeyForm, ListArgs, PersistArgs},
@@ -82,7 +82,7 @@ pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Fai
         let prefix = args.prefix.unwrap_or_default();
         return Err(Failure::new(Code::NotFound, format!("no object's key begins with {prefix:?}")));
     }
-    let parsed: Vec<_> = keys.iter().map(|key| parse_readable_key(key.as_bytes())).collect();
+    let parsed: Vec<_> = keys.iter().map(|key| parse_key(key.as_bytes())).collect();
     let valid: Vec<ObjectKey> = parsed.iter().flatten().cloned().collect();
     let mut results = objects.persist(&valid, connect.timeout).await.into_iter();
     close(client).await;
@@ -149,7 +149,7 @@ pub(in crate::commands::values) async fn ls(
     if prefix.starts_with(b"quarry://") {
         return Err(Failure::usage("with --namespace, ls takes the start of a key, not a URL"));
     }
-    let after = after.map(|key| parse_readable_key(key.as_bytes())).transpose();
+    let after = after.map(|key| parse_key(key.as_bytes())).transpose();
     let after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
     let mut printer = Printer::new(args, format);
     let notifies = wants_notice(&objects, args.cluster_only, format);

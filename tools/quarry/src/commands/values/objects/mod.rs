@@ -6,6 +6,7 @@ mod delete;
 mod input;
 mod listing;
 mod location;
+mod markers;
 mod metadata;
 mod moves;
 mod multipart;
@@ -27,7 +28,8 @@ pub(crate) use origin::origin;
 pub(crate) use sync::sync;
 pub(super) use value_commands::{get, put, to_stdout};
 
-use crate::exit::Failure;
+use crate::exit::{Failure, Format};
+use quarry::stderr;
 use quarry_client::{ObjectKey, ObjectStat, Objects, OriginUrl, UploadState};
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
@@ -42,11 +44,6 @@ pub(super) fn parse_origin(url: &str) -> Result<OriginUrl, Failure> {
 
 fn parse_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
     ObjectKey::new(bytes).map_err(Failure::usage)
-}
-
-/// Parses the key of an object that another program may have written.
-fn parse_readable_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
-    ObjectKey::for_reading(bytes).map_err(Failure::usage)
 }
 
 /// Lists all objects whose keys begin with `prefix`.
@@ -90,6 +87,14 @@ fn stat_json(stat: &ObjectStat) -> Value {
         "uploaded_bytes": stat.uploaded_bytes,
         "detail": (!stat.detail.is_empty()).then_some(&stat.detail),
     })
+}
+
+fn warn(text: &str, format: Format) {
+    let warning = printable(text);
+    stderr::line(match format {
+        Format::Json => json!({ "warning": warning }).to_string(),
+        Format::Text => format!("quarry: warning: {warning}"),
+    });
 }
 
 /// Escapes the control characters in a file name or in text from an origin, so that it stays on its line.

@@ -1,14 +1,20 @@
 //! `mv`: copies like `cp`, and then deletes each source whose copy is safe and which has not changed meanwhile.
 
 use super::{
-    super::{close, destination::folder_of, tally::Tally},
-    copy::{Plan, plan, row, transfers},
+    super::{
+        close,
+        destination::{folder_of, remove_empty_folders},
+        tally::Tally,
+    },
+    copy::{Namespaces, Plan, plan, row, transfers},
     delete::Deleter,
     input::Source,
     location::{Location, address},
+    markers::Left,
     metadata::CALLS_MAX,
     printable,
     transfer::{Copied, Job, ORIGIN_TIMEOUT, Target},
+    warn,
 };
 use crate::{
     cli::{CopyArgs, MoveArgs},
@@ -17,10 +23,11 @@ use crate::{
 use futures::{StreamExt as _, stream};
 use quarry::stdout::line;
 use quarry_client::{ObjectKey, ObjectStat, Objects, OriginKind, UploadState};
+use quarry_wire::limits::KEY_BYTES_MAX;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
-    io,
+    io::{self, ErrorKind},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     slice,
@@ -42,39 +49,81 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
         return Err(Failure::usage("mv takes no standard input or output").hint("quarry cp does"));
     }
     let args = CopyArgs { paths, recursive, cluster_only: false, no_target_directory, range: None, transfer };
-    let Plan { client, mut jobs, names, progress, .. } = plan(&args, format).await?;
+    let Plan { client, namespaces, mut jobs, names, markers, progress, .. } = plan(&args, format).await?;
     let ends: Vec<Option<(End, End)>> = jobs.iter_mut().map(ends_of).collect();
     check_overlap(ends.iter().flatten().map(|(source, target)| (source.address(), target.address())))?;
 
-    let mut results = Vec::new();
-    let keep = |_, result: &Result<Copied, Failure>| {
-        results.push(result.clone());
+    let removal = markers.removal(&jobs);
+    let mut transfers = transfers(&args.transfer);
+    (transfers.is_move, transfers.markers) = (true, markers);
+    let mut results = BTreeMap::new();
+    let keep = |index, result: &Result<Copied, Failure>| {
+        results.insert(index, result.clone());
         None
     };
-    transfers(&args.transfer).copy_all(&client, jobs, progress, &mut Tally::default(), keep).await?;
+    transfers.copy_all(&client, jobs, None, progress, &mut Tally::default(), keep).await?;
 
-    let deleter = Deleter { dry_run: false, include_origin_only, cluster_only: false };
+    let stays = |failure: Failure| failure.about(|why| format!("it is copied, but not deleted: {why}"));
+    let ends = |index: usize| ends[index].as_ref().expect("a job that ran has its ends");
     let timeout = args.transfer.upload.origin_timeout.unwrap_or(ORIGIN_TIMEOUT);
-    let finish = async |(result, ends): (Result<Copied, Failure>, &Option<(End, End)>)| {
-        let (mut copied, (source, target)) = (result?, ends.as_ref().expect("a job that ran has its ends"));
-        let stays = |failure: Failure| failure.about(|why| format!("it is copied, but not deleted: {why}"));
-        secure(source, target, &mut copied, timeout).await.map_err(stays)?;
-        remove(source, &copied, deleter).await.map_err(stays)?;
+    let secure = async |(index, result): (usize, Result<Copied, Failure>)| {
+        let mut copied = result?;
+        secure(&ends(index).0, &ends(index).1, &mut copied, timeout).await.map_err(stays)?;
         Ok(copied)
     };
-    let mut finished = stream::iter(results.into_iter().zip(&ends)).map(&finish).buffered(CALLS_MAX).enumerate();
+    let mut results: Vec<Result<Copied, Failure>> =
+        stream::iter(results).map(&secure).buffered(CALLS_MAX).collect().await;
+    // The source keeps a whole checkpoint unless all of its copy is safe.
+    for index in transfers.markers.order(results.len()) {
+        let mut parts = transfers.markers.parts(index).iter();
+        let failed = parts.find_map(|part| Some((&names[*part].0, results[*part].as_ref().err()?.code)));
+        if let Some((part, code)) = failed.filter(|_| results[index].is_ok()) {
+            results[index] = Err(stays(Failure::new(code, printable(&format!("its part {part} stays")))));
+        }
+    }
+
+    let deleter = Deleter { dry_run: false, include_origin_only, cluster_only: false };
+    let finish = async |index: usize| {
+        let copied = results[index].as_ref().map_err(Failure::clone);
+        let remove = async {
+            let copied = copied.clone()?;
+            remove(&ends(index).0, copied, deleter).await
+        };
+        let removed = removal.run(index, remove, |left| *left.as_ref().unwrap_or(&Left::All)).await;
+        (index, copied.clone().and_then(|copied| removed.map(|_| copied.clone()).map_err(stays)))
+    };
+    let mut finished = stream::iter(removal.order()).map(&finish).buffered(CALLS_MAX);
     let mut tally = Tally::default();
     while let Some((index, result)) = finished.next().await {
         row(&names[index], &result, format, names.len()).map_or(Ok(()), line)?;
         tally.record(printable(&names[index].0), result.map(drop));
     }
-    close(client).await;
-    for source in locations.iter().rev().skip(1).filter(|_| recursive && !tally.has_failures()) {
-        if let Location::Local(folder) = source {
-            remove_empty_folders(folder);
+    let mut result = tally.end();
+    for source in locations.iter().rev().skip(1) {
+        if recursive && result.is_ok() {
+            result = remove_folders(source, &namespaces, format).await;
         }
     }
-    tally.end()
+    close(client).await;
+    result
+}
+
+/// Removes the folders that a move has emptied: local ones, or the objects by which S3 tools mark them.
+async fn remove_folders(source: &Location, namespaces: &Namespaces, format: Format) -> Result<(), Failure> {
+    match source {
+        Location::Local(folder) if folder.is_dir() => {
+            // `FOLDER/.` stays, and is empty.
+            if remove_empty_folders(folder).is_err() && folder.read_dir().is_ok_and(|mut it| it.next().is_some()) {
+                warn(&format!("{} is not empty after the move: it may have new files", folder.display()), format);
+            }
+        }
+        Location::Remote { namespace, path, .. } if path.len() < KEY_BYTES_MAX => {
+            let prefix = if path.is_empty() { String::new() } else { format!("{path}/") };
+            namespaces[namespace].delete_folders(prefix).await?;
+        }
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Also fails a job that has a pipe or a device at one end.
@@ -179,32 +228,32 @@ fn sync_with_folders(path: &Path) -> io::Result<()> {
     folders.take_while(|it| it.metadata().is_ok_and(|it| it.dev() == device)).try_for_each(|it| it.sync_all())
 }
 
-async fn remove(source: &End, copied: &Copied, deleter: Deleter) -> Result<(), Failure> {
+async fn remove(source: &End, copied: &Copied, deleter: Deleter) -> Result<Left, Failure> {
     match source {
         End::File(path, before) => {
-            let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
-            let now = path.metadata().map_err(|error| Failure::of_file(path, &error))?;
-            if before.as_deref().map(identity) != Some(identity(&now)) {
-                return Err(Failure::new(Code::Conflict, "it has changed meanwhile"));
+            match path.metadata() {
+                Ok(now) if before.as_ref().is_some_and(|before| is_unchanged(before, &now)) => {}
+                Ok(_) => return Err(Failure::new(Code::Conflict, "it has changed meanwhile")),
+                // The link leads to another source, which is moved by now.
+                Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => {}
+                Err(error) => return Err(Failure::of_file(path, &error)),
             }
-            fs::remove_file(path).map_err(|error| Failure::of_file(path, &error))
+            fs::remove_file(path).map(|()| Left::Nothing).map_err(|error| Failure::of_file(path, &error))
         }
         End::Object(objects, _) => {
             let read = copied.source.as_ref().expect("the copy of an object has its source");
-            deleter.delete_unchanged(objects, read).await.map(drop)
+            let row = deleter.delete_unchanged(objects, read).await?;
+            Ok(deleter.left(&Ok(row)))
         }
     }
 }
 
-/// Removes `folder` and those below it, as far as they are empty.
-fn remove_empty_folders(folder: &Path) {
-    for entry in folder.read_dir().into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_empty_folders(&entry.path());
-        }
-    }
-    // A folder that is not empty stays, and so does `FOLDER/.`.
-    let _ = fs::remove_dir(folder);
+/// A writer can restore the time of modification, but not that of the last change. Removing another hard link moves
+/// that too.
+fn is_unchanged(before: &Metadata, now: &Metadata) -> bool {
+    let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
+    let changed = |it: &Metadata| (it.ctime(), it.ctime_nsec());
+    identity(before) == identity(now) && (changed(before) == changed(now) || before.nlink() != now.nlink())
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use super::{
         tally::{Tally, error_field},
     },
     input::{Source, Started},
-    list_all, parse_key, parse_readable_key, stat_json,
+    list_all,
+    markers::{Markers, Place},
+    parse_key, stat_json,
     transfer::{Copied, Job, Target, Transfers},
 };
 use crate::{
@@ -47,7 +49,7 @@ pub(in crate::commands::values) async fn put(
         let key = source.key.clone().and_then(|key| parse_key(key.as_bytes()));
         Job { name: name(args, source), plan: key.map(|key| (input, Target::Object(objects.clone(), key))) }
     };
-    let jobs = sources.iter().map(job).collect();
+    let mut jobs: Vec<Job> = sources.iter().map(job).collect();
     let row = |index: usize, result: &Result<Copied, Failure>| {
         let source = &sources[index];
         let version = |copied: &Copied| copied.stat.version.unwrap_or_default();
@@ -68,7 +70,16 @@ pub(in crate::commands::values) async fn put(
     };
     let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
     transfers.skip_same = !single;
-    transfers.options = transfers.options.after(named(&objects, args).await?);
+    let after = named(&objects, args).await?;
+    if !single && after.is_empty() {
+        // An unreadable folder has no key, so it may hold a part of any marker.
+        let place = |source: &sources::Source| {
+            let target = source.key.as_ref().map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
+            Place { target: target.unwrap_or_default(), listed: None, is_named: source.is_named }
+        };
+        transfers.markers = Markers::find(&mut jobs, &sources.iter().map(place).collect::<Vec<_>>(), format).await;
+    }
+    transfers.options = transfers.options.after(after);
     transfers.run(client, jobs, Progress::new(&args.watch, format, sources.len()), tally, row).await
 }
 
@@ -106,7 +117,7 @@ pub(in crate::commands::values) async fn get(
     format: Format,
 ) -> Result<(), Failure> {
     let job = |key: &Key| {
-        let plan = parse_readable_key(key.as_bytes()).map(|key| {
+        let plan = parse_key(key.as_bytes()).map(|key| {
             let target = match is_folder {
                 true => Target::InFolder(target.to_owned(), key.as_str().into()),
                 false => Target::File(target.to_owned()),
@@ -141,7 +152,7 @@ pub(in crate::commands::values) async fn to_stdout(
     progress: Progress,
 ) -> Result<(), Failure> {
     let job = |(key, name): (&Key, &String)| {
-        let plan = parse_readable_key(key.as_bytes()).map(|key| (Source::Object(objects.clone(), key), Target::Stdout));
+        let plan = parse_key(key.as_bytes()).map(|key| (Source::Object(objects.clone(), key), Target::Stdout));
         Job { name: name.clone(), plan }
     };
     let jobs = keys.iter().zip(names).map(job).collect();

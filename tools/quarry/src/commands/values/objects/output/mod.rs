@@ -14,6 +14,7 @@ use std::{
     io::{self, ErrorKind, Write as _},
     path::{Component, Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 use tokio::task::spawn_blocking;
 
@@ -85,11 +86,15 @@ impl Output {
         self.blocking(move || (&*file).write_all(&chunk)).await.map(|()| true)
     }
 
-    /// Gives the file its name.
-    pub(super) async fn finish(mut self) -> Result<(), Failure> {
+    /// Gives the file its name, and the time `modified` instead of the present one.
+    pub(super) async fn finish(mut self, modified: Option<SystemTime>) -> Result<(), Failure> {
         let (Some(file), Some(Rename { from, to, sync })) = (self.file.clone(), &self.rename) else { return Ok(()) };
         if let Some(direct) = self.direct.clone() {
             self.blocking(move || direct.lock().finish()).await?;
+        }
+        if let Some(time) = modified {
+            // Some file systems keep no times, which harms no byte.
+            let _ = file.set_modified(time);
         }
         if *sync {
             self.blocking(move || file.sync_data()).await?;

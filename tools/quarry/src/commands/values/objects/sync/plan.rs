@@ -44,6 +44,17 @@ pub(super) fn plan(mut source: Vec<Entry>, destination: Vec<Entry>, excludes: &E
     plan
 }
 
+/// The indices of the `entries` that are a folder among the `others`, or lie in a folder that is a file there.
+pub(super) fn clashing(entries: &[Entry], others: &[Entry]) -> Vec<usize> {
+    let others: BTreeSet<&[u8]> = others.iter().map(|entry| &entry.relative[..]).collect();
+    let clashes = |path: &[u8]| {
+        let folder = [path, b"/"].concat();
+        let is_folder = others.range::<&[u8], _>(&folder[..]..).next().is_some_and(|next| next.starts_with(&folder));
+        is_folder || (0..path.len()).any(|at| path[at] == b'/' && others.contains(&path[..at]))
+    };
+    (0..entries.len()).filter(|index| clashes(&entries[*index].relative)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::{super::super::input::Source, *};

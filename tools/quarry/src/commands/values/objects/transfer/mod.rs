@@ -1,8 +1,10 @@
 //! Runs transfers concurrently and reports them in order. A signal aborts the unfinished ones.
 
 mod compare;
+mod download;
 mod existing;
 mod requested;
+mod upload;
 
 use super::{
     super::{
@@ -12,25 +14,22 @@ use super::{
         tally::Tally,
     },
     input::{Input, SMALL_BYTES, Source},
-    output::{Output, prepare},
-    state_name,
+    markers::{Markers, Naming},
+    output::prepare,
 };
 use crate::{
     cli::{ByteRange, UploadArgs},
     exit::{Code, Failure},
 };
-use existing::confirm;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream};
 use quarry::stdout::line;
-use quarry_client::{Client, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
+use quarry_client::{Client, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode};
 use requested::Requested;
 use std::{
     cell::Cell,
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    collections::BTreeSet,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 use tokio::{sync::Semaphore, time::Instant};
@@ -43,10 +42,9 @@ const SLOTS_PER_MIB: u32 = 4;
 /// gets no queue that outlasts the timeout.
 const WINDOW_FIRST: usize = 64;
 const QUICK: Duration = Duration::from_millis(500);
-/// How often a download starts over because its object was overwritten.
-const RESTARTS_MAX: u32 = 32;
 pub(super) const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
+#[derive(Clone)]
 pub(super) enum Target {
     Object(Objects, ObjectKey),
     /// The file that the user named.
@@ -61,6 +59,22 @@ pub(super) struct Job {
     /// The name in messages.
     pub(super) name: String,
     pub(super) plan: Result<(Source, Target), Failure>,
+}
+
+/// The jobs that start only after all others have ended, and after something in their way is deleted.
+pub(super) struct Blocked<'a> {
+    pub(super) jobs: BTreeSet<usize>,
+    pub(super) clear: LocalBoxFuture<'a, Result<(), Failure>>,
+}
+
+/// A job that has started.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    job: usize,
+    /// Its source, unless a read of that had begun before.
+    source: Option<&'a Source>,
+    /// Set for a marker.
+    naming: Option<&'a Naming>,
 }
 
 /// The result of a transfer.
@@ -82,6 +96,11 @@ pub(super) struct Transfers {
     pub(super) skip_same: bool,
     /// Only compare. The targets in a namespace must exist.
     pub(super) dry_run: bool,
+    /// Whether the sources are deleted afterwards, so that an existing copy must have their metadata too.
+    pub(super) is_move: bool,
+    /// Whether large objects get a SHA-256 too, which slows the first copy and spares the next one their reads.
+    pub(super) hashes: bool,
+    pub(super) markers: Markers,
     pub(super) range: Option<ByteRange>,
     pub(super) options: ObjectOptions,
     /// Whether `options` has a condition on the existing object.
@@ -123,7 +142,7 @@ impl Transfers {
         mut tally: Tally,
         row: impl Fn(usize, &Result<Copied, Failure>) -> Option<String>,
     ) -> Result<(), Failure> {
-        let printed = self.copy_all(&client, jobs, progress, &mut tally, row).await;
+        let printed = self.copy_all(&client, jobs, None, progress, &mut tally, row).await;
         close(client).await;
         printed?;
         tally.end()
@@ -131,9 +150,10 @@ impl Transfers {
 
     /// Like [`run`](Self::run), but leaves the results in `tally`, and closes the client only after a signal.
     pub(super) async fn copy_all(
-        self,
+        &self,
         client: &Client,
         jobs: Vec<Job>,
+        blocked: Option<Blocked<'_>>,
         mut progress: Progress,
         tally: &mut Tally,
         mut row: impl FnMut(usize, &Result<Copied, Failure>) -> Option<String>,
@@ -142,20 +162,24 @@ impl Transfers {
         let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
         let slots = Semaphore::new(SLOTS as usize);
         let window = Semaphore::new(WINDOW_FIRST);
-        let start = |(index, Job { name, plan })| {
-            let transfers = &self;
-            let slots = &slots;
-            let window = &window;
-            async move {
-                let _turn = window.acquire().await;
-                let began = Instant::now();
-                let result = Box::pin(transfers.copy(plan, slots)).await;
-                window.add_permits(usize::from(result.is_ok() && began.elapsed() < QUICK));
-                (index, name, result)
-            }
+        let (blocked, clear) = blocked.map(|it| (it.jobs, it.clear.shared())).unzip();
+        let blocked = blocked.unwrap_or_default();
+        let late = self.markers.with_markers(blocked.iter().copied());
+        let start = async |(index, Job { name, plan })| {
+            let cleared = match clear.clone().filter(|_| plan.is_ok() && blocked.contains(&index)) {
+                Some(clear) => clear.await,
+                None => Ok(()),
+            };
+            let result = Box::pin(self.copy(index, cleared.and(plan), &window, &slots)).await;
+            self.markers.finish(index, &result);
+            (index, name, result)
         };
+        let mut jobs: Vec<Option<Job>> = jobs.into_iter().map(Some).collect();
+        let ordered = self.markers.order(jobs.len()).into_iter().filter_map(|index| Some((index, jobs[index].take()?)));
+        let (last, first): (Vec<_>, Vec<_>) = ordered.partition(|(index, _)| late.contains(index));
         let width = if concatenates { 1 } else { SLOTS as usize };
-        let mut results = stream::iter(jobs).enumerate().map(start).buffered(width);
+        let run = |jobs: Vec<(usize, Job)>| stream::iter(jobs).map(&start).buffered(width);
+        let mut results = run(first).chain(run(last));
         let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
         let mut printed = Ok(());
         let signal = loop {
@@ -195,204 +219,54 @@ impl Transfers {
         Ok(printed?)
     }
 
-    async fn copy(&self, plan: Result<(Source, Target), Failure>, slots: &Semaphore) -> Result<Copied, Failure> {
+    /// Runs one job. `window` and `slots` admit it.
+    async fn copy(
+        &self,
+        job: usize,
+        plan: Result<(Source, Target), Failure>,
+        window: &Semaphore,
+        slots: &Semaphore,
+    ) -> Result<Copied, Failure> {
         let (source, target) = plan?;
-        let object = source.again();
-        let mut input = Input::open(source, self.range).await?;
+        // A marker does not queue behind the parts of later checkpoints, which might take the last room.
+        if let Some(naming) = self.markers.wait(job).await? {
+            let step = Step { job, source: Some(&source), naming: Some(&naming) };
+            return self.transfer(step, self.reopen(step).await?, &target).await;
+        }
+        let _turn = window.acquire().await;
+        let began = Instant::now();
+        let again = source.again();
+        let input = Input::open(source, self.range).await?;
         let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
         let is_small = input.length.is_some_and(|length| length <= SMALL_BYTES);
         let needed = if is_small { 1 } else { mebibytes.max(1).saturating_mul(SLOTS_PER_MIB).min(SLOTS / 2) };
         let _slots = slots.acquire_many(needed).await.map_err(Failure::error)?;
-        let path = match target {
-            Target::Object(objects, key) if objects.overwrites() && self.skip_same && !self.is_conditional => {
-                return self.replace(input, object, &objects, key).await;
+        let copied = self.transfer(Step { job, source: again.as_ref(), naming: None }, input, &target).await?;
+        window.add_permits(usize::from(began.elapsed() < QUICK));
+        Ok(copied)
+    }
+
+    async fn transfer(&self, step: Step<'_>, input: Input, target: &Target) -> Result<Copied, Failure> {
+        match target {
+            Target::Object(objects, key) => Box::pin(self.upload(step, input, objects, key)).await,
+            Target::File(path) => Box::pin(self.download(step, input, Some(path))).await,
+            Target::InFolder(root, relative) => {
+                Box::pin(self.download(step, input, Some(&prepare(root, relative, self.dry_run)?))).await
             }
-            Target::Object(objects, key) => {
-                return self.upload(input, &objects, key, self.options.clone(), &mut false).await;
-            }
-            Target::File(path) => Some(path),
-            Target::InFolder(root, relative) => Some(prepare(&root, &relative, self.dry_run)?),
-            Target::Stdout => None,
-        };
-        let mut is_visible = false;
-        let Some(Source::Object(objects, key)) = object else { unreachable!("a local target has an object as source") };
-        let open = async || Input::open(Source::Object(objects.clone(), key.clone()), self.range).await;
-        let mut restarts = 0;
-        loop {
-            let version = |input: &Input| input.stat.as_ref().and_then(|stat| stat.version);
-            let read = version(&input);
-            let failure = match self.download(input, path.as_deref(), &mut is_visible).await {
-                Err(failure) if !is_visible && restarts < RESTARTS_MAX => failure,
-                result => return result,
-            };
-            // Another program may have replaced the origin's object, or a put the cluster's.
-            let has_changed = failure.code == Code::Conflict && restarts == 0;
-            let may_be_overwritten = objects.overwrites() && matches!(failure.code, Code::Conflict | Code::NotFound);
-            if !has_changed && !may_be_overwritten {
-                return Err(failure);
-            }
-            input = open().await?;
-            if !has_changed && version(&input) == read {
-                return Err(failure);
-            }
-            restarts += 1;
+            Target::Stdout => Box::pin(self.download(step, input, None)).await,
         }
     }
 
-    /// Stores `input` in a namespace with the option overwrite, unless the object is the same. Only a `source` that can
-    /// be read twice is compared first.
-    async fn replace(
-        &self,
-        mut input: Input,
-        source: Option<Source>,
-        objects: &Objects,
-        key: ObjectKey,
-    ) -> Result<Copied, Failure> {
-        if let Some(source) = source.filter(|_| input.length.is_some()) {
-            let mut exists = false;
-            let failure =
-                match self.upload(input, objects, key.clone(), self.options.clone().if_absent(), &mut exists).await {
-                    Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
-                    result => return result,
-                };
-            if self.dry_run {
-                let stat = objects.stat(&key).await?.filter(|stat| stat.version.is_some()).ok_or(failure)?;
-                return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
-            }
-            input = Input::open(source, self.range).await?;
+    /// Opens a source that can be read twice. A marker must still be the one whose parts were copied.
+    async fn reopen(&self, step: Step<'_>) -> Result<Input, Failure> {
+        let source = step.source.and_then(Source::again).expect("the source is no stream");
+        let input = Input::open(source, self.range).await?;
+        if step.naming.is_some_and(|naming| naming.stamp != Some(input.stamp())) {
+            return Err(Failure::new(
+                Code::Conflict,
+                "it is not copied, because it has changed since its parts were listed",
+            ));
         }
-        self.upload(input, objects, key, self.options.clone(), &mut false).await
+        Ok(input)
     }
-
-    /// Stores `input`, or compares it with the existing object. Sets `is_taken` in that case.
-    async fn upload(
-        &self,
-        mut input: Input,
-        objects: &Objects,
-        key: ObjectKey,
-        options: ObjectOptions,
-        is_taken: &mut bool,
-    ) -> Result<Copied, Failure> {
-        let inherited = input.stat.as_ref().and_then(|stat| stat.content_type.as_ref());
-        let inherits = self.requested.content_type.is_none();
-        let inherited = inherited.filter(|text| inherits && quarry_wire::object::is_content_type(text));
-        let options = inherited.into_iter().fold(options, ObjectOptions::content_type);
-        let inherited = input.stat.as_ref().filter(|_| self.requested.metadata.is_none());
-        let options = inherited.into_iter().map(|stat| stat.metadata.clone()).fold(options, ObjectOptions::metadata);
-        let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
-        let objects = objects.with_options(options.progress(self.stored.clone()));
-        let source = input.stat.clone();
-        let stored = match self.dry_run {
-            true => Err(ObjectError::Exists { key: key.clone(), version: None }),
-            false => write(&mut input, &objects, &key, &self.is_interrupted).await?,
-        };
-        let exists = match stored {
-            Ok(stat) => return Ok(Copied { bytes: stat.length, stat, source, already: false }),
-            Err(error @ ObjectError::Exists { .. }) => Failure::from(error),
-            Err(error) => return Err(error.into()),
-        };
-        *is_taken = true;
-        let Some(mut stat) = (if self.skip_same { objects.stat(&key).await? } else { None }) else {
-            return Err(exists);
-        };
-        if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
-            return Err(exists.about(|_| format!("the object {key} exists already, in state {}", state_name(&stat))));
-        }
-        if !input.rewind() {
-            return Err(exists.about(|_| format!("another put has created the object {key} meanwhile")));
-        }
-        let is_same = match compare::by_record(&input, &stat) {
-            Some(is_same) => is_same,
-            None => {
-                let mut theirs = Input::open(Source::Object(objects.clone(), key.clone()), None).await?;
-                stat = theirs.stat.clone().unwrap_or(stat);
-                compare::by_bytes(&mut input, &mut theirs).await?
-            }
-        };
-        if !is_same {
-            let message = format!("the object {key} exists with other bytes");
-            return Err(exists.about(|_| message));
-        }
-        if let Some(difference) = self.requested.difference(&objects, &stat, self.wait_origin.is_some()) {
-            let message = format!("the object {key} exists with the same bytes, but {difference}");
-            return Err(exists.about(|_| message));
-        }
-        let confirmed = if self.dry_run { Ok(stat) } else { confirm(&objects, stat, self.wait_origin).await };
-        let stat = match confirmed {
-            Err(error @ ObjectError::Changed { .. }) => return Err(exists.about(|it| format!("{it}, but {error}"))),
-            result => result?,
-        };
-        Ok(Copied { bytes: stat.length, stat, source, already: true })
-    }
-
-    /// Writes an object to `path`, or to standard output. Sets `is_visible` if a failure would leave bytes there.
-    async fn download(&self, mut input: Input, path: Option<&Path>, is_visible: &mut bool) -> Result<Copied, Failure> {
-        let stat = input.stat.clone().expect("a local target has an object as its source");
-        if let Some(path) = path.filter(|path| self.skip_same && input.length == Some(stat.length) && path.is_file()) {
-            let is_same = async {
-                let mut old = Input::open(Source::File(path.to_owned()), None).await?;
-                match compare::by_record(&old, &stat) {
-                    Some(is_same) => Ok(is_same),
-                    None => compare::by_bytes(&mut old, &mut input).await,
-                }
-            };
-            match is_same.await {
-                Ok(true) => return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: true }),
-                Err(failure) if failure.code == Code::Unavailable => return Err(failure),
-                // An unreadable file is replaced, and the download reports an unreadable object.
-                Ok(false) | Err(_) => input.rewind(),
-            };
-        }
-        if self.dry_run {
-            return Ok(Copied { bytes: stat.length, source: Some(stat.clone()), stat, already: false });
-        }
-        // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
-        let mut next = input.next().await?;
-        let mut bytes = 0;
-        let output =
-            path.map_or_else(|| Ok(Output::standard()), |path| Output::open(path, input.length.unwrap_or(0)))?;
-        *is_visible = !output.is_temporary();
-        while let Some(chunk) = next {
-            let length = chunk.len() as u64;
-            let (written, read) = tokio::join!(output.write(chunk), input.next());
-            if !written? {
-                self.is_pipe_closed.set(true);
-                break;
-            }
-            bytes += length;
-            self.downloaded.update(|downloaded| downloaded + length);
-            next = read?;
-        }
-        output.finish().await?;
-        Ok(Copied { source: Some(stat.clone()), stat, bytes, already: false })
-    }
-}
-
-/// Stores `input` under `key`. The outer error is that of the source.
-async fn write(
-    input: &mut Input,
-    objects: &Objects,
-    key: &ObjectKey,
-    is_interrupted: &AtomicBool,
-) -> Result<Result<ObjectStat, ObjectError>, Failure> {
-    if let Some(bytes) = input.whole().cloned() {
-        return Ok(objects.put(key, bytes).await);
-    }
-    if let Some(window) = input.window() {
-        return Ok(objects.host_write(key, &window.file, window.range.clone()).await);
-    }
-    let mut writer = match objects.create(key).await {
-        Ok(writer) => writer,
-        Err(error) => return Ok(Err(error)),
-    };
-    while let Some(chunk) = input.next().await? {
-        if let Err(error) = writer.write(&chunk).await {
-            return Ok(Err(error));
-        }
-    }
-    // Ctrl-C also kills the writer of a pipe, and that end of input may arrive before the signal is handled.
-    if is_interrupted.load(Ordering::SeqCst) {
-        std::future::pending::<()>().await;
-    }
-    Ok(writer.finish().await)
 }

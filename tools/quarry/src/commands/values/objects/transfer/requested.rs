@@ -1,5 +1,6 @@
 //! Decides whether an existing object has the options that a repeated put asks for.
 
+use super::super::input::SAVED_MS;
 use quarry_client::{Metadata, ObjectStat, Objects, UploadMode, UploadState};
 use std::time::Duration;
 
@@ -14,8 +15,15 @@ pub(super) struct Requested {
 }
 
 impl Requested {
-    /// How `found` falls short of the request, if it does. `persists` tells that the command starts a manual upload.
-    pub(super) fn difference(&self, objects: &Objects, found: &ObjectStat, persists: bool) -> Option<&'static str> {
+    /// How `found` falls short of the request, if it does. `moved` is a source that is deleted afterwards. `persists`
+    /// tells that the command starts a manual upload.
+    pub(super) fn difference(
+        &self,
+        objects: &Objects,
+        found: &ObjectStat,
+        moved: Option<&ObjectStat>,
+        persists: bool,
+    ) -> Option<&'static str> {
         let policy = objects.policy();
         let copies = self.copies.unwrap_or_else(|| objects.info().copies);
         let upload = self.upload.unwrap_or(policy.upload);
@@ -25,6 +33,10 @@ impl Requested {
         }
         if self.metadata.as_ref().is_some_and(|metadata| *metadata != found.metadata) {
             return Some("with other metadata");
+        }
+        let lacks = |(name, value)| name != SAVED_MS && found.metadata.get(name) != Some(value);
+        if self.metadata.is_none() && moved.is_some_and(|source| source.metadata.iter().any(lacks)) {
+            return Some("without the metadata of the source");
         }
         match found.state {
             // Holds and copies do not decide whether an object survives once the origin has it.
