@@ -201,7 +201,10 @@ impl Wait {
     fn confirm(&mut self, uploaded: Option<ObjectStat>, found: Option<ObjectStat>) {
         self.result = Some(match uploaded {
             None => found.ok_or_else(|| self.not_found()),
-            Some(stat) if found.is_some_and(|found| found.is_same_object(&stat)) => Ok(stat),
+            Some(mut stat) if found.as_ref().is_some_and(|found| found.is_same_object(&stat)) => {
+                stat.confirm_digests(found.as_ref());
+                Ok(stat)
+            }
             Some(stat) => Err(ObjectError::Changed { key: stat.key }),
         });
     }
