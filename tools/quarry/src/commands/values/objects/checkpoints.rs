@@ -7,13 +7,13 @@ use super::{
     },
     listing::{wants_notice, with_notice},
     location::{Location, url},
-    printable,
+    printable, warn,
 };
 use crate::{
     cli::{CheckpointCommand, CheckpointLsArgs, PruneArgs},
     exit::{Code, Failure, Format},
 };
-use quarry::{stderr, stdout};
+use quarry::stdout;
 use quarry_client::{Checkpoint, ObjectOptions, Pruned, Pruning, Removal, Retention, Run};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Report {
         let warnings = resume.warnings();
         match resume.checkpoint {
             Some(latest) => {
-                warnings.iter().for_each(|warning| self.warn(warning));
+                warnings.iter().for_each(|warning| warn(warning, self.format));
                 self.print(&latest, json!({}), &self.url(&latest))
             }
             None if resume.passed_over.is_empty() => Err(self.empty("complete checkpoint")),
@@ -129,7 +129,7 @@ impl Report {
     fn print_deletes(&self, pruned: Vec<Pruned>, dry_run: bool) -> Result<(), Failure> {
         let mut tally = Tally::default();
         for Pruned { checkpoint, result, warning, .. } in pruned {
-            warning.iter().for_each(|warning| self.warn(warning));
+            warning.iter().for_each(|warning| warn(warning, self.format));
             let name = self.url(&checkpoint);
             let (fields, text, result) = match result.map_err(Failure::from) {
                 Ok(Pruning::Deleted) if dry_run => {
@@ -164,13 +164,6 @@ impl Report {
             Format::Json => fields.to_string(),
             Format::Text => printable(text),
         })?)
-    }
-
-    fn warn(&self, warning: &str) {
-        stderr::line(match self.format {
-            Format::Json => json!({ "warning": warning }).to_string(),
-            Format::Text => format!("quarry: warning: {}", printable(warning)),
-        });
     }
 
     fn url(&self, checkpoint: &Checkpoint) -> String {
