@@ -19,7 +19,8 @@ async function main(Bucket) {
   const download = await fetch(await presign("GetObject", { ResponseContentDisposition: "attachment" }));
   assert.deepEqual([await download.text(), download.headers.get("content-disposition")], ["good", "attachment"]);
 
-  const ContentDisposition = 'attachment; filename="résumé.pdf"';
+  // Node.js itself garbles raw accents in this one header, after the SDK has signed them.
+  const ContentDisposition = "attachment; filename*=UTF-8''r%C3%A9sum%C3%A9.pdf";
   const stored = await send("PutObject", { Body: Buffer.from("data"), ContentDisposition, Metadata: { city: "Köln" } });
   assert.equal(stored.ETag, `"${createHash("md5").update("data").digest("hex")}"`);
   const read = await send("GetObject", { IfModifiedSince: new Date(2015, 0, 2) });

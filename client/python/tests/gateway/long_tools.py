@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from s3_rig import ISOLATED, REGION, names, new_bucket, read
+from s3_rig import ISOLATED, REGION, call, names, new_bucket, read
 
-from quarry_store import Client, LocalCluster
+from quarry_store import Client, LocalCluster, LocalGateway
 from support import MIB, code_blocks, payload
 
 Run = Callable[..., str]
@@ -153,6 +153,14 @@ def test_rclone_notices_a_change_by_its_checksum(
 
 def test_the_javascript_sdk_presigns_uploads_and_reads(bucket: str, run: Run) -> None:
     run("node", str(Path(__file__).with_name("javascript.cjs")), bucket)
+
+
+def test_a_marker_has_100_000_names(gateway: LocalGateway, client: Client, bucket: str) -> None:
+    etags = [call(gateway, "PUT", f"/{bucket}/{key}", body=b"data").headers["etag"] for key in range(10)]
+    body = "&".join(f"{number % 10}={etags[number % 10]}" for number in range(100_000)).encode()
+    options = {"x-quarry-after-length": str(len(body)), "x-quarry-upload": "manual"}
+    assert call(gateway, "PUT", f"/{bucket}/marker", options, body).status == 200
+    assert len(client.objects(bucket).named_by("marker")) == 100_000
 
 
 def test_1500_files_are_listed_in_pages_by_every_tool(s3: Any, run: Run, tmp_path: Path) -> None:
