@@ -13,8 +13,8 @@ async fn other_bytes_with_the_same_length_and_crc_are_never_skipped() {
     let saved = Saved::new("").await;
     let read = |name: &str| fs::read(saved.path(name)).unwrap();
     let stored = |url: &str| saved.run(&format!("cat quarry://{url}"), 0).stdout;
-    // The large files differ only after their first page.
-    let contents = |word: &str| [sealed(word.as_bytes()), sealed(&[&vec![7; 5 << 20], word.as_bytes()].concat())];
+    // The large files differ only at their end.
+    let contents = |word: &str| [sealed(word.as_bytes()), sealed(&[&vec![7; 3 << 20], word.as_bytes()].concat())];
     let (old, new) = (contents("old"), contents("new"));
     for (folder, [small, large]) in [("old", &old), ("new", &new)] {
         saved.0.file(&format!("{folder}/small"), small);
@@ -44,7 +44,7 @@ async fn other_bytes_with_the_same_length_and_crc_are_never_skipped() {
 
     // The quota evicts the pages of the first file, and the origin then gets other bytes that keep its ETag. Only a read
     // of the object would notice that.
-    saved.run("namespace create tight --class objects --copies 1 --quota 8MiB", 0);
+    saved.run("namespace create tight --class objects --copies 1 --quota 5MiB", 0);
     saved.run("sync old quarry://tight/first --exclude small --wait-origin", 0);
     saved.run("cp new/large quarry://tight/second --wait-origin", 0);
     let uploaded = fs::File::options().write(true).open(saved.path("cluster/origin/tight/first/large")).unwrap();

@@ -141,5 +141,10 @@ async fn a_marker_goes_before_its_parts_are_replaced_or_deleted() {
         saved.refuses(line, 1, "3 of 3 keys failed");
     }
     assert_eq!(subjects(&saved, "ls theirs/", 0).len(), 3);
+
+    // The origin keeps the marker, so it must keep the parts.
+    fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();
+    saved.refuses("rm run/__0_0.distcp run/.metadata --timeout 60s", 1, "2 of 2 keys failed");
+    saved.run("stat run/__0_0.distcp", 0);
     client.close().await.unwrap();
 }

@@ -113,7 +113,8 @@ async fn remove_folders(source: &Location, namespaces: &Namespaces, format: Form
     match source {
         Location::Local(folder) if folder.is_dir() => {
             // `FOLDER/.` stays, and is empty.
-            if remove_empty_folders(folder).is_err() && folder.read_dir().is_ok_and(|mut it| it.next().is_some()) {
+            let stays = remove_empty_folders(folder).is_err();
+            if stays && folder.read_dir().is_ok_and(|mut it| it.next().is_some()) {
                 warn(&format!("{} is not empty after the move: it may have new files", folder.display()), format);
             }
         }
