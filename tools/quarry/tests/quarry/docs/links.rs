@@ -37,7 +37,9 @@ fn every_relative_link_resolves() {
 #[test]
 fn every_test_that_the_invariants_name_exists() {
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-    let sources: String = files(&root(), "rs").iter().map(|path| read(path)).collect();
+    let rust = files(&root(), "rs").into_iter().map(|path| read(&path));
+    let python = files(&root().join("client/python/tests"), "py").into_iter();
+    let sources: String = rust.chain(python.map(|path| read(&path).replace("def ", "fn "))).collect();
     let functions: BTreeSet<&str> =
         sources.split("fn ").filter_map(|rest| rest.split(|letter| !is_name(letter)).next()).collect();
     let page = read(&root().join("docs/internals/invariants.md"));
