@@ -85,6 +85,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, keys: Iterabl
 
     def steps() -> Steps[None]:
         yield from drop_waiting(marker)
+        copy.waiting = None
         try:
             copy.published = (yield from _checkpoints.put_marker(marker, content, options, keys)).version
         except FileNotFoundError as error:
