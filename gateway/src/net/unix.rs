@@ -6,7 +6,7 @@ use std::{
     fs::{self, File, Permissions},
     io::{self, ErrorKind, IoSlice, IoSliceMut},
     mem::{self, MaybeUninit},
-    os::unix::fs::{FileTypeExt as _, PermissionsExt as _},
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     pin::Pin,
     sync::Arc,
@@ -25,6 +25,8 @@ const BACKLOG: u32 = 1024;
 pub(super) struct Socket {
     listener: UnixListener,
     path: PathBuf,
+    /// The [`identity`] of the file, which the open listener keeps from being reused.
+    file: (u64, u64),
 }
 
 impl Socket {
@@ -39,7 +41,7 @@ impl Socket {
         socket.bind(path)?;
         // No client can connect before the mode is set.
         fs::set_permissions(path, Permissions::from_mode(mode))?;
-        Ok(Self { listener: socket.listen(BACKLOG)?, path: path.to_owned() })
+        Ok(Self { listener: socket.listen(BACKLOG)?, path: path.to_owned(), file: identity(path)? })
     }
 
     pub(super) async fn accept(&self) -> io::Result<UnixStream> {
@@ -49,9 +51,17 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // If this fails, the next start replaces the file.
-        let _: io::Result<()> = fs::remove_file(&self.path);
+        // A successor may have put its own socket there.
+        if identity(&self.path).is_ok_and(|found| found == self.file) {
+            // If this fails, the next start replaces the file.
+            let _: io::Result<()> = fs::remove_file(&self.path);
+        }
     }
+}
+
+/// The device and inode of a file.
+fn identity(path: &Path) -> io::Result<(u64, u64)> {
+    fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
 /// The files that have arrived on a connection since its last request began.
@@ -131,6 +141,19 @@ impl AsyncWrite for PassingStream {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_stop_removes_its_own_socket_but_not_that_of_a_successor() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("socket");
+        let first = Socket::bind(&path, 0o600).await.unwrap();
+        fs::remove_file(&path).unwrap();
+        let second = Socket::bind(&path, 0o600).await.unwrap();
+        drop(first);
+        assert!(path.exists());
+        drop(second);
+        assert!(!path.exists());
+    }
 
     #[tokio::test]
     async fn a_socket_replaces_neither_a_file_nor_a_live_socket() {
