@@ -25,7 +25,7 @@ from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import UPLOAD_TIMEOUT, PutOptions
 from ..errors import ConflictError, InvalidArgumentError
-from . import _checkpoints, _outage, _pruning, _ranges, _saves, _writing
+from . import _checkpoints, _moves, _outage, _pruning, _ranges, _saves, _writing
 from ._callers import TORCH, TORCHTITAN, is_called_by
 from ._entry import Details, Entry, folder_details, namespace_names
 from ._names import METADATA, is_commit, is_marker, is_shard, step_of
@@ -535,7 +535,11 @@ class QuarryFileSystem(AsyncFileSystem):
             if stat := await self._cp_file(*pair, batch=batch, **options):
                 copied[pair[0]] = stat
 
+        async def secure(path: str) -> None:
+            await complete_async(_moves.secure(copied[path], await self._entry(batch[path])))
+
         await self._markers_last(copy, pairs)
+        await self._each(secure, copied)
         await self._delete([*copied], copied)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:

@@ -243,6 +243,15 @@ def test_the_examples_of_the_page_run_twice(fs: AbstractFileSystem) -> None:
     assert run_python(f"{examples}\n{examples}\nprint('end')") == "end\n"
 
 
+def test_a_move_never_takes_an_object_out_of_the_origin(
+    fs: AbstractFileSystem, mutable: Objects, cluster: LocalCluster
+) -> None:
+    mutable.put("source", b"kept", wait_for_origin=60)
+    fs.mv(f"{mutable.name}/source", f"{mutable.name}/target", upload="manual")
+    assert (cluster.origin_folder / mutable.name / "target").read_bytes() == b"kept"
+    assert mutable.get("source") is None
+
+
 def test_a_move_keeps_a_source_that_is_overwritten_after_its_copy(
     fs: Any, mutable: Objects, monkeypatch: pytest.MonkeyPatch
 ) -> None:
