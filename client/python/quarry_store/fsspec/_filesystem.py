@@ -47,7 +47,7 @@ class QuarryFileSystem(AsyncFileSystem):
         copies, upload, hold, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
             `copy` also take them.
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
-        replace_checkpoints: lets any save of torch replace a complete checkpoint, not only one after a rollback.
+        replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
         prune_timeout: the seconds that `rm` of the origin's last checkpoint waits for the upload of a later one; 3600.
         batch_size: the transfers that one call runs at once; 16.
     """
@@ -381,7 +381,10 @@ class QuarryFileSystem(AsyncFileSystem):
         if mode == "rb":
             file = ReadFile(self, entry, block_size, options)
             if entry.name == METADATA and is_called_by(TORCH):
-                _saves.note_load(entry)
+                _outage.note_marker(entry, exists=True)
+                # Any other program may load an earlier step only to evaluate it.
+                if is_called_by(TORCHTITAN):
+                    _saves.note_resume(entry)
             return file
         start, put_options = b"", self._put_options(options, mode == "xb")
         if mode == "ab":

@@ -24,11 +24,10 @@ _REPLACE_TIMEOUT = 600.0
 """How long the new `.metadata` waits for the origin to delete the old one, in seconds."""
 
 _loads: Memory[tuple[int, datetime]] = Memory()
-"""For each run, the step that this process has loaded last, and when."""
+"""For each run, the step that torchtitan has loaded last in this process, and when."""
 
 
-def note_load(marker: Entry) -> None:
-    _outage.note_marker(marker, exists=True)
+def note_resume(marker: Entry) -> None:
     if (step := step_of(marker.parent.key)) is not None:
         _loads.set(marker.parent.parent, (step, datetime.now(UTC)))
 

@@ -86,9 +86,15 @@ def test_after_a_rollback_a_save_replaces_a_later_step_only_once_it_is_whole(
     save_in_two_files(2, second)
     objects.persist("run/step-2/.metadata", 120)
 
+    # Only torchtitan's load is known to be a rollback.
+    assert loaded_seed(first) == 1
+    with pytest.raises(dcp.CheckpointException, match="the checkpoint is complete"):
+        save_in_two_files(9, second)
+
     # The second rollback finds the shards under the names that the first has given them.
     for old, new in ((2, 3), (3, 4)):
-        assert loaded_seed(first) == 1
+        torchtitan = {"__name__": "torchtitan.components.checkpointer", "load": loaded_seed, "url": first}
+        assert eval("load(url)", torchtitan) == 1
         with pytest.raises(dcp.CheckpointException, match="the rank fails"):
             save_in_two_files(9, second, planner=Failing())
         dcp.load(found := state(-1), storage_reader=QuarryReader(objects, "run/step-2"))
