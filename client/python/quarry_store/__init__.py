@@ -36,6 +36,7 @@ from .errors import (
     QuarryError,
     RefusedError,
     UnavailableError,
+    UntrustedError,
     UploadError,
     UploadTimeoutError,
 )
@@ -84,6 +85,7 @@ __all__ = [
     "Run",
     "Stat",
     "UnavailableError",
+    "UntrustedError",
     "UploadError",
     "UploadTimeoutError",
     "Value",

@@ -68,7 +68,11 @@ class UploadTimeoutError(UploadError, UnavailableError, TimeoutError):
 
 
 class IntegrityError(QuarryError):
-    """No copy passed its checksum, or a reply failed its signature check."""
+    """No copy passed its checksum, unless it is an `UntrustedError`."""
+
+
+class UntrustedError(IntegrityError, ConfigurationError):
+    """Credentials were rejected, or a reply failed its signature check. It says nothing about the stored bytes."""
 
 
 class LostError(QuarryError):

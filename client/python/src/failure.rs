@@ -25,6 +25,7 @@ pub(crate) enum Kind {
     PinExpired,
     Refused,
     Unavailable,
+    Untrusted,
     Upload,
     UploadTimeout,
 }
@@ -103,7 +104,7 @@ impl From<CallError> for Exception {
         let kind = match &error {
             CallError::Unreachable { .. } | CallError::Deadline { .. } => Kind::Deadline,
             CallError::Indeterminate { .. } => Kind::Indeterminate,
-            CallError::Untrusted { .. } => Kind::Integrity,
+            CallError::Untrusted { .. } => Kind::Untrusted,
             CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Kind::NamespaceNotFound,
             CallError::NamespaceForbidden { .. } => Kind::NamespaceForbidden,
             CallError::Closed => Kind::Closed,
