@@ -17,6 +17,8 @@ use s3s::{
     S3Result,
     crypto::{self, Checksum as _},
 };
+use std::sync::Once;
+use tracing::warn;
 
 const NAME: &str = "x-amz-meta-md5chksum";
 
@@ -33,7 +35,14 @@ pub(super) async fn offer(
     }
     let md5 = if stat.state == Some(UploadState::Expired) {
         None
-    } else if etag::stored_md5(stat).is_some() || reply.contains_key(NAME) || stat.length > store.rclone_md5_bytes {
+    } else if etag::stored_md5(stat).is_some() || reply.contains_key(NAME) {
+        return Ok(());
+    } else if stat.length > store.rclone_md5_bytes {
+        // rclone sends the same head to learn a file's time, so a listing would fill the log.
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| {
+            warn!(key = %stat.key, "rclone compares objects without an MD5 above --rclone-md5-up-to only by size");
+        });
         return Ok(());
     } else {
         let _buffers = store.budget.reserve_briefly(stat.length).await?;

@@ -15,7 +15,7 @@ use quarry::{
     metrics::{Exporter, UPKEEP},
     stdout::line,
 };
-use quarry_client::NodeId;
+use quarry_client::{CallError, Client, NamespaceError, NodeId};
 use quarry_gateway::{Gateway, Rights, Settings, SocketSettings, TlsSettings};
 use sd_notify::NotifyState;
 use serde_json::json;
@@ -25,21 +25,60 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
-use tokio::{net::TcpListener, task::JoinSet, time::interval};
-use tracing::{info, warn};
+use tokio::{
+    net::TcpListener,
+    task::JoinSet,
+    time::{interval, sleep},
+};
+use tracing::{error, info, warn};
 
 /// `s3s` logs every refused request as an error, and signed requests at its lower levels.
 const LOG_FILTER: &str = "info,s3s=off";
+const CREDENTIALS_CHECK_PAUSE: Duration = Duration::from_secs(2);
+
+/// A gateway is ready while it listens and the cluster accepts its credentials. Readiness ignores cluster outages,
+/// which would affect all gateways at once.
+#[derive(Default)]
+struct Readiness {
+    is_serving: AtomicBool,
+    is_rejected: AtomicBool,
+}
+
+impl Readiness {
+    fn obstacle(&self) -> Option<&'static str> {
+        if !self.is_serving.load(Ordering::Relaxed) {
+            return Some("the gateway is starting or draining\n");
+        }
+        self.is_rejected.load(Ordering::Relaxed).then_some("the cluster rejects the gateway's credentials\n")
+    }
+
+    /// Asks the cluster itself, because a load balancer sends no requests to a gateway that is not ready.
+    async fn check_credentials(self: Arc<Self>, client: Client) {
+        loop {
+            sleep(CREDENTIALS_CHECK_PAUSE).await;
+            match client.list_namespaces().await {
+                Ok(_) => self.is_rejected.store(false, Ordering::Relaxed),
+                Err(NamespaceError::Call(CallError::Untrusted { why })) => {
+                    if !self.is_rejected.swap(true, Ordering::Relaxed) {
+                        error!(reason = why, "the cluster rejects the gateway's credentials");
+                    }
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
 
 pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::of_daemon()?;
     logs::start(None, LOG_FILTER, log_format)?;
     descriptors::raise();
-    let is_ready = Arc::new(AtomicBool::new(false));
+    let readiness = Arc::new(Readiness::default());
     let mut admin_tasks = JoinSet::new();
     let admin = match args.admin_listen {
-        Some(address) => Some(open_admin_port(address, &is_ready, &mut admin_tasks).await?),
+        Some(address) => Some(open_admin_port(address, &readiness, &mut admin_tasks).await?),
         None => None,
     };
     let client = tokio::select! {
@@ -51,7 +90,10 @@ pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, forma
     if args.tls_certificate.is_none() && !args.listen.ip().is_loopback() {
         warn!("TLS is off: requests are signed, but the network can read objects and repeat requests");
     }
-    is_ready.store(true, Ordering::Relaxed);
+    if admin.is_some() {
+        admin_tasks.spawn(Arc::clone(&readiness).check_credentials(client.clone()));
+    }
+    readiness.is_serving.store(true, Ordering::Relaxed);
     notify(&[NotifyState::Ready]);
     info!(endpoint, socket = ?args.socket, ?admin, "the gateway serves");
     if format == Format::Json {
@@ -59,7 +101,7 @@ pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, forma
     }
     let stop = async {
         shutdown.wait().await;
-        is_ready.store(false, Ordering::Relaxed);
+        readiness.is_serving.store(false, Ordering::Relaxed);
         notify(&[NotifyState::Stopping]);
         info!("the gateway drains");
     };
@@ -89,10 +131,9 @@ fn settings(args: &GatewayArgs) -> Settings {
     }
 }
 
-/// A gateway is ready while it listens. Readiness ignores cluster outages, which would affect all gateways at once.
 async fn open_admin_port(
     address: SocketAddr,
-    is_ready: &Arc<AtomicBool>,
+    readiness: &Arc<Readiness>,
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, Failure> {
     let failed = |error| Failure::error(format!("--admin-listen {address}: {error}"));
@@ -100,17 +141,12 @@ async fn open_admin_port(
     let address = listener.local_addr().map_err(failed)?;
     // A gateway has neither a node number nor a data folder, so it reports no disk.
     let exporter = Exporter::install("gateway", NodeId(0), "".into()).map_err(Failure::error)?;
-    let ready = Arc::clone(is_ready);
+    let ready = Arc::clone(readiness);
     let rendering = exporter.clone();
-    let metrics =
-        move || async move { ([(CONTENT_TYPE, EXPOSITION)], rendering.render(ready.load(Ordering::Relaxed))) };
-    let ready = Arc::clone(is_ready);
+    let metrics = move || async move { ([(CONTENT_TYPE, EXPOSITION)], rendering.render(ready.obstacle().is_none())) };
+    let ready = Arc::clone(readiness);
     let readiness = move || async move {
-        if ready.load(Ordering::Relaxed) {
-            (StatusCode::OK, "ready\n")
-        } else {
-            (StatusCode::SERVICE_UNAVAILABLE, "the gateway is starting or draining\n")
-        }
+        ready.obstacle().map_or((StatusCode::OK, "ready\n"), |why| (StatusCode::SERVICE_UNAVAILABLE, why))
     };
     let router = Router::new()
         .route("/metrics", get(metrics))
