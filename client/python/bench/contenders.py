@@ -16,6 +16,7 @@ import numpy as np
 from processes import LOOPBACK, TIMEOUT
 
 POOL_BYTES = 100 << 20
+REDIS_VIEW_BYTES_MIN = 64 << 10
 
 
 class Quarry:
@@ -105,7 +106,8 @@ class Redis:
         self.server = redis.Redis(LOOPBACK, port, socket_timeout=TIMEOUT)
 
     def buffers(self, rows: Any) -> list[Any]:
-        return [row.tobytes() for row in rows]
+        # redis-py copies `bytes` into its request, and sends each view by a system call of its own.
+        return [row.data if row.nbytes >= REDIS_VIEW_BYTES_MIN else row.tobytes() for row in rows]
 
     def targets(self, rows: Any) -> list[Any]:
         return [row.data for row in rows]
