@@ -98,7 +98,8 @@ def persist(self: _Base, step: int, timeout: Seconds = UPLOAD_TIMEOUT) -> Steps[
     """Uploads a step and waits for the origin, or raises `UploadTimeoutError` after `timeout` seconds.
 
     A step that `persist_every` skipped becomes a milestone. This process first copies it twice within the cluster,
-    which needs room for one more checkpoint, and can make a concurrent load of that step fail.
+    which needs room for one more checkpoint, and can make a concurrent load of that step fail. Any other step is only
+    uploaded, and a later `keep_last` may delete it.
     """
     return Checkpoint(**(yield from call(self._open(Terms()).persist(_number("step", step), seconds(timeout)))))
 
@@ -145,7 +146,8 @@ def delete(
 ) -> Steps[bool]:
     """Deletes the folder of one step, here and in the origin, with `.metadata` first. Returns whether it existed.
 
-    A delete that has not finished raises `BatchError`, which is `retryable` if it only has to wait.
+    A delete that has not finished raises `BatchError`, which is `retryable` if it only has to wait. A step that
+    several folders have, like `step-1` and `step_1`, raises `InvalidArgumentError`.
     """
     run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only))
     deleted, _ = yield from _finish(run.delete(_number("step", step), dry_run))

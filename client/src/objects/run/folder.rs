@@ -1,6 +1,6 @@
 //! Judges whether the folder of a checkpoint loads, and from where. No I/O.
 
-use super::names::{BEST_STEP, DELETING, METADATA, MILESTONE, SAVED_MS, STAGE_SUFFIX, is_written_by_save};
+use super::names::{BEST_STEP, DELETING, METADATA, MILESTONE, SAVED_MS, STAGE_SUFFIX, is_written_by_save, step_of};
 use crate::objects::types::{ObjectStat, Record};
 use quarry_wire::{
     object::{ObjectKey, UploadState},
@@ -29,6 +29,14 @@ pub struct Checkpoint {
     pub bytes: u64,
     /// Why it is not complete, or else the last error of the upload of its `.metadata`.
     pub detail: String,
+}
+
+impl Checkpoint {
+    /// The step of the folder with this path, if its name is one that a [`Run`](super::Run) takes for a checkpoint.
+    #[must_use]
+    pub fn step_of(folder: &str) -> Option<u64> {
+        step_of(folder.trim_end_matches('/').rsplit('/').next()?)
+    }
 }
 
 /// Whether a checkpoint loads.

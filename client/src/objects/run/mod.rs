@@ -185,11 +185,12 @@ impl Run {
     }
 
     /// Deletes the folder of `step` with all its files, in the order of a [`prune`](Self::prune). Returns one result per
-    /// folder of that step, so none if it has none.
+    /// folder, so none if the step has none, and two after an interrupted [`persist`](Self::persist).
     ///
     /// # Errors
-    /// [`ObjectError::InvalidOption`] if another checkpoint has a part in it; [`ObjectError::Origin`] if the cluster
-    /// lacks the step and the origin is down. Nothing is deleted then.
+    /// [`ObjectError::InvalidOption`] if another checkpoint has a part in it, or if several folders have that step,
+    /// like `step-1` and `step_1`; [`ObjectError::Origin`] if the cluster lacks the step and the origin is down.
+    /// Nothing is deleted then.
     pub async fn delete(&self, step: u64, removal: Removal) -> Result<Vec<Pruned>, ObjectError> {
         Box::pin(rewind::delete(&self.objects, &self.prefix, step, removal)).await
     }
@@ -210,7 +211,8 @@ impl Run {
     ///
     /// One that was saved with upload mode never is written again, and becomes a milestone. This process then copies it
     /// twice within the cluster, which needs room for one more checkpoint. The step is complete all the time, though for
-    /// a while in the folder `step-N.persisting`, so a load that runs meanwhile can fail.
+    /// a while in the folder `step-N.persisting`, so a load that runs meanwhile can fail. Any other checkpoint is only
+    /// uploaded, and does not become a milestone.
     ///
     /// # Errors
     /// [`ObjectError::InvalidOption`] unless `step` is complete and the namespace has an origin; otherwise as for a put

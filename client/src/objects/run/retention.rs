@@ -26,7 +26,7 @@ impl Retention {
     /// - The `count` that were saved last, which have lower steps after a rollback.
     /// - The newest one in the origin, the newest without a hold, and the newest whose `.metadata` names its parts.
     /// - Of the newer ones whose upload is due, the first and the last, so that uploads finish even if saves are faster.
-    /// - The milestones; see [`keep_every`](Self::keep_every).
+    /// - The milestones, even broken ones; see [`keep_every`](Self::keep_every).
     /// - Any folder from the newest complete step on, and any that holds a part or the best model of a kept checkpoint.
     /// - Any folder without `.metadata` that has other files than a failed save or an interrupted delete leaves.
     pub const fn last(count: usize) -> Self {
@@ -68,6 +68,10 @@ impl Retention {
             _ if Some(folder.checkpoint.step) >= highest => Some("no later step is complete"),
             CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
             _ if !folder.is_ours => Some(FOREIGN),
+            // Most of it may be intact, and no later step replaces it.
+            CheckpointState::Broken if self.is_milestone(folder) => {
+                Some("it is a milestone, though broken; repair it, or delete it by its step")
+            }
             CheckpointState::Broken if !by_step.has(folder) && !by_time.has(folder) => None,
             CheckpointState::Broken | CheckpointState::Incomplete => {
                 (!folder.files.iter().all(is_quiet)).then_some("it was written recently")
@@ -254,5 +258,9 @@ mod tests {
         assert_eq!(kept(1, &folders), "-k-k-k");
         assert_eq!(kept_by(Retention::last(1).keep_every(4), &folders), "k---kk");
         assert_eq!(kept_by(Retention::last(1).keep_every(0), &folders), "-----k");
+        let mut broken = run("bbbcc");
+        broken[1].is_milestone = true;
+        assert_eq!(kept(1, &broken), "-k--k");
+        assert_eq!(kept_by(Retention::last(1).keep_every(2), &broken), "k-k-k");
     }
 }

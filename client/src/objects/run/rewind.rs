@@ -1,7 +1,8 @@
 //! Deletes the steps that the caller names: one, or all after one.
 
 use super::{
-    folder::Folder,
+    folder::{Checkpoint, Folder},
+    names::STAGE_SUFFIX,
     prune::{FOREIGN, Pruned, Pruner},
     survey::Survey,
 };
@@ -40,6 +41,12 @@ pub(super) async fn delete(
     if !folders.iter().any(is_named) {
         return survey.origin_failure().map_or(Ok(Vec::new()), Err);
     }
+    let homes: BTreeSet<&str> =
+        folders.iter().filter(|it| is_named(it)).map(|it| it.checkpoint.key.trim_end_matches(STAGE_SUFFIX)).collect();
+    if homes.len() > 1 {
+        let found = format!("{step} in {}; delete the one you mean by its path", Vec::from_iter(homes).join(" and "));
+        return Err(ObjectError::invalid("the step", "that of one folder", found));
+    }
     refuse_lenders(&folders, is_named)?;
     let plan = folders.into_iter().filter(is_named).map(|folder| (folder, None));
     Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
@@ -73,7 +80,10 @@ pub(super) fn complete(folders: &[Folder], step: u64) -> Result<&Folder, ObjectE
     complete().find(|it| it.checkpoint.step == step).ok_or_else(|| {
         let nearest = complete().map(|it| it.checkpoint.step).min_by_key(|it| it.abs_diff(step));
         let hint = nearest.map_or_else(|| "the run has none".to_owned(), |it| format!("the nearest is {it}"));
-        ObjectError::invalid("the step", "that of a complete checkpoint", format_args!("{step}; {hint}"))
+        let found = folders.iter().map(|it| &it.checkpoint).find(|it| it.step == step);
+        let why = found.map(|Checkpoint { state, detail, .. }| format!(", which is {} ({detail})", state.name()));
+        let why = why.unwrap_or_default();
+        ObjectError::invalid("the step", "that of a complete checkpoint", format_args!("{step}{why}; {hint}"))
     })
 }
 

@@ -13,7 +13,7 @@ Stop the trainer first. The step must be complete and the origin must answer, or
 deleted too.";
 const PERSIST_HELP: &str = "\
 A step that persist_every skipped is copied twice within the cluster, which needs room for one more checkpoint. It then
-is a milestone.";
+is a milestone. Any other step is only uploaded, and a later prune may delete it.";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CheckpointCommand {
@@ -25,7 +25,7 @@ pub(crate) enum CheckpointCommand {
     /// Delete all steps after one, also from the origin, so that the run resumes from it.
     #[command(after_help = REWIND_HELP)]
     Rewind(RemoveStepArgs),
-    /// Delete one step of a run, also from the origin.
+    /// Delete one step of a run, also from the origin; refuses if several folders have that step.
     Rm(RemoveStepArgs),
     /// Upload one step of a run, and wait until the origin has it.
     #[command(after_help = PERSIST_HELP)]

@@ -505,6 +505,7 @@ async fn markers_make_checkpoints_that_are_listed_pruned_and_rewound() {
     let saved = Saved::new("--upload manual").await;
     fs::write(saved.path("file"), "bytes").unwrap();
     saved.run("checkpoint ls quarry://saved/run --latest", 3);
+    saved.refuses("checkpoint ls quarry://svaed/run --latest", 2, "svaed");
     saved.refuses("put run/1/.metadata file --after run/1/a", 3, "run/1/a");
     for (step, option) in [(1, "--after quarry://saved/run/1/a"), (2, "--after-prefix run/2/ --wait-origin")] {
         saved.run(&format!("put run/{step}/a file"), 0);
@@ -529,11 +530,15 @@ async fn markers_make_checkpoints_that_are_listed_pruned_and_rewound() {
     saved.refuses("checkpoint rewind quarry://saved/run 4", 2, "the nearest is 3");
     assert_eq!(column("checkpoint rewind quarry://saved/run 3", "step"), serde_json::json!([20, 30]));
     assert_eq!(column("checkpoint persist quarry://saved/run 3", "in_origin"), serde_json::json!([true]));
+    saved.run("put run/step_02/a file", 0);
+    saved.refuses("checkpoint rm quarry://saved/run 2", 2, "run/2 and run/step_02");
+    saved.run("rm -r quarry://saved/run/step_02", 0);
     saved.run("checkpoint rm quarry://saved/run 2", 0);
     saved.run("checkpoint rm quarry://saved/run 2", 3);
     assert_eq!(text(&saved.run("checkpoint ls quarry://saved/run --latest", 0).stdout), "quarry://saved/run/3\n");
     saved.run("rm run/3/a", 0);
     saved.refuses("checkpoint ls quarry://saved/run --latest", 1, "run/3 is broken");
+    saved.refuses("checkpoint rewind quarry://saved/run 3", 2, "3, which is broken (run/3/a is missing)");
 
     saved.run("put part file", 0);
     saved.run("put marker file --after part", 0);

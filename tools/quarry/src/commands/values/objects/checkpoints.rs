@@ -33,8 +33,10 @@ pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Re
     let Location::Remote { namespace, path, .. } = Location::parse(folder)? else {
         return Err(Failure::usage("expected the folder of a run as quarry://NAMESPACE/PREFIX"));
     };
-    let client = connect(connection, DeadlineScope::Series).await?;
-    let objects = client.objects(&namespace).await?.with_options(options);
+    let is_latest = matches!(&command, CheckpointCommand::Ls(args) if args.latest);
+    let recode = |failure| if is_latest { not_as_new_run(failure) } else { failure };
+    let client = connect(connection, DeadlineScope::Series).await.map_err(recode)?;
+    let objects = client.objects(&namespace).await.map_err(|error| recode(error.into()))?.with_options(options);
     let run = Run::new(objects.clone(), &path)?;
     let report = Report { run, root: url(&namespace, path.as_bytes()), namespace, format };
     let result = match &command {
@@ -48,6 +50,14 @@ pub(crate) async fn checkpoint(command: CheckpointCommand, format: Format) -> Re
     };
     close(client).await;
     result
+}
+
+/// A script takes "not found" from `ls --latest` for a new run, so a missing namespace must have another code.
+fn not_as_new_run(mut failure: Failure) -> Failure {
+    if failure.code == Code::NotFound {
+        failure.code = Code::Usage;
+    }
+    failure
 }
 
 struct Report {
