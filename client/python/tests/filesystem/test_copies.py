@@ -91,6 +91,22 @@ def test_a_process_reports_a_waiting_marker_and_another_completes_it(
     assert_whole(once, "1", "a")
 
 
+def test_a_file_that_metadata_does_not_refer_to_is_no_part(
+    fs: AbstractFileSystem, mutable: Objects, tmp_path: Path
+) -> None:
+    for folder, content in (("1", files("a")), ("plain", {".metadata": b"hi"})):
+        (tmp_path / folder).mkdir()
+        for name, data in (content | {"eval.json": b"{}"}).items():
+            (tmp_path / folder / name).write_bytes(data)
+    fs.put(f"{tmp_path}/", f"{mutable.name}/in", recursive=True)
+    fs.copy(f"{mutable.name}/in", f"{mutable.name}/copy", recursive=True)
+    for folder in ("in", "copy"):
+        fs.put(str(tmp_path / "1/eval.json"), f"{mutable.name}/{folder}/1/eval.json")
+        fs.rm([f"{mutable.name}/{folder}/{name}/eval.json" for name in ("1", "plain")])
+        assert_whole(mutable, f"{folder}/1", "a")
+        assert mutable.named_by(f"{folder}/plain/.metadata") == []
+
+
 @pytest.mark.parametrize("kind", ["writer", "callback", "list"])
 def test_a_copy_keeps_the_marker_and_refuses_a_broken_checkpoint(
     fs: AbstractFileSystem, mutable: Objects, tmp_path: Path, kind: str

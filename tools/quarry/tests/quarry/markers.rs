@@ -59,6 +59,29 @@ async fn a_copy_gets_its_marker_last_and_only_if_it_is_whole() {
     );
     assert_eq!(named(&client, "small", "run/2/.metadata").await, shards("run/2"));
 
+    // A file beside the shards is no part: it may fail, change or go.
+    save(&saved, "logged/1", [b"a", b"b"]);
+    saved.0.file("logged/1/eval.json", b"{}");
+    symlink("nowhere", saved.path("logged/1/link")).unwrap();
+    saved.run("namespace create tight --class objects --origin none --copies 1 --quota 5MiB --overwrite", 0);
+    saved.refuses("sync logged quarry://tight/logged", 1, "link");
+    fs::remove_file(saved.path("logged/1/link")).unwrap();
+    saved.0.file("logged/1/eval.json", &vec![7; 6 << 20]);
+    saved.refuses("sync logged quarry://tight/logged", 5, "eval.json");
+    saved.run("rm quarry://tight/logged/1/eval.json", 0);
+    saved.run("checkpoint ls quarry://tight/logged --latest", 0);
+    assert_eq!(named(&client, "tight", "logged/1/.metadata").await, shards("logged/1"));
+
+    // A `.metadata` of unknown format is a plain file, except in the folder of a step.
+    for name in ["pm/.metadata", "pm/b", "pm/step-1/.metadata", "pm/step-1/b"] {
+        saved.0.file(name, b"hi");
+    }
+    saved.run("cp -r pm quarry://saved/pm", 0);
+    assert_eq!(named(&client, "saved", "pm/step-1/.metadata").await, ["pm/step-1/b"]);
+    saved.run("rm pm/b", 0);
+    saved.run("cp -r quarry://saved/pm plain", 0);
+    assert_eq!(fs::read(saved.path("plain/.metadata")).unwrap(), b"hi");
+
     // A marker of another name follows the one that it names, and a persist of it uploads everything.
     saved.run("put -n small run/1/!done run/1/__0_0.distcp --after run/1/.metadata", 0);
     saved.run("mv -r quarry://small/run/1 quarry://saved/1", 0);
@@ -115,6 +138,12 @@ async fn a_marker_goes_before_its_parts_are_replaced_or_deleted() {
     // `.metadata` keeps its bytes when a part changes or goes.
     saved.0.file("run/__1_0.distcp", b"c");
     assert_eq!(subjects(&saved, up, 0), ["saved/run/__1_0.distcp", "saved/run/.metadata"]);
+    saved.0.file("run/!note", b"no part");
+    assert_eq!(subjects(&saved, up, 0), ["saved/run/!note"]);
+    // It is one if the destination's marker names it.
+    saved.run("put run/.metadata run/.metadata --after run/!note --after run/__0_0.distcp", 0);
+    saved.0.file("run/!note", b"part");
+    assert_eq!(subjects(&saved, up, 0), ["saved/run/!note", "saved/run/.metadata"]);
     fs::remove_file(saved.path("run/!note")).unwrap();
     assert_eq!(subjects(&saved, up, 0), ["saved/run/.metadata", "saved/run/!note"]);
     assert_eq!(named(&client, "saved", "run/.metadata").await, ["run/__0_0.distcp", "run/__1_0.distcp"]);

@@ -1,7 +1,8 @@
 //! Keeps the promise of a marker through copies and deletes: where it exists, so do its parts.
 //!
 //! A marker is an object that names others, or a file or object called `.metadata` or `__RANK.metadata`. Its parts are
-//! those on its list, or else everything beside it. It is copied after them and deleted before them.
+//! those on its list and those that its bytes refer to. Only in the folder of a step, a `.metadata` with neither needs
+//! everything beside it. A marker is copied after its parts and deleted before them.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -104,8 +105,9 @@ impl Markers {
         }
         let survey = Survey::new(jobs, places, format).await;
         let found = (0..jobs.len()).filter(|index| survey.is_marker(*index));
-        let describe = async |index| (index, survey.marker(index).await);
-        markers.by_job = stream::iter(found).map(&describe).buffer_unordered(SURVEYS_AT_ONCE).collect().await;
+        let describe = async |index| Some((index, survey.marker(index).await?));
+        let described = stream::iter(found).map(&describe).buffer_unordered(SURVEYS_AT_ONCE);
+        markers.by_job = described.filter_map(std::future::ready).collect().await;
         if markers.by_job.is_empty() {
             return markers;
         }

@@ -1,5 +1,6 @@
 //! Finds the markers of checkpoints, and the files beside them, by their paths. No I/O.
 
+use quarry_client::Checkpoint;
 use std::collections::BTreeSet;
 
 const METADATA: &str = ".metadata";
@@ -18,6 +19,14 @@ pub(super) fn covered_by(path: &str) -> Option<String> {
             let digits = rank.strip_prefix("__")?;
             (!digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit())).then(|| format!("{folder}{rank}_"))
         }
+    }
+}
+
+/// Whether the name of `path` suffices to make a marker: that of a rank, or `.metadata` in the folder of a step.
+pub(super) fn is_marker_by_name(path: &str) -> bool {
+    match split(path) {
+        (folder, METADATA) => Checkpoint::step_of(folder).is_some(),
+        _ => covered_by(path).is_some(),
     }
 }
 

@@ -11,7 +11,7 @@ use super::{
         warn,
     },
     Marker, Place,
-    names::{Paths, covered_by, relative, resolve, split},
+    names::{Paths, covered_by, is_marker_by_name, relative, resolve, split},
 };
 use crate::exit::{Failure, Format};
 use futures::{StreamExt as _, stream};
@@ -32,6 +32,17 @@ pub(super) struct Survey<'a> {
     unlisted: Vec<&'a str>,
     /// Whether the source of each job is an object that names others.
     has_list: Vec<bool>,
+}
+
+/// What shows the parts of a marker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Basis {
+    /// Its name alone, so they are the files beside it.
+    Name,
+    List,
+    Bytes,
+    /// Nothing: it is some program's file that happens to be called `.metadata`.
+    Nothing,
 }
 
 /// A part that a marker needs, and that the command does not copy.
@@ -80,16 +91,15 @@ impl<'a> Survey<'a> {
             }
     }
 
-    /// Describes the marker of a job. It has a fault if its copy must not be written.
-    pub(super) async fn marker(&self, index: usize) -> Marker {
+    /// Describes the marker of a job. It has a fault if its copy must not be written. `None` for a plain file.
+    pub(super) async fn marker(&self, index: usize) -> Option<Marker> {
         let mut marker = Marker::default();
         let Place { target: path, is_named, .. } = &self.places[index];
-        let beside = self.by_target.beside(path, |index| self.has_list[index]);
-        let mut is_listed = false;
+        let mut basis = Basis::Name;
         let checked = match &self.jobs[index].plan {
             Ok((source, target)) => {
                 marker.target = Some(target.clone());
-                Box::pin(self.check(index, source, target, &mut marker, &mut is_listed)).await
+                Box::pin(self.check(index, source, target, &mut marker, &mut basis)).await
             }
             Err(failure) => Err(failure.clone()),
         };
@@ -100,26 +110,44 @@ impl<'a> Survey<'a> {
                     warn(&format!("{path} does not name its parts: {failure}"), self.format);
                 }
                 marker.others.clear();
-                return marker;
+                return Some(marker);
             }
             checked => marker.fault = checked.err(),
         }
-        if !is_listed || marker.fault.is_some() {
-            for part in beside {
-                marker.parts.entry(part).or_default();
+        let more = match basis {
+            Basis::List if marker.fault.is_none() => Vec::new(),
+            Basis::Bytes | Basis::Nothing if marker.fault.is_none() => {
+                Box::pin(self.named_in_destination(path, marker.target.as_ref())).await
             }
+            // After a fault, any file may be one that the destination's marker needs.
+            _ => self.by_target.beside(path, |index| self.has_list[index]),
+        };
+        for part in more {
+            marker.parts.entry(part).or_default();
         }
-        marker
+        (basis != Basis::Nothing || !marker.parts.is_empty()).then_some(marker)
     }
 
-    /// Adds the parts that the marker's list or its bytes require. Sets `is_listed` if it has a list.
+    /// The jobs whose targets the destination's marker names. A source on a disk has lost that list, and a new version
+    /// of such an object would break the marker.
+    async fn named_in_destination(&self, path: &str, target: Option<&Target>) -> Vec<usize> {
+        let Some(Target::Object(objects, key)) = target else { return Vec::new() };
+        // An older cluster has no lists, and the copy itself reports one that does not answer.
+        let list = objects.named_by(key).await.ok().flatten().unwrap_or_default();
+        let job = |(part, _): &(ObjectKey, Version)| {
+            self.by_target.find(&resolve(split(path).0, &relative(split(key.as_str()).0, part.as_str()))?)
+        };
+        list.iter().filter_map(job).collect()
+    }
+
+    /// Adds the parts that the marker's list or its bytes require. Sets `basis` once it has read them.
     async fn check(
         &self,
         index: usize,
         source: &Source,
         target: &Target,
         marker: &mut Marker,
-        is_listed: &mut bool,
+        basis: &mut Basis,
     ) -> Result<(), Failure> {
         let path = &self.places[index].target;
         let mut input = Input::open(source.again().expect("a marker is no stream"), None).await?;
@@ -128,19 +156,23 @@ impl<'a> Survey<'a> {
             _ => Vec::new(),
         };
         let is_metadata = covered_by(path).is_some();
+        let is_read = is_metadata && input.length.is_some_and(|length| length <= METADATA_BYTES_MAX);
         let mut bytes = Vec::new();
-        while is_metadata
-            && input.length.is_some_and(|length| length <= METADATA_BYTES_MAX)
-            && let Some(chunk) = input.next().await?
-        {
+        while is_read && let Some(chunk) = input.next().await? {
             bytes.extend_from_slice(&chunk);
         }
         marker.stamp = Some(input.stamp());
         marker.saved = input.saved().filter(|_| is_metadata);
-        *is_listed = !list.is_empty();
         let files = Checkpoint::files_in(&bytes).ok_or_else(|| Failure::error("it is truncated").hint(BROKEN_HINT))?;
         let folder = split(path).0;
-        if !*is_listed && files.is_empty() && self.unlisted.iter().any(|above| is_within(folder, above)) {
+        let may_be_checkpoint = is_marker_by_name(path) || is_marker_by_name(&self.jobs[index].name);
+        *basis = match (list.is_empty(), files.is_empty()) {
+            (false, _) => Basis::List,
+            (true, false) => Basis::Bytes,
+            (true, true) if is_read && !may_be_checkpoint => Basis::Nothing,
+            (true, true) => Basis::Name,
+        };
+        if *basis == Basis::Name && self.unlisted.iter().any(|above| is_within(folder, above)) {
             return Err(Failure::error("it is not copied, because the listing of its folder is incomplete"));
         }
 
