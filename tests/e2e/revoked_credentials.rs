@@ -61,7 +61,9 @@ impl Operator {
         assert_eq!((&applied["credentials"], &applied["rotated"]), (&list["serials"], &json!([101, 102])));
         assert!(self.epochs().await.iter().zip(epochs).all(|(after, before)| *after > before));
         for mut stream in streams {
-            assert!(timeout(TIMEOUT, stream.message()).await.expect("the stream ends").is_err());
+            // It may still hold the changes of health from before the revocation.
+            let end = async { while let Ok(Some(_)) = stream.message().await {} };
+            timeout(TIMEOUT, end).await.expect("the stream ends");
         }
         self.assert_refused("leaked", &self.cluster.members()).await;
         // The client has a descriptor and an armed slab, and neither helps it.

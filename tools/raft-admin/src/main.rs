@@ -216,7 +216,7 @@ async fn found_instead_of(plan: &BootstrapPlan, trust: &Trust) -> Option<(usize,
         return None;
     }
     quarry::stderr::line(format_args!(
-        "warning: the plan was not applied: the cluster exists, with the meta nodes {metas:?} and {}; raft-admin member changes its members",
+        "warning: the plan was not applied: the cluster exists, with the meta nodes {metas:?} and {}; to change its members, see raft-admin member --help",
         plural(shards, "shard")
     ));
     Some((metas.len(), shards))

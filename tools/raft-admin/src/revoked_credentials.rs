@@ -39,7 +39,7 @@ impl Nodes<'_> {
     pub(crate) async fn check(&self, cluster: ClusterUuid, added: &BTreeSet<u64>, force: bool) -> Result<(), Failure> {
         if self.trust.status().is_some_and(|own| own.serials.iter().any(|serial| added.contains(serial))) {
             let what = "the list revokes the credentials of this command: nothing was changed";
-            let hint = "make other ones with quarry keys client --role admin, under another name if the list revokes theirs, and pass them with --credentials";
+            let hint = "make other ones with quarry keys client --root FILE --role admin --name NAME --out FILE, under another name if the list revokes theirs, and pass them with --credentials";
             return Err(Failure::new(Code::Conflict, what).hint(hint));
         }
         if added.is_empty() || force {

@@ -186,11 +186,6 @@ async fn put_options_need_a_durable_namespace_and_show_in_stat() {
     let put = format!("put k {} --copies 1 --hold 1h --bulk", fixture.file("value", b"bytes").display());
     assert_eq!(code(&fixture.on(&put)), 2);
     fixture.done(&format!("{put} -n kept"));
-    // The same bytes count as written only if they are kept as requested.
-    let repeat = format!("--files k={}", fixture.file("value", b"bytes").display());
-    for (options, expected) in [("--copies 1 --hold 1h", 0), ("--copies 1", 4)] {
-        assert_eq!(code(&fixture.on(&format!("put -n kept {options} {repeat}"))), expected, "{options}");
-    }
 
     let stat = rows(&fixture.on("stat -n kept -o json k none").stdout);
     assert_eq!((&stat[0]["state"], &stat[1]["state"]), (&"present".into(), &"not_found".into()));
@@ -199,4 +194,10 @@ async fn put_options_need_a_durable_namespace_and_show_in_stat() {
     assert!((1..=3_600_000).contains(&stat[0]["hold_left_ms"].as_u64().unwrap()));
     assert!(fixture.lines("stat -n kept k").contains(&"  holders  1 of 1 wanted".to_owned()));
     assert_eq!(fixture.done("get -n kept k"), b"bytes");
+
+    // The same bytes count as written only if they are kept as requested.
+    let repeat = format!("--files k={}", fixture.file("value", b"bytes").display());
+    for (options, expected) in [("--copies 1 --hold 1h", 0), ("--copies 1", 4)] {
+        assert_eq!(code(&fixture.on(&format!("put -n kept {options} {repeat}"))), expected, "{options}");
+    }
 }
