@@ -47,6 +47,7 @@ mod write;
 
 pub use client::cluster::{Cluster, ClusterError, Tls};
 pub use client::host::{Clock, Entropy, SystemClock, SystemEntropy};
+pub use client::locality::Locality;
 pub use client::manage::{NamespaceChange, Unuploaded};
 pub use client::{Client, NamespaceSpec};
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};

@@ -37,6 +37,8 @@ SETTINGS: Mapping[str, type] = {
     "provider": str,
     "fabric_bind": str,
     "congestion_control": str,
+    "host": str,
+    "zone": str,
 }
 """The keys and types that `BlockClient.from_config` accepts."""
 

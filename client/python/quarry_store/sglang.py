@@ -144,6 +144,7 @@ def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
     if not extra_config.get("interface_v1"):
         raise ConfigurationError('the Quarry backend needs "interface_v1": 1 in its extra config')
     settings = extra_config.get("quarry", {})
-    if not isinstance(settings, Mapping) or SETTINGS.keys() & extra_config.keys():
+    # Other backends have a "host" at the top level, which a shared config may keep.
+    if not isinstance(settings, Mapping) or (SETTINGS.keys() - {"host", "zone"}) & extra_config.keys():
         raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
     return settings

@@ -6,7 +6,7 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyString},
 };
-use quarry_client::{Client, Cluster, CongestionControl, HybridClock, Key, Options, Version, WriterId};
+use quarry_client::{Client, Cluster, CongestionControl, HybridClock, Key, Locality, Options, Version, WriterId};
 use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -70,6 +70,8 @@ pub(crate) struct Settings {
     provider: Option<String>,
     fabric_bind: Option<String>,
     congestion_control: Option<String>,
+    host: Option<String>,
+    zone: Option<String>,
 }
 
 /// Checked [`Settings`].
@@ -77,11 +79,13 @@ pub(crate) struct Connector {
     cluster: Cluster,
     pub(crate) options: Options,
     congestion_control: Option<CongestionControl>,
+    locality: Locality,
 }
 
 impl Connector {
     pub(crate) async fn connect(&self) -> Result<Client, Exception> {
-        let client = Box::pin(Client::connect(self.cluster.clone(), self.options.clone())).await?;
+        let connect = Client::connect_from(self.cluster.clone(), self.options.clone(), self.locality.clone());
+        let client = Box::pin(connect).await?;
         if let Some(algorithm) = &self.congestion_control {
             client.set_congestion_control(algorithm.clone());
         }
@@ -113,6 +117,9 @@ impl Settings {
         provider.map_err(|error| Exception::new(Kind::Configuration, error))?;
         let algorithm = self.congestion_control.as_deref().map(CongestionControl::named).transpose();
         let congestion_control = algorithm.map_err(|error| Exception::new(Kind::Configuration, error))?;
-        Ok(Connector { cluster, options, congestion_control })
+        let locality = Locality::new(&self.host.unwrap_or_default(), &self.zone.unwrap_or_default());
+        let locality =
+            locality.and_then(Locality::or_environment).map_err(|error| Exception::new(Kind::Configuration, error))?;
+        Ok(Connector { cluster, options, congestion_control, locality })
     }
 }

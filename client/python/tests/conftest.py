@@ -11,7 +11,7 @@ from quarry_store import Client, LocalCluster, Namespace
 
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS"):
+    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
         monkeypatch.delenv(name, raising=False)
 
 

@@ -160,11 +160,12 @@ def test_a_failed_clear_raises_an_error(own_cluster: LocalCluster) -> None:
 def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespace: Namespace) -> None:
     config = {"cluster": cluster.file, "namespace": namespace.name, "budget": "0.5", "provider": None}
     BlockClient.from_config(config).close()
-    BlockClient.from_config(config | {"congestion_control": "reno"}).close()
+    BlockClient.from_config(config | {"congestion_control": "reno", "host": " h1 ", "zone": 2}).close()
     for wrong, cause in [
         ({"budget": "1s"}, "budget"),
         ({"budgit": 1}, "budgit"),
         ({"namespace": "nope"}, "nope"),
+        ({"zone": "z" * 65}, "zone must be a label of at most 64 bytes"),
         ({"congestion_control": ""}, "use one of: reno"),
     ]:
         with pytest.raises(qs.QuarryError, match=cause):

@@ -202,3 +202,14 @@ def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(namespace: Na
         with pytest.raises(qs.NoSpaceError, match=r"128: release some$") as refused:
             namespace.pin("key")
     assert not refused.value.retryable
+
+
+def test_the_host_comes_from_the_option_or_else_the_environment(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_ZONE", "")
+    monkeypatch.setenv("QUARRY_HOST", "h" * 65)
+    qs.connect(cluster.file, host="h1").close()
+    for unstated in (None, " "):
+        with pytest.raises(qs.ConfigurationError, match="QUARRY_HOST must be a label of at most 64 bytes"):
+            qs.connect(cluster.file, host=unstated)

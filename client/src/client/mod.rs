@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod cluster_file;
 pub(crate) mod host;
+pub(crate) mod locality;
 pub(crate) mod manage;
 pub(crate) mod shared;
 
@@ -19,6 +20,7 @@ use crate::{
     stats::{Counters, HedgeStats, Stats},
 };
 use cluster::Cluster;
+use locality::Locality;
 use quarry_fabric::{CongestionControl, FabricError, Pool};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
@@ -81,19 +83,28 @@ impl NamespaceSpec {
 impl Client {
     /// Connects to the cluster through any of its meta nodes.
     ///
-    /// libfabric is loaded on the first read or write, so metadata calls work without it.
+    /// libfabric is loaded on the first read or write, so metadata calls work without it. The client's
+    /// [`Locality`] comes from `$QUARRY_HOST` and `$QUARRY_ZONE`.
     ///
     /// # Errors
     /// [`ConnectError`] if no meta node replies within [`Options::timeout`], the reply comes from another cluster,
     /// either side rejects the other's certificate, or an option is invalid.
     pub async fn connect(cluster: Cluster, options: Options) -> Result<Self, ConnectError> {
+        Self::connect_from(cluster, options, Locality::default().or_environment()?).await
+    }
+
+    /// Like [`connect`](Self::connect), with `locality` in place of the environment's.
+    ///
+    /// # Errors
+    /// As for [`connect`](Self::connect).
+    pub async fn connect_from(cluster: Cluster, options: Options, locality: Locality) -> Result<Self, ConnectError> {
         options.check()?;
         let deadline = options.deadline();
         let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
         let counters = Arc::new(Counters::default());
         let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
         control.describe(deadline).await?;
-        let shared = Shared::new(Session::new(options, control, counters))?;
+        let shared = Shared::new(Session::new(options, locality, control, counters))?;
         Ok(Self { shared: Arc::new(shared) })
     }
 

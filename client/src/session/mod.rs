@@ -10,7 +10,7 @@ pub(crate) mod retry;
 pub(crate) mod silence;
 pub(crate) mod view;
 
-use crate::{error::CallError, options::Options, stats::Counters};
+use crate::{client::locality::Locality, error::CallError, options::Options, stats::Counters};
 use bytes::Bytes;
 use control::Control;
 use quarry_wire::ids::WriterId;
@@ -24,6 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) options: Options,
+    pub(crate) locality: Locality,
     pub(crate) control: Control,
     pub(crate) counters: Arc<Counters>,
     /// The identity that owns this client's grants, versions and pins.
@@ -38,11 +39,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(options: Options, control: Control, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(options: Options, locality: Locality, control: Control, counters: Arc<Counters>) -> Self {
         let writer = control.trust().writer(options.entropy.bits().to_le_bytes());
         Self {
             call_id: AtomicU64::new(options.entropy.bits()),
             options,
+            locality,
             control,
             counters,
             writer,

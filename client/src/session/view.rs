@@ -3,7 +3,10 @@
 //! The view does no I/O; `control.rs` feeds it. It verifies every statement that a read or write relies on (*Nothing
 //! unsigned*). A new generation drops all cached records and batches (*Epochs are monotonic*).
 
-use crate::error::CallError;
+use crate::{
+    client::locality::{Distance, Locality},
+    error::CallError,
+};
 use bytes::Bytes;
 use quarry_cluster::{ClusterView, MetaMembers};
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -70,6 +73,8 @@ pub(crate) struct View {
     metas: MetaMembers,
     /// Whether each data node was alive and trusted when the directory last reported it.
     liveness: BTreeMap<NodeId, bool>,
+    /// The labels of each data node. They only order the copies of a value, so they need no signature.
+    localities: BTreeMap<NodeId, Locality>,
     /// The newest record of each region, by incarnation and then epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
     /// Encoded batches that the current keyring has verified.
@@ -88,6 +93,7 @@ impl View {
             deleted: HashSet::new(),
             metas: MetaMembers::default(),
             liveness: BTreeMap::new(),
+            localities: BTreeMap::new(),
             records: HashMap::new(),
             batches: HashSet::new(),
         }
@@ -141,6 +147,11 @@ impl View {
     /// The gRPC address of a data node.
     pub(crate) fn node(&self, node: NodeId) -> Option<&str> {
         self.cluster.data_node(node)
+    }
+
+    /// How far a data node is from a client at `from`.
+    pub(crate) fn distance(&self, node: NodeId, from: &Locality) -> Distance {
+        self.localities.get(&node).map_or(Distance::Far, |node| from.distance(node))
     }
 
     /// The data nodes that are alive and trusted, in ascending order.
@@ -228,6 +239,8 @@ impl View {
         let is_newest = self.cluster.apply(&changes);
         if is_newest {
             self.liveness.extend(changes.data_nodes.iter().map(|it| (NodeId(it.node), it.alive && !it.revoked)));
+            let locality = |it: &v1::DataNodeInfo| (NodeId(it.node), Locality::of_node(&it.host, &it.zone));
+            self.localities.extend(changes.data_nodes.iter().map(locality));
         }
         let metas = if is_newest { &changes.metas[..] } else { &[] };
         self.metas.learn(self.cluster.keyring().generation(), metas, &changes.retired);

@@ -487,6 +487,8 @@ impl ClusterState {
             address: holder.address.to_string(),
             alive: true,
             revoked: false,
+            host: format!("host-{}", holder.id.0),
+            zone: format!("zone-{}", holder.id.0 / 2),
         };
         let (namespaces, revocations) = {
             let state = self.state.lock();

@@ -244,7 +244,7 @@ impl FakeMetaState {
                     node: node.0,
                     address: address.clone(),
                     alive: true,
-                    revoked: false,
+                    ..Default::default()
                 })
                 .collect(),
             retired: Vec::new(),

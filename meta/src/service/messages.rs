@@ -76,6 +76,8 @@ pub(crate) fn data_node(directory: &Directory, node: NodeId) -> Option<v1::DataN
         address: announced.address.clone(),
         alive: certified && directory.regions_of(node).any(|region| region.state.up),
         revoked: !certified,
+        host: announced.labels.host.clone(),
+        zone: announced.labels.zone.clone(),
     })
 }
 

@@ -187,6 +187,7 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         window_bytes: the limit of bytes in flight per direction; 128 MiB.
         provider, fabric_bind: the libfabric provider and the local IP address; detected.
         congestion_control: the fabric's TCP algorithm; by default `$QUARRY_CONGESTION_CONTROL`, then the host's.
+        host, zone: where this process runs, to read the nearest copy; by default `$QUARRY_HOST` and `$QUARRY_ZONE`.
     """
     settings = resolve(cluster, **options)
     return Client(_native.connect(settings).wait(), settings)

@@ -53,7 +53,7 @@ class LocalCluster:
         atexit.register(self.close)
 
     def connect(self, **options: Unpack[Options]) -> Client:
-        """Like `quarry_store.connect`, but ignores the environment."""
+        """Like `quarry_store.connect`, but ignores `$QUARRY_CLUSTER` and `$QUARRY_CREDENTIALS`."""
         settings = Settings(str(self.file), **options)
         return Client(_native.connect(settings).wait(), settings)
 

@@ -18,6 +18,8 @@ class Options(TypedDict, total=False):
     provider: str | None
     fabric_bind: str | None
     congestion_control: str | None
+    host: str | None
+    zone: str | None
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,9 @@ class Settings:
     provider: str | None = None
     fabric_bind: str | None = None
     congestion_control: str | None = None
+    # The connection reads their variables itself, because pickled settings travel to other hosts.
+    host: str | None = None
+    zone: str | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.timeout, str | None) or isinstance(self.window_bytes, str | float | None):

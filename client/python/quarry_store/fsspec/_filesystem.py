@@ -43,7 +43,8 @@ class QuarryFileSystem(AsyncFileSystem):
     """Namespaces of objects as folders. Threads may share it, and it survives pickling and forks.
 
     Options:
-        cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control: as in `connect`.
+        cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control, host, zone: as in
+            `connect`.
         copies, upload, hold, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
             `copy` also take them.
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.

@@ -39,6 +39,7 @@ Environment:
   QUARRY_CLUSTER             cluster file or quarry:// URL of the client commands
   QUARRY_CREDENTIALS         credentials of the client commands, instead of those that the cluster file names
   QUARRY_NAMESPACE           namespace of put, get, cat, stat, exists, ls, rm and persist
+  QUARRY_HOST, QUARRY_ZONE   where a client runs, as in the data nodes' labels; it reads the nearest copy
   QUARRY_CONGESTION_CONTROL  TCP congestion control of the fabric, for example reno; by default the host's
   QUARRY_LOG                 what is logged to stderr, for example info or quarry_meta=debug; without it
                              daemons log info and commands nothing
@@ -345,6 +346,12 @@ pub(crate) struct Connect {
     /// Deadline of the command, or of each of its operations if it works on many values.
     #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = quarry::span::deadline)]
     pub(crate) timeout: std::time::Duration,
+    /// Host of this client, as in labels.host of the data nodes; by default $QUARRY_HOST.
+    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true, hide_short_help = true)]
+    pub(crate) client_host: String,
+    /// Zone of this client, as in labels.zone of the data nodes; by default $QUARRY_ZONE.
+    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true, hide_short_help = true)]
+    pub(crate) client_zone: String,
 }
 
 #[derive(Args, Debug)]

@@ -27,7 +27,7 @@ use crate::{
     exit::Failure,
 };
 use quarry::{named::cluster, stderr};
-use quarry_client::{Class, Client, Namespace, Objects, Options};
+use quarry_client::{Class, Client, Locality, Namespace, Objects, Options};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -52,7 +52,8 @@ pub(crate) async fn connect(args: &Connect, scope: DeadlineScope) -> Result<Clie
 
 async fn connect_with_timeout(args: &Connect, timeout: Duration, scope: DeadlineScope) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
-    Ok(Client::connect(cluster, options(timeout, scope, Instant::now())).await?)
+    let locality = Locality::new(&args.client_host, &args.client_zone)?.or_environment()?;
+    Ok(Client::connect_from(cluster, options(timeout, scope, Instant::now()), locality).await?)
 }
 
 fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {

@@ -1,0 +1,129 @@
+//! Where a client runs, in terms of the data nodes' labels. It is always stated, and never inferred from an address.
+
+use crate::error::ConnectError;
+use quarry_wire::limits::LABEL_BYTES_MAX;
+use std::{env, ffi::OsString};
+
+const HOST_VARIABLE: &str = "QUARRY_HOST";
+const ZONE_VARIABLE: &str = "QUARRY_ZONE";
+
+/// The host and the zone of a client. The default states neither.
+///
+/// A client reads the copy on a data node with the same `labels.host`, or else with the same `labels.zone`.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Locality {
+    host: String,
+    zone: String,
+}
+
+/// How far a data node is from a client, nearest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Distance {
+    Host,
+    Zone,
+    /// Elsewhere, or unknown.
+    Far,
+}
+
+impl Locality {
+    /// States a host and a zone. Surrounding whitespace is ignored, and an empty label is not stated.
+    ///
+    /// # Errors
+    /// [`ConnectError::Option`] if a label has more than 64 bytes.
+    pub fn new(host: &str, zone: &str) -> Result<Self, ConnectError> {
+        Ok(Self { host: label("host", host)?, zone: label("zone", zone)? })
+    }
+
+    /// Takes the labels that are not stated from `$QUARRY_HOST` and `$QUARRY_ZONE`.
+    ///
+    /// # Errors
+    /// [`ConnectError::Option`] if such a variable has more than 64 bytes or is not UTF-8.
+    pub fn or_environment(self) -> Result<Self, ConnectError> {
+        self.or_variables(env::var_os)
+    }
+
+    /// The host, or an empty string.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// The zone, or an empty string.
+    #[must_use]
+    pub fn zone(&self) -> &str {
+        &self.zone
+    }
+
+    /// The labels of a data node, which the directory has checked.
+    pub(crate) fn of_node(host: &str, zone: &str) -> Self {
+        Self { host: host.trim().to_owned(), zone: zone.trim().to_owned() }
+    }
+
+    pub(crate) fn distance(&self, other: &Self) -> Distance {
+        let is_same = |one: &str, two: &str| !one.is_empty() && one == two;
+        if is_same(&self.host, &other.host) {
+            Distance::Host
+        } else if is_same(&self.zone, &other.zone) {
+            Distance::Zone
+        } else {
+            Distance::Far
+        }
+    }
+
+    fn or_variables(self, read: impl Fn(&'static str) -> Option<OsString>) -> Result<Self, ConnectError> {
+        let fill = |stated: String, option: &'static str| {
+            let Some(value) = read(option).filter(|_| stated.is_empty()) else { return Ok(stated) };
+            let invalid = || ConnectError::Option { option, expected: "UTF-8".to_owned(), found: format!("{value:?}") };
+            label(option, value.to_str().ok_or_else(invalid)?)
+        };
+        Ok(Self { host: fill(self.host, HOST_VARIABLE)?, zone: fill(self.zone, ZONE_VARIABLE)? })
+    }
+}
+
+fn label(option: &'static str, text: &str) -> Result<String, ConnectError> {
+    let text = text.trim();
+    if text.len() > LABEL_BYTES_MAX {
+        let expected = format!("a label of at most {LABEL_BYTES_MAX} bytes");
+        return Err(ConnectError::Option { option, expected, found: format!("{} bytes", text.len()) });
+    }
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::ffi::OsStringExt as _;
+
+    fn at(host: &str, zone: &str) -> Locality {
+        Locality::new(host, zone).unwrap()
+    }
+
+    fn with_variables(stated: Locality, host: &[u8], zone: &[u8]) -> Result<Locality, String> {
+        let read = |name| Some(OsString::from_vec(if name == HOST_VARIABLE { host } else { zone }.to_vec()));
+        stated.or_variables(read).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_same_host_is_nearer_than_the_same_zone_and_empty_labels_match_nothing() {
+        let nodes = [at("h1", ""), at("h2", "a"), at("h3", "b"), at("", "")];
+        let distances = |client: Locality| nodes.each_ref().map(|node| client.distance(node));
+        assert_eq!(distances(at("h1", "a")), [Distance::Host, Distance::Zone, Distance::Far, Distance::Far]);
+        assert_eq!(distances(Locality::default()), [Distance::Far; 4]);
+    }
+
+    #[test]
+    fn the_environment_fills_only_the_labels_that_are_not_stated() {
+        assert_eq!(with_variables(at(" h1\n", " "), &[b'x'; 99], b" rack 2\n"), Ok(at("h1", "rack 2")));
+        assert_eq!(with_variables(Locality::default(), b"", b"  "), Ok(Locality::default()));
+        assert_eq!(at("", "a").or_variables(|_| None).unwrap(), at("", "a"));
+    }
+
+    #[test]
+    fn an_invalid_label_is_refused_by_the_name_of_its_source() {
+        assert!(Locality::new(&"h".repeat(64), "").is_ok());
+        let error = Locality::new("", &"z".repeat(65)).unwrap_err().to_string();
+        assert_eq!(error, "option zone must be a label of at most 64 bytes, found 65 bytes");
+        assert!(with_variables(Locality::default(), &[b'h'; 65], b"").unwrap_err().contains("QUARRY_HOST"));
+        assert!(with_variables(Locality::default(), b"", b"\xff").unwrap_err().contains("QUARRY_ZONE must be UTF-8"));
+    }
+}
