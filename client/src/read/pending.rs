@@ -101,8 +101,10 @@ impl PendingGet {
         }
     }
 
-    pub(crate) fn is_lease_expired(&self, now: Duration) -> bool {
-        matches!(&self.state, State::Found { found, .. } if now >= found.lease_end)
+    /// Whether the lease ends before a read that takes `latency`. A pin gets no new lease, so it is used to its end.
+    pub(crate) fn needs_new_lease(&self, now: Duration, latency: Duration) -> bool {
+        let end = if self.pinned.is_some() { now } else { now + latency };
+        matches!(&self.state, State::Found { found, .. } if end >= found.lease_end)
     }
 
     /// Completes the get with a verified payload.

@@ -7,7 +7,8 @@
 //! | pinned values | look for new read keys or refresh the view once, then read the journals if there are any |
 //!
 //! A `cache` value is resolved at most twice, with two exceptions: a region's read key has changed, or the lease
-//! expired while the rest of the batch made progress. Pinned values are never resolved.
+//! expired while the rest of the batch made progress. In the latter case a durable value is also resolved again before
+//! any journal is read. Pinned values are never resolved.
 
 use super::pending::{PendingGet, RESOLVES_MAX, State};
 use crate::error::GetError;
@@ -83,15 +84,26 @@ impl Steps {
         }
         match self.source {
             Source::Cache => next_for_cache(event, gets, past_deadline),
-            Source::Durable { is_patient } => self.next_for_durable(event, gets, is_patient),
+            Source::Durable { is_patient } => self.next_for_durable(event, gets, is_patient, past_deadline),
             Source::Pinned { has_journals } => self.next_for_pinned(event, gets, has_journals, past_deadline),
         }
     }
 
-    fn next_for_durable(&mut self, event: Event, gets: &mut [PendingGet], is_patient: bool) -> Step {
+    fn next_for_durable(
+        &mut self,
+        event: Event,
+        gets: &mut [PendingGet],
+        is_patient: bool,
+        past_deadline: bool,
+    ) -> Step {
         match event {
             Event::Began => {}
             Event::Resolved if any_is_located(gets) => return Step::Fetch,
+            Event::Fetched { made_progress: true }
+                if !past_deadline && gets.iter().all(|get| get.is_done() || get.lease_expired) =>
+            {
+                gets.iter_mut().for_each(|get| get.allow_resolves(1));
+            }
             Event::JournalsRead { may_repeat: true } if is_patient => {
                 gets.iter_mut().for_each(|get| get.allow_resolves(RESOLVES_MAX));
             }
@@ -292,6 +304,26 @@ mod tests {
             assert_eq!(batch.fail_fetch(CopyError::NotResident), Step::ReadJournals { round });
         }
         assert_eq!(batch.after(Event::JournalsRead { may_repeat: false }), Step::Done);
+    }
+
+    #[test]
+    fn a_durable_batch_that_outlasts_its_lease_stays_with_memory_while_it_makes_progress() {
+        for (made_progress, step) in [(true, Step::Resolve), (false, Step::ReadJournals { round: 0 })] {
+            let mut batch = Batch::unresolved(PATIENT, 2);
+            assert_eq!(batch.resolve(), Step::Fetch);
+            batch.gets[0].exhaust_copies(CopyError::LeaseExpired);
+            batch.gets[1].complete(Bytes::new(), 0);
+            assert_eq!(batch.after(Event::Fetched { made_progress }), step);
+        }
+    }
+
+    #[test]
+    fn a_read_that_would_outlast_its_lease_is_started_only_under_a_pin() {
+        let mut get = Batch::located(Source::Cache).gets.remove(0);
+        let (second, now) = (Duration::from_secs(1), Duration::MAX - Duration::from_secs(1));
+        assert_eq!([second / 2, second].map(|latency| get.needs_new_lease(now, latency)), [false, true]);
+        get.pinned = Some(Version::default());
+        assert!(!get.needs_new_lease(now, second));
     }
 
     #[test]

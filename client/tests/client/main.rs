@@ -10,6 +10,7 @@ mod fake_cluster;
 mod faults;
 mod large_puts;
 mod lifecycle;
+mod locality;
 mod pins;
 mod probes;
 mod reads;

@@ -1,9 +1,9 @@
 //! Executes one plan: reads its runs, verifies their frames, and hedges the runs that are late.
 //!
-//! Several reads run concurrently in the caller's task, so verification overlaps with transfer. A payload is either
-//! read into the window and copied once, or read directly into its destination (`payload_target.rs`). Either way
-//! `check.rs` verifies it in memory that no other party can write. A cancelled call, or a read that loses to its
-//! hedge, frees its memory when its operations complete.
+//! Several reads run concurrently in the caller's task, in the order of `schedule.rs`, so verification overlaps with
+//! transfer. A payload is either read into the window and copied once, or read directly into its destination
+//! (`payload_target.rs`). Either way `check.rs` verifies it in memory that no other party can write. A cancelled call,
+//! or a read that loses to its hedge, frees its memory when its operations complete.
 
 use crate::{
     endpoints::{Source, transfer_time},
@@ -12,8 +12,11 @@ use crate::{
         check::{CopyError, Expected},
         fetch::{
             Fetcher,
-            plan::{Frame, Plan, RUN_BYTES, Run, plan_hedge},
+            hedge::Overdue,
+            parts::{Part, Parts},
+            plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
             records::FailedRegions,
+            schedule::{Schedule, Turn},
             stripes::STRIPED_BYTES_MIN,
         },
         payload_target::PayloadTarget,
@@ -21,28 +24,32 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
 use parking_lot::Mutex;
-use quarry_fabric::{LocalBuffer, Pieces, Span, Wait};
+use quarry_fabric::{OperationError, Span, Wait};
 use quarry_wire::{
     frame::HEADER_BYTES_MAX,
     ids::{NamespaceId, NodeId, RegionId},
 };
 use std::{
+    future::pending,
+    iter::{from_fn, once},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 use tokio::{
     task::yield_now,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-/// Maximum concurrent reads per plan.
-const CONCURRENT_READS_MAX: usize = 8;
-/// Read timeout, excluding transfer time, when another copy is available.
+/// How long a node may complete no read, excluding one transfer time, when another copy is available.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// What a plan shares with its hedges. No lock is held across an await.
@@ -63,18 +70,19 @@ pub(crate) struct Execution<'e, 'a> {
     plan: &'e Plan,
     /// For each region of the plan, its read source or the reason why it has none.
     sources: Vec<Result<Source, CopyError>>,
-    /// The index of the next unclaimed run.
-    next: AtomicUsize,
     /// A hedge is not hedged again.
     is_hedge: bool,
-    /// The regions of the plan whose reads have lost to a hedge.
-    late: Mutex<Vec<usize>>,
+    /// The nodes whose reads have lost to a hedge.
+    late: Mutex<Vec<NodeId>>,
+    /// The nodes at which a read has timed out.
+    stalled: Mutex<Vec<NodeId>>,
 }
 
-/// One of a plan's concurrent readers.
+/// How one read is posted.
 #[derive(Clone, Copy)]
-struct Worker {
-    number: usize,
+struct Posting {
+    /// Selects the stripe.
+    slot: usize,
     wait: fn(Instant) -> Wait,
 }
 
@@ -104,55 +112,72 @@ impl<'e, 'a> Execution<'e, 'a> {
             })
         };
         let sources = plan.regions.iter().zip(bytes).map(source).collect();
-        Self { batch, plan, sources, next: AtomicUsize::new(0), is_hedge: false, late: Mutex::default() }
+        Self { batch, plan, sources, is_hedge: false, late: Mutex::default(), stalled: Mutex::default() }
     }
 
     pub(crate) async fn run(&self) {
-        if self.plan.runs.len() == 1 && !self.is_hedge {
-            return self.work(Worker { number: 0, wait: Wait::spinning_until }).await;
+        if let [run] = &self.plan.runs[..]
+            && !self.is_hedge
+        {
+            self.execute(run, &mut None, Posting { slot: 0, wait: Wait::spinning_until }, Duration::ZERO).await;
+            return;
         }
-        let workers = 0..self.plan.runs.len().min(CONCURRENT_READS_MAX);
-        let mut workers: FuturesUnordered<_> =
-            workers.map(|number| self.work(Worker { number, wait: Wait::until })).collect();
+        let runs = self.plan.runs.iter().map(|run| (self.node(run), run.bytes));
+        let schedule = Mutex::new(Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32));
+        let first_turns = from_fn(|| schedule.lock().start());
+        let mut workers: FuturesUnordered<_> = first_turns.map(|turn| self.work(&schedule, turn)).collect();
         while workers.next().await.is_some() {}
     }
 
     /// The nodes whose reads have lost to a hedge.
-    pub(crate) fn into_late_nodes(self) -> impl Iterator<Item = NodeId> {
-        let plan = self.plan;
-        self.late.into_inner().into_iter().map(|region| plan.regions[region].0.node)
+    pub(crate) fn into_late_nodes(self) -> Vec<NodeId> {
+        self.late.into_inner()
     }
 
-    /// One worker: claims and executes runs until none is left.
-    async fn work(&self, worker: Worker) {
+    /// One worker: executes runs for as long as the schedule has a turn for it.
+    async fn work(&self, schedule: &Mutex<Schedule>, first: Turn) {
         // The worker's reusable part of the read window.
         let mut window = None;
-        while let Some(run) = self.plan.runs.get(self.next.fetch_add(1, Ordering::Relaxed)) {
-            if self.late.lock().contains(&run.region) {
-                // The next plan prefers another copy, and keeps this one for a hedge.
-                let mut gets = self.batch.gets.lock();
-                self.frames(run).iter().for_each(|frame| gets[frame.get].postpone(frame.copy));
-                continue;
-            }
-            let outcome = match self.reason_to_skip(run) {
-                Some(error) => Err(error),
-                None if run.direct => self.read_direct(run, &mut window, worker).await,
-                None => self.read_window(run, &mut window, worker).await,
-            };
-            if let Err(error) = outcome {
-                let mut gets = self.batch.gets.lock();
-                for frame in self.frames(run) {
-                    gets[frame.get].record_failure(error.clone());
-                }
-            }
+        let mut next = Some(first);
+        while let Some(turn) = next {
+            let began = Instant::now();
+            let posting = Posting { slot: turn.slot, wait: Wait::until };
+            // A hedge must not give up a lease that the first read may still meet.
+            let latency = if self.is_hedge { Duration::ZERO } else { turn.latency };
+            let was_read = self.execute(&self.plan.runs[turn.run], &mut window, posting, latency).await;
+            let mut schedule = schedule.lock();
+            schedule.finish(turn, was_read.then(|| began.elapsed()));
+            next = schedule.start();
         }
     }
 
-    /// Data without a lease could not be used. And a dead node should cost one timeout, not one per run.
-    fn reason_to_skip(&self, run: &Run) -> Option<CopyError> {
+    /// Reads a run, which is expected to take `latency`. Returns whether its bytes arrived.
+    async fn execute(&self, run: &Run, window: &mut Option<Arc<Span>>, posting: Posting, latency: Duration) -> bool {
+        if self.late.lock().contains(&self.node(run)) {
+            // The next plan prefers another copy, and keeps this one for a hedge.
+            let mut gets = self.batch.gets.lock();
+            self.frames(run).iter().for_each(|frame| gets[frame.get].postpone(frame.copy));
+            return false;
+        }
+        let outcome = match self.reason_to_skip(run, latency) {
+            Some(error) => Err(error),
+            None if run.direct => self.read_direct(run, window, posting).await,
+            None => self.read_window(run, window, posting).await,
+        };
+        let Err(error) = outcome else { return true };
+        let mut gets = self.batch.gets.lock();
+        self.frames(run).iter().for_each(|frame| gets[frame.get].record_failure(error.clone()));
+        false
+    }
+
+    /// A dead node should cost one timeout, not one per run. And data that arrives after its lease could not be used.
+    fn reason_to_skip(&self, run: &Run, latency: Duration) -> Option<CopyError> {
+        if self.stalled.lock().contains(&self.node(run)) {
+            return Some(self.unreachable(run, &"another read from this node has just timed out"));
+        }
         let now = self.batch.fetcher.session.options.clock.boot();
         let gets = self.batch.gets.lock();
-        if self.frames(run).iter().all(|frame| gets[frame.get].is_lease_expired(now)) {
+        if self.frames(run).iter().all(|frame| gets[frame.get].needs_new_lease(now, latency)) {
             return Some(CopyError::LeaseExpired);
         }
         let has_failed = run.has_fallback && self.batch.failed.lock().contains_key(&self.plan.regions[run.region]);
@@ -160,10 +185,10 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     /// Reads whole frames into the window and copies their payloads out.
-    async fn read_window(&self, run: &Run, window: &mut Option<Arc<Span>>, worker: Worker) -> Result<(), CopyError> {
+    async fn read_window(&self, run: &Run, window: &mut Option<Arc<Span>>, posting: Posting) -> Result<(), CopyError> {
         let bytes = length(run.bytes);
-        let local = self.part(run, self.window_span(window, bytes).await?, bytes)?;
-        if self.race(run, Pieces::one(local), worker).await? == Winner::Hedge {
+        let parts = Parts::whole(self.window_span(window, bytes).await?, bytes);
+        if self.race(run, parts.map_err(|error| self.unreachable(run, &error))?, posting).await? == Winner::Hedge {
             *window = None;
             return Ok(());
         }
@@ -189,25 +214,23 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// Reads one frame: the header into the window, the payload into its destination. Falls back to the window if the
     /// value pools are full.
-    async fn read_direct(&self, run: &Run, window: &mut Option<Arc<Span>>, worker: Worker) -> Result<(), CopyError> {
+    async fn read_direct(&self, run: &Run, window: &mut Option<Arc<Span>>, posting: Posting) -> Result<(), CopyError> {
         let frame = self.plan.frames[run.frames.start];
         let header = length(frame.header);
         let payload = length(frame.payload);
         let buffered = self.batch.gets.lock()[frame.get].into.is_some();
         let pooled = if buffered { None } else { self.batch.fetcher.values.try_take(payload) };
         if !buffered && pooled.is_none() {
-            return self.read_window(run, window, worker).await;
+            return self.read_window(run, window, posting).await;
         }
-        let head = self.part(run, self.window_span(window, HEADER_BYTES_MAX).await?, header)?;
+        let head = self.window_span(window, HEADER_BYTES_MAX).await?;
         // Cancellation drops the buffer, but the operation keeps its memory alive until completion.
         let buffer = self.batch.gets.lock()[frame.get].into.take().map(PayloadTarget::Buffer);
         let pooled = pooled.map(|span| PayloadTarget::Pooled(Arc::new(span)));
         let mut target = buffer.or(pooled).expect("a buffer or a pooled span exists");
-        // The fabric does not accept empty pieces.
-        let pieces = |body| if payload == 0 { Pieces::one(head) } else { Pieces::from([head, body]) };
-        let outcome = match self.part(run, target.span(), payload).map(pieces) {
-            Ok(pieces) => self.race(run, pieces, worker).await,
-            Err(error) => Err(error),
+        let outcome = match Parts::frame(head, header, target.span(), payload) {
+            Ok(parts) => self.race(run, parts, posting).await,
+            Err(error) => Err(self.unreachable(run, &error)),
         };
         if outcome == Ok(Winner::Hedge) {
             *window = None;
@@ -243,52 +266,92 @@ impl<'e, 'a> Execution<'e, 'a> {
         }
     }
 
-    /// Reads `run` into `local`, and from other copies as well once it is late.
-    async fn race(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<Winner, CopyError> {
+    /// Reads `run` into `parts`, and from other copies as well once it is late.
+    async fn race(&self, run: &Run, parts: Parts, posting: Posting) -> Result<Winner, CopyError> {
         let began = Instant::now();
         let hedging = &self.batch.fetcher.hedging;
+        let is_hedged = AtomicBool::new(false);
         let hedge = async {
+            // Reads that began together are all overdue before the first of them is hedged.
             let delay = hedging.lock().delay(run.bytes);
-            sleep_until(began + delay).await;
-            self.hedge(run).await
+            sleep_until(began + delay * 3 / 4).await;
+            self.hedge_when_late(run, began, &is_hedged).await;
         };
         tokio::select! {
             biased;
-            read = self.post_read(run, local, worker) => {
+            read = self.post_parts(run, parts, posting) => {
                 read?;
-                hedging.lock().record_read(self.node(run), run.bytes, began.elapsed());
+                let (took, mut hedging) = (began.elapsed(), hedging.lock());
+                if is_hedged.load(Ordering::Relaxed) {
+                    hedging.record_loss(run.bytes, took);
+                }
+                hedging.record_read(self.node(run), run.bytes, took);
                 Ok(Winner::First)
             }
-            Some(()) = hedge, if run.has_fallback && !self.is_hedge => {
+            () = hedge, if run.has_fallback => {
                 hedging.lock().record_win(self.node(run), Instant::now());
                 self.batch.fetcher.session.counters.hedge_wins.add(1);
-                self.late.lock().push(run.region);
+                self.late.lock().push(self.node(run));
                 Ok(Winner::Hedge)
             }
         }
     }
 
-    /// Reads the values of `run` from other copies. Returns `None` if the first read can still supply one.
-    fn hedge<'s>(&'s self, run: &'s Run) -> BoxFuture<'s, Option<()>> {
+    /// Accompanies an overdue read. Completes only if other copies have supplied all values of `run`.
+    fn hedge_when_late<'s>(&'s self, run: &'s Run, began: Instant, is_hedged: &'s AtomicBool) -> BoxFuture<'s, ()> {
         Box::pin(async move {
-            let Batch { fetcher, gets, .. } = self.batch;
-            let avoided = fetcher.avoided();
-            let session = &fetcher.session;
-            let plan =
-                plan_hedge(self.frames(run), &gets.lock(), &session.control.view().read(), &avoided, fetcher.salt)?;
-            let sizes = || plan.runs.iter().map(|run| run.bytes);
-            if !fetcher.hedging.lock().admit(sizes()) {
-                return None;
+            let hedging = &self.batch.fetcher.hedging;
+            let _overdue = Overdue::new(hedging, self.node(run));
+            if self.is_hedge {
+                return pending().await;
             }
-            session.counters.hedges.add(1);
-            session.counters.hedged_bytes.add(sizes().sum());
+            let delay = || hedging.lock().delay(run.bytes);
+            let plan = loop {
+                sleep(delay() / 4).await;
+                if began.elapsed() >= delay()
+                    && let Some(plan) = self.admit_hedge(run)
+                {
+                    break plan;
+                }
+            };
+            is_hedged.store(true, Ordering::Relaxed);
             Execution { is_hedge: true, ..Execution::new(self.batch, &plan) }.run().await;
-            let gets = gets.lock();
-            self.frames(run).iter().all(|frame| !matches!(gets[frame.get].state, State::Found { .. })).then_some(())
+            let is_unread = |frame: &Frame| matches!(self.batch.gets.lock()[frame.get].state, State::Found { .. });
+            if self.frames(run).iter().any(is_unread) {
+                pending::<()>().await;
+            }
         })
     }
 
-    async fn post_read(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<(), CopyError> {
+    /// Plans second reads for `run`, if nodes without overdue reads have its values and the budget covers them.
+    fn admit_hedge(&self, run: &Run) -> Option<Plan> {
+        let Batch { fetcher, gets, .. } = self.batch;
+        let session = &fetcher.session;
+        let mut avoided = fetcher.avoided();
+        avoided.extend(fetcher.hedging.lock().overdue_nodes().map(|node| (node, Trouble::Failed)));
+        let preference = fetcher.preference();
+        let plan = plan_hedge(self.frames(run), &gets.lock(), &session.control.view().read(), &avoided, preference)?;
+        let sizes = || plan.runs.iter().map(|run| run.bytes);
+        if !fetcher.hedging.lock().admit(sizes()) {
+            return None;
+        }
+        session.counters.hedges.add(1);
+        session.counters.hedged_bytes.add(sizes().sum());
+        Some(plan)
+    }
+
+    /// Ends only after all parts have, because each holds the destination.
+    async fn post_parts(&self, run: &Run, parts: Parts, posting: Posting) -> Result<(), CopyError> {
+        let Parts { first, further } = parts;
+        if further.is_empty() {
+            return self.post(run, first, posting).await;
+        }
+        let posting = Posting { wait: Wait::until, ..posting };
+        let reads: Vec<_> = once(first).chain(further).map(|part| self.post(run, part, posting)).collect();
+        join_all(reads).await.into_iter().collect()
+    }
+
+    async fn post(&self, run: &Run, part: Part, posting: Posting) -> Result<(), CopyError> {
         let source = self.sources[run.region].as_ref().map_err(Clone::clone)?;
         let attempt = self.batch.fetcher.session.options.attempt_timeout;
         let mut timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
@@ -296,12 +359,15 @@ impl<'e, 'a> Execution<'e, 'a> {
             // Even a short deadline must leave time for the journals.
             timeout = timeout.min(self.batch.deadline.saturating_duration_since(Instant::now()) / 3);
         }
-        let until = self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
         let Fetcher { endpoints, stripes, .. } = self.batch.fetcher;
-        let wait = (worker.wait)(until);
-        endpoints.read(source, worker.number, run.offset, run.bytes, local, wait).await.map_err(|error| {
+        let Part { offset, bytes, local } = part;
+        let wait = (posting.wait)(self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(bytes))));
+        endpoints.read(source, posting.slot, run.offset + offset, bytes, local, wait).await.map_err(|error| {
             if let Some(cause) = error.local_cause() {
                 return CopyError::Local(Box::new(cause.clone()));
+            }
+            if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
+                self.stalled.lock().push(self.node(run));
             }
             stripes.forget(self.plan.regions[run.region].0);
             self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch);
@@ -357,10 +423,6 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     fn node(&self, run: &Run) -> NodeId {
         self.plan.regions[run.region].0.node
-    }
-
-    fn part(&self, run: &Run, span: &Arc<Span>, bytes: usize) -> Result<LocalBuffer, CopyError> {
-        LocalBuffer::of_span(span, 0..bytes).map_err(|error| self.unreachable(run, &error))
     }
 
     fn unreachable(&self, run: &Run, last: &impl ToString) -> CopyError {

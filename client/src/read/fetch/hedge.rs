@@ -5,7 +5,11 @@
 //!
 //! Each read moves the estimate by a small step, however long it took. A mean would not do: one stall delays all
 //! concurrent reads, and would postpone the next hedges by several times its length.
+//!
+//! Under congestion all reads are late, and hedges would add to the cause. No hedge therefore goes to a node that has an
+//! overdue read itself, and a hedge that loses raises the estimate at once.
 
+use parking_lot::Mutex;
 use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -37,11 +41,18 @@ pub(crate) struct HedgePolicy {
     budget_bytes: u64,
     /// The start and the length of each slow node's avoidance.
     slow: BTreeMap<NodeId, (Instant, Duration)>,
+    /// How many reads in flight at each node are late, or nearly so.
+    overdue: BTreeMap<NodeId, u32>,
 }
 
 impl HedgePolicy {
     pub(crate) const fn new() -> Self {
-        Self { unit_delay: DELAY_FIRST, budget_bytes: BUDGET_BYTES_MAX, slow: BTreeMap::new() }
+        Self {
+            unit_delay: DELAY_FIRST,
+            budget_bytes: BUDGET_BYTES_MAX,
+            slow: BTreeMap::new(),
+            overdue: BTreeMap::new(),
+        }
     }
 
     /// After how long a read of `bytes` is late.
@@ -66,6 +77,15 @@ impl HedgePolicy {
         self.budget_bytes.checked_sub(charge).map(|left| self.budget_bytes = left).is_some()
     }
 
+    /// Records that a read completed before its hedge. The delay doubles, but not beyond what this read took.
+    pub(crate) fn record_loss(&mut self, bytes: u64, took: Duration) {
+        self.unit_delay = (took / units(bytes)).clamp(self.unit_delay, 2 * self.unit_delay);
+    }
+
+    pub(crate) fn overdue_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.overdue.keys().copied()
+    }
+
     /// Records that a hedge completed before the read from `node`.
     pub(crate) fn record_win(&mut self, node: NodeId, now: Instant) {
         let (since, period) = self.slow.entry(node).or_insert((now, AVOIDANCE.first));
@@ -77,6 +97,28 @@ impl HedgePolicy {
 
     pub(crate) fn slow_nodes(&self, now: Instant) -> impl Iterator<Item = NodeId> {
         self.slow.iter().filter(move |(_, (since, period))| now < *since + *period).map(|(node, _)| *node)
+    }
+}
+
+/// Counts a read as overdue at its node, until it is dropped.
+pub(crate) struct Overdue<'a> {
+    policy: &'a Mutex<HedgePolicy>,
+    node: NodeId,
+}
+
+impl<'a> Overdue<'a> {
+    pub(crate) fn new(policy: &'a Mutex<HedgePolicy>, node: NodeId) -> Self {
+        *policy.lock().overdue.entry(node).or_default() += 1;
+        Self { policy, node }
+    }
+}
+
+impl Drop for Overdue<'_> {
+    fn drop(&mut self) {
+        self.policy.lock().overdue.retain(|node, reads| {
+            *reads -= u32::from(*node == self.node);
+            *reads > 0
+        });
     }
 }
 
@@ -117,6 +159,26 @@ mod tests {
         let mut policy = after(200, MS);
         (0..8).for_each(|_| policy.record_read(NODE, 4096, 700 * MS));
         assert!(policy.delay(4096) < 13 * MS);
+    }
+
+    #[test]
+    fn lost_hedges_double_the_delay_up_to_the_latency() {
+        let mut policy = HedgePolicy::new();
+        let delays = [400, 400, 400, 400, 1].map(|took| {
+            policy.record_loss(2 << 20, took * MS);
+            policy.delay(4096).as_millis()
+        });
+        assert_eq!(delays, [60, 120, 200, 200, 200]);
+    }
+
+    #[test]
+    fn a_node_is_overdue_until_its_last_overdue_read_ends() {
+        let policy = Mutex::new(HedgePolicy::new());
+        let [one, two, other] = [NODE, NODE, NodeId(8)].map(|node| Overdue::new(&policy, node));
+        drop((one, other));
+        assert!(policy.lock().overdue_nodes().eq([NODE]));
+        drop(two);
+        assert_eq!(policy.lock().overdue_nodes().count(), 0);
     }
 
     #[test]

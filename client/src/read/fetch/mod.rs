@@ -2,8 +2,10 @@
 
 pub(crate) mod execution;
 pub(crate) mod hedge;
+mod parts;
 pub(crate) mod plan;
 pub(crate) mod records;
+mod schedule;
 pub(crate) mod stripes;
 
 use crate::{
@@ -18,7 +20,7 @@ use crate::{
 use execution::{Batch, Execution};
 use hedge::HedgePolicy;
 use parking_lot::Mutex;
-use plan::{Trouble, plan};
+use plan::{Preference, Trouble, plan};
 use quarry_fabric::Pool;
 use quarry_wire::ids::{NamespaceId, NodeId};
 use records::FailedRegions;
@@ -38,7 +40,7 @@ pub(crate) struct Fetcher {
     pub(crate) damage: DamageReporter,
     pub(crate) hedging: Mutex<HedgePolicy>,
     /// Makes different clients prefer different holders.
-    pub(crate) salt: u64,
+    salt: u64,
 }
 
 impl Fetcher {
@@ -54,6 +56,10 @@ impl Fetcher {
         let stripes = Stripes::new(Arc::clone(&session));
         let hedging = Mutex::new(HedgePolicy::new());
         Self { session, endpoints, window, values, stripes, damage, hedging, salt }
+    }
+
+    pub(crate) fn preference(&self) -> Preference<'_> {
+        Preference { locality: &self.session.locality, salt: self.salt }
     }
 
     /// The nodes whose copies are read last.
@@ -93,7 +99,8 @@ impl Fetcher {
                 }
                 let now = self.session.options.clock.boot();
                 let past_deadline = Instant::now() >= deadline;
-                plan(namespace, gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
+                let view = self.session.control.view().read();
+                plan(namespace, gets, &view, &avoided, self.preference(), now, past_deadline)
             };
             if is_retry {
                 self.session.counters.retries.add(plan.frames.len() as u64);

@@ -3,6 +3,7 @@
 //! The planner does no I/O and reads no clock. `execution.rs` executes the plan.
 
 use crate::{
+    client::locality::Locality,
     read::{
         check::CopyError,
         pending::{PendingGet, State, check_fit},
@@ -32,6 +33,14 @@ pub(crate) enum Trouble {
     Failed,
 }
 
+/// Which of several healthy copies a client reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Preference<'a> {
+    pub(crate) locality: &'a Locality,
+    /// Makes different clients prefer different holders.
+    pub(crate) salt: u64,
+}
+
 /// The reads of one round.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
@@ -39,6 +48,8 @@ pub(crate) struct Plan {
     /// Sorted by region and offset.
     pub(crate) frames: Vec<Frame>,
     pub(crate) runs: Vec<Run>,
+    /// The bytes of large values that each node is to send, if they have several copies.
+    loads: BTreeMap<NodeId, u64>,
 }
 
 /// The chosen copy of one value.
@@ -87,11 +98,11 @@ pub(crate) fn plan(
     gets: &mut [PendingGet],
     view: &View,
     avoided: &BTreeMap<NodeId, Trouble>,
-    salt: u64,
+    preference: Preference<'_>,
     now: Duration,
     past_deadline: bool,
 ) -> Plan {
-    let mut plan = Plan { regions: Vec::new(), frames: Vec::with_capacity(gets.len()), runs: Vec::new() };
+    let mut plan = Plan { frames: Vec::with_capacity(gets.len()), ..Plan::default() };
     let is_journaled = view.is_durable(namespace);
     for (index, get) in gets.iter_mut().enumerate() {
         let State::Found { found, tried } = &mut get.state else { continue };
@@ -102,7 +113,7 @@ pub(crate) fn plan(
         let chosen = if past_deadline || now >= found.lease_end {
             Err(CopyError::LeaseExpired)
         } else {
-            choose(found, *tried, view, avoided, salt)
+            plan.choose(found, *tried, view, avoided, preference)
         };
         let (copy, location, length, has_fallback) = match chosen {
             Ok((copy, length, has_fallback)) => {
@@ -120,6 +131,9 @@ pub(crate) fn plan(
             let what = format!("its frame would end beyond the region's {length} bytes");
             get.record_failure(CopyError::Corrupt { node: location.region.node, what });
             continue;
+        }
+        if has_fallback && payload >= DIRECT_BYTES {
+            *plan.loads.entry(location.region.node).or_default() += payload;
         }
         let region = plan.region(&location);
         let direct = get.into.is_some() || payload >= DIRECT_BYTES;
@@ -146,12 +160,12 @@ pub(crate) fn plan_hedge(
     gets: &[PendingGet],
     view: &View,
     avoided: &BTreeMap<NodeId, Trouble>,
-    salt: u64,
+    preference: Preference<'_>,
 ) -> Option<Plan> {
     let mut plan = Plan::default();
     for frame in frames {
         let State::Found { found, tried } = &gets[frame.get].state else { continue };
-        let (copy, length, _) = choose(found, *tried, view, avoided, salt).ok()?;
+        let (copy, length, _) = plan.choose(found, *tried, view, avoided, preference).ok()?;
         let location = found.copies[copy];
         let is_inside = location.offset.checked_add(frame.header + frame.payload).is_some_and(|end| end <= length);
         if !is_inside || avoided.get(&location.region.node) == Some(&Trouble::Failed) {
@@ -164,32 +178,42 @@ pub(crate) fn plan_hedge(
     Some(plan)
 }
 
-/// The copy to read next, the length of its region, and whether there is another copy to try after it.
-fn choose(
-    found: &ValueLocation,
-    tried: u32,
-    view: &View,
-    avoided: &BTreeMap<NodeId, Trouble>,
-    salt: u64,
-) -> Result<(usize, u64, bool), CopyError> {
-    let count = found.copies.len();
-    let spread = found.copies.first().ok_or(CopyError::NotResident)?.spread ^ salt;
-    let first = usize::try_from(spread % count as u64).expect("the remainder fits in a usize");
-    let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
-    let order = || (0..count).map(|step| (first + step) % count).filter(|copy| tried >> copy & 1 == 0).filter(known);
-    let Some(copy) = order().min_by_key(|copy| avoided.get(&found.copies[*copy].region.node)) else {
-        let node = found.copies[first].region.node;
-        return Err(CopyError::Unreachable {
-            node,
-            last: "the region incarnation that held the copy is gone".to_owned(),
-        });
-    };
-    let CopyLocation { region, incarnation, .. } = found.copies[copy];
-    let length = view.record(region, incarnation).map_or(0, |record| record.length);
-    Ok((copy, length, order().any(|other| other != copy)))
-}
-
 impl Plan {
+    /// The copy to read next, the length of its region, and whether there is another copy to try after it.
+    ///
+    /// It takes the nearest copy among the least troubled nodes. Of several, a large value takes the one whose node has
+    /// the fewest bytes to send in this plan. Small values keep to their neighbours' node, so that they share a read.
+    fn choose(
+        &self,
+        found: &ValueLocation,
+        tried: u32,
+        view: &View,
+        avoided: &BTreeMap<NodeId, Trouble>,
+        preference: Preference<'_>,
+    ) -> Result<(usize, u64, bool), CopyError> {
+        let first = found.copies.first().ok_or(CopyError::NotResident)?;
+        let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
+        let untried = (0..found.copies.len()).filter(|copy| tried >> copy & 1 == 0).filter(known);
+        let rank = |copy: usize| {
+            let node = found.copies[copy].region.node;
+            let load = if found.payload_bytes >= DIRECT_BYTES { self.load(node) } else { 0 };
+            (avoided.get(&node), view.distance(node, preference.locality), load)
+        };
+        let Some((copy, has_other)) = pick(untried, rank, first.spread ^ preference.salt) else {
+            return Err(CopyError::Unreachable {
+                node: first.region.node,
+                last: "the region incarnation that held the copy is gone".to_owned(),
+            });
+        };
+        let CopyLocation { region, incarnation, .. } = found.copies[copy];
+        let length = view.record(region, incarnation).map_or(0, |record| record.length);
+        Ok((copy, length, has_other))
+    }
+
+    fn load(&self, node: NodeId) -> u64 {
+        self.loads.get(&node).copied().unwrap_or(0)
+    }
+
     fn region(&mut self, location: &CopyLocation) -> usize {
         let name = (location.region, location.incarnation);
         // A plan has few regions, and the last one usually matches.
@@ -232,6 +256,26 @@ impl Plan {
     }
 }
 
+/// The copy of the lowest rank, and whether there is any other. `spread` divides ties evenly.
+fn pick<R: Ord>(copies: impl Iterator<Item = usize>, rank: impl Fn(usize) -> R, spread: u64) -> Option<(usize, bool)> {
+    let mut best = None;
+    // One bit for each copy of the best rank.
+    let (mut ties, mut count) = (0u32, 0);
+    for copy in copies {
+        let rank = Some(rank(copy));
+        if best.is_none() || rank < best {
+            (best, ties) = (rank, 1 << copy);
+        } else if rank == best {
+            ties |= 1 << copy;
+        }
+        count += 1;
+    }
+    for _ in 0..spread.checked_rem(ties.count_ones().into())? {
+        ties &= ties - 1;
+    }
+    Some((ties.trailing_zeros() as usize, count > 1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -241,9 +285,19 @@ mod tests {
         Frame { get, copy: 0, region, offset, header: 128, payload, has_fallback: get.is_multiple_of(2), direct }
     }
     fn joined(frames: Vec<Frame>) -> Plan {
-        let mut plan = Plan { regions: Vec::new(), frames, runs: Vec::new() };
+        let mut plan = Plan { frames, ..Plan::default() };
         plan.join();
         plan
+    }
+
+    #[test]
+    fn readers_spread_evenly_over_the_copies_of_the_best_rank() {
+        let picks = |ranks: [u8; 3]| [0, 1, 2, 3].map(|spread| pick(0..3, |copy| ranks[copy], spread).unwrap().0);
+        assert_eq!([picks([1, 1, 1]), picks([1, 2, 1]), picks([2, 2, 1])], [[0, 1, 2, 0], [0, 2, 0, 2], [2; 4]]);
+        assert_eq!(
+            [0..0, 1..2, 1..3].map(|copies| pick(copies, |it| it, 7)),
+            [None, Some((1, false)), Some((1, true))]
+        );
     }
 
     #[test]

@@ -1,0 +1,83 @@
+//! Cuts the read of a large frame into several operations.
+//!
+//! Only a completion shows that a node is sending. One operation for a whole large value would make a congested link
+//! look like a dead one.
+
+use crate::read::fetch::plan::RUN_BYTES;
+use quarry_fabric::{FabricError, LocalBuffer, Pieces, Span};
+use std::{ops::Range, sync::Arc};
+
+const PART_BYTES: usize = 1 << 20;
+const _: () = assert!(PART_BYTES as u64 == RUN_BYTES, "no operation should take much longer than a full run");
+
+/// One operation of a read.
+pub(crate) struct Part {
+    /// Its distance from the start of the run.
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+    pub(crate) local: Pieces<LocalBuffer>,
+}
+
+/// The operations of one read.
+pub(crate) struct Parts {
+    pub(crate) first: Part,
+    /// Empty, and so not allocated, for most reads.
+    pub(crate) further: Vec<Part>,
+}
+
+impl Parts {
+    /// Fills the first `bytes` of `body`.
+    pub(crate) fn whole(body: &Arc<Span>, bytes: usize) -> Result<Self, FabricError> {
+        let mut parts = cut(bytes).map(|range| part(body, range, 0));
+        let first = parts.next().expect("every read has a part")?;
+        Ok(Self { first, further: parts.collect::<Result<_, _>>()? })
+    }
+
+    /// Fills the first `header` bytes of `head`, and then the first `payload` bytes of `body`.
+    pub(crate) fn frame(
+        head: &Arc<Span>,
+        header: usize,
+        body: &Arc<Span>,
+        payload: usize,
+    ) -> Result<Self, FabricError> {
+        let mut first = part(head, 0..header, 0)?;
+        let mut ranges = cut(payload);
+        // The fabric does not accept empty pieces.
+        if let Some(range) = ranges.next().filter(|range| !range.is_empty()) {
+            first.bytes += range.len() as u64;
+            first.local = first.local.and(LocalBuffer::of_span(body, range)?)?;
+        }
+        Ok(Self { first, further: ranges.map(|range| part(body, range, header)).collect::<Result<_, _>>()? })
+    }
+}
+
+fn part(span: &Arc<Span>, range: Range<usize>, header: usize) -> Result<Part, FabricError> {
+    let (offset, bytes) = ((header + range.start) as u64, range.len() as u64);
+    Ok(Part { offset, bytes, local: Pieces::one(LocalBuffer::of_span(span, range)?) })
+}
+
+/// At least one range. The last takes the remainder, so that no operation is tiny.
+fn cut(bytes: usize) -> impl Iterator<Item = Range<usize>> {
+    let count = (bytes / PART_BYTES).max(1);
+    (1..=count).map(move |number| (number - 1) * PART_BYTES..if number == count { bytes } else { number * PART_BYTES })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_fabric::Pool;
+
+    #[test]
+    fn the_parts_of_a_frame_follow_each_other_and_none_reaches_two_mib() {
+        const MIB: u64 = 1 << 20;
+        let pool = Pool::new(8 << 20).unwrap();
+        let [head, body] = [128, 4 << 20].map(|bytes| Arc::new(pool.try_take(bytes).unwrap()));
+        let parts = |payload| {
+            let Parts { first, further } = Parts::frame(&head, 128, &body, payload).unwrap();
+            [first].iter().chain(&further).map(|part| (part.offset, part.bytes)).collect::<Vec<_>>()
+        };
+        assert_eq!(parts(0), [(0, 128)]);
+        assert_eq!(parts((2 << 20) - 1), [(0, 2 * MIB + 127)]);
+        assert_eq!(parts((3 << 20) + 5), [(0, MIB + 128), (MIB + 128, MIB), (2 * MIB + 128, MIB + 5)]);
+    }
+}
