@@ -20,7 +20,8 @@ const SOURCES: &[&str] = &[
     "datanode",
     "client",
     "gateway",
-    "tools/bench",
+    "tools/bench/Cargo.toml",
+    "tools/bench/src",
     "tools/common",
     "tools/quarry",
 ];
