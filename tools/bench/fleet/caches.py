@@ -1,0 +1,110 @@
+"""The stores of `replay.py`, behind the calls that an inference engine makes."""
+
+import os
+import subprocess
+from collections.abc import Iterable, Sequence
+from typing import Any, Protocol
+
+import numpy as np
+
+from .clients import mooncake_master
+from .cluster import CLUSTER_FILE, CREDENTIALS
+from .network import PORT
+from .sandbox import TIMEOUT, retry
+
+LOOPBACK = "127.0.0.1"
+# With a long budget, a busy machine causes no misses.
+BUDGET_SECONDS = 30
+
+
+class Engine(Protocol):
+    """A block is an array of bytes. Each result says which keys succeeded."""
+
+    def lookup(self, keys: list[str]) -> list[bool]: ...
+    def load(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]: ...
+    def unlock(self, keys: Iterable[str]) -> None: ...
+    def store(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]: ...
+
+
+class Quarry:
+    def __init__(self, target: Any, parts: int) -> None:
+        from quarry_store.blocks import BlockClient
+
+        self.client, self.parts = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=BUDGET_SECONDS), parts
+        self.client.register(target)
+
+    def lookup(self, keys: list[str]) -> list[bool]:
+        return list(self.client.lookup(keys).wait().ok)
+
+    def load(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        return list(self.client.load(keys, [np.array_split(it, self.parts) for it in blocks]).wait().ok)
+
+    def unlock(self, keys: Iterable[str]) -> None:
+        self.client.unlock(keys)
+
+    def store(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        return list(self.client.store(keys, [np.array_split(it, self.parts) for it in blocks]).wait().ok)
+
+
+class Mooncake:
+    """Its eviction ignores who wrote a value, so one client, which also lends the memory, stands for all engines."""
+
+    def __init__(self, memory_bytes: int, lease_ms: int, *pools: Any) -> None:
+        os.environ["MC_TCP_BIND_ADDRESS"] = LOOPBACK
+        _serve(mooncake_master(LOOPBACK, lease_ms))
+        from mooncake.store import MooncakeDistributedStore
+
+        self.client = MooncakeDistributedStore()
+        assert self.client.setup(LOOPBACK, "P2PHANDSHAKE", memory_bytes, 1 << 20, "tcp", "", f"{LOOPBACK}:{PORT}") == 0
+        assert all(self.client.register_buffer(pool.ctypes.data, pool.nbytes) == 0 for pool in pools)
+
+    def lookup(self, keys: list[str]) -> list[bool]:
+        return [it == 1 for it in self.client.batch_is_exist(keys)]
+
+    def load(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        return [it > 0 for it in self.client.batch_get_into(keys, *self._spans(blocks))]
+
+    def unlock(self, keys: Iterable[str]) -> None:
+        pass
+
+    def store(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        return [it == 0 for it in self.client.batch_put_from(keys, *self._spans(blocks))]
+
+    @staticmethod
+    def _spans(blocks: Sequence[Any]) -> tuple[list[int], list[int]]:
+        return [it.ctypes.data for it in blocks], [it.nbytes for it in blocks]
+
+
+class Redis:
+    def __init__(self, memory_bytes: int) -> None:
+        import redis
+
+        eviction = ["--maxmemory", str(memory_bytes), "--maxmemory-policy", "allkeys-lru"]
+        _serve(["redis-server", "--bind", LOOPBACK, "--port", str(PORT), "--save", "", *eviction])
+        self.pipeline = redis.Redis(LOOPBACK, PORT, socket_timeout=TIMEOUT).pipeline(transaction=False)
+
+    def lookup(self, keys: list[str]) -> list[bool]:
+        for key in keys:
+            self.pipeline.exists(key)
+        return [bool(it) for it in self.pipeline.execute()]
+
+    def load(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        [values] = self.pipeline.mget(keys).execute()
+        for value, block in zip(values, blocks, strict=True):
+            if value is not None:
+                block.data[:] = value
+        return [value is not None for value in values]
+
+    def unlock(self, keys: Iterable[str]) -> None:
+        pass
+
+    def store(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
+        for key, block in zip(keys, blocks, strict=True):
+            self.pipeline.set(key, block.data)
+        return [it is True for it in self.pipeline.execute(raise_on_error=False)]
+
+
+def _serve(command: list[str]) -> None:
+    with open("server.log", "a") as log:
+        subprocess.Popen(command, stdout=log, stderr=log)
+    retry(f"ss -ltn | grep -q :{PORT}")

@@ -1,0 +1,92 @@
+"""Quarry's nodes on the hosts of the model, set up with an operator's commands. A node has the number of its host."""
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+from .network import ADMIN_PORT, METAS, Network
+from .options import MIB
+from .sandbox import TIMEOUT, retry, sh, wait_until
+
+CLUSTER_FILE, CREDENTIALS = "cluster.toml", "client.pem"
+BLOCKS, OBJECTS = "kv", "objects"
+ORIGIN = Path("origin") / OBJECTS
+AS_ADMIN = f"env QUARRY_CLUSTER={CLUSTER_FILE} QUARRY_CREDENTIALS=admin.pem"
+RAFT_ADMIN = f"{AS_ADMIN} raft-admin"
+
+
+class Cluster:
+    def __init__(self, network: Network, metas: tuple[int, ...] = METAS) -> None:
+        """Starts the meta nodes, whose links are unlimited."""
+        self.network, self.options = network, network.options
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        ORIGIN.mkdir(parents=True)
+        names = "\n".join(re.findall(r"^(?:uuid|root) = .*", sh("quarry keys root --out root.key"), re.M))
+        addresses = json.dumps([network.address(meta) for meta in metas])
+        Path(CLUSTER_FILE).write_text(f"version = 1\n{names}\nmetas = {addresses}\n")
+        sh("quarry keys client --root root.key --role admin --name admin --out admin.pem")
+        sh(f"quarry keys client --root root.key --role writer --role reader --name client --out {CREDENTIALS}")
+        plan = ["version = 1", names.replace("uuid =", "cluster ="), f"shards = {self.options.shards}"]
+        for meta in metas:
+            network.plug(meta)
+            self._create("meta", meta, [f"raft.shards = {self.options.shards}"])
+            [certificate] = re.findall("^certificate = .*", Path(f"{meta}/node.key").read_text(), re.M)
+            plan += ["[[metas]]", f"node = {meta}", f'address = "{network.address(meta)}"', certificate]
+        Path("plan.toml").write_text("\n".join(plan))
+        retry(f"{RAFT_ADMIN} bootstrap --plan plan.toml")
+
+    def add_nodes(self, nodes: list[int], mib: int) -> None:
+        """Starts a data node on each of these hosts, and waits until all are ready."""
+        for node in nodes:
+            settings = [
+                f"memory = {{ region_bytes = [{mib * MIB}], populate = false }}",
+                f'fabric.bind = "{self.network.ip(node)}"',
+                f'labels.host = "h{node}"',
+                'journal.size = "1GiB"',
+                'origin.folder = "../origin"',
+            ]
+            self._create("datanode", node, settings)
+        for node in nodes:
+            self._wait_ready(node)
+
+    def create_namespaces(self) -> None:
+        copies, create = self.options.copies, f"{AS_ADMIN} quarry namespace create"
+        retry(f"{create} {BLOCKS} --copies {copies} --least {self.options.least or copies}")
+        retry(f"{create} {OBJECTS} --class objects --upload manual")
+
+    def drain(self, node: int) -> None:
+        """Waits until the node is empty. Earlier releases move no values, and have nothing to wait for."""
+        wait = "--wait 5m" if "--wait" in sh("raft-admin node drain --help") else ""
+        sh(f"{RAFT_ADMIN} node drain {node} {wait}")
+
+    def stop(self, node: int) -> None:
+        self.processes[node].terminate()
+        self.processes[node].wait(TIMEOUT)
+
+    def restart(self, node: int) -> None:
+        self.stop(node)
+        self._start("datanode", node)
+        self._wait_ready(node)
+
+    def kill(self, node: int) -> None:
+        """Kills a data node, and waits until the cluster has declared it dead."""
+        self.processes[node].kill()
+        wait_until(lambda: self._states()[node] == "dead", f"the death of node {node}")
+
+    def _states(self) -> dict[int, str]:
+        return {it["node"]: it["state"] for it in json.loads(retry(f"{RAFT_ADMIN} node list -o json"))["data_nodes"]}
+
+    def _create(self, role: str, host: int, settings: list[str]) -> None:
+        network = self.network
+        sh(f"quarry keys node --root root.key --role {role} --id {host} --address {network.ip(host)} --out {host}")
+        lines = ["version = 1", *settings, f'admin.listen = "{network.address(host, ADMIN_PORT)}"', "[node]"]
+        lines += [f'cluster = "../{CLUSTER_FILE}"', 'key = "node.key"', 'data_dir = "data"']
+        Path(f"{host}/config.toml").write_text("\n".join([*lines, f'listen = "{network.address(host)}"']))
+        self._start(role, host)
+
+    def _start(self, role: str, host: int) -> None:
+        self.processes[host] = self.network.spawn(host, "quarry", role, "--config", f"{host}/config.toml")
+
+    def _wait_ready(self, node: int) -> None:
+        retry(f"curl -sfg --max-time 5 --noproxy '*' http://{self.network.address(node, ADMIN_PORT)}/readyz")
