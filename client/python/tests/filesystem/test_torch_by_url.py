@@ -185,13 +185,12 @@ def test_the_newest_checkpoint_of_the_origin_and_the_next_upload_await_a_later_o
 def test_pruning_never_leaves_a_slow_origin_without_a_checkpoint(
     fs: AbstractFileSystem, client: Client, cluster: LocalCluster
 ) -> None:
-    objects = client.create_objects(uuid.uuid4().hex)
+    # Each large step takes minutes at this rate. A rate that is set later reaches the nodes only with a heartbeat.
+    objects = client.create_objects(uuid.uuid4().hex, upload_rate=64 << 10)
     run, impatient = Run(objects, "run"), fsspec.filesystem("quarry", prune_timeout=0)
     url = f"quarry://{objects.name}/run"
-    dcp.save(state(1), checkpoint_id=f"{url}/step-1")
+    dcp.save({"seed": 1}, checkpoint_id=f"{url}/step-1")
     objects.persist("run/step-1/.metadata", 120)
-    # At this rate, each of the next steps takes minutes.
-    client.set_namespace(objects.name, upload_rate=64 << 10)
     large = {"weights": torch.frombuffer(bytearray(payload(0, 12 << 20)), dtype=torch.uint8)}
     for step in (2, 3, 4):
         dcp.save(large, checkpoint_id=f"{url}/step-{step}")
@@ -200,7 +199,9 @@ def test_pruning_never_leaves_a_slow_origin_without_a_checkpoint(
             impatient.rm(f"{url}/step-{step}", recursive=True)
     impatient.rm(f"{url}/step-3", recursive=True)
     assert [it.step for it in run.steps() if it.state == "complete"] == [1, 2, 4]
-    assert loaded_seed(cluster.origin_folder / objects.name / "run/step-1") == 1
+    first = {"seed": -1}
+    dcp.load(first, checkpoint_id=cluster.origin_folder / objects.name / "run/step-1")
+    assert first == {"seed": 1}
 
     client.set_namespace(objects.name, upload_rate=None)
     dcp.save(state(5), checkpoint_id=f"{url}/step-5")
