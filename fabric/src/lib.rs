@@ -15,6 +15,7 @@
 //!   its own libfabric domain, because a key is valid on every endpoint of its domain.
 //! - **Every operation ends.** One that misses its deadline closes its endpoint, which releases its buffer. Other
 //!   operations on the endpoint fail with [`OperationError::Closed`]. [`ClientEndpoint`] then opens a new one.
+//!   [`Wait::or_stalled_for`] adds a deadline that moves while other operations succeed.
 //! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
 //!   after the registration is closed.
 //!
@@ -40,6 +41,7 @@ pub use backend::{
 };
 pub use endpoint::{
     Endpoint, EndpointConfig, Peer,
+    activity::Activity,
     client::{ClientEndpoint, LocalBuffer},
     congestion::CongestionControl,
     shared_domains::SharedDomains,

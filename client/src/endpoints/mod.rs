@@ -5,11 +5,13 @@
 //! unresponsive peer closes the endpoint for all its users. On an RDMA card they share one domain, which pins each window
 //! once. A [local fault](FabricError::is_local) never counts against a node.
 
+pub(crate) mod flow;
 pub(crate) mod peer_settings;
 pub(crate) mod provider;
 
 use crate::{session::Session, stats::Counters};
 use bytes::Bytes;
+use flow::Flow;
 use futures::future::Either;
 use parking_lot::Mutex;
 use peer_settings::PeerSettings;
@@ -59,6 +61,7 @@ pub(crate) struct Endpoints {
     counters: Arc<Counters>,
     domains: Arc<SharedDomains>,
     settings: PeerSettings,
+    flows: Mutex<HashMap<(NodeId, Direction), Arc<Flow>>>,
     /// By node, direction and stripe.
     open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
@@ -132,6 +135,7 @@ impl Endpoints {
             counters: Arc::clone(&session.counters),
             domains: Arc::default(),
             settings: PeerSettings::new(Arc::clone(session)),
+            flows: Mutex::default(),
             open: Mutex::default(),
             failed: Mutex::default(),
             aborts: Mutex::default(),
@@ -156,20 +160,20 @@ impl Endpoints {
     pub(crate) async fn write(
         &self,
         target: &Target<'_>,
-        pieces: &Pieces<LocalBuffer>,
+        pieces: Option<&Pieces<LocalBuffer>>,
         lent: Option<&Bytes>,
         bytes: usize,
         wait: Wait,
     ) -> Result<(), OperationError> {
         let bytes = bytes as u64;
-        let local = pieces.clone();
         let remote = RemoteSpan { address: target.at, key: target.key, len: bytes };
         let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, target.stripe)
         {
             Ok(endpoint) => {
-                let write = pin!(match lent {
-                    Some(lent) => Either::Left(endpoint.write_in_place(target.address, local, lent, remote, wait)),
-                    None => Either::Right(endpoint.write(target.address, local, remote, wait)),
+                let write = pin!(match (pieces.cloned(), lent) {
+                    (head, Some(lent)) => Either::Left(endpoint.write_lent(target.address, head, lent, remote, wait)),
+                    (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
+                    (None, None) => unreachable!("a write has bytes"),
                 });
                 self.guard(target.node, &endpoint, write).await
             }
@@ -181,6 +185,16 @@ impl Endpoints {
             self.counters.written_bytes.add(bytes);
         }
         outcome
+    }
+
+    /// The transfers with `node` in one direction.
+    pub(crate) fn flow(&self, node: NodeId, direction: Direction) -> Arc<Flow> {
+        Arc::clone(self.flows.lock().entry((node, direction)).or_default())
+    }
+
+    /// When an operation in `direction` last succeeded at `node`.
+    pub(crate) fn last_completion(&self, node: NodeId, direction: Direction) -> Option<Instant> {
+        self.flows.lock().get(&(node, direction))?.activity.last_completion()
     }
 
     /// Over how many stripes this client can reach a node that uses `provider`.
@@ -415,7 +429,8 @@ impl Endpoints {
             port: None,
             spin: EndpointConfig::SPIN,
         };
-        let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains));
+        let endpoint = ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains);
+        let endpoint = Arc::new(endpoint.reporting_to(&self.flow(node, direction).activity));
         if direction == Direction::Write {
             endpoint.keep_pool(&self.write_window);
         }

@@ -20,7 +20,7 @@ use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::NamespaceId,
 };
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 use tokio::time::Instant;
 
 /// Maximum size of one write, unless a single frame is larger. A part of this size is still in the CPU cache from
@@ -32,21 +32,33 @@ pub(crate) const LENT_BYTES_MIN: usize = 256 << 10;
 /// The source buffers of one write.
 #[derive(Clone, Debug)]
 pub(crate) struct Frames {
-    pieces: Pieces<LocalBuffer>,
+    /// `None` in a slice that has only lent bytes.
+    pieces: Option<Pieces<LocalBuffer>>,
     /// A payload in the caller's memory, which follows the pieces.
     lent: Option<Bytes>,
     bytes: usize,
 }
 
 impl Frames {
-    pub(crate) fn pieces(&self) -> &Pieces<LocalBuffer> {
-        &self.pieces
+    pub(crate) fn pieces(&self) -> Option<&Pieces<LocalBuffer>> {
+        self.pieces.as_ref()
     }
     pub(crate) fn lent(&self) -> Option<&Bytes> {
         self.lent.as_ref()
     }
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The buffers of `range` of these bytes.
+    pub(crate) fn slice(&self, range: Range<usize>) -> Self {
+        let head = self.bytes - self.lent.as_ref().map_or(0, Bytes::len);
+        let lent = self.lent.as_ref().filter(|_| range.end > head);
+        Self {
+            lent: lent.map(|lent| lent.slice(range.start.saturating_sub(head)..range.end - head)),
+            bytes: range.len(),
+            pieces: self.pieces.as_ref().and_then(|pieces| pieces.slice(range)),
+        }
     }
 }
 
@@ -135,7 +147,7 @@ pub(crate) fn build(
     if let Payload::Lent(lent) = &last.payload {
         let head = last.header_bytes();
         let pieces = LocalBuffer::of_span(&span, 0..head)?.into();
-        return Ok(Frames { pieces, lent: Some(lent.clone()), bytes: head + lent.len() });
+        return Ok(Frames { pieces: Some(pieces), lent: Some(lent.clone()), bytes: head + lent.len() });
     }
     if let Payload::Kept { span: kept, at } = &last.payload {
         let head = last.header_bytes();
@@ -143,7 +155,7 @@ pub(crate) fn build(
         let length = head + payload.len();
         let head = LocalBuffer::of_span(&span, 0..head)?;
         let pieces = if payload.is_empty() { head.into() } else { [head, LocalBuffer::of_span(kept, payload)?].into() };
-        return Ok(Frames { pieces, lent: None, bytes: length });
+        return Ok(Frames { pieces: Some(pieces), lent: None, bytes: length });
     }
     let end = last.payload_range((values.len() - 1) * slot_size).end;
     for (index, value) in values.iter_mut().enumerate() {
@@ -151,7 +163,7 @@ pub(crate) fn build(
             value.payload = Payload::Kept { span: Arc::clone(&span), at: index * slot_size };
         }
     }
-    Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), lent: None, bytes: end })
+    Ok(Frames { pieces: Some(LocalBuffer::of_span(&span, 0..end)?.into()), lent: None, bytes: end })
 }
 
 fn header(namespace: NamespaceId, value: &PendingPut) -> FrameHeader {

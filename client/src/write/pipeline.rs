@@ -9,7 +9,7 @@
 //! slab's lane, so closing the lane fences them all (*Fenced writers*).
 
 use crate::{
-    endpoints::{Endpoints, transfer_time},
+    endpoints::Endpoints,
     error::PutError,
     read::resolve,
     session::{
@@ -269,13 +269,17 @@ impl PutPipeline<'_> {
             return (values, Err(Ok(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last })));
         }
         let began = Instant::now();
-        let until = self.deadline.min(began + self.session.options.attempt_timeout + transfer_time(frames.bytes()));
+        let patience = self.session.options.attempt_timeout;
         let holders = slab.holders();
+        // A slow holder must leave time for a commit without it.
+        let spare = if holders.len() > slab.needed() { self.deadline - began } else { Duration::ZERO };
+        let until = self.deadline - spare / RESOLVE_TIME_DIVISOR;
         // A single write may busy-poll, since it delays no other part or copy.
         let alone = holders.len() == 1 && values.len() == reservation.slots.len();
         let write = async |holder: &Armed| {
             let stripe = if turn == 0 { 0 } else { turn % self.endpoints.stripes(&holder.provider) };
-            let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder, stripe };
+            let writer =
+                HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder, stripe, patience };
             let outcome = writer.write(slot, &frames, until, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder.node, &holder.lane);

@@ -1,5 +1,8 @@
 //! Performs one write to one holder and classifies its failure.
 //!
+//! A write times out only if no write completes at its node for an attempt timeout. A large one is therefore split into
+//! operations that suit the speed of the path (`endpoints/flow.rs`).
+//!
 //! A data node force-closes a lane without notice when it reassigns memory. To the writer this looks like a dead node.
 //! The writer distinguishes the two by repeating the Arm call, which returns the same reply while the grant is armed. A
 //! lost lane retires all its slabs but does not count against the node. A node is avoided only if it does not reply, or
@@ -9,7 +12,11 @@
 //! slot.
 
 use crate::{
-    endpoints::{Endpoints, transfer_time},
+    endpoints::{
+        Direction, Endpoints,
+        flow::{Flow, OPERATION_BYTES_MIN},
+        transfer_time,
+    },
     session::{Session, retry::Fault},
     write::{
         frames::Frames,
@@ -17,11 +24,11 @@ use crate::{
         slab::{Armed, Slab},
     },
 };
-use futures::poll;
+use futures::{TryStreamExt as _, poll, stream::FuturesUnordered};
 use quarry_fabric::{FabricError, OperationError, Wait};
 use quarry_proto::refusal::Refusal;
 use quarry_wire::backoff::Backoff;
-use std::{pin::pin, task::Poll, time::Duration};
+use std::{ops::Range, pin::pin, task::Poll, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
@@ -40,6 +47,9 @@ pub(crate) enum WriteFailure {
     /// The node was unreachable while the write was pending.
     #[error("{0}")]
     NodeUnreachable(String),
+    /// The write waited for earlier ones for too long.
+    #[error("the grant is about to expire")]
+    GrantExpiring,
     #[error(transparent)]
     Operation(#[from] OperationError),
 }
@@ -49,7 +59,7 @@ impl WriteFailure {
     pub(crate) fn local_cause(&self) -> Option<&FabricError> {
         match self {
             Self::Operation(error) => error.local_cause(),
-            Self::LaneLost(_) | Self::NodeUnreachable(_) => None,
+            Self::LaneLost(_) | Self::NodeUnreachable(_) | Self::GrantExpiring => None,
         }
     }
 }
@@ -65,12 +75,15 @@ enum ArmStatus {
 }
 
 /// Writes to one holder of a slab.
+#[derive(Clone, Copy)]
 pub(crate) struct HolderWriter<'a> {
     pub(crate) session: &'a Session,
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) slab: &'a Slab,
     pub(crate) holder: &'a Armed,
     pub(crate) stripe: usize,
+    /// How long the node may complete no write, excluding transfer time.
+    pub(crate) patience: Duration,
 }
 
 impl HolderWriter<'_> {
@@ -83,12 +96,43 @@ impl HolderWriter<'_> {
         until: Instant,
         alone: bool,
     ) -> Result<(), WriteFailure> {
-        let Self { session, endpoints, slab, holder, stripe } = self;
-        let target = slab.target(holder, slot, stripe);
+        let flow =
+            (frames.bytes() >= OPERATION_BYTES_MIN).then(|| self.endpoints.flow(self.holder.node, Direction::Write));
+        let flow = flow.as_deref();
+        let Some(parts) = flow.map(|flow| flow.split(0..frames.bytes())).filter(|parts| parts.len() > 1) else {
+            return self.operation(flow, (slot, 0), frames, until, alone).await;
+        };
+        let write = |part: Range<usize>| async move {
+            self.operation(flow, (slot, part.start), &frames.slice(part), until, false).await
+        };
+        parts.map(write).collect::<FuturesUnordered<_>>().try_collect().await
+    }
+
+    /// Writes `frames` at an offset from a slot, with one operation.
+    async fn operation(
+        self,
+        flow: Option<&Flow>,
+        (slot, offset): (u32, usize),
+        frames: &Frames,
+        until: Instant,
+        alone: bool,
+    ) -> Result<(), WriteFailure> {
+        let Self { session, endpoints, slab, holder, stripe, patience } = self;
+        let mut target = slab.target(holder, slot, stripe);
+        target.at += offset as u64;
+        let transfer = transfer_time(frames.bytes());
         let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
+        let wait = wait.or_stalled_for(patience.saturating_add(transfer));
+        let began = Instant::now();
         let mut repeated = false;
         loop {
-            let transfer = transfer_time(frames.bytes());
+            let admitted = match flow {
+                Some(flow) => Some(flow.admit(frames.bytes(), until).await),
+                None => None,
+            };
+            if admitted.is_some() && !slab.may_write() {
+                return Err(WriteFailure::GrantExpiring);
+            }
             slab.begin_write(holder.node);
             let outcome = {
                 let mut write = pin!(endpoints.write(&target, frames.pieces(), frames.lent(), frames.bytes(), wait));
@@ -105,6 +149,13 @@ impl HolderWriter<'_> {
                     }
                 }
             };
+            if let Some(admitted) = admitted {
+                match &outcome {
+                    Ok(()) => admitted.end(&Ok(())),
+                    Err(WriteFailure::Operation(error)) => admitted.end(&Err(error.clone())),
+                    Err(_) => {}
+                }
+            }
             let error = match outcome {
                 Ok(()) => {
                     slab.finish_write(holder.node);
@@ -113,6 +164,11 @@ impl HolderWriter<'_> {
                 Err(error) => error,
             };
             session.counters.failures.add(1);
+            let has_moved = || endpoints.last_completion(holder.node, Direction::Write).is_some_and(|at| at > began);
+            if Instant::now() >= until && has_moved() {
+                // The call was too short for this path, which is slow but works.
+                return Err(error);
+            }
             let should_probe =
                 matches!(error, WriteFailure::Operation(OperationError::Failed { .. } | OperationError::Closed));
             let status = if should_probe {

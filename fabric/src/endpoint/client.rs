@@ -7,8 +7,8 @@
 //! separate reads from writes, because a refused write tears down its connection.
 
 use crate::{
-    Access, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Peer, Pieces,
-    Pool, Provider, Registration, RemoteSpan, SharedDomains, Span, Wait,
+    Access, Activity, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Peer,
+    Pieces, Pool, Provider, Registration, RemoteSpan, SharedDomains, Span, Wait,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -56,6 +56,23 @@ impl LocalBuffer {
     }
 }
 
+impl Pieces<LocalBuffer> {
+    /// The pieces that hold `range` of these bytes, or `None` if they hold none of it.
+    #[must_use]
+    pub fn slice(&self, range: Range<usize>) -> Option<Self> {
+        let mut next = 0;
+        let mut parts = self.iter().filter_map(|piece| {
+            let offset = next;
+            next += piece.range.len();
+            let place = |at: usize| piece.range.start + (at.clamp(offset, next) - offset);
+            let part = place(range.start)..place(range.end);
+            (!part.is_empty()).then(|| LocalBuffer { range: part, ..piece.clone() })
+        });
+        let first = Self::one(parts.next()?);
+        parts.try_fold(first, Self::and).ok()
+    }
+}
+
 impl fmt::Debug for LocalBuffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalBuffer").field("range", &self.range).finish_non_exhaustive()
@@ -68,6 +85,7 @@ pub struct ClientEndpoint {
     stripe: usize,
     /// Set only on an RDMA card.
     shared: Option<Arc<SharedDomains>>,
+    activity: Arc<Activity>,
     state: Mutex<State>,
     /// Handshakes given up since the last successful read.
     abandoned: AtomicU32,
@@ -102,13 +120,26 @@ impl ClientEndpoint {
     /// Like [`new`](Self::new); see [`Endpoint::open_stripe`].
     #[must_use]
     pub fn of_stripe(config: EndpointConfig, stripe: usize) -> Self {
-        Self { config, stripe, shared: None, state: Mutex::default(), abandoned: AtomicU32::new(0) }
+        Self {
+            config,
+            stripe,
+            shared: None,
+            activity: Arc::default(),
+            state: Mutex::default(),
+            abandoned: AtomicU32::new(0),
+        }
     }
 
     /// On an RDMA card, shares registrations with the other endpoints that use `domains`.
     #[must_use]
     pub fn sharing(self, domains: &Arc<SharedDomains>) -> Self {
         Self { shared: self.config.provider.is_card().then(|| Arc::clone(domains)), ..self }
+    }
+
+    /// Records successful operations in `activity`. Endpoints to one peer share it, see [`Wait::or_stalled_for`].
+    #[must_use]
+    pub fn reporting_to(self, activity: &Arc<Activity>) -> Self {
+        Self { activity: Arc::clone(activity), ..self }
     }
 
     /// The provider of this endpoint.
@@ -173,11 +204,30 @@ impl ClientEndpoint {
         remote: RemoteSpan,
         wait: impl Into<Wait>,
     ) -> Result<(), OperationError> {
+        self.write_lent(peer, Some(head.into()), payload, remote, wait.into()).await
+    }
+
+    /// Like [`write_in_place`](Self::write_in_place), where the head is optional.
+    ///
+    /// # Errors
+    /// As for [`write`](Self::write).
+    pub async fn write_lent(
+        &self,
+        peer: &FabricAddress,
+        head: Option<Pieces<LocalBuffer>>,
+        payload: &Bytes,
+        remote: RemoteSpan,
+        wait: Wait,
+    ) -> Result<(), OperationError> {
         let kept = self.state.lock().kept.values().find_map(|kept| Some((Arc::clone(kept), kept.range_of(payload)?)));
         // SAFETY: the memory becomes the local buffer of this write, and of no other operation.
         let own = || unsafe { Memory::source(payload) }.map(|memory| (memory, 0..payload.len()));
         let (memory, range) = kept.or_else(own).ok_or(FabricError::Empty { what: "a payload" })?;
-        let local = head.into().and(LocalBuffer { memory, range, span: None })?;
+        let body = LocalBuffer { memory, range, span: None };
+        let local = match head {
+            Some(head) => head.and(body)?,
+            None => body.into(),
+        };
         let (endpoint, peer, local) = self.prepare(peer, local)?;
         let loan = Loan { endpoint: &endpoint, payload: Arc::new(payload.clone()) };
         let local =
@@ -206,8 +256,8 @@ impl ClientEndpoint {
         loop {
             let (endpoint, target, spans) = self.prepare(peer, local.clone())?;
             let handshake = self.handshake_timeout();
-            let outcome = endpoint.read(&target, spans, remote, Wait { handshake, ..wait }).await;
-            let has_time = || Instant::now() < wait.deadline;
+            let outcome = endpoint.read(&target, spans, remote, wait.with_handshake(handshake)).await;
+            let has_time = || Instant::now() < wait.end(&self.activity);
             match outcome {
                 Ok(()) => {
                     self.abandoned.store(0, Ordering::Relaxed);
@@ -293,7 +343,8 @@ impl ClientEndpoint {
         let live = match live {
             Some(live) => live,
             None => {
-                let endpoint = Endpoint::open_in(self.config.clone(), self.stripe, self.shared.as_deref())?;
+                let activity = Arc::clone(&self.activity);
+                let endpoint = Endpoint::open_in(self.config.clone(), self.stripe, self.shared.as_deref(), activity)?;
                 registrations.retain(|_, registration| registration.belongs_to(endpoint.domain()));
                 *opened += 1;
                 live.insert(Live { endpoint, registrations, peers: HashMap::new() })
@@ -371,5 +422,24 @@ impl Live {
 impl fmt::Debug for ClientEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientEndpoint").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slice_keeps_the_parts_of_the_pieces_that_it_covers() {
+        let memory = Memory::allocate(100).unwrap();
+        let pieces = Pieces::from([LocalBuffer::new(&memory, 90..100), LocalBuffer::new(&memory, 20..50)]);
+        let slice = |range| {
+            let parts = pieces.slice(range)?;
+            Some(parts.iter().map(|piece| (piece.range.start, piece.range.end)).collect::<Vec<_>>())
+        };
+        assert_eq!(slice(2..10), Some(vec![(92, 100)]));
+        assert_eq!(slice(5..15), Some(vec![(95, 100), (20, 25)]));
+        assert_eq!(slice(30..70), Some(vec![(40, 50)]));
+        assert_eq!(slice(40..70), None);
     }
 }

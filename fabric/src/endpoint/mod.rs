@@ -6,6 +6,7 @@
 //! Calls on the endpoint hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
 //! close. Code that could re-enter (wakers, peer destructors) never runs while `gate` is held.
 
+pub(crate) mod activity;
 pub(crate) mod client;
 pub(crate) mod congestion;
 pub(crate) mod operation;
@@ -16,7 +17,7 @@ pub(crate) mod shared_domains;
 pub(crate) mod wait;
 
 use crate::{
-    Access, CongestionControl, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool,
+    Access, Activity, CongestionControl, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool,
     PoolRegistration, Provider, Registration, RemoteSpan, SharedDomains, Wait,
     backend::{
         Domain, RawEndpoint,
@@ -163,7 +164,7 @@ impl Endpoint {
     /// # Errors
     /// As for [`open`](Self::open).
     pub fn open_stripe(config: EndpointConfig, stripe: usize) -> Result<Self, FabricError> {
-        Self::open_in(config, stripe, None)
+        Self::open_in(config, stripe, None, Arc::default())
     }
 
     /// Like [`open_stripe`](Self::open_stripe). An endpoint in one of the `shared` domains must not serve peers.
@@ -171,6 +172,7 @@ impl Endpoint {
         config: EndpointConfig,
         stripe: usize,
         shared: Option<&SharedDomains>,
+        activity: Arc<Activity>,
     ) -> Result<Self, FabricError> {
         let EndpointConfig { provider, bind, port, spin } = config;
         if bind.is_unspecified() {
@@ -205,7 +207,7 @@ impl Endpoint {
             serves: AtomicBool::new(false),
             initiates: AtomicBool::new(!spin.is_zero()),
             poller,
-            pending: Pending::default(),
+            pending: Pending::new(activity),
             exposed: Mutex::default(),
             // Stay below the provider's depth, so that tasks wait on the semaphore instead of retrying posts.
             depth: Arc::new(Semaphore::new((domain.transmit_depth() * 3 / 4).clamp(1, DEPTH_MAX))),

@@ -4,7 +4,7 @@
 //! both alive. It is removed on completion, on a refused post or after its endpoint closes, and finishes exactly once.
 
 use crate::{
-    LocalSpan, OperationError, Pieces,
+    Activity, LocalSpan, OperationError, Pieces, Wait,
     backend::raw::{Completion, CompletionError},
     endpoint::PeerEntry,
     metrics::InFlight,
@@ -33,7 +33,7 @@ pub(crate) struct Op {
     /// Owned by libfabric while the operation is in flight.
     context: UnsafeCell<fi_context2>,
     pub(crate) peer: Arc<PeerEntry>,
-    deadline: Instant,
+    wait: Wait,
     /// Whether the provider accepted the post. Until then, the entry in `Pending` is provisional.
     posted: AtomicBool,
     state: Mutex<State>,
@@ -56,11 +56,11 @@ unsafe impl Send for Op {}
 unsafe impl Sync for Op {}
 
 impl Op {
-    pub(crate) fn new(local: Pieces<LocalSpan>, peer: Arc<PeerEntry>, deadline: Instant) -> Arc<Self> {
+    pub(crate) fn new(local: Pieces<LocalSpan>, peer: Arc<PeerEntry>, wait: Wait) -> Arc<Self> {
         Arc::new(Self {
             context: UnsafeCell::new(fi_context2::default()),
             peer,
-            deadline,
+            wait,
             posted: AtomicBool::new(false),
             state: Mutex::new(State::Waiting { waker: None, permits: None, local: Some(local) }),
         })
@@ -141,12 +141,16 @@ impl Future for Outcome<'_> {
 }
 
 /// All operations that libfabric may still touch, by context.
-#[derive(Default)]
 pub(crate) struct Pending {
     operations: Mutex<HashMap<usize, Arc<Op>>>,
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Pending {
+    pub(crate) fn new(activity: Arc<Activity>) -> Self {
+        Self { operations: Mutex::default(), activity }
+    }
+
     pub(crate) fn insert(&self, op: &Arc<Op>) {
         self.operations.lock().insert(op.context().addr(), Arc::clone(op));
     }
@@ -162,7 +166,7 @@ impl Pending {
 
     /// Whether an operation is past its deadline, because its future was dropped or its runtime is stuck.
     pub(crate) fn overdue(&self, now: Instant) -> bool {
-        self.operations.lock().values().any(|op| op.deadline < now && op.posted.load(Ordering::Acquire))
+        self.operations.lock().values().any(|op| op.wait.end(&self.activity) < now && op.posted.load(Ordering::Acquire))
     }
 
     /// Finishes the completed operations and returns their number. Ignores the provider's internal completions.
@@ -171,6 +175,9 @@ impl Pending {
         for Completion { context, outcome } in completions {
             let op = self.operations.lock().remove(&context);
             if let Some(op) = op {
+                if outcome.is_ok() {
+                    self.activity.record();
+                }
                 op.finish(outcome.map_err(CompletionError::into_error));
                 finished += 1;
             }
@@ -182,7 +189,8 @@ impl Pending {
     pub(crate) fn abandon(&self, now: Instant) {
         let operations = std::mem::take(&mut *self.operations.lock());
         for op in operations.into_values() {
-            let error = if op.deadline <= now { OperationError::Deadline } else { OperationError::Closed };
+            let error =
+                if op.wait.end(&self.activity) <= now { OperationError::Deadline } else { OperationError::Closed };
             op.finish(Err(error));
         }
     }

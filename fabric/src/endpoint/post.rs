@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 /// Bounds of the backoff after a post fails because the provider's queue is full or it is not yet connected.
@@ -44,7 +44,7 @@ impl Core {
         peer: &Peer,
         local: Pieces<LocalSpan>,
         remote: RemoteSpan,
-        Wait { deadline, spins, handshake }: Wait,
+        wait: Wait,
     ) -> Result<(), OperationError> {
         self.check(peer, &local, &remote)?;
         let request = |op: &Op| PostRequest {
@@ -54,12 +54,13 @@ impl Core {
             remote_key: remote.key,
             context: op.context(),
         };
-        let op = Op::new(local.clone(), Arc::clone(&peer.entry), deadline);
+        let activity = &*self.pending.activity;
+        let op = Op::new(local.clone(), Arc::clone(&peer.entry), wait);
         let mut pause = BACKOFF_MIN;
         loop {
-            let permits = self.acquire_permits(&peer.entry, deadline).await?;
+            let permits = self.acquire_permits(&peer.entry, &wait).await?;
             // An operation posted after its deadline would needlessly close the endpoint.
-            if Instant::now() >= deadline {
+            if Instant::now() >= wait.end(activity) {
                 return Err(OperationError::NotStarted);
             }
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
@@ -68,7 +69,7 @@ impl Core {
             // Check the locked-memory limit now, but report a shortage only if the next post is refused too. Another
             // task may be locking the buffers: that looks like a shortage, but lets the next post succeed.
             let shortage = self.lock_shortage();
-            let permits = self.acquire_permits(&peer.entry, deadline).await?;
+            let permits = self.acquire_permits(&peer.entry, &wait).await?;
             let progressed = self.progressed.notified();
             tokio::pin!(progressed);
             // Subscribe before the retry, so that progress right after it is not missed.
@@ -80,29 +81,27 @@ impl Core {
                 return Err(shortage.into());
             }
             let connecting = peer.entry.connecting_since.lock().get_or_insert_with(Instant::now).elapsed();
-            if handshake.is_some_and(|limit| connecting >= limit) && self.pending.len() == 0 {
+            if wait.handshake.is_some_and(|limit| connecting >= limit) && self.pending.len() == 0 {
                 return Err(OperationError::NotStarted);
             }
             self.ensure_watched();
             // Use a timer as well: without a connection, no completion would wake this task.
-            let retry = Instant::now() + pause;
-            if retry >= deadline {
-                sleep_until(deadline).await;
-                return Err(OperationError::NotStarted);
-            }
+            let retry = wait.end(activity).min(Instant::now() + pause);
             let _ = timeout_at(retry, progressed).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
         *peer.entry.connecting_since.lock() = None;
         // From here on, only the operation holds the buffer.
         drop(local);
-        if spins && let Some(outcome) = self.spin(&op, remote.len) {
+        if wait.spins
+            && let Some(outcome) = self.spin(&op, remote.len)
+        {
             return outcome;
         }
         if let Some(outcome) = self.watch_unless(|| op.take()) {
             return outcome;
         }
-        if let Ok(outcome) = timeout_at(deadline, Outcome(&op)).await {
+        if let Some(outcome) = wait.run(activity, Outcome(&op)).await {
             return outcome;
         }
         // Only closing the endpoint releases the buffer.
@@ -177,7 +176,7 @@ impl Core {
     }
 
     /// Waits for capacity in the peer's queue, then in the endpoint's.
-    async fn acquire_permits(&self, peer: &PeerEntry, deadline: Instant) -> Result<Permits, OperationError> {
+    async fn acquire_permits(&self, peer: &PeerEntry, wait: &Wait) -> Result<Permits, OperationError> {
         let now = |depth: &Arc<Semaphore>| Arc::clone(depth).try_acquire_owned().ok();
         if let Some(peer) = now(&peer.depth)
             && let Some(own) = now(&self.depth)
@@ -189,7 +188,7 @@ impl Core {
             let own = Arc::clone(&self.depth).acquire_owned().await;
             own.and_then(|own| Ok((own, peer?, self.meters.begin()))).map_err(|_| OperationError::Closed)
         };
-        timeout_at(deadline, both).await.unwrap_or(Err(OperationError::NotStarted))
+        Box::pin(wait.run(&self.pending.activity, both)).await.unwrap_or(Err(OperationError::NotStarted))
     }
 
     fn post(

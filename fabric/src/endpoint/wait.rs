@@ -1,12 +1,15 @@
 //! Wait strategies for operations.
 
-use std::time::Duration;
-use tokio::time::Instant;
+use crate::Activity;
+use std::{pin::pin, time::Duration};
+use tokio::time::{Instant, timeout_at};
 
 /// An operation's deadline, and whether its task spins before it sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wait {
-    pub(crate) deadline: Instant,
+    deadline: Instant,
+    /// When the wait began, and how long it may last without a success.
+    stall: Option<(Instant, Duration)>,
     pub(crate) spins: bool,
     /// Ends the operation unstarted once its peer has been connecting for this long and the endpoint is idle.
     pub(crate) handshake: Option<Duration>,
@@ -16,7 +19,7 @@ impl Wait {
     /// Sleeps until the operation ends or `deadline` passes. An [`Instant`] converts to this.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self { deadline, spins: false, handshake: None }
+        Self { deadline, stall: None, spins: false, handshake: None }
     }
 
     /// Polls for the completion for [`EndpointConfig::spin`](crate::EndpointConfig::spin), then sleeps. This saves two
@@ -27,12 +30,79 @@ impl Wait {
     /// flight, and rarely spins after recent spins failed.
     #[must_use]
     pub fn spinning_until(deadline: Instant) -> Self {
-        Self { deadline, spins: true, handshake: None }
+        Self { deadline, stall: None, spins: true, handshake: None }
+    }
+
+    /// Also ends the operation once no operation has succeeded for `limit`, counted from now at the earliest.
+    ///
+    /// A queue behind a slow link thus causes no timeout while it moves. All operations of the endpoint count, and
+    /// those of the endpoints that share its [`Activity`].
+    #[must_use]
+    pub fn or_stalled_for(self, limit: Duration) -> Self {
+        Self { stall: Some((Instant::now(), limit)), ..self }
+    }
+
+    pub(crate) fn with_handshake(self, handshake: Option<Duration>) -> Self {
+        Self { handshake, ..self }
+    }
+
+    /// When the wait ends unless another operation succeeds. It never moves back.
+    pub(crate) fn end(&self, activity: &Activity) -> Instant {
+        let Some((began, limit)) = self.stall else { return self.deadline };
+        let quiet_since = activity.last_completion().map_or(began, |last| last.max(began));
+        quiet_since.checked_add(limit).map_or(self.deadline, |end| end.min(self.deadline))
+    }
+
+    /// Awaits `future`. Returns `None` if the wait ends first.
+    pub async fn run<T>(&self, activity: &Activity, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        loop {
+            let end = self.end(activity);
+            if let Ok(output) = timeout_at(end, &mut future).await {
+                return Some(output);
+            }
+            if self.end(activity) == end {
+                return None;
+            }
+        }
     }
 }
 
 impl From<Instant> for Wait {
     fn from(deadline: Instant) -> Self {
         Self::until(deadline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::pending;
+    use tokio::time::sleep;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The seconds that a wait lasts, while an operation succeeds in each of the first `successes` seconds.
+    async fn seconds_waited(deadline: u32, successes: u32) -> u64 {
+        let (began, activity) = (Instant::now(), Activity::default());
+        let others = async {
+            for _ in 0..successes {
+                sleep(SECOND).await;
+                activity.record();
+            }
+            pending::<()>().await;
+        };
+        assert_eq!(
+            Wait::until(began + deadline * SECOND).or_stalled_for(3 * SECOND).run(&activity, others).await,
+            None
+        );
+        began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn successes_extend_a_wait_up_to_its_deadline() {
+        assert_eq!(seconds_waited(60, 0).await, 3);
+        assert_eq!(seconds_waited(60, 10).await, 13);
+        assert_eq!(seconds_waited(8, 10).await, 8);
     }
 }

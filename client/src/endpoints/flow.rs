@@ -1,0 +1,199 @@
+//! Fits the large transfers in one direction with one data node to the speed of that path.
+//!
+//! Only completions show that a path works, so a slow path needs small operations and few of them at once. The *limit*
+//! of a flow is what its path moves in [`QUEUE_TIME`]. It bounds the bytes in flight and sets the size of operations.
+//! Fast paths reach the maximum within a few operations, and then carry whole pages.
+
+use parking_lot::Mutex;
+use quarry_fabric::{Activity, OperationError, Wait};
+use std::{ops::Range, sync::Arc, time::Duration};
+use tokio::{
+    sync::{Mutex as AsyncMutex, Notify},
+    time::Instant,
+};
+
+/// Far above a round trip, so that the limit never leaves a link idle, and far below an attempt timeout.
+const QUEUE_TIME: Duration = Duration::from_millis(500);
+const LIMIT_MIN: usize = 1 << 20;
+const LIMIT_FIRST: usize = 4 << 20;
+const LIMIT_MAX: usize = 64 << 20;
+/// An operation takes this fraction of the limit, so it completes in time even if the path gets 40 times slower.
+const OPERATIONS_PER_LIMIT: usize = 8;
+/// Smaller transfers are neither split nor counted.
+pub(crate) const OPERATION_BYTES_MIN: usize = 256 << 10;
+
+/// The transfers in one direction between this client and one data node.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    /// Shared by the endpoints of all stripes.
+    pub(crate) activity: Arc<Activity>,
+    state: Mutex<State>,
+    /// Held by the first waiting operation, which keeps them in order.
+    queue: AsyncMutex<()>,
+    freed: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    limit: usize,
+    in_flight: usize,
+    halved_at: Option<Instant>,
+}
+
+/// One operation's share of a flow, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Operation<'a> {
+    flow: &'a Flow,
+    bytes: usize,
+    /// The bytes in flight when it began, including its own.
+    queued: usize,
+    began: Instant,
+}
+
+impl Default for Flow {
+    fn default() -> Self {
+        let state = Mutex::new(State { limit: LIMIT_FIRST, in_flight: 0, halved_at: None });
+        Self { activity: Arc::default(), state, queue: AsyncMutex::default(), freed: Notify::new() }
+    }
+}
+
+impl Flow {
+    /// Cuts `range` into equal parts, one per operation.
+    pub(crate) fn split(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = Range<usize>> + use<> {
+        let wanted = (self.state.lock().limit / OPERATIONS_PER_LIMIT).max(OPERATION_BYTES_MIN);
+        let bytes = range.len().div_ceil((range.len() / wanted).max(1)).max(1);
+        let end = range.end;
+        range.step_by(bytes).map(move |start| start..end.min(start + bytes))
+    }
+
+    /// Waits in order until `bytes` fit the limit, but not beyond `deadline`.
+    ///
+    /// The wait also ends if nothing completes. The fabric then judges the path, and a caller that has stopped polling
+    /// its own operations blocks no other.
+    pub(crate) async fn admit(&self, bytes: usize, deadline: Instant) -> Operation<'_> {
+        let is_full = || {
+            let state = self.state.lock();
+            state.in_flight > 0 && state.in_flight + bytes > state.limit
+        };
+        let admitted = async {
+            let _first = self.queue.lock().await;
+            while is_full() {
+                self.freed.notified().await;
+            }
+            self.begin(bytes)
+        };
+        let wait = Wait::until(deadline).or_stalled_for(2 * QUEUE_TIME);
+        wait.run(&self.activity, admitted).await.unwrap_or_else(|| self.begin(bytes))
+    }
+
+    /// Counts an operation that does not wait for the limit.
+    pub(crate) fn begin(&self, bytes: usize) -> Operation<'_> {
+        let mut state = self.state.lock();
+        state.in_flight += bytes;
+        Operation { flow: self, bytes, queued: state.in_flight, began: Instant::now() }
+    }
+}
+
+impl Operation<'_> {
+    /// Adapts the limit to the operation's `outcome`.
+    pub(crate) fn end(self, outcome: &Result<(), OperationError>) {
+        let now = Instant::now();
+        let mut state = self.flow.state.lock();
+        match outcome {
+            Ok(()) => state.limit = next_limit(state.limit, self.queued, now - self.began),
+            // Operations that time out together count once.
+            Err(OperationError::Deadline) if state.halved_at.is_none_or(|at| at <= self.began) => {
+                state.limit = (state.limit / 2).max(LIMIT_MIN);
+                state.halved_at = Some(now);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        self.flow.state.lock().in_flight -= self.bytes;
+        self.flow.freed.notify_one();
+    }
+}
+
+/// The limit after `queued` bytes `took` this long. A quick operation never lowers it: its time may be all latency.
+fn next_limit(limit: usize, queued: usize, took: Duration) -> usize {
+    let fitting = usize::try_from(queued as u128 * QUEUE_TIME.as_nanos() / took.as_nanos().max(1));
+    let least = if took > QUEUE_TIME { limit / 2 } else { limit };
+    fitting.unwrap_or(usize::MAX).clamp(least, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::future::join_all;
+    use tokio::time::{advance, sleep_until};
+
+    const MIB: usize = 1 << 20;
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Sends pages over a link of `mib_per_second`, and returns the limit and the seconds that they took.
+    async fn send(flow: &Flow, pages: usize, mib_per_second: f64) -> (usize, f64) {
+        let began = Instant::now();
+        let idle_at = Mutex::new(began);
+        let operation = async |part: Range<usize>| {
+            let operation = flow.admit(part.len(), began + HOUR).await;
+            let done = {
+                let mut idle_at = idle_at.lock();
+                let time = Duration::from_secs_f64(part.len() as f64 / MIB as f64 / mib_per_second);
+                *idle_at = Instant::now().max(*idle_at) + time;
+                *idle_at
+            };
+            sleep_until(done).await;
+            operation.end(&Ok(()));
+        };
+        for _ in 0..pages {
+            join_all(flow.split(0..4 * MIB).map(operation)).await;
+        }
+        (flow.state.lock().limit, began.elapsed().as_secs_f64())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_limit_follows_the_speed_of_the_path_and_leaves_it_no_pause() {
+        let flow = Flow::default();
+        assert_eq!(send(&flow, 1, 1000.0).await.0, LIMIT_MAX);
+        assert_eq!(flow.split(0..4 * MIB).len(), 1);
+        let (limit, seconds) = send(&flow, 10, 4.0).await;
+        assert!((MIB..3 * MIB).contains(&limit) && seconds < 10.1, "{limit} bytes, {seconds} s");
+        assert_eq!(flow.split(0..4 * MIB).len(), 4 * MIB / (limit / 8).max(OPERATION_BYTES_MIN));
+    }
+
+    #[test]
+    fn parts_cover_their_range_without_a_small_rest() {
+        let flow = Flow::default();
+        assert_eq!(flow.split(7..MIB + 135).collect::<Vec<_>>(), [7..MIB / 2 + 71, MIB / 2 + 71..MIB + 135]);
+        assert_eq!(flow.split(0..MIB / 2 + 128).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn operations_that_time_out_together_halve_the_limit_once() {
+        let flow = Flow::default();
+        for limit in [LIMIT_FIRST / 2, LIMIT_MIN, LIMIT_MIN] {
+            let operations = [flow.begin(MIB), flow.begin(MIB)];
+            advance(HOUR).await;
+            operations.into_iter().for_each(|it| it.end(&Err(OperationError::Deadline)));
+            assert_eq!(flow.state.lock().limit, limit);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_flow_delays_an_operation_until_room_is_freed_or_nothing_moves() {
+        let (flow, began) = (Flow::default(), Instant::now());
+        let first = flow.begin(LIMIT_FIRST);
+        let free = async {
+            sleep_until(began + QUEUE_TIME).await;
+            drop(first);
+        };
+        let (_second, ()) = tokio::join!(flow.admit(LIMIT_FIRST, began + HOUR), free);
+        assert_eq!(began.elapsed(), QUEUE_TIME);
+        flow.admit(MIB, began + HOUR).await;
+        assert_eq!(began.elapsed(), 3 * QUEUE_TIME);
+    }
+}
