@@ -1,6 +1,7 @@
 //! Reads pages by RDMA from the staging areas of data nodes, and returns their tickets.
 //!
-//! The bytes must have the expected CRC (*No wrong value*), and the ticket's duration is checked last (*Leases hold*).
+//! The bytes must have the expected CRC (*No wrong value*), and count only if their ticket is still valid after they
+//! have arrived (*Leases hold*). On a slow path a page is read in parts, and continued under further tickets.
 //! After any failure the caller repeats its request as a stream, which also tells whether the page is damaged.
 
 use crate::{
@@ -20,6 +21,8 @@ use quarry_wire::{ids::NodeId, limits::STREAMED_BYTES_MAX};
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
+/// No part begins after this time under one ticket. That leaves it half of the ticket's duration.
+const TURN: Duration = Duration::from_millis(2500);
 /// How long a ticket waits for a request that carries it back, before it gets a call of its own.
 const RELEASE_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of that call. A ticket expires without it.
@@ -48,6 +51,38 @@ pub(crate) struct StagedRead<'a> {
     pub(crate) crc: u32,
     /// The deadline of this read and of the stream that may follow.
     pub(crate) until: Instant,
+    /// How long the node may complete no read, excluding transfer time.
+    pub(crate) patience: Duration,
+}
+
+/// The start of a page, as read under earlier tickets. Any node that has the page can supply the rest.
+#[derive(Debug, Default)]
+pub(crate) struct Partial {
+    /// The length and the CRC of all wanted bytes.
+    whole: (usize, u32),
+    done: usize,
+    /// The memory, unless it is the caller's buffer, and whether it is from a value pool.
+    memory: Option<(Arc<Span>, bool)>,
+}
+
+/// The result of one request for a page.
+#[derive(Debug)]
+pub(crate) enum Staged<T> {
+    Done(T),
+    /// The [`Partial`] has grown, and the rest needs another ticket.
+    Paused,
+    /// The bytes must be streamed.
+    Failed,
+}
+
+impl<T> Staged<T> {
+    pub(crate) fn map<U>(self, map: impl FnOnce(T) -> U) -> Staged<U> {
+        match self {
+            Self::Done(done) => Staged::Done(map(done)),
+            Self::Paused => Staged::Paused,
+            Self::Failed => Staged::Failed,
+        }
+    }
 }
 
 #[derive(PartialEq, Debug)]
@@ -106,42 +141,81 @@ impl StagedReader {
         (v1::ReadOptions { by_rdma, range, released }, self.session.options.clock.boot())
     }
 
-    /// Reads and verifies staged bytes. They are empty if they went `into` a buffer, and `None` after a failure.
-    pub(crate) async fn read(self: &Arc<Self>, read: &StagedRead<'_>, into: Option<&mut Buffer>) -> Option<Bytes> {
+    /// Reads the staged bytes that `partial` lacks, and verifies all. They are empty if they went `into` a buffer.
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        read: &StagedRead<'_>,
+        partial: &mut Partial,
+        into: Option<&mut Buffer>,
+    ) -> Staged<Bytes> {
+        if partial.whole != (read.len, read.crc) {
+            *partial = Partial { whole: (read.len, read.crc), ..Partial::default() };
+        }
         // Boxed to keep the fabric's future out of those of all callers.
-        let result = Box::pin(self.fetch(read, into)).await;
+        let result = Box::pin(self.fetch(read, partial, into)).await;
         self.release(read.node, read.staged.ticket);
+        let Some(result) = result.transpose() else { return Staged::Paused };
+        *partial = Partial::default();
         metrics::record_staged_read(result.is_ok());
         if let Err(ReadFailure::Fabric(OperationError::Invalid(_))) = result {
             self.local_faults.lock().insert(read.node, Instant::now());
         }
-        result.inspect_err(|failure| tracing::debug!(node = %read.node, ?failure, "staged read failed")).ok()
+        let result = result.inspect_err(|failure| tracing::debug!(node = %read.node, ?failure, "staged read failed"));
+        result.map_or(Staged::Failed, Staged::Done)
     }
 
-    async fn fetch(&self, read: &StagedRead<'_>, into: Option<&mut Buffer>) -> Result<Bytes, ReadFailure> {
-        let clock = &*self.session.options.clock;
+    /// Returns `None` if the rest needs another ticket.
+    async fn fetch(
+        &self,
+        read: &StagedRead<'_>,
+        partial: &mut Partial,
+        into: Option<&mut Buffer>,
+    ) -> Result<Option<Bytes>, ReadFailure> {
         if let Some(buffer) = into {
-            self.transfer(read, buffer.span()).await?;
-            return read.check(&buffer.bytes()[..read.len], clock).map(|()| Bytes::new());
+            partial.done = self.transfer(read, buffer.span(), partial.done).await?;
+            return (partial.done == read.len)
+                .then(|| read.check(&buffer.bytes()[..read.len]).map(|()| Bytes::new()))
+                .transpose();
         }
-        let pooled = self.values.try_take(read.len);
-        let is_pooled = pooled.is_some();
-        let span = Arc::new(pooled.or_else(|| self.window.try_take(read.len)).ok_or(ReadFailure::NoMemory)?);
-        self.transfer(read, &span).await?;
+        let take = || {
+            let pooled = self.values.try_take(read.len).map(|span| (Arc::new(span), true));
+            pooled.or_else(|| Some((Arc::new(self.window.try_take(read.len)?), false)))
+        };
+        let (span, is_pooled) = partial.memory.take().or_else(take).ok_or(ReadFailure::NoMemory)?;
+        partial.done = self.transfer(read, &span, partial.done).await?;
+        if partial.done < read.len {
+            partial.memory = Some((span, is_pooled));
+            return Ok(None);
+        }
         let span = Arc::into_inner(span).expect("an operation releases its span before it reports completion");
         let bytes = span.into_bytes();
-        read.check(&bytes, clock)?;
+        read.check(&bytes)?;
         // A caller may keep its bytes for ever, so they must leave the window.
-        Ok(if is_pooled { bytes } else { Bytes::copy_from_slice(&bytes) })
+        Ok(Some(if is_pooled { bytes } else { Bytes::copy_from_slice(&bytes) }))
     }
 
-    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>) -> Result<(), ReadFailure> {
+    /// Reads from offset `start` on for one turn. Returns the end of the valid bytes, which lies beyond `start`.
+    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>, start: usize) -> Result<usize, ReadFailure> {
         let source = self.endpoints.staged_source(read.node, read.staged)?;
-        let local = Pieces::one(LocalBuffer::of_span(span, 0..read.len)?);
-        // A read from an origin has a long deadline, and a dead fabric must not take half of it.
-        let usual = self.session.options.attempt_timeout + transfer_time(read.len);
-        let wait = Wait::until(halfway_to(read.until).min(Instant::now() + usual));
-        self.endpoints.read(&source, 0, 0, read.len as u64, local, wait).await.map_err(ReadFailure::Fabric)
+        let flow = self.endpoints.flow(read.node, Direction::Read);
+        let began = Instant::now();
+        let mut done = start;
+        while done < read.len && (done == start || began.elapsed() < TURN) {
+            let part = flow.split(done..read.len).next().expect("bytes are left");
+            let bytes = part.len();
+            let local = Pieces::one(LocalBuffer::of_span(span, part)?);
+            let stall = read.patience.saturating_add(transfer_time(bytes));
+            let wait = Wait::until(halfway_to(read.until)).or_stalled_for(stall);
+            let operation = flow.begin(bytes);
+            let outcome = self.endpoints.read(&source, 0, done as u64, bytes as u64, local, wait).await;
+            operation.end(&outcome);
+            outcome.map_err(ReadFailure::Fabric)?;
+            if read.is_expired(&*self.session.options.clock) {
+                return if done > start { Ok(done) } else { Err(ReadFailure::Expired) };
+            }
+            done += bytes;
+        }
+        Ok(done)
     }
 
     fn release(self: &Arc<Self>, node: NodeId, ticket: u64) {
@@ -165,14 +239,14 @@ impl StagedReader {
 }
 
 impl StagedRead<'_> {
-    fn check(&self, bytes: &[u8], clock: &dyn Clock) -> Result<(), ReadFailure> {
-        let is_intact = checksum::of(bytes) == self.crc;
+    fn check(&self, bytes: &[u8]) -> Result<(), ReadFailure> {
+        if checksum::of(bytes) == self.crc { Ok(()) } else { Err(ReadFailure::Mismatch) }
+    }
+
+    /// After the duration the buffer may have been reused, so bytes that arrive later are invalid even if they match.
+    fn is_expired(&self, clock: &dyn Clock) -> bool {
         let duration = Duration::from_millis(self.staged.duration_ms);
-        // After the duration the buffer may have been reused, so the bytes are invalid even if they match.
-        if clock.boot().saturating_sub(self.sent) >= duration - duration / 100 {
-            return Err(ReadFailure::Expired);
-        }
-        if is_intact { Ok(()) } else { Err(ReadFailure::Mismatch) }
+        clock.boot().saturating_sub(self.sent) >= duration - duration / 100
     }
 }
 
@@ -202,9 +276,8 @@ mod tests {
     fn staged_bytes_need_their_crc_and_a_ticket_that_counts_from_sending() {
         let staged = &v1::StagedPage { duration_ms: 5_000, ..Default::default() };
         let (sent, crc) = (Duration::from_secs(1), checksum::of(b"page"));
-        let read = StagedRead { node: NodeId(1), staged, sent, len: 4, crc, until: Instant::now() };
-        assert_eq!(read.check(b"page", &StoppedClock(5_949)), Ok(()));
-        assert_eq!(read.check(b"pagf", &StoppedClock(5_949)), Err(ReadFailure::Mismatch));
-        assert_eq!(read.check(b"page", &StoppedClock(5_950)), Err(ReadFailure::Expired));
+        let read = StagedRead { node: NodeId(1), staged, sent, len: 4, crc, until: Instant::now(), patience: TURN };
+        assert_eq!([read.check(b"page"), read.check(b"pagf")], [Ok(()), Err(ReadFailure::Mismatch)]);
+        assert_eq!([5_949, 5_950].map(|now| read.is_expired(&StoppedClock(now))), [false, true]);
     }
 }

@@ -11,7 +11,8 @@ from .._objects.reader import Opened
 from ..errors import IntegrityError
 from ._folder import Folder
 
-_THREADS = 4
+_THREADS = 8
+"""A read of a small tensor has one page in flight, so this many keep as many data nodes at work."""
 
 
 class Range(NamedTuple):

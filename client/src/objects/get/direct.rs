@@ -1,7 +1,8 @@
 //! Reads a range of an object straight into the caller's buffer.
 //!
-//! The buffer is cut into one part per page, so that a page can be verified while others arrive. The reads run in the
-//! caller's task: after a cancellation, only operations of the fabric still hold parts.
+//! The buffer is cut into one part per page, so that a page can be verified while others arrive. Pages may end in any
+//! order, so a slow node does not idle the other links. The reads run in the caller's task: after a cancellation, only
+//! operations of the fabric still hold parts.
 
 use super::{
     page_reader::PageReader,
@@ -14,8 +15,8 @@ use crate::{
     objects::{error::ObjectError, limits::TimeLimit},
     read::Access,
 };
-use futures::{StreamExt as _, stream::FuturesOrdered};
-use std::ops::Range;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use std::{collections::BTreeMap, ops::Range};
 
 /// Reads `range`, which lies within the object and fits the buffer. The buffer is back in its place on return.
 pub(crate) async fn read(
@@ -27,9 +28,10 @@ pub(crate) async fn read(
     let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), Access::Fresh, false);
     let mut tally = (plan.pages == (0..reader.layout.pages())).then(Tally::default);
     let mut unread = buffer.take();
-    let mut reads = FuturesOrdered::new();
+    let mut reads = FuturesUnordered::new();
     let mut result = Ok(());
     let mut permits = Vec::new();
+    let mut filled = BTreeMap::new();
     loop {
         let wanted = AHEAD_MAX.min(reads.len() + plan.pages.len()).saturating_sub(AHEAD_MIN + permits.len());
         permits.extend((0..wanted).map_while(|_| reader.objects.shared.objects.try_read_ahead()));
@@ -40,15 +42,13 @@ pub(crate) async fn read(
         {
             let (part, rest) = unread.take().expect("the range fits the buffer").split(length(&page.wanted));
             unread = rest;
-            reads.push_back(fill(reader, page, part, limit));
+            reads.push(fill(reader, page, part, limit));
         }
-        let Some((part, page)) = reads.next().await else { break };
-        append(buffer, part);
-        result = result.and_then(|()| page.and_then(|(number, crc)| reader.verify(tally.as_mut(), number, crc)));
+        let Some((number, part, crc)) = reads.next().await else { break };
+        filled.insert(number, part);
+        result = result.and_then(|()| crc.and_then(|crc| reader.verify(tally.as_mut(), number, crc)));
     }
-    if let Some(unread) = unread {
-        append(buffer, unread);
-    }
+    *buffer = filled.into_values().chain(unread).reduce(Buffer::join);
     result.map(|()| length(&range))
 }
 
@@ -58,7 +58,7 @@ async fn fill(
     page: PageRequest,
     part: Buffer,
     limit: TimeLimit,
-) -> (Buffer, Result<(u32, u32), ObjectError>) {
+) -> (u32, Buffer, Result<u32, ObjectError>) {
     let is_whole = part.len() == length(&reader.layout.page(page.number));
     let (mut lent, kept) = if is_whole { (Some(part), None) } else { (None, Some(part)) };
     let result = reader.read(&page, &mut lent, limit).await;
@@ -66,14 +66,7 @@ async fn fill(
     if let Some(found) = result.as_ref().ok().filter(|found| !found.bytes.is_empty()) {
         part.bytes().copy_from_slice(&found.bytes[found.indices(&page.wanted)]);
     }
-    (part, result.map(|found| (page.number, found.page_crc)))
-}
-
-fn append(buffer: &mut Option<Buffer>, part: Buffer) {
-    *buffer = Some(match buffer.take() {
-        Some(start) => start.join(part),
-        None => part,
-    });
+    (page.number, part, result.map(|found| found.page_crc))
 }
 
 fn length(range: &Range<u64>) -> usize {

@@ -13,7 +13,7 @@ use crate::{
     read::{
         check::CopyError,
         pending::{PendingGet, State, VerifiedValue, check_fit, final_error},
-        staged::StagedReader,
+        staged::{Partial, StagedReader},
     },
     session::{Session, retry},
     types::Availability,
@@ -28,7 +28,7 @@ use quarry_wire::{
     key::Key,
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     slice,
     sync::{
@@ -59,12 +59,40 @@ pub(crate) struct JournalReader {
     turn: AtomicUsize,
     /// The last failed read of each holder. Separate from the fabric's failures: a bad disk does not affect memory.
     failed: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The reads in flight at each holder.
+    busy: Mutex<BTreeMap<NodeId, usize>>,
+}
+
+/// Which holder a read tries first, among the nearest that have not failed.
+#[derive(Clone, Copy)]
+enum Choice {
+    /// The one with this number.
+    Numbered(usize),
+    /// The one with the fewest reads in flight, counted from this number. That keeps all links at work, and gives a slow
+    /// one fewer pages.
+    LeastBusy(usize),
+}
+
+/// Counts a read at a holder until it is dropped.
+struct Busy<'a>(&'a JournalReader, NodeId);
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        *self.0.busy.lock().entry(self.1).or_default() -= 1;
+    }
 }
 
 impl JournalReader {
     pub(crate) fn new(session: Arc<Session>, staged: Arc<StagedReader>) -> Self {
         let turn = AtomicUsize::new(usize::try_from(session.options.entropy.bits() % 1024).expect("below 1024"));
-        Self { session, staged, window: Semaphore::new(READS_MAX), turn, failed: Mutex::default() }
+        Self {
+            session,
+            staged,
+            window: Semaphore::new(READS_MAX),
+            turn,
+            failed: Mutex::default(),
+            busy: Mutex::default(),
+        }
     }
 
     /// Runs round number `round`, counted from 0. Returns true, after a pause, if another round should follow.
@@ -87,7 +115,7 @@ impl JournalReader {
             if reads.len() == READS_PER_CALL_MAX {
                 reads.next().await;
             }
-            let first = self.turn.fetch_add(1, Ordering::Relaxed);
+            let first = Choice::Numbered(self.turn.fetch_add(1, Ordering::Relaxed));
             reads.push(self.read(get, located, first, None, round, deadline));
         }
         while reads.next().await.is_some() {}
@@ -121,7 +149,8 @@ impl JournalReader {
         };
         if let Some(located) = located.and_then(|located| readable(get, located)).filter(is_wanted) {
             // All clients prefer the same holder, so that they share one read of its disk.
-            let first = checksum::of(get.key.as_bytes()) as usize;
+            let number = checksum::of(get.key.as_bytes()) as usize;
+            let first = if range.is_some() { Choice::Numbered(number) } else { Choice::LeastBusy(number) };
             self.read(get, located, first, range, 0, deadline).await;
         }
     }
@@ -131,7 +160,7 @@ impl JournalReader {
         &self,
         get: &mut PendingGet,
         located: Located,
-        first: usize,
+        first: Choice,
         range: Option<Range<u64>>,
         round: u32,
         deadline: Instant,
@@ -147,13 +176,26 @@ impl JournalReader {
         let Session { control, counters, options, .. } = &*self.session;
         let len = usize::try_from(status.payload_bytes).expect("a slot's bytes fit in a usize");
         let mut corrupt = 0;
-        for (tried, (node, page)) in pages.iter().enumerate() {
+        let patience = patience(options.attempt_timeout + transfer_time(len), round);
+        let mut partial = Partial::default();
+        let mut untried: VecDeque<_> = pages.iter().collect();
+        while let Some(holder @ (node, page)) = untried.pop_front() {
+            let _busy = self.count_read(*node);
             let now = Instant::now();
-            let usual = options.attempt_timeout + transfer_time(len);
-            let until = now + attempt_time(usual, round, deadline.saturating_duration_since(now), pages.len() - tried);
-            let read = PageRead { control, staged: &self.staged, node: *node, page, range: range.clone(), until };
-            let error = match read.read(get.into.as_mut()).await {
-                Ok(bytes) => {
+            // Each holder gets an equal share of the time.
+            let until =
+                now + deadline.saturating_duration_since(now) / u32::try_from(untried.len() + 1).unwrap_or(u32::MAX);
+            let (staged, range) = (&self.staged, range.clone());
+            let read = PageRead { control, staged, node: *node, page, range, patience, until, deadline };
+            let error = match read.read(&mut partial, get.into.as_mut()).await {
+                Ok(None) => {
+                    // The holder is slow. The other working ones get a turn first, and no byte is read twice.
+                    let failed = self.failed.lock();
+                    let working = untried.iter().take_while(|(other, _)| !failed.contains_key(other)).count();
+                    untried.insert(working, holder);
+                    continue;
+                }
+                Ok(Some(bytes)) => {
                     counters.meters.record_journal_read(wanted_bytes);
                     let value = VerifiedValue { version: status.version, len, crc: status.payload_crc, bytes };
                     get.state = State::Done(Ok(Some(value)));
@@ -176,14 +218,24 @@ impl JournalReader {
         }
     }
 
-    /// Puts the holders in the order in which to try them. It starts at number `first`, unless that one has failed.
-    fn ranked(&self, mut located: Located, first: usize) -> Located {
+    /// Puts the holders in the order in which to try them.
+    fn ranked(&self, mut located: Located, first: Choice) -> Located {
+        let (Choice::Numbered(number) | Choice::LeastBusy(number)) = first;
         let holders = located.pages.len();
-        located.pages.rotate_left(first % holders);
+        located.pages.rotate_left(number % holders);
+        if matches!(first, Choice::LeastBusy(_)) {
+            let busy = self.busy.lock();
+            located.pages.sort_by_key(|(node, _)| busy.get(node).copied().unwrap_or(0));
+        }
         let mut failed = self.failed.lock();
         failed.retain(|_, at| at.elapsed() < SUSPECT_PERIOD);
         located.pages.sort_by_key(|(node, _)| failed.get(node).copied());
         located
+    }
+
+    fn count_read(&self, node: NodeId) -> Busy<'_> {
+        *self.busy.lock().entry(node).or_default() += 1;
+        Busy(self, node)
     }
 }
 
@@ -214,8 +266,7 @@ fn readable(get: &mut PendingGet, located: Result<Option<Located>, GetError>) ->
     None
 }
 
-/// The timeout of one attempt. It doubles with each round, so that a slow disk succeeds eventually, but leaves each of
-/// the `untried` holders an equal share of the time that is `left`.
-fn attempt_time(usual: Duration, round: u32, left: Duration, untried: usize) -> Duration {
-    Backoff::new(usual, usual.saturating_mul(4)).delay(round).min(left / u32::try_from(untried).unwrap_or(u32::MAX))
+/// How long a holder may send nothing. It doubles with each round, so that a slow disk succeeds eventually.
+fn patience(usual: Duration, round: u32) -> Duration {
+    Backoff::new(usual, usual.saturating_mul(4)).delay(round)
 }

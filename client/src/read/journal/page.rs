@@ -9,7 +9,7 @@ use crate::{
     namespace::buffers::Buffer,
     read::{
         check::{CopyError, check_payload},
-        staged::{StagedRead, StagedReader},
+        staged::{Partial, Staged, StagedRead, StagedReader},
     },
     session::{
         control::{self, Control},
@@ -23,7 +23,7 @@ use quarry_wire::{
     ids::NodeId,
     page::Page,
 };
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
@@ -35,31 +35,50 @@ pub(crate) struct PageRead<'a> {
     pub(crate) page: &'a Page,
     /// Lies within the page. `None` for all of it.
     pub(crate) range: Option<Range<u64>>,
+    /// How long the holder may take for its reply, and then pause in its transfer.
+    pub(crate) patience: Duration,
+    /// The end of this holder's share of the time.
     pub(crate) until: Instant,
+    /// The end of the call. A read by RDMA may outlast the share, because other holders can continue it.
+    pub(crate) deadline: Instant,
 }
 
 impl PageRead<'_> {
     /// Returns the verified bytes, or no bytes if it has read them `into` a buffer, which only a whole page may have.
-    /// After an error the contents of that buffer are undefined.
-    pub(crate) async fn read(&self, mut into: Option<&mut Buffer>) -> Result<Bytes, CopyError> {
-        if self.staged.is_preferred(self.node, self.wanted_bytes())
-            && let Some(bytes) = self.attempt(true, into.as_deref_mut()).await?
-        {
-            return Ok(bytes);
+    /// After an error that buffer holds only what `partial` says. Returns `None` after a turn that has extended it.
+    pub(crate) async fn read(
+        &self,
+        partial: &mut Partial,
+        mut into: Option<&mut Buffer>,
+    ) -> Result<Option<Bytes>, CopyError> {
+        if self.staged.is_preferred(self.node, self.wanted_bytes()) {
+            match self.attempt(true, partial, into.as_deref_mut()).await? {
+                Staged::Done(bytes) => return Ok(Some(bytes)),
+                Staged::Paused => return Ok(None),
+                Staged::Failed => {}
+            }
         }
-        self.attempt(false, into).await?.ok_or_else(|| self.unreachable(&"it staged the page instead of streaming it"))
+        match self.attempt(false, partial, into).await? {
+            Staged::Done(bytes) => Ok(Some(bytes)),
+            Staged::Paused | Staged::Failed => Err(self.unreachable(&"it staged the page instead of streaming it")),
+        }
     }
 
     fn wanted_bytes(&self) -> u64 {
         self.range.as_ref().map_or(self.page.content.payload_bytes, |range| range.end - range.start)
     }
 
-    /// Returns `None` if the holder has staged the bytes, and they could not be read.
-    async fn attempt(&self, by_rdma: bool, into: Option<&mut Buffer>) -> Result<Option<Bytes>, CopyError> {
+    async fn attempt(
+        &self,
+        by_rdma: bool,
+        partial: &mut Partial,
+        into: Option<&mut Buffer>,
+    ) -> Result<Staged<Bytes>, CopyError> {
         let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref());
         let request = v1::ReadPageRequest { name: Some((&self.page.name).into()), options: Some(options) };
         let send = |link, request| async move { control::journal(link).read_page(request).await };
-        let stream = self.control.try_node_over(self.node, "ReadPage", request, self.until, send).await;
+        let stream = self.control.try_node_over(self.node, "ReadPage", request, self.until, send);
+        let stream = timeout_at(self.next_deadline(), stream).await.unwrap_or(Err(Fault::TimedOut));
         let mut stream = stream.map_err(|fault| self.unreachable(&fault))?;
         let first = self.next(&mut stream).await?.ok_or_else(|| self.unreachable(&"the stream is empty"))?;
         if first.missing {
@@ -72,21 +91,24 @@ impl PageRead<'_> {
         let len = index(bytes);
         if let Some(staged) = &first.staged {
             if !by_rdma || bytes != self.wanted_bytes() {
-                return Ok(None);
+                return Ok(Staged::Failed);
             }
-            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.until };
-            return Ok(self.staged.read(&read, into).await);
+            // A dead fabric must leave the stream half of this holder's time.
+            let patience = self.patience.min(self.until.saturating_duration_since(Instant::now()) / 2);
+            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.deadline, patience };
+            return Ok(self.staged.read(&read, partial, into).await);
         }
+        *partial = Partial::default();
         if let Some(buffer) = into {
             self.receive(first, &mut stream, &mut buffer.bytes()[..len], crc).await?;
-            return Ok(Some(Bytes::new()));
+            return Ok(Staged::Done(Bytes::new()));
         }
         let is_whole = first.range_crc.is_none();
         let mut owned = vec![0; len];
         self.receive(first, &mut stream, &mut owned, crc).await?;
         // An older holder ignores the range.
         let kept = self.range.as_ref().filter(|_| is_whole).map_or(0..len, |it| index(it.start)..index(it.end));
-        Ok(Some(Bytes::from(owned).slice(kept)))
+        Ok(Staged::Done(Bytes::from(owned).slice(kept)))
     }
 
     /// Fills `payload`, which has the signed length, and compares it with the signed `crc`.
@@ -111,10 +133,14 @@ impl PageRead<'_> {
     }
 
     async fn next(&self, stream: &mut Streaming<v1::PagePart>) -> Result<Option<v1::PagePart>, CopyError> {
-        match timeout_at(self.until, stream.message()).await {
+        match timeout_at(self.next_deadline(), stream.message()).await {
             Ok(part) => part.map_err(|status| self.unreachable(&Fault::of(&status))),
             Err(_) => Err(self.unreachable(&Fault::TimedOut)),
         }
+    }
+
+    fn next_deadline(&self) -> Instant {
+        self.until.min(Instant::now() + self.patience)
     }
 
     async fn check_signature(&self, first: &v1::PagePart, range: Option<(Range<u64>, u32)>) -> Result<(), CopyError> {

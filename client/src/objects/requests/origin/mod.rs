@@ -12,7 +12,10 @@ use crate::{
         error::{ObjectError, refuse_unimplemented},
         types::{LeftOut, ObjectStat},
     },
-    read::{PageBytes, staged::StagedRead},
+    read::{
+        PageBytes,
+        staged::{Partial, Staged, StagedRead},
+    },
     session::{control, retry::Fault},
 };
 use bytes::Bytes;
@@ -173,27 +176,34 @@ impl Origin<'_> {
         deadline: Instant,
     ) -> Result<PageBytes, Miss> {
         let wanted = range.map_or(page_bytes, |range| range.end - range.start);
-        if self.shared.reader.staged.is_preferred(node, wanted)
-            && let Some(page) = self.attempt(node, request, page_bytes, range, true, deadline).await?
-        {
-            return Ok(page);
+        let mut partial = Partial::default();
+        while self.shared.reader.staged.is_preferred(node, wanted) {
+            match self.attempt(node, request, page_bytes, range, Some(&mut partial), deadline).await? {
+                Staged::Done(page) => return Ok(page),
+                Staged::Paused => {}
+                Staged::Failed => break,
+            }
         }
-        let streamed = self.attempt(node, request, page_bytes, range, false, deadline).await?;
-        streamed.ok_or_else(|| Fault::Untrusted(format!("{node} staged the page instead of streaming it")).into())
+        match self.attempt(node, request, page_bytes, range, None, deadline).await? {
+            Staged::Done(page) => Ok(page),
+            Staged::Paused | Staged::Failed => {
+                Err(Fault::Untrusted(format!("{node} staged the page instead of streaming it")).into())
+            }
+        }
     }
 
-    /// Returns `None` if the node has staged the bytes, and they could not be read.
+    /// Asks for a ticket if there is a `partial` to continue, and otherwise for a stream.
     async fn attempt(
         self,
         node: NodeId,
         request: &v1::ReadOriginRequest,
         page_bytes: u64,
         range: Option<&Range<u64>>,
-        by_rdma: bool,
+        partial: Option<&mut Partial>,
         deadline: Instant,
-    ) -> Result<Option<PageBytes>, Miss> {
+    ) -> Result<Staged<PageBytes>, Miss> {
         let Shared { session, reader, .. } = self.shared;
-        let (options, sent) = reader.staged.begin(node, by_rdma, range);
+        let (options, sent) = reader.staged.begin(node, partial.is_some(), range);
         let request = v1::ReadOriginRequest { options: Some(options), ..request.clone() };
         let send = |link, request| async move {
             control::origins(link).read_origin(request).await.map_err(refuse_unimplemented)
@@ -206,8 +216,10 @@ impl Origin<'_> {
         let page_crc = first.crc;
         let verified = |bytes| PageBytes { bytes, offset: held.start, page_bytes, page_crc };
         if let Some(staged) = &first.staged {
-            let read = StagedRead { node, staged, sent, len, crc, until: deadline };
-            return Ok(if by_rdma { reader.staged.read(&read, None).await.map(verified) } else { None });
+            let Some(partial) = partial else { return Ok(Staged::Failed) };
+            let patience = session.options.attempt_timeout;
+            let read = StagedRead { node, staged, sent, len, crc, until: deadline, patience };
+            return Ok(reader.staged.read(&read, partial, None).await.map(verified));
         }
         let mut bytes = Vec::with_capacity(len);
         let mut part = Some(first);
@@ -222,7 +234,7 @@ impl Origin<'_> {
             session.counters.damaged.add(1);
             return Err(Fault::Untrusted(format!("the page from {node} has the wrong length or CRC")).into());
         }
-        Ok(Some(verified(bytes.into())))
+        Ok(Staged::Done(verified(bytes.into())))
     }
 }
 
