@@ -10,6 +10,8 @@ mod bulk;
 #[cfg(test)]
 mod cold;
 #[cfg(test)]
+mod death;
+#[cfg(test)]
 mod drain;
 #[cfg(test)]
 mod durable;
