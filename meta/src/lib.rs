@@ -24,6 +24,7 @@
 //! | --- | --- |
 //! | `Groups` | the replicas of the directory and of the shards |
 //! | `NodeLiveness` | each data node's last heartbeat and journal status |
+//! | `Detector` | the deaths of data nodes, and this node's deafness to them |
 //! | `Holders` | the connections to data nodes |
 //! | `Origins` | the calls that data nodes relay to origins |
 //! | `Health` | the result of the latest health check |

@@ -10,12 +10,14 @@ pub use crate::objects::{
 };
 
 use crate::{
+    datanodes::{detector::Detector, liveness::NodeLiveness},
     groups::{
-        feed,
+        Groups, feed,
         hosted::Hosted,
         machine::{ApplyHook, Replicated, StateMachine},
         read_leases::{self, Leased},
     },
+    members::leadership::Leaderships,
     service,
     shard::HostedShard,
     space::{
@@ -32,8 +34,8 @@ use quarry_meta_state::{
         plan::Bounds,
     },
 };
-use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
-use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId};
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1::SilencesReply};
+use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId, Timing};
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, ShardId},
     key::Key,
@@ -83,6 +85,38 @@ pub struct Done<O> {
     pub at: LogTime,
     /// The state machine's outcome.
     pub outcome: O,
+}
+
+/// The production failure detector and leadership transfers of one simulated meta node.
+pub struct SimDetector(Detector);
+
+impl SimDetector {
+    /// A detector that declares a data node dead after `timeout`.
+    #[must_use]
+    pub fn new(meta: &SimMeta, host: Host, timing: Timing, timeout: Duration) -> Self {
+        let groups = Arc::new(Groups::new(Arc::clone(&meta.directory), Arc::clone(&meta.shards)));
+        Self(Detector {
+            directory: Arc::clone(&meta.directory),
+            liveness: Arc::new(NodeLiveness::new(timeout, Instant::now())),
+            leaderships: Arc::new(Leaderships::new(host, groups, timing, Some(timeout / 10))),
+        })
+    }
+
+    /// Runs until dropped. `ask` calls `Silences` at another meta node.
+    pub async fn run<F: Future<Output = Option<SilencesReply>>>(&self, ask: impl Fn(NodeId) -> F) {
+        tokio::join!(biased; self.0.run_with(|peer, _| ask(peer)), Arc::clone(&self.0.leaderships).run());
+    }
+
+    /// Receives a heartbeat.
+    pub fn heartbeat(&self, node: NodeId) {
+        self.0.liveness.record_heartbeat(node, Instant::now());
+    }
+
+    /// Answers `Silences`.
+    #[must_use]
+    pub fn silences(&self) -> SilencesReply {
+        self.0.directory.read(|state| self.0.liveness.report(state, Instant::now()))
+    }
 }
 
 /// Converts the refusal of a request ID as the gRPC services do. `at` is the stamp of the entry that refused it.

@@ -366,6 +366,10 @@ async fn directory_accepts_no_mutated_certificate_or_region_record() {
     };
     let heartbeat = v1::HeartbeatRequest { node: 101, regions: vec![incarnation], ..Default::default() };
     send_mutants(&directory, "/quarry.v1.Registry/Heartbeat", &heartbeat, &mut seed).await;
+    // No mutant of this generation and number is current, so none stops the node.
+    let ended = v1::RegionLife { incarnation: Some(v1::Ordinal { generation: 77, number: 77 }), ..incarnation };
+    let deregister = v1::DeregisterRequest { node: 101, regions: vec![ended] };
+    send_mutants(&directory, "/quarry.v1.Registry/Deregister", &deregister, &mut seed).await;
     let bootstrap = v1::BootstrapRequest {
         cluster: known.cluster.clone(),
         root: Bytes::from_static(&[7; 32]),

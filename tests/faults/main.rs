@@ -10,6 +10,7 @@ mod fences;
 mod forged;
 mod forgotten;
 mod hedges;
+mod liveness;
 mod nodes;
 mod rolling;
 mod silence;

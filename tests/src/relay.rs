@@ -59,6 +59,8 @@ struct RelayState {
     filter: Mutex<Option<Arc<ReplyFilter>>>,
     /// Pairs of process address and relay address.
     addresses: Mutex<Vec<(String, String)>>,
+    /// The address of the process that receives no requests.
+    cut: Mutex<Option<String>>,
 }
 
 impl Relays {
@@ -129,6 +131,14 @@ impl Relays {
         *self.shared.filter.lock().expect("the lock is not poisoned") = Some(Arc::new(filter));
     }
 
+    /// Drops all later requests to the process at `address`, so that their callers wait in vain.
+    ///
+    /// # Panics
+    /// If the lock is poisoned.
+    pub fn cut(&self, address: &str) {
+        *self.shared.cut.lock().expect("the lock is not poisoned") = Some(address.to_owned());
+    }
+
     /// Forwards all later replies unchanged.
     ///
     /// # Panics
@@ -165,7 +175,7 @@ async fn serve(shared: Arc<RelayState>, real: String, listener: TcpListener) {
     let open: Arc<Mutex<Vec<std::net::TcpStream>>> = Arc::default();
     let endpoint = Endpoint::from_shared(format!("http://{real}")).expect("addresses of a cluster are host:port");
     let relay =
-        Relay { shared, backend: endpoint.connect_timeout(CALL_TIMEOUT).connect_lazy(), open: Arc::clone(&open) };
+        Relay { shared, real, backend: endpoint.connect_timeout(CALL_TIMEOUT).connect_lazy(), open: Arc::clone(&open) };
     let accept = async move {
         while let Ok((stream, _)) = listener.accept().await {
             // Nagle's algorithm would delay small replies.
@@ -209,6 +219,8 @@ impl tokio_stream::Stream for Incoming {
 #[derive(Clone)]
 struct Relay {
     shared: Arc<RelayState>,
+    /// The address of the process.
+    real: String,
     backend: Channel,
     open: Arc<Mutex<Vec<std::net::TcpStream>>>,
 }
@@ -219,6 +231,10 @@ impl Relay {
         method: http::uri::PathAndQuery,
         request: Request<Bytes>,
     ) -> Result<Response<Bytes>, Status> {
+        let is_cut = self.shared.cut.lock().expect("the lock is not poisoned").as_ref() == Some(&self.real);
+        if is_cut {
+            return std::future::pending().await;
+        }
         let name = method.path().rsplit('/').next().unwrap_or_default().to_owned();
         let reply = match bare::forward(self.backend.clone(), method, request).await {
             Ok(reply) => reply.map(|body| self.shared.rewrite_addresses(&body)),

@@ -1,5 +1,6 @@
 //! Heartbeats to every meta node, with the journal's status. Replies list this node's ended incarnations, the
-//! directory's changes and the shards that expect a page report.
+//! directory's changes and the shards that expect a page report. A node that stops in order deregisters instead of
+//! falling silent.
 
 use crate::{
     cluster::{meta_client::with_timeout, sync::ClusterSync},
@@ -7,6 +8,7 @@ use crate::{
     journal::Journal,
     memory::store::Store,
 };
+use quarry_cluster::DIRECTORY;
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
@@ -17,10 +19,12 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, timeout_at},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Timeout of a heartbeat, unless the heartbeat period is longer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping node tries to deregister. It covers one election.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reports this node's incarnations to the meta nodes and applies their replies.
 pub(crate) struct Heartbeats {
@@ -65,6 +69,39 @@ impl Heartbeats {
         }
     }
 
+    /// Ends this node's incarnations in the directory, so that no client or leader waits for it. The region tasks must
+    /// have ended, or they would register again.
+    pub(crate) async fn deregister(&self) {
+        let request = v1::DeregisterRequest { node: self.node.0, regions: self.incarnations() };
+        if request.regions.is_empty() {
+            return;
+        }
+        let metas = self.cluster.metas();
+        let call = metas.call_leader(DIRECTORY, Instant::now() + DEREGISTER_TIMEOUT, move |address, deadline| {
+            let metas = Arc::clone(metas);
+            let request = with_timeout(request.clone(), deadline);
+            Box::pin(async move {
+                match metas.registry(&address)?.deregister(request).await {
+                    // An older build waits for the silence instead.
+                    Err(status) if status.code() == Code::Unimplemented => Ok(()),
+                    reply => reply.map(drop),
+                }
+            })
+        });
+        if let Err(error) = call.await {
+            tracing::warn!(%error, "deregistration failed: the cluster notices the stop by its timeout");
+        }
+    }
+
+    fn incarnations(&self) -> Vec<v1::RegionLife> {
+        let incarnations = self.store.lock().incarnations();
+        let message = |(region, incarnation): (RegionId, Incarnation)| v1::RegionLife {
+            region: Some(region.into()),
+            incarnation: Some(incarnation.into()),
+        };
+        incarnations.into_iter().map(message).collect()
+    }
+
     /// Sends heartbeats to the meta node at `address`, until cancelled.
     async fn run_for_meta(self: Arc<Self>, address: String) {
         let mut ticks = interval(self.period);
@@ -87,17 +124,11 @@ impl Heartbeats {
     }
 
     async fn send_heartbeat(&self, address: &str) -> Result<(), Status> {
-        let incarnations = self.store.lock().incarnations();
+        let regions = self.incarnations();
         let seen = self.cluster.view().seen();
         let request = v1::HeartbeatRequest {
             node: self.node.0,
-            regions: incarnations
-                .into_iter()
-                .map(|(region, incarnation)| v1::RegionLife {
-                    region: Some(region.into()),
-                    incarnation: Some(incarnation.into()),
-                })
-                .collect(),
+            regions,
             seen: seen.map(Into::into),
             journal: Some(upkeep::status(&self.journal)),
             positions: self.reporter.positions.brief(),

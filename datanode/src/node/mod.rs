@@ -56,6 +56,7 @@ const FORGOTTEN_GRACE: Duration = Duration::from_secs(5);
 pub struct DataNode {
     id: NodeId,
     heartbeat: Duration,
+    heartbeats: Arc<Heartbeats>,
     store: Arc<Store>,
     probe: DataProbe,
     address: SocketAddr,
@@ -246,7 +247,7 @@ impl DataNode {
         for index in 0..store.regions().len() {
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
         }
-        tasks.spawn(stop.clone().run_until_cancelled_owned(heartbeats.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&heartbeats).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone())));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
@@ -260,7 +261,7 @@ impl DataNode {
         let server =
             tokio::spawn(service::serve(service, origins, listener, trust, config.limits, counters, drain.clone()));
         tracing::info!(node = %id, %address, provider = %provider.name(), "data node started");
-        Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
+        Self { id, heartbeat, heartbeats, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
     }
 
     /// The listen address of the gRPC server.
@@ -313,7 +314,7 @@ impl DataNode {
         }
     }
 
-    /// Refuses new grants, waits up to 5 s for calls in flight, and closes every endpoint and the journal.
+    /// Refuses new grants, waits up to 5 s for calls in flight, deregisters, and closes every endpoint and the journal.
     pub async fn shutdown(mut self) {
         self.store.start_draining();
         self.drain.cancel();
@@ -326,6 +327,7 @@ impl DataNode {
         if timeout(DRAIN_MAX, self.tasks.wait()).await.is_err() {
             tracing::warn!("background tasks still running at shutdown");
         }
+        self.heartbeats.deregister().await;
         self.store.close();
         let folder = self.folder.take();
         if let Err(error) = tokio::task::spawn_blocking(move || drop(folder)).await {

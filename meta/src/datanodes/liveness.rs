@@ -1,27 +1,25 @@
-//! Failure detection for data nodes.
+//! What this meta node has heard from the data nodes.
 //!
-//! Every meta node receives all heartbeats and keeps their times in memory. The directory's leader declares a node dead
-//! after `node_silence` without a heartbeat, but only once it has led for twice that long, so every node gets a full
-//! timeout after an election. A shorter silence only excludes a node from new grants.
+//! Every meta node receives all heartbeats and keeps their times in memory. A silence of half the timeout excludes a node
+//! from new grants. `judge.rs` decides on deaths.
 
 use crate::{
-    datanodes::{disks::MissingDisks, duplicates::Duplicates},
-    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
+    datanodes::{
+        disks::MissingDisks,
+        duplicates::Duplicates,
+        judge::{Findings, Silences},
+    },
+    groups::hosted::Hosted,
 };
 use parking_lot::Mutex;
-use quarry_meta_state::{
-    Directory,
-    directory::{DirectoryCommand, DirectoryOutcome},
-};
+use quarry_meta_state::Directory;
 use quarry_proto::v1::{self, journal_status::State};
-use quarry_raft::Term;
-use quarry_wire::{certificate::Role, ids::NodeId};
+use quarry_wire::{certificate::Role, ids::NodeId, units::millis};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// A data node's latest report about its journal.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,14 +41,32 @@ impl JournalReport {
     }
 }
 
+/// The latest signs of life of one data node.
+#[derive(Clone, Copy)]
+struct Heard {
+    /// The last heartbeat or registration, or else when this process first saw the node up.
+    last: Instant,
+    /// The last three heartbeats, the oldest first.
+    heartbeats: [Option<Instant>; 3],
+    /// Whether the node has deregistered since.
+    has_stopped: bool,
+}
+
+impl Heard {
+    const fn since(last: Instant) -> Self {
+        Self { last, heartbeats: [None; 3], has_stopped: false }
+    }
+}
+
 /// The time of each data node's last heartbeat to this process, and the status of its journal.
 pub(crate) struct NodeLiveness {
-    last_heartbeat: Mutex<BTreeMap<NodeId, Instant>>,
+    heard: Mutex<BTreeMap<NodeId, Heard>>,
     /// The nodes with a registration in flight.
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     pub(crate) missing_disks: MissingDisks,
     pub(crate) duplicates: Duplicates,
+    findings: Mutex<Findings>,
     started: Instant,
     silence: Duration,
 }
@@ -69,8 +85,13 @@ impl Drop for Registering<'_> {
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        let (last_heartbeat, registering, journals, missing_disks, duplicates) = Default::default();
-        Self { last_heartbeat, registering, journals, missing_disks, duplicates, started: now, silence }
+        let (heard, registering, journals, missing_disks, duplicates, findings) = Default::default();
+        Self { heard, registering, journals, missing_disks, duplicates, findings, started: now, silence }
+    }
+
+    /// The silence after which a data node is normally declared dead.
+    pub(crate) const fn timeout(&self) -> Duration {
+        self.silence
     }
 
     /// Covers a registration, which brings a region up before it counts as a heartbeat. It cannot count earlier: a
@@ -84,7 +105,33 @@ impl NodeLiveness {
 
     /// Records a heartbeat of a registered node.
     pub(crate) fn record_heartbeat(&self, node: NodeId, now: Instant) {
-        self.last_heartbeat.lock().insert(node, now);
+        let mut heard = self.heard.lock();
+        let [_, second_last, last] = heard.get(&node).map_or([None; 3], |it| it.heartbeats);
+        heard.insert(node, Heard { heartbeats: [second_last, last, Some(now)], ..Heard::since(now) });
+    }
+
+    /// Records a registration. It ends the silence, but is no heartbeat that the other meta nodes have missed.
+    pub(crate) fn record_registration(&self, node: NodeId, now: Instant) {
+        self.heard.lock().insert(node, Heard::since(now));
+    }
+
+    /// Records that `node` has stopped in order.
+    pub(crate) fn record_stop(&self, node: NodeId, now: Instant) {
+        self.heard.lock().insert(node, Heard { has_stopped: true, ..Heard::since(now) });
+    }
+
+    pub(crate) fn has_stopped(&self, node: NodeId) -> bool {
+        self.heard.lock().get(&node).is_some_and(|it| it.has_stopped)
+    }
+
+    /// The result of the failure detector's latest check.
+    pub(crate) fn findings(&self) -> Findings {
+        self.findings.lock().clone()
+    }
+
+    /// Returns the previous findings.
+    pub(crate) fn replace_findings(&self, findings: Findings) -> Findings {
+        std::mem::replace(&mut *self.findings.lock(), findings)
     }
 
     /// Records the journal status of a registered node. Older builds send none.
@@ -106,7 +153,7 @@ impl NodeLiveness {
 
     /// The time since the last heartbeat of `node`, or since startup if there was none.
     pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Duration {
-        now.saturating_duration_since(self.last_heartbeat.lock().get(&node).copied().unwrap_or(self.started))
+        now.saturating_duration_since(self.heard.lock().get(&node).map_or(self.started, |it| it.last))
     }
 
     /// The data nodes that new grants must avoid: silent, revoked, or unreachable for the caller.
@@ -127,46 +174,32 @@ impl NodeLiveness {
 
     /// The nodes that have been silent for more than half the timeout.
     fn avoided(&self, nodes: impl Iterator<Item = NodeId>, now: Instant) -> BTreeSet<NodeId> {
-        let mut last_heartbeat = self.last_heartbeat.lock();
+        let mut heard = self.heard.lock();
         // A node without any heartbeat may have just joined, so its timer starts now.
-        let mut silent = |node: &NodeId| now.saturating_duration_since(*last_heartbeat.entry(*node).or_insert(now));
+        let mut silent =
+            |node: &NodeId| now.saturating_duration_since(heard.entry(*node).or_insert_with(|| Heard::since(now)).last);
         nodes.filter(|node| silent(node) > self.silence / 2).collect()
     }
 
-    /// Whether a leader elected at `since` may declare `node` dead at `now`.
-    fn is_dead(&self, node: NodeId, since: Instant, now: Instant) -> bool {
-        // The grace period is a second timeout: heartbeats continue during an election, but a node may have to find the
-        // new leader first.
-        let is_after_grace = now.saturating_duration_since(since) > 2 * self.silence;
-        is_after_grace && !self.registering.lock().contains(&node) && self.silent_for(node, now) > self.silence
+    /// The reply to `Silences`.
+    pub(crate) fn report(&self, directory: &Directory, now: Instant) -> v1::SilencesReply {
+        let nodes = self.silences(directory, now).into_values().collect();
+        v1::SilencesReply { generation: directory.generation().0, nodes }
     }
 
-    /// Declares silent nodes dead while this node leads the directory. Runs until dropped.
-    pub(crate) async fn declare_dead_nodes(self: Arc<Self>, directory: Arc<Hosted<Directory>>) {
-        let mut leadership: Option<(Term, Instant)> = None;
-        loop {
-            sleep(self.silence / 8).await;
-            let now = Instant::now();
-            leadership = match (directory.leads(), leadership) {
-                (Ok(term), Some(leadership)) if leadership.0 == term => Some(leadership),
-                (Ok(term), _) => Some((term, now)),
-                (Err(_), _) => None,
-            };
-            let Some((_, since)) = leadership else { continue };
-            let dead: Vec<DirectoryCommand> = directory.read(|directory| {
-                let up: BTreeSet<NodeId> =
-                    directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect();
-                let dead = up.into_iter().filter(|node| self.is_dead(*node, since, now));
-                dead.filter_map(|node| directory.plan_death(node)).collect()
-            });
-            for command in dead {
-                match directory.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
-                    Ok(DirectoryOutcome::Dead(Ok(regions))) => tracing::warn!(?regions, "declared dead"),
-                    Ok(other) => tracing::warn!(outcome = ?other, "declare-dead command not applied"),
-                    Err(refusal) => tracing::debug!(%refusal, "declare-dead command not applied"),
-                }
-            }
-        }
+    /// The silence at `now` of each node that is up. It is zero for a node that was heard later, or is registering.
+    pub(crate) fn silences(&self, directory: &Directory, now: Instant) -> Silences {
+        let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+        up.map(|node| (node.0, self.silence_of(node, now))).collect()
+    }
+
+    fn silence_of(&self, node: NodeId, now: Instant) -> v1::Silence {
+        // In this order, because a registration is recorded before it ends.
+        let is_registering = self.registering.lock().contains(&node);
+        let heard = *self.heard.lock().entry(node).or_insert_with(|| Heard::since(now));
+        let age = |at: Instant| millis(now.saturating_duration_since(at));
+        let silent_ms = if is_registering { 0 } else { age(heard.last) };
+        v1::Silence { node: node.0, silent_ms, third_last_ms: heard.heartbeats[0].map(age) }
     }
 }
 
@@ -177,29 +210,26 @@ mod tests {
     const SILENCE: Duration = Duration::from_secs(10);
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_waits_two_timeouts_before_declaring_a_node_dead() {
+    async fn only_heartbeats_show_that_a_node_is_heard_steadily() {
         let start = Instant::now();
-        let liveness = NodeLiveness::new(SILENCE, start);
-        let (alive, silent) = (NodeId(1), NodeId(2));
-        let elected = start + 100 * SILENCE;
-        let later = elected + 2 * SILENCE;
-        liveness.record_heartbeat(alive, later);
-        assert!(!liveness.is_dead(silent, elected, later), "the leader is too new");
-        let after_grace = later + Duration::from_millis(1);
-        assert!(liveness.is_dead(silent, elected, after_grace));
-        assert!(!liveness.is_dead(alive, elected, after_grace));
+        let (liveness, node) = (NodeLiveness::new(SILENCE, start), NodeId(1));
+        liveness.record_registration(node, start);
+        for (second, expected) in [(1, None), (2, None), (3, Some(2_000)), (9, Some(7_000))] {
+            let now = start + Duration::from_secs(second);
+            liveness.record_heartbeat(node, now);
+            assert_eq!(liveness.silence_of(node, now), v1::Silence { node: 1, silent_ms: 0, third_last_ms: expected });
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_is_not_declared_dead_during_its_registration() {
         let start = Instant::now();
-        let liveness = NodeLiveness::new(SILENCE, start);
-        let (node, later) = (NodeId(1), start + 100 * SILENCE);
+        let (liveness, node) = (NodeLiveness::new(SILENCE, start), NodeId(1));
+        liveness.record_heartbeat(node, start);
         let registering = liveness.registering(node);
-        assert!(!liveness.is_dead(node, start, later));
-        assert!(liveness.is_dead(NodeId(2), start, later));
+        assert_eq!(liveness.silence_of(node, start + SILENCE).silent_ms, 0);
         drop(registering);
-        assert!(liveness.is_dead(node, start, later), "a refused registration is no heartbeat");
+        assert_eq!(liveness.silence_of(node, start + SILENCE).silent_ms, 10_000, "a refused one is no heartbeat");
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,7 +2,9 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `liveness` | failure detection |
+//! | `liveness` | the times of heartbeats, and the journals' status |
+//! | `judge` | deciding which data nodes are dead, and whether this node is deaf (*No needless death*) |
+//! | `detector` | asking the other meta nodes, and acting on those decisions |
 //! | `duplicates` | refusing a second process under one node number |
 //! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
@@ -11,9 +13,11 @@
 //! | `purge` | removing the copies that revoked keys signed |
 
 pub(crate) mod attestations;
+pub(crate) mod detector;
 pub(crate) mod disks;
 pub(crate) mod duplicates;
 pub(crate) mod holders;
+pub(crate) mod judge;
 pub(crate) mod liveness;
 pub(crate) mod purge;
 pub(crate) mod revocations;

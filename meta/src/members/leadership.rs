@@ -1,19 +1,19 @@
 //! Transfers this node's Raft leaderships: for balancing, at an operator's request, or to drain the node.
 //!
 //! `leader_balance.rs` plans the balancing transfers. A draining node flags its Raft replies, campaigns only for groups
-//! that stay leaderless, and transfers any leadership that it still wins. The drain is not persisted, so a restart ends
-//! it.
+//! that stay leaderless, and transfers any leadership that it still wins. A node drains on request, and while it is deaf
+//! to data nodes. Neither cause ends the other. The drain is not persisted, so a restart ends it.
 //!
 //! Invariants: a node runs one transfer or one drain at a time, and a leader logs its last stamp before a transfer.
 
 use crate::{
-    config::MetaConfig,
     groups::{Groups, hosted::Hosted, machine::Replicated},
     members::leader_balance::{GroupLeader, LeaderTransfer, Reason, Stability, View, next_transfer},
     metrics,
     service::rpc,
 };
 use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use quarry_meta_state::Directory;
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{GroupId, GroupStatus, Host, RaftError, RaftNodeId, Role, Timing};
@@ -86,31 +86,48 @@ pub(crate) struct FailedTransfer {
     pub(crate) why: String,
 }
 
+/// Why this node drains.
+#[derive(Default)]
+struct DrainCauses {
+    /// By an operator, an invalid certificate or a shutdown.
+    is_requested: bool,
+    is_deaf: bool,
+}
+
 /// Transfers this node's Raft leaderships to other nodes.
 pub(crate) struct Leaderships {
-    config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
+    timing: Timing,
+    balance_every: Option<Duration>,
+    causes: Mutex<DrainCauses>,
     /// Held during a transfer: concurrent transfers would make their targets campaign against each other.
     transfer_lock: tokio::sync::Mutex<()>,
 }
 
 impl Leaderships {
-    pub(crate) fn new(config: Arc<MetaConfig>, host: Host, groups: Arc<Groups>) -> Self {
-        Self { config, host, groups, transfer_lock: tokio::sync::Mutex::new(()) }
+    pub(crate) fn new(host: Host, groups: Arc<Groups>, timing: Timing, balance_every: Option<Duration>) -> Self {
+        Self {
+            host,
+            groups,
+            timing,
+            balance_every,
+            causes: Mutex::default(),
+            transfer_lock: tokio::sync::Mutex::new(()),
+        }
     }
 
-    /// Whether this node is draining and so accepts no leadership.
-    pub(crate) fn is_draining(&self) -> bool {
-        self.host.is_draining()
+    /// Whether this node drains because of [`Self::drain`].
+    pub(crate) fn is_drain_requested(&self) -> bool {
+        self.causes.lock().is_requested
     }
 
     /// Balances this node's leaderships until dropped. While the node is draining, transfers all of them.
     pub(crate) async fn run(self: Arc<Self>) {
-        let timing = self.config.timing;
+        let timing = self.timing;
         let mut stability = Stability::default();
         loop {
-            sleep(self.config.balance_every.unwrap_or(IDLE_INTERVAL)).await;
+            sleep(self.balance_every.unwrap_or(IDLE_INTERVAL)).await;
             if self.host.is_draining() {
                 self.campaign_if_leaderless();
                 for failed in self.transfer_all(Instant::now() + timing.election_max).await {
@@ -120,7 +137,7 @@ impl Leaderships {
             }
             // The previous iteration may have disabled campaigns just after a drain was undone.
             self.allow_campaigns(true);
-            if self.config.balance_every.is_some() && !self.is_changing_members() {
+            if self.balance_every.is_some() && !self.is_changing_members() {
                 // Skip new leaders and returning followers for as long as another election could take.
                 let view = self.view(Some((&mut stability, 2 * timing.election_max)));
                 if let Some(transfer) = next_transfer(&view) {
@@ -138,7 +155,7 @@ impl Leaderships {
 
     /// Builds the balancer's input. With `stability`, only stable transfer targets are included.
     fn view(&self, mut stability: Option<(&mut Stability, Duration)>) -> View {
-        let timing = self.config.timing;
+        let timing = self.timing;
         let now = Instant::now();
         let mut draining = self.host.draining_peers();
         // A leaving member must not get its leaderships back.
@@ -159,7 +176,7 @@ impl Leaderships {
             (!voters.is_empty()).then_some(GroupLeader { group: status.group, leader, voters, transfer_targets })
         };
         let groups = all(&self.groups).filter_map(group_leader).collect();
-        View { me: RaftNodeId(self.config.node.0), groups, draining }
+        View { me: self.host.node(), groups, draining }
     }
 
     /// Executes one balancing transfer.
@@ -184,7 +201,7 @@ impl Leaderships {
             let Some(transfer) = next_transfer(&view) else { break };
             tried.push((
                 transfer,
-                self.execute(transfer, deadline.min(Instant::now() + self.config.timing.election_max)).await,
+                self.execute(transfer, deadline.min(Instant::now() + self.timing.election_max)).await,
             ));
         }
         tried
@@ -192,7 +209,7 @@ impl Leaderships {
 
     /// Balances a new cluster until the deadline. The background task corrects any remaining imbalance.
     pub(crate) async fn balance_new_cluster(&self, deadline: Instant) {
-        while self.config.balance_every.is_some() && Instant::now() < deadline {
+        while self.balance_every.is_some() && Instant::now() < deadline {
             if next_transfer(&self.view(None).with_all_voters_eligible()).is_none() {
                 return;
             }
@@ -232,15 +249,30 @@ impl Leaderships {
 
     /// Starts or continues a drain. Returns the leaderships that could not be transferred by the deadline.
     pub(crate) async fn drain(&self, deadline: Instant) -> Vec<FailedTransfer> {
-        self.host.set_draining(true);
-        self.allow_campaigns(false);
+        self.change_causes(|causes| causes.is_requested = true);
         self.transfer_all(deadline).await
     }
 
-    /// Ends the drain, so that this node accepts leaderships again.
+    /// Ends the requested drain, so that this node accepts leaderships again unless it is deaf.
     pub(crate) fn undo_drain(&self) {
-        self.host.set_draining(false);
-        self.allow_campaigns(true);
+        self.change_causes(|causes| causes.is_requested = false);
+    }
+
+    /// Starts or ends the drain of a node that hears fewer data nodes than a peer.
+    pub(crate) async fn set_deaf(&self, is_deaf: bool) {
+        self.change_causes(|causes| causes.is_deaf = is_deaf);
+        if is_deaf {
+            // `run` retries the transfers that fail here.
+            self.transfer_all(Instant::now() + self.timing.election_max).await;
+        }
+    }
+
+    fn change_causes(&self, change: impl FnOnce(&mut DrainCauses)) {
+        let mut causes = self.causes.lock();
+        change(&mut causes);
+        let is_draining = causes.is_requested || causes.is_deaf;
+        self.host.set_draining(is_draining);
+        self.allow_campaigns(!is_draining);
     }
 
     fn allow_campaigns(&self, allow: bool) {
@@ -252,7 +284,7 @@ impl Leaderships {
     /// Lets a draining node campaign for leaderless groups, because all remaining voters may be draining too.
     fn campaign_if_leaderless(&self) {
         for leadership in all(&self.groups) {
-            leadership.allow_campaign(leadership.silence() >= 2 * self.config.timing.election_max);
+            leadership.allow_campaign(leadership.silence() >= 2 * self.timing.election_max);
         }
     }
 
@@ -277,7 +309,7 @@ impl Leaderships {
     /// Each responsive, non-draining voter gets one attempt of at most an election timeout. Waiting longer would only
     /// delay the shutdown when all nodes stop together.
     async fn transfer_away(&self, leadership: &dyn Leadership, deadline: Instant) -> Option<FailedTransfer> {
-        let timing = self.config.timing;
+        let timing = self.timing;
         let mut tried = BTreeSet::new();
         let mut why = "no other voter can take over: all are unreachable, lagging or draining".to_owned();
         loop {

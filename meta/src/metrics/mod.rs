@@ -39,6 +39,7 @@ const PINS: &str = "quarry_meta_pins";
 const KEYS: &str = "quarry_meta_keys";
 const HORIZON: &str = "quarry_meta_lease_horizon_seconds";
 const DATA_NODES: &str = "quarry_meta_data_nodes";
+const UNHEARD_DATA_NODES: &str = "quarry_meta_unheard_data_nodes";
 const VOTERS: &str = "quarry_meta_voters";
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
@@ -85,6 +86,11 @@ pub fn describe_metrics() {
         SHORT_VALUES,
         Unit::Count,
         "Cache values with fewer copies than their namespace wants. Reported by the shard's leader, 0 elsewhere."
+    );
+    describe_gauge!(
+        UNHEARD_DATA_NODES,
+        Unit::Count,
+        "Data nodes that another meta node hears and this one does not. Above 0, this node gives up its leaderships."
     );
     describe_gauge!(GROUPS_LED, Unit::Count, "Raft groups that this node leads.");
     describe_counter!(
@@ -281,6 +287,11 @@ fn voters_known_to(own: RaftNodeId, members: &BTreeMap<RaftNodeId, Member>) -> u
 pub(crate) fn data_nodes(alive: usize, dead: usize) {
     gauge!(DATA_NODES, "state" => "alive").set(alive as f64);
     gauge!(DATA_NODES, "state" => "dead").set(dead as f64);
+}
+
+#[expect(clippy::cast_precision_loss, reason = "gauges are floating point; a cluster has few nodes")]
+pub(crate) fn unheard_data_nodes(count: usize) {
+    gauge!(UNHEARD_DATA_NODES).set(count as f64);
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub(crate) async fn drain_while_invalid(config: Arc<MetaConfig>, leaderships: Ar
     loop {
         sleep(PERIOD).await;
         match config.trust.check_validity() {
-            Err(reason) if !leaderships.is_draining() => {
+            Err(reason) if !leaderships.is_drain_requested() => {
                 tracing::error!(reason, "certificate is invalid: transferring all leaderships");
                 started_drain = true;
                 // `Leaderships::run` retries the transfers that fail here.

@@ -23,7 +23,7 @@ pub(crate) mod status;
 use crate::{
     config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig},
     copies::{loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner},
-    datanodes::{holders::Holders, liveness::NodeLiveness},
+    datanodes::{detector::Detector, holders::Holders, liveness::NodeLiveness},
     error::MetaError,
     groups::{
         Groups, feed,
@@ -214,7 +214,6 @@ impl MetaNode {
         }
         tasks.spawn(Arc::clone(&encryption).run(host.clone()));
         let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));
-        tasks.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
 
         let config = Arc::new(config);
         let groups = Arc::new(Groups::new(directory, shards.into()));
@@ -224,7 +223,14 @@ impl MetaNode {
         spawn_copy_tasks(&config, repair, &groups, &liveness, &holders, &mut tasks);
 
         let health = Arc::new(Health::new());
-        let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
+        let leaderships = Leaderships::new(host.clone(), Arc::clone(&groups), config.timing, config.balance_every);
+        let leaderships = Arc::new(leaderships);
+        let detector = Detector {
+            directory: Arc::clone(&groups.directory),
+            liveness: Arc::clone(&liveness),
+            leaderships: Arc::clone(&leaderships),
+        };
+        tasks.spawn(detector.run(config.trust.clone()));
         tasks.spawn(change::run(Arc::clone(&config), Arc::clone(&groups)));
         tasks.spawn(Arc::clone(&leaderships).run());
         let (reporter, health_service) = tonic_health::server::health_reporter();

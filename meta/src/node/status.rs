@@ -65,6 +65,7 @@ impl StatusReporter {
                 v1::DataNodeStatus {
                     node: info.node,
                     silent_ms: millis(self.liveness.silent_for(NodeId(info.node), now)),
+                    stopped: self.liveness.has_stopped(NodeId(info.node)),
                     address: info.address,
                     alive: info.alive,
                     revoked: info.revoked,
@@ -82,6 +83,7 @@ impl StatusReporter {
         });
         let cluster = if bootstrapped { self.config.cluster.0.to_vec() } else { Vec::new() };
         let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted));
+        let findings = self.liveness.findings();
         v1::StatusReply {
             node: self.config.node.0,
             cluster: cluster.into(),
@@ -106,6 +108,8 @@ impl StatusReporter {
             retired,
             neediest,
             node_silence_ms: millis(self.config.node_silence),
+            outage_timeout_ms: findings.outage_timeout.map_or(0, millis),
+            unheard: findings.unheard.iter().map(|node| node.0).collect(),
             draining: self.host.is_draining(),
             durable: self
                 .groups

@@ -138,7 +138,12 @@ impl DataNode {
 
     /// Sends heartbeats to every node until [`DataNode::stop_heartbeats`].
     pub(crate) fn start_heartbeats(&mut self, cluster: &Cluster) {
-        for node in &cluster.nodes {
+        self.start_heartbeats_to(&cluster.nodes);
+    }
+
+    /// Like [`DataNode::start_heartbeats`], to these meta nodes only.
+    pub(crate) fn start_heartbeats_to<'a>(&mut self, metas: impl IntoIterator<Item = &'a Node>) {
+        for node in metas {
             let (mut registry, heartbeat) = (node.registry(), self.heartbeat());
             self.heartbeats.spawn(async move {
                 loop {

@@ -184,6 +184,55 @@ async fn a_silent_data_node_is_declared_dead_and_rejoins_as_a_new_incarnation() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_misses_one_data_node_drains_independently_of_an_operator() {
+    let cluster = Cluster::with(1, |config| config.node_silence = Duration::from_secs(2)).await;
+    let (mut missed, _heard) = (DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await);
+    let leader = cluster.leader(0).await;
+    let deaf = cluster.nodes.iter().find(|node| node.id == leader).unwrap();
+    let status = async || deaf.admin().status(v1::StatusRequest {}).await.unwrap().into_inner();
+    let drain = async |undo| drop(deaf.admin().drain(v1::DrainRequest { undo }).await.unwrap());
+    missed.stop_heartbeats();
+    missed.start_heartbeats_to(cluster.nodes.iter().filter(|node| node.id != leader));
+    until("the deaf node to lead nothing, past its timeout", async || {
+        let status = status().await;
+        let follows = status.groups.iter().all(|group| ![0, leader.0].contains(&group.leader));
+        (follows && status.unheard == [11] && status.data_nodes[0].silent_ms > 2_500).then_some(())
+    })
+    .await;
+    drain(true).await;
+    assert!(status().await.draining, "an operator cannot undo deafness");
+
+    drain(false).await;
+    missed.start_heartbeats_to([deaf]);
+    until("the node to hear again", async || status().await.unheard.is_empty().then_some(())).await;
+    let healed = status().await;
+    assert!(healed.draining, "the operator's drain stays");
+    assert!(healed.data_nodes.iter().all(|node| node.alive), "{:?}", healed.data_nodes);
+    drain(true).await;
+    until("the drain to end", async || (!status().await.draining).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deregistration_ends_only_the_incarnations_that_it_names() {
+    let cluster = Cluster::new().await;
+    let mut node = DataNode::join(&cluster, 11).await;
+    let deregister = async |regions: Vec<v1::RegionLife>| {
+        let request = v1::DeregisterRequest { node: 11, regions };
+        cluster.call_leader(async |meta: &Node| meta.registry().deregister(request.clone()).await).await
+    };
+    let of_last_process = node.heartbeat().regions;
+    node.register(&cluster, unique_number().into()).await;
+    deregister(of_last_process).await.unwrap();
+    node.record(&cluster).await.expect("the new incarnation is up");
+
+    let of_another =
+        v1::RegionLife { region: Some(v1::RegionId { node: 12, index: 0 }), ..node.heartbeat().regions[0] };
+    assert!(matches!(deregister(vec![of_another]).await, Err(Refusal::Malformed(_))));
+    deregister(node.heartbeat().regions).await.unwrap();
+    assert!(matches!(node.record(&cluster).await, Err(Refusal::StaleIncarnation(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_region_without_its_nodes_certificate_is_not_registered() {
     let cluster = Cluster::new().await;
     let node = DataNode::join(&cluster, 11).await;

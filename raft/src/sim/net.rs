@@ -134,12 +134,13 @@ impl Net {
         answer.map_err(|reason| LinkError::Refused(pb::Refusal::new(reason).explain()))
     }
 
-    /// Drives one link until all senders are dropped.
+    /// Drives one link until all senders are dropped. Each reply updates the caller's set of `draining` peers.
     pub(crate) async fn run_link(
         self,
         own: Arc<GroupRegistry>,
         to: RaftNodeId,
         mut calls: mpsc::Receiver<PendingCall>,
+        draining: Arc<Mutex<BTreeSet<RaftNodeId>>>,
     ) {
         let from = own.node;
         let mut requests: VecDeque<(Instant, pb::Call)> = VecDeque::new();
@@ -167,6 +168,11 @@ impl Net {
                     let Some((_, answer)) = back.pop_front() else { continue };
                     if self.passes(to, from) {
                         note(format_args!("{to}>{from} answer {} {:08x}", answer.id, crc32c::crc32c(&answer.body)));
+                        if self.host(to).is_some_and(|host| host.is_draining()) {
+                            draining.lock().insert(to);
+                        } else {
+                            draining.lock().remove(&to);
+                        }
                         deliver_replies(&mut waiting, pb::FromPeer { answers: vec![answer], ..Default::default() });
                     }
                 }

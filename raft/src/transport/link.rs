@@ -170,7 +170,7 @@ impl Links {
         let (queue, calls) = mpsc::channel(QUEUE);
         #[cfg(feature = "sim")]
         if let Some((net, own)) = &self.simulated {
-            tokio::spawn(net.clone().run_link(Arc::clone(own), peer, calls));
+            tokio::spawn(net.clone().run_link(Arc::clone(own), peer, calls, Arc::clone(&self.draining)));
             let link = Link { addr: addr.to_owned(), queue };
             links.insert(peer, link.clone());
             return link;

@@ -15,6 +15,7 @@
 //! | `checks` | invariants checked after every step |
 //! | `run` | the phases of one run |
 //! | `durable` | the scenario with journals on data nodes |
+//! | `grey` | the scenario with meta nodes that cannot hear data nodes |
 //! | `objects` | the scenarios with objects and their origin |
 
 mod chaos;
@@ -22,6 +23,7 @@ mod checks;
 mod client;
 mod durable;
 mod eviction;
+mod grey;
 mod meta;
 mod objects;
 mod run;

@@ -4,7 +4,7 @@ use crate::{
     chaos::{self, FaultProfile},
     checks::Checks,
     client::{Client, ClientLog, KEYS, NAMESPACE},
-    durable, eviction, objects,
+    durable, eviction, grey, objects,
     world::{NODES, SHARDS, World},
 };
 use quarry_meta_state::{
@@ -96,6 +96,10 @@ pub enum Mutant {
     UnrecordedLeases,
     /// Data nodes do not name their position in a shard's history.
     NoPositions,
+    /// A leader takes its own silence of a data node for that of its peers.
+    LeaderVotesForAll,
+    /// A meta node keeps its leaderships although only its peers hear a data node.
+    DeafLeaderStays,
 }
 
 impl Mutant {
@@ -115,6 +119,7 @@ impl Mutant {
             Self::NoWaitOut => Scenario::Overwrites,
             Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
+            Self::LeaderVotesForAll | Self::DeafLeaderStays => Scenario::Grey,
             _ => Scenario::Journals,
         }
     }
@@ -139,6 +144,8 @@ pub enum Scenario {
     Eviction,
     /// Like `journals`, and at the end the shards are rolled back to an older copy.
     Rollback,
+    /// Cache values, while meta nodes cannot hear some or all data nodes.
+    Grey,
 }
 
 impl Scenario {
@@ -262,6 +269,8 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
             world.draw_clock_rates();
         }
         cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
+    } else if scenario == Scenario::Grey {
+        LocalSet::new().run_until(Box::pin(grey::scenario(&world, &log))).await;
     } else {
         let phases = async {
             if matches!(scenario, Scenario::Journals | Scenario::Objects | Scenario::Overwrites | Scenario::Rollback) {

@@ -1,7 +1,7 @@
 //! The simulated cluster: starts and crashes three nodes, and delivers client calls unreliably.
 
 use crate::{checks::Checks, meta::Meta, run::Mutant, unreplicated::Unreplicated};
-use quarry_meta::sim::SimMeta;
+use quarry_meta::sim::{SimDetector, SimMeta};
 use quarry_meta_state::shard::Settings;
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{
@@ -40,6 +40,7 @@ pub(crate) enum Failed {
 
 struct RunningNode {
     host: Host,
+    timing: Timing,
     meta: Arc<SimMeta>,
     down: CancellationToken,
 }
@@ -160,12 +161,9 @@ impl World {
         }
         // A slow clock stretches every timer of Raft.
         let timer = |millis| Duration::from_millis(millis).div_f64(clock_rate);
-        let config = HostConfig {
-            timing: Timing { heartbeat: timer(100), election_min: timer(400), election_max: timer(800) },
-            snapshot_after_entries: 150,
-            entries_kept: 20,
-            ..HostConfig::new(node, folder)
-        };
+        let timing = Timing { heartbeat: timer(100), election_min: timer(400), election_max: timer(800) };
+        let config =
+            HostConfig { timing, snapshot_after_entries: 150, entries_kept: 20, ..HostConfig::new(node, folder) };
         let host = Host::simulated(config, &disk, &self.net).map_err(|error| error.to_string())?;
         if self.mutant != Some(Mutant::UnmarkedVoter) {
             host.require_mark(folder_id(incarnation)).await.map_err(|error| error.to_string())?;
@@ -175,7 +173,7 @@ impl World {
         let meta =
             starting.await.map_err(|_| "not recovered in 20 s".to_owned())?.map_err(|error| error.to_string())?;
         meta.set_clock_rate(clock_rate);
-        let up = RunningNode { host, meta: Arc::new(meta), down: CancellationToken::new() };
+        let up = RunningNode { host, timing, meta: Arc::new(meta), down: CancellationToken::new() };
         self.nodes.borrow_mut().get_mut(&node).expect("the node set is fixed").up = Some(up);
         Ok(())
     }
@@ -228,7 +226,7 @@ impl World {
     pub(crate) fn crash(&self, node: RaftNodeId) {
         let mut nodes = self.nodes.borrow_mut();
         let entry = nodes.get_mut(&node).expect("the node set is fixed");
-        let Some(RunningNode { host, meta, down }) = entry.up.take() else { return };
+        let Some(RunningNode { host, meta, down, .. }) = entry.up.take() else { return };
         sim::note(format_args!("node {node} crashes"));
         self.net.leave(node);
         entry.volume.disk.crash();
@@ -241,7 +239,7 @@ impl World {
     /// Stops all nodes and their tasks.
     pub(crate) async fn end(&self) {
         let ups: Vec<RunningNode> = self.nodes.borrow_mut().values_mut().filter_map(|node| node.up.take()).collect();
-        for RunningNode { host, meta, down } in ups {
+        for RunningNode { host, meta, down, .. } in ups {
             down.cancel();
             drop(meta);
             host.shutdown().await;
@@ -251,6 +249,17 @@ impl World {
     /// The node, if it is up.
     pub(crate) fn meta(&self, node: RaftNodeId) -> Option<Arc<SimMeta>> {
         self.nodes.borrow().get(&node)?.up.as_ref().map(|up| Arc::clone(&up.meta))
+    }
+
+    /// A new failure detector for a running node, and the signal of that node's crash.
+    pub(crate) fn detector(&self, node: RaftNodeId, silence: Duration) -> Option<(SimDetector, CancellationToken)> {
+        let nodes = self.nodes.borrow();
+        let up = nodes.get(&node)?.up.as_ref()?;
+        Some((SimDetector::new(&up.meta, up.host.clone(), up.timing, silence), up.down.clone()))
+    }
+
+    pub(crate) fn is_draining(&self, node: RaftNodeId) -> bool {
+        self.nodes.borrow()[&node].up.as_ref().is_some_and(|up| up.host.is_draining())
     }
 
     pub(crate) fn is_up(&self, node: RaftNodeId) -> bool {

@@ -38,6 +38,29 @@ fn leases_hold_while_cold_slabs_are_reused_at_once() {
 }
 
 #[test]
+fn no_memory_is_voided_while_meta_nodes_cannot_hear_data_nodes() {
+    let mut missing = vec!["deaf leader", "partly deaf leader", "two deaf meta nodes", "outage", "declared dead"];
+    for seed in 0..40 {
+        let report = run_without_violations(Scenario::Grey, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed reached {missing:?}");
+}
+
+#[test]
+fn a_death_without_a_majority_is_found() {
+    assert_detected(Mutant::LeaderVotesForAll, 0..20, "No needless death");
+}
+
+#[test]
+fn a_deaf_node_that_keeps_leading_is_found() {
+    assert_detected(Mutant::DeafLeaderStays, 0..20, "no deaf meta node leads");
+}
+
+#[test]
 fn seeds_that_failed_once_do_not_fail_again() {
     for (scenario, seed, _) in REGRESSION_SEEDS {
         run_without_violations(scenario, seed);

@@ -23,6 +23,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Registry/RegisterRegion", &[DataNode]),
     ("/quarry.v1.Registry/RecordRegion", &[DataNode]),
     ("/quarry.v1.Registry/Heartbeat", &[DataNode]),
+    ("/quarry.v1.Registry/Deregister", &[DataNode]),
+    ("/quarry.v1.Registry/Silences", &[Meta]),
     ("/quarry.v1.Registry/AdmitCertificate", &[DataNode]),
     ("/quarry.v1.Registry/Batches", &[DataNode]),
     ("/quarry.v1.Registry/Resign", &[DataNode]),

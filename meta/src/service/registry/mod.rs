@@ -1,5 +1,5 @@
-//! The `Registry` service: region registration, region records and heartbeats of data nodes. Key rotation is in
-//! `re_sign`.
+//! The `Registry` service: region registration, region records, heartbeats and orderly stops of data nodes. Key
+//! rotation is in `re_sign`.
 
 pub(crate) mod damage;
 pub(crate) mod re_sign;
@@ -123,13 +123,36 @@ impl RegistryService {
             other => return Err(unexpected_outcome(&other)),
         };
         missing_disks.registered(node);
-        // A registration counts as a heartbeat.
-        self.liveness.record_heartbeat(node, Instant::now());
+        self.liveness.record_registration(node, Instant::now());
         Ok(v1::RegisterRegionReply {
             incarnation: Some(incarnation.into()),
             cluster: self.config.cluster.0.to_vec().into(),
             generation: self.groups.directory.read(|directory| directory.generation().0),
         })
+    }
+
+    /// Ends the incarnations that the caller names, so that a late call cannot harm the node's next process.
+    async fn end_incarnations(
+        &self,
+        request: v1::DeregisterRequest,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<v1::DeregisterReply, Refusal> {
+        let node = NodeId(request.node);
+        caller.is_node(Role::DataNode, node, "Deregister")?;
+        self.groups.directory.leads()?;
+        let named = incarnations(node, request.regions)?;
+        let judged: Vec<_> = self.groups.directory.read(|directory| {
+            let up = directory.regions_of(node).map(|region| region.state).filter(|state| state.up);
+            let ending = up.filter(|state| named.contains(&(state.region, state.incarnation)));
+            ending.map(|state| (state.region.index, state.incarnation)).collect()
+        });
+        if !judged.is_empty() {
+            self.groups.directory.propose(DirectoryCommand::DeclareDead { node, judged }, deadline).await?;
+            self.liveness.record_stop(node, Instant::now());
+            tracing::info!(%node, "data node stopped in order");
+        }
+        Ok(v1::DeregisterReply {})
     }
 }
 
@@ -160,6 +183,20 @@ impl Registry for RegistryService {
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await
+    }
+
+    async fn deregister(
+        &self,
+        request: Request<v1::DeregisterRequest>,
+    ) -> Result<Response<v1::DeregisterReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.end_incarnations(request.into_inner(), &caller, deadline)).await
+    }
+
+    async fn silences(&self, _: Request<v1::SilencesRequest>) -> Result<Response<v1::SilencesReply>, Status> {
+        let report = async { Ok(self.groups.directory.read(|state| self.liveness.report(state, Instant::now()))) };
+        self.gate.call(report).await
     }
 
     async fn admit_certificate(
@@ -219,10 +256,8 @@ fn heartbeat(
     request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatReply, Refusal> {
     groups.ensure_bootstrapped()?;
-    if request.regions.len() > REGIONS_MAX {
-        return Err(rpc::too_large("regions", REGIONS_MAX, request.regions.len()));
-    }
     let node = NodeId(request.node);
+    let reported = incarnations(node, request.regions)?;
     let (own, is_retired) = groups.directory.read(|directory| (directory.generation(), directory.is_retired(node)));
     // If the caller has seen a later generation, this node's state is obsolete.
     let is_old = request.seen.is_some_and(|seen| seen.generation > own.0);
@@ -230,14 +265,8 @@ fn heartbeat(
         return Err(forgotten(node));
     }
     let mut void = Vec::new();
-    let reported = request.regions.len();
     let counts = groups.directory.read(|directory| {
-        for report in request.regions {
-            let region: RegionId = required("region", report.region)?.into();
-            let incarnation: Incarnation = required("incarnation", report.incarnation)?.into();
-            if region.node != node {
-                return Err(Refusal::malformed("regions", format_args!("regions of {node}"), region));
-            }
+        for &(region, incarnation) in &reported {
             // Ignore a region or an incarnation that this replica does not know yet.
             let over = directory.region(region).is_some_and(|held| {
                 held.state.incarnation > incarnation || (held.state.incarnation == incarnation && !held.state.up)
@@ -248,9 +277,9 @@ fn heartbeat(
         }
         // A process without a current incarnation may be a refused duplicate: it must not keep the incumbent's regions
         // up.
-        let is_duplicate = void.len() == reported && directory.regions_of(node).any(|region| region.state.up);
-        Ok(!is_duplicate && directory.regions_of(node).next().is_some())
-    })?;
+        let is_duplicate = void.len() == reported.len() && directory.regions_of(node).any(|region| region.state.up);
+        !is_duplicate && directory.regions_of(node).next().is_some()
+    });
     let report_to =
         if request.journal.is_some() { awaiting_report(groups, node, &request.positions) } else { Vec::new() };
     if counts {
@@ -266,6 +295,23 @@ fn heartbeat(
         shards: groups.shard_count(),
         report_to,
     })
+}
+
+/// Validates the incarnations that `node` reports of its regions.
+fn incarnations(node: NodeId, regions: Vec<v1::RegionLife>) -> Result<Vec<(RegionId, Incarnation)>, Refusal> {
+    if regions.len() > REGIONS_MAX {
+        return Err(rpc::too_large("regions", REGIONS_MAX, regions.len()));
+    }
+    let mut incarnations = Vec::with_capacity(regions.len());
+    for report in regions {
+        let region: RegionId = required("region", report.region)?.into();
+        let incarnation: Incarnation = required("incarnation", report.incarnation)?.into();
+        if region.node != node {
+            return Err(Refusal::malformed("regions", format_args!("regions of {node}"), region));
+        }
+        incarnations.push((region, incarnation));
+    }
+    Ok(incarnations)
 }
 
 /// The shards that have orders for `node` or need its inventory or position, according to the local replicas.

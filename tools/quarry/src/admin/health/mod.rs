@@ -81,7 +81,8 @@ impl Health {
                             reply.groups.len()
                         ),
                     };
-                    health.add(State::Degraded, format!("{} at {address} is draining: {leads}", NodeId(reply.node)));
+                    let cause = deafness(&reply.unheard).unwrap_or_else(|| "is draining".to_owned());
+                    health.add(State::Degraded, format!("{} at {address} {cause}: {leads}", NodeId(reply.node)));
                 }
                 Ok(reply) => {
                     let is_cut_off = |it: &&v1::GroupStatus| {
@@ -153,6 +154,8 @@ impl Health {
                     "{at}: its certificate is revoked, nothing that it holds can be read; make another with {}",
                     crate::admin::revocations::new_key_hint(node.node)
                 )
+            } else if node.stopped {
+                format!("{at} was stopped")
             } else {
                 format!("{at} is silent for {} ms and declared dead", node.silent_ms)
             };
@@ -163,17 +166,22 @@ impl Health {
         }
         let late_after = late_after_ms(directory);
         let is_late = |node: &&v1::DataNodeStatus| node.alive && node.silent_ms > late_after;
-        let mut late = 0;
+        let (mut late, mut overdue) = (0, 0);
         for node in directory.data_nodes.iter().filter(is_late).filter(|node| !is_out(node)) {
             let silent = node.silent_ms / 1_000;
             let mut problem =
                 format!("data node {} at {} does not answer: silent for {silent} s", node.node, node.address);
             // Older releases do not report the timeout.
             if directory.node_silence_ms > 0 {
-                problem += &format!(", declared dead after {} s", directory.node_silence_ms.div_ceil(1_000));
+                let timeout_ms = directory.node_silence_ms.max(directory.outage_timeout_ms);
+                problem += &format!(", declared dead after {} s", timeout_ms.div_ceil(1_000));
             }
             health.add(State::Degraded, problem);
-            late += usize::from(node.standing() == v1::Standing::Serving);
+            if node.standing() == v1::Standing::Serving {
+                late += 1;
+                // An outage delays the death, but the node is no more usable for that.
+                overdue += usize::from(directory.outage_timeout_ms > 0 && node.silent_ms > directory.node_silence_ms);
+            }
         }
         if late > 0
             && let Some(namespace) = &directory.neediest
@@ -187,7 +195,8 @@ impl Health {
                     "values for namespace {name} need {}, {answer} responding: puts may fail",
                     plural(needed, "data node")
                 );
-                health.add(State::Degraded, problem);
+                let may_return = answer + late - overdue >= needed as usize;
+                health.add(if may_return { State::Degraded } else { State::Unavailable }, problem);
             }
         }
         for problem in durable::problems(&DurableShard::all(replies.iter().copied()), &directory.data_nodes) {
@@ -236,6 +245,15 @@ impl Support {
     pub const fn is_majority(self) -> bool {
         self.following * 2 > self.voters
     }
+}
+
+/// Describes the data nodes that a meta node does not hear although its peers do; `None` if there are none.
+fn deafness(unheard: &[u64]) -> Option<String> {
+    const NAMED_MAX: usize = 8;
+    let named: Vec<String> = unheard.iter().take(NAMED_MAX).map(u64::to_string).collect();
+    let more = if unheard.len() > NAMED_MAX { " and more" } else { "" };
+    let nodes = plural(unheard.len(), "data node");
+    (!named.is_empty()).then(|| format!("cannot hear {nodes} ({}{more}) that its peers hear", named.join(", ")))
 }
 
 /// Describes each process that is refused because `node` has its number.
@@ -401,6 +419,37 @@ mod tests {
         assert_eq!(few.state, State::Unavailable);
         assert!(few.problems[0].ends_with("found 1; 1 draining, 1 cannot be used now"), "{few:?}");
         assert_eq!(with_data_nodes(&[]).state, State::Unavailable, "a namespace and no data node");
+    }
+
+    #[test]
+    fn a_deaf_meta_node_and_a_stopped_data_node_are_named() {
+        let mut leader = reply(1, "leader", 3, 1);
+        leader.data_nodes.push(v1::DataNodeStatus {
+            node: 102,
+            address: "h:2".into(),
+            stopped: true,
+            ..Default::default()
+        });
+        let deaf = v1::StatusReply { draining: true, unheard: vec![101, 103], ..reply(2, "follower", 3, 1) };
+        let health = Health::judge(&addresses(), &[Ok(leader), Ok(deaf), Ok(reply(3, "follower", 3, 1))]);
+        let problems = [
+            "node-2 at 127.0.0.1:2 cannot hear 2 data nodes (101, 103) that its peers hear: it leads nothing",
+            "data node 102 at h:2 was stopped",
+        ];
+        assert_eq!(health, Health { state: State::Degraded, problems: problems.map(str::to_owned).to_vec() });
+    }
+
+    #[test]
+    fn an_outage_makes_the_cluster_unavailable_before_the_nodes_are_declared_dead() {
+        let after = |silent_ms| {
+            let mut leader = reply(1, "leader", 3, 1);
+            (leader.node_silence_ms, leader.outage_timeout_ms) = (10_000, 120_000);
+            leader.neediest = Some(v1::Namespace { name: "kv".into(), copies: 1, least: 1, ..Default::default() });
+            leader.data_nodes[0].silent_ms = silent_ms;
+            Health::judge(&addresses(), &[Ok(leader), Ok(reply(2, "follower", 3, 1)), Ok(reply(3, "follower", 3, 1))])
+        };
+        assert_eq!((after(9_000).state, after(11_000).state), (State::Degraded, State::Unavailable));
+        assert!(after(11_000).problems[0].ends_with("declared dead after 120 s"), "{:?}", after(11_000));
     }
 
     #[test]

@@ -1,0 +1,179 @@
+//! Runs failure detection: asks the other voters about silent data nodes, and acts on what `judge.rs` decides.
+//!
+//! The directory's leader declares nodes dead. Any meta node gives up its leaderships while it is deaf, because the data
+//! nodes that it misses cannot publish their commits there.
+
+use crate::{
+    datanodes::{
+        judge::{Judge, Poll},
+        liveness::NodeLiveness,
+    },
+    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
+    members::leadership::Leaderships,
+    metrics,
+    node::dial::Dialer,
+};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quarry_meta_state::{
+    Directory,
+    directory::{DirectoryCommand, DirectoryOutcome},
+};
+use quarry_proto::{
+    protocol::Announce,
+    v1::{self, admin_client::AdminClient, registry_client::RegistryClient},
+};
+use quarry_raft::Term;
+use quarry_trust::{Expect, Trust};
+use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, transport::Channel};
+
+/// Checks per timeout: four a second by default.
+const CHECKS_PER_TIMEOUT: u32 = 40;
+/// A reply that takes longer is not fresh, and does not count.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The failure detector of one meta node.
+pub(crate) struct Detector {
+    pub(crate) directory: Arc<Hosted<Directory>>,
+    pub(crate) liveness: Arc<NodeLiveness>,
+    pub(crate) leaderships: Arc<Leaderships>,
+}
+
+impl Detector {
+    /// Runs until dropped, and asks the peers by gRPC.
+    pub(crate) async fn run(self, trust: Trust) {
+        let peers = Peers { trust, channels: Mutex::default() };
+        self.run_with(|peer, address| peers.silences(peer, address)).await;
+    }
+
+    /// Runs until dropped. `ask` calls the meta node with this number and address.
+    pub(crate) async fn run_with<F>(&self, ask: impl Fn(NodeId, String) -> F)
+    where
+        F: Future<Output = Option<v1::SilencesReply>>,
+    {
+        let mut judge = Judge::new(self.liveness.timeout());
+        loop {
+            sleep(self.liveness.timeout() / CHECKS_PER_TIMEOUT).await;
+            let now = Instant::now();
+            let needs_poll = judge.needs_poll(&self.directory.read(|state| self.liveness.silences(state, now)));
+            let poll = self.poll(needs_poll.then_some(&ask)).await;
+            let leads = self.directory.leads().ok();
+            // Read the silences again, with the incarnations: a node may have been heard or restarted during the poll.
+            let deaths: Vec<DirectoryCommand> = self.directory.read(|state| {
+                let dead = judge.check(now, leads, &self.liveness.silences(state, now), &poll);
+                dead.into_iter().filter_map(|node| state.plan_death(node)).collect()
+            });
+            let findings = judge.findings();
+            let before = self.liveness.replace_findings(findings.clone());
+            metrics::unheard_data_nodes(findings.unheard.len());
+            if let (None, Some(wait)) = (before.outage_timeout, findings.outage_timeout) {
+                tracing::warn!(?wait, "no data node is heard: waiting longer before declaring any dead");
+            }
+            let is_deaf = !findings.unheard.is_empty();
+            if is_deaf == before.unheard.is_empty() {
+                if is_deaf {
+                    let nodes = &findings.unheard;
+                    tracing::warn!(?nodes, "only other meta nodes hear these data nodes: transferring all leaderships");
+                } else {
+                    tracing::info!("no other meta node hears more data nodes: accepting leaderships");
+                }
+                self.leaderships.set_deaf(is_deaf).await;
+            }
+            if let Some(term) = leads {
+                join_all(deaths.into_iter().map(|death| self.declare(term, death))).await;
+            }
+        }
+    }
+
+    /// Counts the directory's voters and, with `ask`, collects their replies.
+    async fn poll<F>(&self, ask: Option<&impl Fn(NodeId, String) -> F>) -> Poll
+    where
+        F: Future<Output = Option<v1::SilencesReply>>,
+    {
+        let mut status = self.directory.group.status();
+        status.members.retain(|_, member| member.voter);
+        let voters = status.members.len();
+        // A learner or a removed node leads nothing, and may get no heartbeats.
+        let is_voter = status.members.remove(&status.node).is_some();
+        let Some(ask) = ask.filter(|_| is_voter) else { return Poll { voters, replies: Vec::new() } };
+        let calls: Vec<F> = status.members.into_iter().map(|(peer, member)| ask(NodeId(peer.0), member.addr)).collect();
+        let replies = join_all(calls).await;
+        let generation = self.directory.read(Directory::generation).0;
+        let current = replies.into_iter().flatten().filter(|reply| reply.generation == generation);
+        let replies = current.map(|reply| reply.nodes.into_iter().map(|it| (it.node, it)).collect());
+        Poll { voters, replies: replies.collect() }
+    }
+
+    async fn declare(&self, term: Term, death: DirectoryCommand) {
+        match self.directory.propose_in(term, death, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
+            Ok(DirectoryOutcome::Dead(Ok(regions))) => tracing::warn!(?regions, "declared dead"),
+            Ok(other) => tracing::warn!(outcome = ?other, "declare-dead command not applied"),
+            Err(refusal) => tracing::debug!(%refusal, "declare-dead command not applied"),
+        }
+    }
+}
+
+/// The connections to the other meta nodes.
+struct Peers {
+    trust: Trust,
+    /// The channel of each peer whose last call succeeded.
+    channels: Mutex<BTreeMap<NodeId, Channel>>,
+}
+
+impl Peers {
+    async fn silences(&self, peer: NodeId, address: String) -> Option<v1::SilencesReply> {
+        let open = self.channels.lock().remove(&peer);
+        let dial = || Dialer::new(&self.trust, Expect::meta(peer), &address).ok().map(Dialer::connect_lazy);
+        let channel = open.or_else(dial)?;
+        let reply = timeout(REPLY_TIMEOUT, call(channel.clone())).await.ok()??;
+        self.channels.lock().insert(peer, channel);
+        Some(reply)
+    }
+}
+
+async fn call(channel: Channel) -> Option<v1::SilencesReply> {
+    let mut registry = RegistryClient::with_interceptor(channel.clone(), Announce);
+    match registry.silences(v1::SilencesRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => {}
+        reply => return reply.ok().map(tonic::Response::into_inner),
+    }
+    // An older build votes by its status, which is costlier and cannot show that this node is deaf.
+    let mut admin = AdminClient::with_interceptor(channel, Announce).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
+    let silence = |it: &v1::DataNodeStatus| v1::Silence { node: it.node, silent_ms: it.silent_ms, third_last_ms: None };
+    Some(v1::SilencesReply { generation: status.generation, nodes: status.data_nodes.iter().map(silence).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_proto::fakes::{Admin, Reply};
+    use tokio::net::TcpListener;
+    use tonic::{
+        Request, Response,
+        transport::{Server, server::TcpIncoming},
+    };
+
+    struct OlderBuild;
+
+    impl Admin for OlderBuild {
+        async fn status(&self, _: Request<v1::StatusRequest>) -> Reply<v1::StatusReply> {
+            let data_nodes = vec![v1::DataNodeStatus { node: 101, silent_ms: 12_000, ..Default::default() }];
+            Ok(Response::new(v1::StatusReply { generation: 3, data_nodes, ..Default::default() }))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_peer_of_an_older_build_votes_by_its_status() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let server = Server::builder().add_service(v1::admin_server::AdminServer::new(OlderBuild));
+        tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+        let reply = call(Channel::from_shared(address).unwrap().connect_lazy()).await;
+        let nodes = vec![v1::Silence { node: 101, silent_ms: 12_000, third_last_ms: None }];
+        assert_eq!(reply, Some(v1::SilencesReply { generation: 3, nodes }));
+    }
+}
