@@ -12,6 +12,8 @@ mod cold;
 #[cfg(test)]
 mod death;
 #[cfg(test)]
+mod departure;
+#[cfg(test)]
 mod drain;
 #[cfg(test)]
 mod durable;
