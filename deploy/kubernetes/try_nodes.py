@@ -2,12 +2,13 @@
 
 The script emulates a kubelet: file owners and modes, init containers, environment and probes. It then runs the
 bootstrap job, and puts and gets a value. This checks what schema validation cannot: that each pod finds its number,
-keys and addresses. It runs as root in private network and mount namespaces, which give the pods names and addresses
-and isolate them. It stops all its processes on exit.
+keys, addresses and labels. It runs as root in private network and mount namespaces, which give the pods names and
+addresses and isolate them. It stops all its processes on exit.
 """
 
 import base64
 import http.client
+import json
 import os
 import pathlib
 import re
@@ -28,6 +29,8 @@ Variables = dict[str, str]
 
 USER = 7400
 PATIENCE_S = 60
+# The last data node runs on a machine without a zone, for which a kubelet sets an empty variable.
+ZONES = {"quarry-datanode-0": "zone-a", "quarry-datanode-1": "2"}
 
 
 def main() -> None:
@@ -129,6 +132,9 @@ class Cluster:
         ):
             assert time.monotonic() < until, "the cluster is not healthy"
             time.sleep(0.2)
+        listed = json.loads(run(admin, str(self.bin / "raft-admin"), "node", "list", "-o", "json"))["data_nodes"]
+        labels = [(f"host-of-{pod}", ZONES.get(pod, "")) for pod in self.running if "datanode" in pod]
+        assert [(it["host"], it["zone"]) for it in listed] == labels, listed
         run(admin, str(self.bin / "quarry"), "namespace", "create", "tried")
         run(client, str(self.bin / "quarry"), "put", "key", "-", input="value of a pod")
         assert run(client, str(self.bin / "quarry"), "get", "key") == "value of a pod"
@@ -136,7 +142,7 @@ class Cluster:
             process.send_signal(signal.SIGTERM)
         for pod, (process, _, _) in self.running.items():
             assert process.wait(timeout=45) == 0, f"{pod} ended with {process.returncode}"
-        print(f"{len(self.running)} pods found their numbers, keys and addresses: {', '.join(self.running)}")
+        print(f"{len(self.running)} pods found their numbers, keys, addresses and labels: {', '.join(self.running)}")
 
     def volumes(self, pod: str, spec: Object) -> Places:
         """Populates a pod's volumes as a kubelet would, and returns their host paths."""
@@ -215,6 +221,8 @@ class Cluster:
         places = self.volumes(pod, spec)
         self.claims(it, pod, places)
         fields = {"metadata.name": pod, "metadata.namespace": it["metadata"]["namespace"], "status.podIP": ip}
+        fields["spec.nodeName"] = f"host-of-{pod}"
+        fields["metadata.labels['topology.kubernetes.io/zone']"] = ZONES.get(pod, "")
         for init in spec["initContainers"]:
             command, env = self.command(init, places, self.environment(init, fields))
             subprocess.run(command, env=env, check=True, timeout=PATIENCE_S)

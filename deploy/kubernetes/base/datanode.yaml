@@ -23,15 +23,19 @@ kind: StatefulSet
 metadata: { name: quarry-datanode }
 spec:
   serviceName: quarry-datanode
-  replicas: 2
+  replicas: 3
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time and wait until it is ready.
+  # Updates restart one pod at a time, without a drain. To keep cache values that have one copy, use OnDelete and the
+  # rolling restart of docs/operate/maintain.md.
   updateStrategy: { type: RollingUpdate }
+  # The time for a restarted node to report its journal and regain its cache copies, at repair.rate (100 MiB/s per
+  # shard). Raise it with the node's memory.
+  minReadySeconds: 30
   selector: { matchLabels: { app.kubernetes.io/component: datanode } }
   template:
     metadata: { labels: { app.kubernetes.io/component: datanode } }
     spec:
-      # SIGTERM drains within 10 s, so no preStop hook is needed. The rest is a margin for busy machines.
+      # SIGTERM stops the node within 10 s, and moves no values. The rest is a margin for busy machines.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -87,6 +91,11 @@ spec:
             - { name: QUARRY_NODE__ADVERTISE, value: "$(POD_NAME).quarry-datanode.$(POD_NAMESPACE).svc:7500" }
             # Clients reach the node's memory at its bind address.
             - { name: QUARRY_FABRIC__BIND, value: "$(POD_IP)" }
+            # The failure domains over which copies are spread. Kubernetes 1.35 and later copy a machine's zone to its
+            # pods. Without that label, the zone is empty and copies are spread over hosts.
+            - { name: QUARRY_LABELS__HOST, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - name: QUARRY_LABELS__ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
           # The AWS_* or AZURE_* variables for origins. A change needs a pod restart.
           envFrom:
             - secretRef: { name: quarry-origin, optional: true }

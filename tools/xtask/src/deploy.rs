@@ -31,11 +31,12 @@ pub(crate) struct DeployArgs {
 /// The PyPI packages that validate manifests and run compose files.
 const PACKAGES: [&str; 2] = ["kubernetes-validate==1.37.0", "podman-compose==1.6.0"];
 /// The name of each rendered file, and its folder in deploy/kubernetes.
-const OVERLAYS: [(&str, &str); 4] = [
+const OVERLAYS: [(&str, &str); 5] = [
     ("example", "overlays/example"),
     ("rdma", "overlays/rdma"),
     ("encrypted", "overlays/encrypted"),
     ("gateway", "gateway"),
+    ("admin", "admin"),
 ];
 
 /// Why the task failed.

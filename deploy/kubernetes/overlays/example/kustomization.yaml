@@ -27,5 +27,7 @@ secretGenerator:
       - data-101.tls.pem=files/data-101/tls.pem
       - data-102.node.key=files/data-102/node.key
       - data-102.tls.pem=files/data-102/tls.pem
+      - data-103.node.key=files/data-103/node.key
+      - data-103.tls.pem=files/data-103/tls.pem
   - name: quarry-admin
     files: [files/admin.pem]

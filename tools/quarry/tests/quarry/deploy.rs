@@ -152,6 +152,7 @@ fn the_dashboard_keeps_its_uid_and_uses_the_selected_data_source() {
 fn kustomize_builds_the_manifests() {
     assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
     assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/gateway"], &root()));
+    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/admin"], &root()));
 }
 
 #[test]
