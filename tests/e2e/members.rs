@@ -133,6 +133,7 @@ async fn an_operator_drains_decommissions_and_forgets_a_data_node() {
         rows.into_iter().find(|row| row["node"] == node).map(|row| row["state"].as_str().unwrap().to_owned())
     };
     assert_eq!(state(&cluster).await.as_deref(), Some("alive"));
+    assert!(cluster.raft_admin(&["node", "decommission", &name]).await.expect_failure().contains("last copy"));
     assert_eq!(cluster.raft_admin(&["node", "drain", &name]).await.expect_success()["state"], "draining");
     assert_eq!(state(&cluster).await.as_deref(), Some("draining"));
     let fresh = cluster.client().await;
@@ -149,19 +150,14 @@ async fn an_operator_drains_decommissions_and_forgets_a_data_node() {
         assert!(unknown.code == Some(3) && unknown.stderr.contains("no data node"), "{command:?}: {unknown:?}");
     }
     assert!(cluster.raft_admin(&["node", "forget", &name]).await.expect_failure().contains("decommission it first"));
-    assert!(cluster.raft_admin(&["node", "decommission", &name]).await.expect_failure().contains("last copy"));
     let gone = cluster.raft_admin(&["node", "decommission", &name, "--yes"]).await.expect_success();
-    assert!(
-        gone["last_copies"].as_u64().unwrap() >= 1 && gone["copies"].as_u64() > gone["last_copies"].as_u64(),
-        "{gone}"
-    );
+    assert_eq!(gone["last_copies"], 0, "{gone}");
     assert_eq!(state(&cluster).await.as_deref(), Some("decommissioned"));
     let back = cluster.raft_admin(&["node", "drain", &name, "--undo"]).await.expect_failure();
     assert!(back.contains("decommissioned permanently"), "{back}");
-    eventually(TIMEOUT, "the lone value is gone", async || single.get("lone-0").await.unwrap().is_none().then_some(()))
-        .await;
     for number in 0..20 {
         pairs.get(format!("pair-{number}")).await.unwrap().expect("the other copy stays");
+        single.fresh().get(format!("lone-{number}")).await.unwrap().expect("the only copy has moved");
     }
     cluster.raft_admin(&["node", "forget", &name]).await.expect_success();
     cluster.raft_admin(&["node", "forget", &name]).await.expect_success();

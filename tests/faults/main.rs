@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod damage;
+mod drains;
 mod duplicates;
 mod fences;
 mod forged;

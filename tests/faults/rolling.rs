@@ -1,4 +1,4 @@
-//! Checks which values survive the rolling restart of data nodes in docs/operate/maintain.md.
+//! Checks which values survive a rolling restart of data nodes without drains, as in docs/operate/maintain.md.
 
 use crate::duplicates::ready;
 use quarry_client::PutItem;
@@ -114,36 +114,4 @@ async fn without_repair_two_nodes_keep_only_values_written_between_their_restart
     cache.restart(102).await;
     assert_eq!(cache.readable("read").await, 0, "a read does not restore the second copy");
     assert_eq!(cache.readable("rewritten").await, VALUES);
-}
-
-#[tokio::test]
-async fn draining_the_nodes_that_are_still_to_restart_keeps_all_later_writes() {
-    let mut cache = Cache::without_repair(4).await;
-    cache.write("before").await;
-    cache.restart(101).await;
-    assert_eq!(cache.readable("before").await, VALUES);
-    let undrained = ["undrained-1", "undrained-2", "undrained-3"];
-    for set in undrained {
-        cache.write(set).await;
-    }
-    // With only 101 and 102 in use, every new value has a copy on the restarted node.
-    for node in ["103", "104"] {
-        cache.cluster.raft_admin(&["node", "drain", node]).await.expect_success();
-    }
-    cache.write("drained").await;
-    cache.restart(102).await;
-    for node in [103, 104] {
-        cache.readable("before").await;
-        cache.restart(node).await;
-        let listed = cache.cluster.raft_admin(&["node", "list"]).await.expect_success();
-        let row = listed["data_nodes"].as_array().unwrap().iter().find(|row| row["node"] == node).unwrap();
-        assert_eq!(row["state"], "draining", "a drain outlasts the restart");
-        cache.cluster.raft_admin(&["node", "drain", &node.to_string(), "--undo"]).await.expect_success();
-    }
-    assert_eq!(cache.readable("before").await, 0);
-    assert_eq!(cache.readable("drained").await, VALUES);
-    // Printed only: the share depends on the placement.
-    for set in undrained {
-        cache.readable(set).await;
-    }
 }

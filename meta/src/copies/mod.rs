@@ -6,10 +6,12 @@
 //! | `loads` | loading durable values from journals into memory |
 //! | `repair` | restoring the copies of durable values |
 //! | `replenish` | restoring the copies of `cache` values |
-//! | `job` | the grant, the calls and the publish of a move, a load or replenishing |
+//! | `drain` | moving `cache` values off draining nodes |
+//! | `job` | the grant, the calls and the publish of a move, a load, a drain or replenishing |
 //! | `pacer` | the byte rate of repair and replenishing |
 //! | `pauses` | backoff for data nodes whose jobs fail |
 
+pub(crate) mod drain;
 mod job;
 pub(crate) mod loads;
 pub(crate) mod moves;

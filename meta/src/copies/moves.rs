@@ -26,10 +26,11 @@ use quarry_meta_state::{
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
-    v1::{self, data_node_client::DataNodeClient},
+    v1::{self, data_node_client::DataNodeClient, replenish_client::ReplenishClient},
 };
 use quarry_wire::{
-    ids::{ExtentId, NodeId},
+    grant::Grant,
+    ids::{ExtentId, NodeId, Ordinal},
     limits::MESSAGE_BYTES_MAX,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -108,7 +109,7 @@ impl MovePlanner {
             };
             let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
             values.retain(|value| !taken.contains(value));
-            shard.leases.inherit(job.grant.id.sequence, taken.iter().map(|value| value.grant.sequence));
+            inherit_use(shard, &job.grant, &plan);
             let bytes_per_value = u64::from(job.grant.slot_size.0) * job.grant.holders.len() as u64;
             let count = self.run_job(shard, &job, plan, until).await?;
             moved.values += count;
@@ -186,6 +187,29 @@ impl MovePlanner {
             }
         }
     }
+}
+
+/// Gives the slab of a move the age and the leases of its sources.
+pub(super) fn inherit_use(shard: &HostedShard, grant: &Grant, plan: &PlannedMove) {
+    let sources: BTreeSet<Ordinal> = plan.entries.iter().filter_map(origin).map(|it| it.grant.sequence).collect();
+    let first_use = shard.hosted.read(|state| sources.iter().map(|source| state.first_use(*source)).max());
+    shard.leases.touch(&[grant.id.sequence], first_use.unwrap_or_default());
+    shard.leases.inherit(grant.id.sequence, sources);
+}
+
+/// Calls `FetchCopies` at a new holder. `copies` names the frames in the memory of `source`.
+pub(super) async fn fetch_at(
+    holders: &Holders,
+    node: NodeId,
+    source: NodeId,
+    copies: v1::MoveCopiesRequest,
+    deadline: Instant,
+) -> HolderResult {
+    let message = v1::FetchCopiesRequest { source: source.0, copies: Some(copies) };
+    let call = holders.call(node, message, deadline, |channel, request| async move {
+        ReplenishClient::with_interceptor(channel, Announce).fetch_copies(request).await
+    });
+    call.await.map_err(|why| (node, why))
 }
 
 /// Calls `MoveCopies` at one holder.

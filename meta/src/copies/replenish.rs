@@ -31,11 +31,7 @@ use quarry_meta_state::{
         replenish::{Backlog, Job, Limits, Step},
     },
 };
-use quarry_proto::{
-    protocol::Announce,
-    refusal::Refusal,
-    v1::{self, replenish_client::ReplenishClient},
-};
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_raft::Term;
 use quarry_wire::{backoff::Backoff, grant::Grant, ids::NodeId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -174,6 +170,7 @@ impl ReplenishPlanner {
                 return Ok(0);
             }
         };
+        moves::inherit_use(shard, &granted.grant, &job.plan);
         let call_holders = |signed, reply_deadline| {
             self.copy(&granted.grant, signed, job, reply_deadline).map(|result| match result {
                 Ok(replies) => replies.into_iter().map(Ok).collect(),
@@ -208,11 +205,7 @@ impl ReplenishPlanner {
         let copies_at =
             |node| v1::MoveCopiesRequest { grant: signed.clone(), entries: copies_to_move(node, entries, from) };
 
-        let message = v1::FetchCopiesRequest { source: job.source.0, copies: Some(copies_at(job.source)) };
-        let fetch = self.holders.call(job.target, message, deadline, |channel, request| async move {
-            ReplenishClient::with_interceptor(channel, Announce).fetch_copies(request).await
-        });
-        let fetched = fetch.await.map_err(|why| (job.target, why))?;
+        let fetched = moves::fetch_at(&self.holders, job.target, job.source, copies_at(job.source), deadline).await?;
         if fetched.attested.is_empty() {
             return Ok(Vec::new());
         }

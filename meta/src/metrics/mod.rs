@@ -74,7 +74,7 @@ pub fn describe_metrics() {
     describe_counter!(
         MOVED_VALUES,
         Unit::Count,
-        "Values that this node, as the shard's leader, moved to another slab on the same data nodes."
+        "Values that this node, as the shard's leader, moved to another slab, also off a draining data node."
     );
     describe_counter!(MOVED_BYTES, Unit::Bytes, "Slot bytes of moved values, all copies counted.");
     describe_counter!(

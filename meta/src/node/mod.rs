@@ -22,7 +22,9 @@ pub(crate) mod status;
 
 use crate::{
     config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig},
-    copies::{loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner},
+    copies::{
+        drain::DrainPlanner, loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner,
+    },
     datanodes::{detector::Detector, holders::Holders, liveness::NodeLiveness},
     error::MetaError,
     groups::{
@@ -490,7 +492,7 @@ fn spawn_memory_tasks(
     }
 }
 
-/// Starts loading and repair for every shard.
+/// Starts loading, repair and drains for every shard.
 fn spawn_copy_tasks(
     config: &Arc<MetaConfig>,
     repair: RepairConfig,
@@ -508,6 +510,9 @@ fn spawn_copy_tasks(
         let repair_planner =
             RepairPlanner::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
         tasks.spawn(repair_planner.run(replenish_planner));
+        let drain_planner =
+            DrainPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(Arc::new(drain_planner).run());
     }
 }
 

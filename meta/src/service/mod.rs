@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `admin` | bootstrap, status, backups, membership and leadership |
 //! | `control` | namespaces, grants, publishes (*Nothing unsigned*), resolves (*No partial copies*), pins, deletes |
-//! | `durability` | locating pages, reports of data nodes, orphans, evacuation |
+//! | `durability` | locating pages, reports of data nodes, orphans, evacuation, the progress of drains |
 //! | `namespaces` | changing, clearing and deleting namespaces |
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |

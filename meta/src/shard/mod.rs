@@ -2,6 +2,7 @@
 //!
 //! Request handlers and background tasks communicate through this state. It is lost when the process ends.
 
+pub(crate) mod drains;
 pub(crate) mod eviction;
 pub(crate) mod loads;
 mod moves;
@@ -19,6 +20,7 @@ use crate::{
     metrics,
     service::{control::tree::TreeCache, rpc},
 };
+use drains::Drains;
 use eviction::Eviction;
 use loads::LoadQueue;
 use moves::MoveState;
@@ -51,6 +53,7 @@ pub(crate) struct HostedShard {
     pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
     pub(crate) moves: MoveState,
+    pub(crate) drains: Drains,
     pub(crate) page_moves: PageMoves,
     pub(crate) reclaim: ReclaimState,
     pub(crate) loads: LoadQueue,
@@ -69,6 +72,7 @@ impl HostedShard {
             trees: TreeCache::default(),
             eviction: Eviction::default(),
             moves: MoveState::default(),
+            drains: Drains::default(),
             page_moves: PageMoves::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),

@@ -1,4 +1,4 @@
-//! The current meta nodes and their status, for commands that call the shards with durable values.
+//! The current meta nodes and their status, for commands that call the shards.
 
 use crate::ClusterArgs;
 use quarry::{
@@ -23,6 +23,11 @@ impl Survey {
         let (metas, replies) = fetch(&trust, &named, target.timeout).await?;
         let durability = Durability::new(trust.clone(), metas.clone(), target.timeout);
         Ok(Self { trust, metas, durability, replies })
+    }
+
+    /// The number of shards.
+    pub(crate) fn shards(&self) -> u32 {
+        self.replies.iter().flat_map(|it| &it.groups).map(|it| it.group).max().unwrap_or(0)
     }
 
     pub(crate) fn durable_shards(&self) -> Vec<DurableShard<'_>> {

@@ -59,6 +59,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Durability/Locate", &[Reader, Writer]),
     ("/quarry.v1.Durability/ReportPages", &[DataNode]),
     ("/quarry.v1.Durability/Evacuate", &[Admin]),
+    ("/quarry.v1.Durability/DrainProgress", &[Admin]),
     ("/quarry.v1.Durability/ForgetDisk", &[Admin]),
     ("/quarry.v1.Durability/ListOrphans", &[Admin]),
     ("/quarry.v1.Durability/DecideOrphans", &[Admin]),

@@ -1,5 +1,6 @@
 //! The `Durability` service. This file handles `Locate` and `Evacuate`; the other calls have their own modules.
 
+mod drains;
 pub(crate) mod orphans;
 pub(crate) mod positions;
 pub(crate) mod reports;
@@ -155,6 +156,14 @@ impl Durability for DurabilityService {
     async fn evacuate(&self, request: Request<v1::EvacuateRequest>) -> Result<Response<v1::EvacuateReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(self.evacuate_node(request.into_inner(), deadline)).await
+    }
+
+    async fn drain_progress(
+        &self,
+        request: Request<v1::DrainProgressRequest>,
+    ) -> Result<Response<v1::DrainProgressReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(drains::progress(&self.groups, &self.liveness, request.into_inner(), deadline)).await
     }
 
     async fn forget_disk(

@@ -370,7 +370,8 @@ impl Shard {
         Ok(())
     }
 
-    /// *No partial copies*: a moved value (new slot, same version) keeps its frame and copy count, and is not pinned.
+    /// *No partial copies*: a moved value (new slot, same version) keeps its frame and copy count, and no pin forbade
+    /// the move.
     fn check_moves(&self, before: &Self) -> Result<(), Violation> {
         for (value, old) in &before.values {
             let Some(new) = self.values.get(value).filter(|new| *new != old) else { continue };
@@ -380,7 +381,8 @@ impl Shard {
             let of = |shard: &Self, at: &ValueRef| shard.slabs.get(&at.grant()).map(|slab| slab.copies(at.slot));
             let (Some(was), Some(is)) = (before.resolved(*old), self.resolved(*new)) else { continue };
             let frame = |it: &Resolved| (it.version, it.kind, it.payload_bytes, it.payload_crc);
-            let kept = frame(&was) == frame(&is) && of(self, new) >= of(before, old) && !self.is_pinned(*old);
+            let is_immovable = before.slabs.get(&old.grant()).is_some_and(|slab| self.is_immovable(slab, *old));
+            let kept = frame(&was) == frame(&is) && of(self, new) >= of(before, old) && !is_immovable;
             Violation::unless(was.version != is.version || kept, Invariant::NoPartialCopies, || {
                 format!("{} changed or was pinned while moving from {old:?} to {new:?}", value.1)
             })?;

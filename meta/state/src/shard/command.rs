@@ -338,8 +338,8 @@ pub enum Mode {
         /// The expected version; `None` expects no value.
         expected: Option<Version>,
     },
-    /// The key's current value is this frame, stored at `from` and not pinned. Move grants accept only this mode, and
-    /// other grants refuse it.
+    /// The key's current value is this frame, stored at `from`, and no pin forbids its move. Move grants accept only
+    /// this mode, and other grants refuse it.
     Move {
         /// The source slot.
         from: SlotRef,

@@ -47,6 +47,7 @@ pub use command::{
     GrantRequest, Mode, MoveRequest, PinRequest, PinTerm, Pinned, Proposed, Publish, ShardCommand, ShardOutcome,
     SlotRef,
 };
+pub use copies::drain;
 pub use copies::moves::{CompactionRequest, PlannedMove, Sparse};
 pub use copies::re_sign::ReSignedBatch;
 pub use copies::replenish;

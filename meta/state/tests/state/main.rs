@@ -6,6 +6,7 @@ mod cold;
 mod commits;
 mod damage;
 mod directory;
+mod drain;
 mod durable;
 mod evict;
 mod feed;

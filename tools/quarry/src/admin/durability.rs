@@ -1,17 +1,23 @@
-//! Admin calls about durable values. Each goes to the leader of one group and is idempotent.
+//! Admin calls about durable values and drains. Each goes to the leader of one group and is idempotent.
 
 use crate::admin::{
     CallError, Calls, call,
     members::{call_leader, request},
 };
 use quarry_cluster::{DIRECTORY, LeaderSearch, Leaders};
+use quarry_proto::refusal::Refusal;
 use quarry_proto::v1::{
     self, decide_orphans_request::Decision, durability_client::DurabilityClient, journal_client::JournalClient,
 };
 use quarry_trust::{Expect, Trust};
-use std::{collections::BTreeSet, future::Future, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::Future,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 use tokio::time::Instant;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 /// The slowest transfer of a page that does not time out.
 const READ_BYTES_PER_MS_MIN: u64 = 4_000;
@@ -40,6 +46,30 @@ impl Durability {
             DurabilityClient::new(calls).evacuate(request(v1::EvacuateRequest { shard, node }, timeout)).await
         })
         .await
+    }
+
+    /// How far `shard` has moved its `cache` values off `node`. Returns `None` if no leader replied and a meta node runs
+    /// a build without this call.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn drain_progress(&self, shard: u32, node: u64) -> Result<Option<v1::DrainProgressReply>, CallError> {
+        let has_old_build = &AtomicBool::new(false);
+        let progress = |calls, timeout| async move {
+            let message = request(v1::DrainProgressRequest { shard, node }, timeout);
+            DurabilityClient::new(calls).drain_progress(message).await.map_err(|status| {
+                if status.code() != Code::Unimplemented {
+                    return status;
+                }
+                // An older node gives this reply even as a follower, so the search must go on.
+                has_old_build.store(true, Ordering::Relaxed);
+                Refusal::NotLeader(v1::NotLeader { group: shard, ..Default::default() }).into_status()
+            })
+        };
+        match self.call(shard, progress).await {
+            Err(error) if error.is_transient() && has_old_build.load(Ordering::Relaxed) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Admits a data node that waits for its disk, or reports how far that has got.

@@ -1,10 +1,12 @@
 //! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
 mod disk;
+mod drain;
 mod evacuation;
 
 use crate::{ClusterArgs, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
+use drain::Until;
 use quarry::{
     admin::{
         self, CallError, durable, members, regions,
@@ -12,6 +14,7 @@ use quarry::{
     },
     exit::{Code, Failure, Format},
     output::plural,
+    stderr,
     stdout::line,
 };
 use quarry_proto::{
@@ -22,23 +25,31 @@ use quarry_trust::Trust;
 use quarry_wire::{certificate::Role, ids::NodeId};
 use serde_json::{Value, json};
 use std::{process::ExitCode, time::Duration};
+use tokio::time::Instant;
+
+const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum NodeCommand {
     /// List the data nodes with their state and memory usage.
     List(ClusterArgs),
-    /// Stop new grants on a data node; its values stay readable.
+    /// Stop new grants on a data node and move its cache values to other nodes, where they stay readable. If those are
+    /// full, the coldest values are evicted. Durable values stay in its journal.
     Drain {
         /// The data node.
         node: u64,
         /// Return the node to service. Not possible after decommissioning.
         #[arg(long)]
         undo: bool,
+        /// Show the progress, and wait at most this long until the node can be stopped. The drain continues afterwards;
+        /// --timeout applies to each request.
+        #[arg(long, value_name = "SPAN", conflicts_with = "undo", value_parser = humantime::parse_duration)]
+        wait: Option<Duration>,
         #[command(flatten)]
         target: ClusterArgs,
     },
-    /// Copy a data node's durable values to other nodes, then permanently take it out of service and drop its copies.
-    /// Cache values without another copy are lost, which requires --yes. Repeat the command to resume.
+    /// Copy a data node's values to other nodes, then permanently take it out of service and drop its copies. If it has
+    /// the last copy of cache values, drain it first or pass --yes. Repeat the command to resume.
     Decommission(DecommissionArgs),
     /// Forget a data node that is dead or decommissioned. Its number is never used again.
     Forget {
@@ -74,7 +85,7 @@ pub(crate) enum NodeCommand {
 pub(crate) struct DecommissionArgs {
     /// The data node.
     node: u64,
-    /// Accept the loss of cache values whose last copy is on this node.
+    /// Accept the loss of cache values whose last copy is on this node, as far as they cannot move.
     #[arg(long)]
     yes: bool,
     /// Copy nothing, and accept the loss of all values whose last copy is on this node, durable ones too.
@@ -90,12 +101,15 @@ pub(crate) struct DecommissionArgs {
 pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
         NodeCommand::List(target) => list(&target, format).await,
-        NodeCommand::Drain { node, undo, target } => {
+        NodeCommand::Drain { node, undo, wait, target } => {
             let standing = if undo { v1::Standing::Serving } else { v1::Standing::Draining };
             let (metas, trust) = crate::current_metas(&target).await?;
             let request = v1::SetStandingRequest { node, standing: standing.into(), ..Default::default() };
             let reply = set(&trust, &metas, request, &target).await?;
-            print_standing(format, node, name(standing), reply)
+            match wait {
+                Some(wait) => wait_for_drain(node, reply, wait, &target, format).await,
+                None => print_standing(format, node, name(standing), reply),
+            }
         }
         NodeCommand::Decommission(args) => decommission(&args, format).await,
         NodeCommand::Forget { node, force, target } => forget(node, force, &target, format).await,
@@ -135,20 +149,76 @@ fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingR
     Ok(ExitCode::SUCCESS)
 }
 
-async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
-    let &DecommissionArgs { node, yes, force, wait, ref target } = args;
-    let survey = Survey::take(target).await?;
-    let mut effect = "nothing was changed";
-    if !force && survey.is_holder(node) {
-        evacuation::check_orphans(&survey, node).await?;
-        if evacuation::count(&survey, node).await?.pages > 0 {
-            let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
-            set(&survey.trust, &survey.metas, drain, target).await?;
-            effect = "the node stays drained, and no value was lost";
-            let emptied = evacuation::empty(&survey, node, wait).await;
-            emptied.map_err(|failure| failure.about(|message| format!("{message}; {effect}")))?;
+async fn wait_for_drain(
+    node: u64,
+    held: v1::SetStandingReply,
+    wait: Duration,
+    target: &ClusterArgs,
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    let totals = drain::wait(&Survey::take(target).await?, node, Until::Unused, wait).await?;
+    line(match format {
+        Format::Json => {
+            json!({ "node": node, "state": "draining", "copies": held.copies, "last_copies": held.last_copies,
+            "moved": totals.moved, "moved_bytes": totals.moved_bytes, "dropped": totals.dropped,
+            "evicted": totals.evicted, "staying": totals.staying, "partial_counts": totals.is_partial })
+            .to_string()
+        }
+        Format::Text if totals.staying > 0 => format!(
+            "node {node} can be stopped: {totals}; it still holds a copy of {} that other nodes have too",
+            plural(totals.staying, "value")
+        ),
+        Format::Text => format!("node {node} can be stopped: {totals}"),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Copies the values of a node that is about to be decommissioned. Returns what has changed, for error messages.
+async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str, Failure> {
+    let &DecommissionArgs { node, yes, wait, ref target, .. } = args;
+    evacuation::check_orphans(survey, node).await?;
+    let cache = drain::look(survey, node).await?.unwrap_or_default();
+    // A drain may evict values, so it starts only with consent to that.
+    let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();
+    if last > 0 && !yes {
+        return Err(last_copies(node, last, UNCHANGED));
+    }
+    let has_pages = evacuation::count(survey, node).await?.pages > 0;
+    let has_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
+    if !has_pages && !has_cache {
+        return Ok(UNCHANGED);
+    }
+    let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
+    set(&survey.trust, &survey.metas, drain, target).await?;
+    let began = Instant::now();
+    let effect = "the node stays drained, and no durable value was lost";
+    let with_effect = |failure: Failure| failure.about(|message| format!("{message}; {effect}"));
+    if has_pages {
+        evacuation::empty(survey, node, wait).await.map_err(with_effect)?;
+    }
+    if has_cache {
+        let until = if yes { Until::Moved } else { Until::Unused };
+        match drain::wait(survey, node, until, wait.saturating_sub(began.elapsed())).await {
+            Ok(totals) => stderr::line(&format!("node {node}: {totals}")),
+            Err(failure) if yes => stderr::line(&failure.to_string()),
+            Err(failure) => return Err(with_effect(failure)),
         }
     }
+    Ok(effect)
+}
+
+fn last_copies(node: u64, count: u64, effect: &str) -> Failure {
+    let have = if count == 1 { "has its" } else { "have their" };
+    let what = format!("{} {have} last copy on node {node}: {effect}", plural(count, "value"));
+    let hint =
+        format!("move them first with raft-admin node drain {node} --wait 1h; --yes loses those that cannot move");
+    Failure::error(what).hint(hint)
+}
+
+async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
+    let &DecommissionArgs { node, yes, force, ref target, .. } = args;
+    let survey = Survey::take(target).await?;
+    let effect = if !force && survey.is_holder(node) { empty(&survey, args).await? } else { UNCHANGED };
     let Survey { trust, metas, .. } = &survey;
     let abandon_durable = force;
     let accepts_loss = force || yes;
@@ -161,10 +231,7 @@ async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCod
     };
     let held = set(trust, metas, request, target).await?;
     if held.last_copies > 0 && !accepts_loss {
-        let have = if held.last_copies == 1 { "has its" } else { "have their" };
-        let what = format!("{} {have} last copy on node {node}: {effect}", plural(held.last_copies, "value"));
-        let hint = "raft-admin node drain lets them age out; --yes loses them now";
-        return Err(Failure::new(Code::Error, what).hint(hint));
+        return Err(last_copies(node, held.last_copies, effect));
     }
     // The meta node recounts from committed state and enforces the same check.
     let held = set(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;

@@ -1,8 +1,9 @@
-//! Moves values to another slab on the same nodes, to free contiguous memory.
+//! Moves values to another slab: on the same nodes to free contiguous memory, or on others in a drain.
 //!
 //! Under a move grant each holder writes its own memory. A commit ([`Mode::Move`]) names its source slot. It applies
 //! only if that slot still holds the key's current frame, the value is not pinned (readers hold its address), and the
-//! move loses no copy.
+//! move loses no copy. From state version 10 on, a pinned value may leave a draining node: its pins keep the old slots,
+//! as after a replace.
 //!
 //! The version is unchanged, so conditional writes do not notice a move. The source slots are quarantined (*Leases
 //! hold*) and keep their recorded outcomes (*Idempotent commits*).
@@ -34,7 +35,7 @@ const MOVE_ENTRIES_BYTES: usize = COMMAND_BYTES_MAX * 3 / 4;
 const MOVE_ENTRY_BYTES: usize = 112;
 
 /// A value and its slot.
-type Movable = (SlotRef, Resolved);
+pub(in crate::shard) type Movable = (SlotRef, Resolved);
 
 /// A move grant to propose, and the entries to publish under it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -120,7 +121,7 @@ impl Shard {
         if !slab.records.get(&from.slot).is_some_and(|record| record.is_same_frame(entry)) {
             return Err(CommitRefusal::NotCurrent { current: self.version(namespace, &entry.key) });
         }
-        if self.is_pinned(value) {
+        if self.is_immovable(slab, value) {
             return Err(CommitRefusal::Pinned);
         }
         let needed = slab.copies(from.slot).max(1);
@@ -129,6 +130,13 @@ impl Shard {
             return Err(CommitRefusal::NotEnoughHolders { needed: count(needed), attested: count(valid_copies) });
         }
         Ok(Committed::Applied)
+    }
+
+    /// Whether a pin forbids moving `value`. Moving it would free nothing, but a drain must move it all the same: the
+    /// pins on a hot value overlap, and would never let it leave.
+    pub(in crate::shard) fn is_immovable(&self, slab: &Slab, value: ValueRef) -> bool {
+        let is_draining = || slab.grant.holders.iter().any(|holder| self.is_drained(holder.region.node));
+        self.is_pinned(value) && !(self.has_version_10 && is_draining())
     }
 
     /// The slab of the key's current value, if that value is stored at `from`.
@@ -152,12 +160,12 @@ impl Shard {
         known.into_iter().flat_map(|slab| slab.values()).map(|(slot, _)| SlotRef { grant, slot }).collect()
     }
 
-    /// The value at `place`, if it is current and not pinned.
+    /// The value at `place`, if it is current and no pin forbids its move.
     pub(in crate::shard) fn movable(&self, place: SlotRef) -> Option<Resolved> {
         let value = ValueRef::new(place.grant.sequence, place.slot);
         let found = self.resolved(value)?;
-        let (_, value) = self.current_at(found.namespace, &found.key, place)?;
-        (!self.is_pinned(value) && !found.copies.is_empty()).then_some(found)
+        let (slab, value) = self.current_at(found.namespace, &found.key, place)?;
+        (!self.is_immovable(slab, value) && !found.copies.is_empty()).then_some(found)
     }
 
     /// Plans one move grant for as many `values` as share a namespace, slot size and set of nodes.

@@ -5,6 +5,9 @@
 //! From then on, slabs whose memory would be free sooner go first. Clients cache descriptors for a lease, so by its
 //! last resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no
 //! lease only because their readers have not come yet.
+//!
+//! A move is no use: its slab has the age that the leader carries over from its sources. A new leader knows no earlier
+//! uses, and orders those slabs by the versions of their values.
 
 use crate::{
     cow_arc::CowArc,
@@ -14,9 +17,11 @@ use crate::{
     },
 };
 use quarry_wire::{
+    grant::Purpose,
     ids::{ExtentId, NamespaceId, NodeId, Ordinal, SlotIndex},
     limits::{LEASE_MAX, QUARANTINE},
     units::{LogTime, Offset, millis},
+    version::HybridClock,
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -67,7 +72,7 @@ impl Shard {
         for candidate in &mut candidates {
             candidate.last_used = candidate.last_used.max(leased(candidate.id));
         }
-        candidates.sort_by_key(|candidate| (candidate.last_used, candidate.id));
+        candidates.sort_by_key(|candidate| (candidate.last_used, candidate.slab.written(), candidate.id));
         candidates
     }
 
@@ -86,15 +91,23 @@ impl Shard {
                 Phase::Closed { at } => at,
                 Phase::Open | Phase::Sealed | Phase::Expired { .. } | Phase::Forgotten => candidate.last_used,
             };
-            let left = new_bytes.entry(candidate.slab.grant.namespace).or_default();
-            candidate.is_new = candidate.total() <= *left && now < written.after(NEW_FOR);
-            *left = left.saturating_sub(candidate.total());
+            if candidate.slab.grant.purpose != Purpose::Move {
+                let left = new_bytes.entry(candidate.slab.grant.namespace).or_default();
+                candidate.is_new = candidate.total() <= *left && now < written.after(NEW_FOR);
+                *left = left.saturating_sub(candidate.total());
+            }
             let SlabUse { last_used, leased_until } = uses(candidate.id);
             candidate.last_used = candidate.last_used.max(last_used);
             candidate.wait = self.free_at(candidate.id, leased_until).since(now);
         }
-        candidates.sort_by_key(|it| (it.is_new, it.wait.max(soon), it.last_used, it.id));
+        candidates.sort_by_key(|it| (it.is_new, it.wait.max(soon), it.last_used, it.slab.written(), it.id));
         candidates
+    }
+
+    /// When the slab was granted, if that counts as a use of it.
+    #[must_use]
+    pub fn first_use(&self, slab: Ordinal) -> LogTime {
+        self.slabs.get(&slab).map_or(LogTime(0), |slab| slab.first_use())
     }
 
     /// The evictable slabs in the order of their grants, each as if it was never read.
@@ -104,7 +117,7 @@ impl Shard {
         };
         (self.slabs.iter().filter(is_evictable))
             .map(|(id, slab)| {
-                let granted = LogTime(slab.expires_at.0.saturating_sub(millis(slab.grant.ttl)));
+                let granted = slab.first_use();
                 let copies = |slots: &Row| slots.iter().filter(|slot| slot.is_copy()).count() as u64;
                 let bytes = slab.slots.iter().map(|slots| copies(slots) * u64::from(slab.grant.slot_size.0)).collect();
                 Candidate { id: *id, last_used: granted, wait: Duration::ZERO, is_new: false, slab, bytes }
@@ -115,6 +128,18 @@ impl Shard {
 }
 
 impl Slab {
+    pub(in crate::shard) fn first_use(&self) -> LogTime {
+        if self.grant.purpose == Purpose::Move {
+            return LogTime(0);
+        }
+        LogTime(self.expires_at.0.saturating_sub(millis(self.grant.ttl)))
+    }
+
+    /// When its first value was written, on the writer's clock. Unlike the grant, this outlasts a move.
+    pub(in crate::shard) fn written(&self) -> HybridClock {
+        self.records.iter().next().map_or(HybridClock(0), |(_, record)| record.version.clock)
+    }
+
     /// The `(extent, start, bytes)` spans of the slab's copies, with adjacent slots merged.
     pub(in crate::shard) fn spans_of_copies(&self) -> Vec<(ExtentId, u64, u64)> {
         let mut spans = Vec::new();

@@ -1,0 +1,55 @@
+//! `DrainProgress`: counts what a shard still has on a data node, and adds the leader's totals.
+
+use crate::{
+    datanodes::liveness::NodeLiveness,
+    groups::Groups,
+    service::{control::probe::at_one_index, rpc},
+};
+use quarry_meta_state::{Directory, Shard};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{
+    ids::{NodeId, RegionId, RegionIndex, ShardId},
+    limits::LEASE_MAX,
+    units::millis,
+};
+use tokio::{task::spawn_blocking, time::Instant};
+
+pub(super) async fn progress(
+    groups: &Groups,
+    liveness: &NodeLiveness,
+    request: v1::DrainProgressRequest,
+    deadline: Instant,
+) -> Result<v1::DrainProgressReply, Refusal> {
+    let shard = groups.shard(ShardId(request.shard))?;
+    let node = NodeId(request.node);
+    // The caller has just drained the node, which the shard learns from the feed.
+    let seen = Some(groups.directory.read(Directory::feed_position).into());
+    let state = at_one_index(groups, shard, seen, deadline, Shard::clone).await?;
+    let term = shard.hosted.leads()?;
+    let lease = state.horizon().since(shard.hosted.log_now()?).min(LEASE_MAX);
+    let draining = state.is_drained(node);
+    let region = state.region(RegionId { node, index: RegionIndex(0) });
+    let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
+    let silent = liveness.unusable_nodes(&groups.directory, &[]);
+    let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;
+    let remaining = remaining.map_err(|_| rpc::not_ready("the node is stopping", rpc::RETRY))?;
+    let tally = shard.drains.of(term, node);
+    Ok(v1::DrainProgressReply {
+        draining,
+        incarnation,
+        values: remaining.values,
+        bytes: remaining.bytes,
+        last: remaining.last,
+        pinned: remaining.pinned,
+        grants: remaining.grants,
+        lease_ms: millis(lease),
+        settled: tally.is_settled,
+        transient: tally.blocked.as_ref().is_some_and(|blocked| blocked.is_transient),
+        blocked: tally.blocked.map(|blocked| blocked.why).unwrap_or_default(),
+        term: term.0,
+        moved: tally.moved,
+        moved_bytes: tally.moved_bytes,
+        dropped: tally.dropped,
+        evicted: tally.evicted,
+    })
+}

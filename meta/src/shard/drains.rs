@@ -1,0 +1,58 @@
+//! The leader's record of the drains of data nodes, for `DrainProgress`.
+
+use parking_lot::Mutex;
+use quarry_raft::Term;
+use quarry_wire::ids::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What this leader has done for one draining node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) moved: u64,
+    pub(crate) moved_bytes: u64,
+    /// Values of the node that were evicted for lack of room.
+    pub(crate) dropped: u64,
+    /// Colder values that other nodes evicted to make room.
+    pub(crate) evicted: u64,
+    /// The latest pass found nothing that it could do, and no grant that could add a value.
+    pub(crate) is_settled: bool,
+    /// Why that pass left values behind.
+    pub(crate) blocked: Option<Blocked>,
+}
+
+/// An obstacle to a drain.
+#[derive(Clone, Debug)]
+pub(crate) struct Blocked {
+    pub(crate) why: String,
+    /// A failing node causes it, and may recover or be declared dead.
+    pub(crate) is_transient: bool,
+}
+
+/// The tallies of the nodes that are draining now.
+#[derive(Default)]
+pub(crate) struct Drains(Mutex<BTreeMap<NodeId, (Term, Tally)>>);
+
+impl Drains {
+    /// Keeps one tally of `term` for each of `nodes`, and no others.
+    pub(crate) fn follow(&self, term: Term, nodes: &BTreeSet<NodeId>) {
+        let mut tallies = self.0.lock();
+        tallies.retain(|node, (known, _)| *known == term && nodes.contains(node));
+        for node in nodes {
+            tallies.entry(*node).or_insert_with(|| (term, Tally::default()));
+        }
+    }
+
+    pub(crate) fn update(&self, nodes: &[NodeId], change: impl Fn(&mut Tally)) {
+        let mut tallies = self.0.lock();
+        for node in nodes {
+            if let Some((_, tally)) = tallies.get_mut(node) {
+                change(tally);
+            }
+        }
+    }
+
+    pub(crate) fn of(&self, term: Term, node: NodeId) -> Tally {
+        let tallies = self.0.lock();
+        tallies.get(&node).filter(|(known, _)| *known == term).map(|(_, tally)| tally.clone()).unwrap_or_default()
+    }
+}

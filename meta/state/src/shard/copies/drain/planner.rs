@@ -1,0 +1,413 @@
+//! Decides the next step of a drain.
+//!
+//! Last copies go first, the most recently used slab first. They take free memory, then borrow, then evict colder slabs,
+//! and are dropped if none is left. A value with a copy elsewhere takes only spare memory, and otherwise stays: a second
+//! copy is not worth another value. Quotas do not apply, because a drain adds no value.
+
+use super::{Backlog, Group, Recency, Source, consume};
+use crate::shard::{
+    MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
+    copies::moves::{Movable, most_slots, move_entry},
+    eviction::victims::HEADROOM_SLOTS,
+    plan::score,
+    writes::grants::Slab,
+};
+use quarry_wire::{
+    grant::Class,
+    ids::{ExtentId, GrantId, NodeId, Ordinal, SlotIndex},
+    limits::{GRANT_TTL_MAX, extent_bytes},
+    units::{LogTime, SlotSize},
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// Maximum values that one plan looks up.
+const CANDIDATES_MAX: usize = 256;
+/// A job of this size takes no further slab, because a slab has only one age.
+const MERGE_BYTES: u64 = 1 << 20;
+/// One step evicts for at most 1/N of the targets' memory. Leased victims then share one wait for their quarantine.
+const EVICTION_DIVISOR: u64 = 16;
+/// Limits of one eviction, so that it fits in a command and applies within a few milliseconds.
+const VICTIMS_MAX: usize = 256;
+const VICTIM_SLOTS_MAX: usize = 16_384;
+
+/// Constraints on the steps of a drain.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Limits {
+    /// The configured watermarks. Without eviction, a drain neither evicts nor drops.
+    pub configured: Watermarks,
+    /// The watermarks in effect.
+    pub watermarks: Watermarks,
+    /// Maximum size of a slab in bytes. One slot is always allowed.
+    pub job_bytes: u64,
+    /// Nodes that are silent, or have just failed a job.
+    pub failing: BTreeSet<NodeId>,
+    /// Nodes whose build can neither send nor fetch copies.
+    pub incapable: BTreeSet<NodeId>,
+    /// Extents that must not receive values.
+    pub draining_extents: BTreeSet<ExtentId>,
+    /// Size in bytes of the largest extent that the shard can get on each node without eviction.
+    pub incoming: BTreeMap<NodeId, u64>,
+    /// Jobs are in flight. Their slabs must not be dropped.
+    pub is_busy: bool,
+    /// The drain has waited for longer than any quarantine, so writers take the memory that comes free.
+    pub is_overdue: bool,
+}
+
+/// A step, and the draining nodes that it serves.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Planned {
+    /// The draining holders of the values.
+    pub nodes: Vec<NodeId>,
+    /// The action.
+    pub step: Step,
+}
+
+/// The leader's next action.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Start this job, and then call [`Backlog::remove`].
+    Move(Box<Job>),
+    /// Request an extent on each of `nodes`.
+    Borrow {
+        /// The nodes on which no slot fits.
+        nodes: BTreeSet<NodeId>,
+        /// The slot size that must fit.
+        slot_size: SlotSize,
+    },
+    /// Wait for a quarantine or a job to end.
+    Wait,
+    /// Evict these slabs of other nodes, which are colder than the values that need their room.
+    Evict(Vec<(GrantId, Class)>),
+    /// Evict these slabs of the draining nodes, because all others are hotter.
+    Drop(Vec<(GrantId, Class)>),
+    /// Some values stay until a later scan.
+    Leave(Obstacle),
+}
+
+/// Why values cannot leave a draining node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    /// Too few serving nodes could hold them.
+    NoTarget,
+    /// The nodes are full, and may not evict for them.
+    NoRoom,
+    /// This node is needed, but is silent or fails.
+    Failing(NodeId),
+    /// The build of this holder cannot send copies.
+    Incapable(NodeId),
+}
+
+/// A move in which `targets` fetch their copies from `source`. The other holders copy within their own memory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Job {
+    /// The grant and its entries.
+    pub plan: PlannedMove,
+    /// A present holder.
+    pub source: NodeId,
+    /// The new holders.
+    pub targets: Vec<NodeId>,
+    pub(super) group: Group,
+    /// The values of the backlog that it covers, including outdated ones.
+    pub(super) consumed: usize,
+}
+
+impl Shard {
+    /// Plans the next step. Returns `None` once `backlog` is used up. `last_used` is as for [`Shard::drain_backlog`].
+    #[must_use]
+    pub fn plan_drain(
+        &self,
+        meta: NodeId,
+        at: LogTime,
+        backlog: &mut Backlog,
+        limits: &Limits,
+        last_used: impl Fn(Ordinal) -> LogTime,
+    ) -> Option<Planned> {
+        let rooms = self.room();
+        let Backlog { groups, victims, .. } = backlog;
+        loop {
+            groups.retain(|_, sources| !sources.is_empty());
+            let (group, sources) = groups
+                .iter_mut()
+                .max_by_key(|(group, sources)| (group.is_last, sources.last().map(|it| it.recency)))?;
+            let planner = Planner { shard: self, meta, at, limits, rooms: &rooms, group, last_used: &last_used };
+            if let Some(step) = planner.step(sources, victims) {
+                let nodes = group.holders.iter().copied().filter(|node| self.is_drained(*node)).collect();
+                return Some(Planned { nodes, step });
+            }
+        }
+    }
+}
+
+/// Plans for one group.
+struct Planner<'a> {
+    shard: &'a Shard,
+    meta: NodeId,
+    at: LogTime,
+    limits: &'a Limits,
+    rooms: &'a BTreeMap<NodeId, Room>,
+    group: &'a Group,
+    last_used: &'a dyn Fn(Ordinal) -> LogTime,
+}
+
+/// The nodes that can take part in a move.
+struct Nodes {
+    source: NodeId,
+    /// The holders that keep their copy.
+    staying: Vec<NodeId>,
+    /// The nodes that could replace the others, and those that could if they did not fail.
+    candidates: Vec<NodeId>,
+    failing: Vec<NodeId>,
+}
+
+impl Planner<'_> {
+    /// Returns `None` after it has only removed outdated values from `sources`.
+    fn step(&self, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
+        let (values, seen) = self.next_values(sources);
+        if values.is_empty() {
+            consume(sources, seen);
+            return None;
+        }
+        let step = match self.nodes() {
+            Ok(nodes) => match self.job(&nodes, values) {
+                Some(job) => Step::Move(Box::new(job)),
+                None => self.make_room(&nodes, sources, victims)?,
+            },
+            Err(obstacle) => Step::Leave(obstacle),
+        };
+        if matches!(step, Step::Leave(_)) {
+            sources.clear();
+        }
+        Some(step)
+    }
+
+    /// The next values that can still move, each with the number looked up until then, and that number in the end.
+    fn next_values(&self, sources: &[Source]) -> (Vec<(Movable, usize)>, usize) {
+        let most = usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
+        let (mut values, mut seen) = (Vec::new(), 0);
+        for source in sources.iter().rev() {
+            if seen == most || seen as u64 * self.slot() >= MERGE_BYTES {
+                break;
+            }
+            let grant = GrantId { shard: self.shard.id, sequence: source.recency.slab };
+            for slot in source.slots.iter().take(most - seen) {
+                seen += 1;
+                let place = SlotRef { grant, slot: *slot };
+                let found = self.shard.movable(place).filter(|found| found.copies.len() == self.group.holders.len());
+                values.extend(found.map(|found| ((place, found), seen)));
+            }
+        }
+        (values, seen)
+    }
+
+    fn nodes(&self) -> Result<Nodes, Obstacle> {
+        let Self { shard, limits, group, .. } = *self;
+        let fails = |node: &NodeId| limits.failing.contains(node);
+        let holders = || group.holders.iter().copied();
+        // The source varies, which spreads the load and lets a retry avoid a damaged copy.
+        let sources = holders().filter(|node| !fails(node) && !limits.incapable.contains(node));
+        let Some(source) = sources.max_by_key(|node| score(shard.grants_issued(), *node, 1 << 20)) else {
+            let incapable = || holders().next().map_or(Obstacle::NoTarget, Obstacle::Incapable);
+            return Err(holders().find(fails).map_or_else(incapable, Obstacle::Failing));
+        };
+        if shard.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len()) {
+            return Err(Obstacle::NoTarget);
+        }
+        let regions = shard.regions.values().filter(|it| shard.is_open(it.region));
+        let large: BTreeSet<NodeId> =
+            regions.filter(|it| extent_bytes(it.bytes) >= self.slot()).map(|it| it.region.node).collect();
+        let others = large.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
+        let (failing, candidates): (Vec<NodeId>, Vec<NodeId>) = others.partition(fails);
+        if candidates.is_empty() {
+            return Err(failing.first().map_or(Obstacle::NoTarget, |node| Obstacle::Failing(*node)));
+        }
+        // A move keeps the number of copies. If there are too few candidates, a draining holder stays.
+        let (draining, mut staying): (Vec<NodeId>, Vec<NodeId>) =
+            holders().filter(|node| !fails(node)).partition(|node| shard.is_drained(*node));
+        let missing = group.holders.len().saturating_sub(staying.len() + candidates.len());
+        if missing > draining.len() {
+            return Err(holders().find(fails).map_or(Obstacle::NoTarget, Obstacle::Failing));
+        }
+        staying.extend(&draining[..missing]);
+        Ok(Nodes { source, staying, candidates, failing })
+    }
+
+    /// A move of as many `values` as fit. Each target is the best-ranked node with room among those that share the least
+    /// with the other holders' failure domains.
+    fn job(&self, nodes: &Nodes, mut values: Vec<(Movable, usize)>) -> Option<Job> {
+        let Self { shard, group, .. } = *self;
+        let mut holders = nodes.staying.clone();
+        while holders.len() < group.holders.len() {
+            let mut ranked: Vec<NodeId> = nodes.candidates.iter().copied().filter(|it| !holders.contains(it)).collect();
+            ranked.sort_by_cached_key(|it| (shard.shared_by(*it, holders.iter().copied()), Reverse(self.rank(*it))));
+            holders.push(ranked.into_iter().find(|node| self.has_room(*node))?);
+        }
+        let by_room = holders.iter().map(|node| self.spare_slots(*node, self.room(*node).free)).min()?;
+        let by_size = most_slots(group.slot_size, values.iter().map(|((_, found), _)| &found.key));
+        let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
+        let (slots, places) =
+            shard.move_places(self.at, group.slot_size, most, &holders, &self.limits.draining_extents)?;
+        values.truncate(slots.0 as usize);
+        let consumed = values.last()?.1;
+        let asked = MoveRequest { namespace: group.namespace, slot_size: group.slot_size, slots, ttl: GRANT_TTL_MAX };
+        let command = ShardCommand::GrantMove { meta: self.meta, asked, holders: places };
+        let (entries, from) =
+            (0..).map(SlotIndex).zip(values).map(|(slot, (value, _))| move_entry(slot, value)).unzip();
+        let targets = holders.split_off(nodes.staying.len());
+        let plan = PlannedMove { command, entries, from };
+        Some(Job { plan, source: nodes.source, targets, group: group.clone(), consumed })
+    }
+
+    /// The least harmful way to get room for the next values.
+    fn make_room(&self, nodes: &Nodes, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
+        let Self { limits, group, .. } = *self;
+        let full: BTreeSet<NodeId> =
+            nodes.staying.iter().chain(&nodes.candidates).copied().filter(|node| !self.has_room(*node)).collect();
+        let borrowable: BTreeSet<NodeId> = full.iter().copied().filter(|node| self.can_borrow(*node)).collect();
+        if !borrowable.is_empty() {
+            return Some(Step::Borrow { nodes: borrowable, slot_size: group.slot_size });
+        }
+        if !limits.is_overdue && full.iter().any(|node| self.has_room_after_quarantine(*node)) {
+            return Some(Step::Wait);
+        }
+        // No value is given up while a node that may soon return could keep it.
+        let with_room = nodes.failing.iter().filter(|node| self.can_borrow(**node) || self.has_room(**node));
+        if let Some(node) = group.holders.intersection(&limits.failing).chain(with_room).next() {
+            return Some(Step::Leave(Obstacle::Failing(*node)));
+        }
+        if !group.is_last || limits.configured.low == 0 || nodes.staying.iter().any(|node| full.contains(node)) {
+            return Some(Step::Leave(Obstacle::NoRoom));
+        }
+        let colder = self.colder_slabs(&full, sources, victims);
+        if !colder.is_empty() {
+            return Some(Step::Evict(colder));
+        }
+        if limits.is_busy {
+            return Some(Step::Wait);
+        }
+        let mut dropped = Batch::default();
+        while !dropped.is_full()
+            && let Some(source) = sources.pop()
+        {
+            if let Some(slab) = self.unused_since(source.recency) {
+                dropped.push(slab);
+            }
+        }
+        (!dropped.slabs.is_empty()).then_some(Step::Drop(dropped.slabs))
+    }
+
+    /// Takes the coldest slabs on `targets` from `victims`, each for values that are hotter than it.
+    fn colder_slabs(
+        &self,
+        targets: &BTreeSet<NodeId>,
+        sources: &[Source],
+        victims: &mut Vec<Recency>,
+    ) -> Vec<(GrantId, Class)> {
+        let most = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
+        let (mut chosen, mut elsewhere) = (Batch::default(), Vec::new());
+        let (mut needed, mut freed) = (0, 0);
+        for source in sources.iter().rev() {
+            needed += source.slots.len() as u64 * self.slot();
+            while freed < needed
+                && !chosen.is_full()
+                && let Some(victim) = victims.pop_if(|victim| *victim < source.recency)
+            {
+                let Some(slab) = self.unused_since(victim) else { continue };
+                let rows = slab.grant.holders.iter().zip(&slab.slots);
+                let there = rows.filter(|(holder, _)| targets.contains(&holder.region.node));
+                let copies = there.flat_map(|(_, row)| row.iter()).filter(|slot| slot.is_copy()).count() as u64;
+                if copies == 0 {
+                    elsewhere.push(victim);
+                } else {
+                    freed += copies * u64::from(slab.grant.slot_size.0);
+                    chosen.push(slab);
+                }
+            }
+            if freed < needed || freed >= most {
+                break;
+            }
+        }
+        victims.extend(elsewhere.into_iter().rev());
+        chosen.slabs
+    }
+
+    /// The slab, if it can be evicted and has not been used since the scan.
+    fn unused_since(&self, scanned: Recency) -> Option<&Slab> {
+        let slab: &Slab = self.shard.slabs.get(&scanned.slab)?;
+        let is_unused = (self.last_used)(scanned.slab) <= scanned.last_used;
+        (is_unused && slab.has_copies() && !self.shard.has_pinned_values(scanned.slab)).then_some(slab)
+    }
+
+    fn slot(&self) -> u64 {
+        self.group.slot_size.0.into()
+    }
+
+    fn room(&self, node: NodeId) -> Room {
+        self.rooms.get(&node).copied().unwrap_or_default()
+    }
+
+    fn rank(&self, node: NodeId) -> u128 {
+        let incoming = self.limits.incoming.get(&node).copied().unwrap_or(0);
+        score(self.shard.grants_issued() + 1, node, self.room(node).free + incoming)
+    }
+
+    fn can_borrow(&self, node: NodeId) -> bool {
+        !self.shard.is_drained(node) && self.limits.incoming.get(&node).is_some_and(|bytes| *bytes >= self.slot())
+    }
+
+    fn has_room(&self, node: NodeId) -> bool {
+        self.spare_slots(node, self.room(node).free) > 0
+            && self
+                .shard
+                .move_places(self.at, self.group.slot_size, 1, &[node], &self.limits.draining_extents)
+                .is_some()
+    }
+
+    fn has_room_after_quarantine(&self, node: NodeId) -> bool {
+        let room = self.room(node);
+        let is_usable =
+            |extent: &ExtentId| extent.region.node == node && !self.limits.draining_extents.contains(extent);
+        let mut extents = self.shard.extents.iter().filter(|(extent, _)| is_usable(extent));
+        room.quarantined > 0
+            && self.spare_slots(node, room.free + room.quarantined) > 0
+            && extents.any(|(_, held)| held.free_after_quarantine().first_fit(self.slot()).is_some())
+    }
+
+    /// How many slots a move may take of `free` bytes on `node`. It stays above the watermark, because the evictor would
+    /// otherwise make room for it regardless of its age.
+    fn spare_slots(&self, node: NodeId, free: u64) -> u64 {
+        let (room, Limits { configured, watermarks, .. }) = (self.room(node), self.limits);
+        let keeps_headroom = self.shard.settings.shards == 1 || self.shard.is_written();
+        let reserve = if self.can_borrow(node) || self.shard.is_drained(node) {
+            0
+        } else if !self.group.is_last {
+            room.part(configured.high.max(Watermarks::default().high))
+        } else if keeps_headroom {
+            room.part(watermarks.low).max(room.part(configured.low).min(self.slot() * HEADROOM_SLOTS))
+        } else {
+            0
+        };
+        free.saturating_sub(reserve) / self.slot()
+    }
+}
+
+/// The slabs of one eviction.
+#[derive(Default)]
+struct Batch {
+    slabs: Vec<(GrantId, Class)>,
+    slots: usize,
+}
+
+impl Batch {
+    fn push(&mut self, slab: &Slab) {
+        self.slabs.push((slab.grant.id, slab.grant.class));
+        self.slots += slab.slots.iter().map(|row| row.len()).sum::<usize>();
+    }
+
+    const fn is_full(&self) -> bool {
+        self.slabs.len() >= VICTIMS_MAX || self.slots >= VICTIM_SLOTS_MAX
+    }
+}
