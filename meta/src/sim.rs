@@ -31,7 +31,7 @@ use quarry_meta_state::{
     shard::{
         GrantRequest, Resolved, Settings, ShardCommand, ShardOutcome,
         durable::{Report, StaleReport, Terms, Testimony, Verdict},
-        plan::Bounds,
+        plan::{Bounds, Preference},
     },
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1::SilencesReply};
@@ -262,7 +262,13 @@ impl SimMeta {
                 eviction_disabled: false,
                 cap_slab_size: true,
             };
-            let plan_request = GrantPlanRequest { meta: self.node, request: request.clone(), bounds, terms };
+            let plan_request = GrantPlanRequest {
+                meta: self.node,
+                request: request.clone(),
+                bounds,
+                preference: Preference::default(),
+                terms,
+            };
             let done = match shard.hosted.plan(plan_request, deadline).await.map_err(GrantError::into_refusal) {
                 Err(Refusal::NoSpace(shortage)) => {
                     let bytes = u64::from(request.slot_size.0);

@@ -311,6 +311,9 @@ async fn mutated_control_requests_commit_nothing_unattested() {
     send_mutants(&shard, "/quarry.v1.Control/Seal", &seal, &mut seed).await;
     let grant = v1::GrantRequest {
         needed_slots: 1,
+        host: "host".to_owned(),
+        slabs: 2,
+        turn: 1,
         shard: SHARD,
         request: request(),
         writer,
@@ -599,7 +602,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         ttl_ms: 1_000,
         avoid: vec![77],
         seen,
-        needed_slots: 0,
+        ..Default::default()
     };
     let grant = v1::GrantWithRequest { grant: Some(grant), copies: 1, hold_ms: 0, bulk: true };
     send_mutants(shard, "/quarry.v1.Objects/GrantPages", &grant, seed).await;

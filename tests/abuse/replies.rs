@@ -101,7 +101,7 @@ async fn retry_after_a_lost_reply_gets_the_same_outcome() {
         ttl_ms: 20_000,
         avoid: Vec::new(),
         seen: None,
-        needed_slots: 0,
+        ..Default::default()
     };
     let (lost, first) = lose(&relays, "Grant", 2);
     let reply =

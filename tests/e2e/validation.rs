@@ -123,7 +123,7 @@ async fn meta_nodes_refuse_malformed_requests() {
         ttl_ms: 1_000,
         avoid: Vec::new(),
         seen: None,
-        needed_slots: 0,
+        ..Default::default()
     };
     let bad = [
         v1::GrantRequest { request: None, ..good.clone() },

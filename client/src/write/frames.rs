@@ -85,16 +85,18 @@ pub(crate) async fn memory(
     match values[0].payload {
         Payload::Given(_) => window.take(slots).await,
         Payload::Lent(_) | Payload::Kept { .. } => window.take(HEADER_BYTES_MAX).await,
-        Payload::Placed => {
-            let rest = placed.take().expect("placed values come with their slots");
-            match rest.split(slots) {
-                Ok((first, rest)) => {
-                    *placed = Some(rest);
-                    Ok(first)
-                }
-                Err(last) => Ok(last),
-            }
+        Payload::Placed => Ok(take_placed(placed, slots)),
+    }
+}
+
+/// Splits the first `bytes` off reserved memory.
+pub(crate) fn take_placed(placed: &mut Option<Span>, bytes: usize) -> Span {
+    match placed.take().expect("placed values come with their slots").split(bytes) {
+        Ok((first, rest)) => {
+            *placed = Some(rest);
+            first
         }
+        Err(last) => last,
     }
 }
 

@@ -1,12 +1,15 @@
 //! The write path.
 //!
 //! Values with the same namespace, shard, slot size and options share a slab pool (`slab_pool.rs`, `slab.rs`).
-//! `pipeline.rs` writes and commits each such group, and `session/retry.rs` interprets the outcomes.
+//! `pipeline.rs` writes and commits each such group, and `session/retry.rs` interprets the outcomes. A large
+//! group is dealt over slabs on several nodes (`deal.rs`, `links.rs`).
 
 mod commit;
 mod commit_queue;
+mod deal;
 mod frames;
 mod journal_room;
+mod links;
 mod open;
 pub(crate) mod page;
 mod pending;

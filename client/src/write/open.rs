@@ -49,13 +49,21 @@ pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,
     pool_key: SlabPoolKey,
-    SlabRequest { slots, needed }: SlabRequest,
+    request: SlabRequest,
     deadline: Instant,
     arming: &Arming,
     on_shortage: impl Fn(&PutError),
 ) -> Result<Arc<Slab>, PutError> {
-    let mut opener =
-        Opener { session, endpoints, pool_key, deadline, arming, room: JournalRoom::new(slots), needed, attempt: 0 };
+    let mut opener = Opener {
+        session,
+        endpoints,
+        pool_key,
+        deadline,
+        arming,
+        room: JournalRoom::new(request.slots),
+        request,
+        attempt: 0,
+    };
     loop {
         let (after, error) = match opener.try_open().await? {
             Step::Opened(slab) => return Ok(slab),
@@ -86,8 +94,7 @@ struct Opener<'a> {
     deadline: Instant,
     arming: &'a Arming,
     room: JournalRoom,
-    /// See [`SlabRequest::needed`].
-    needed: u32,
+    request: SlabRequest,
     attempt: u32,
 }
 
@@ -107,7 +114,7 @@ impl Opener<'_> {
         let has_failed_nodes = !avoid.is_empty();
         avoid.extend(self.room.full_nodes());
         let requested_at = Instant::now();
-        let request = SlabRequest { slots: self.room.slots(), needed: self.needed };
+        let request = SlabRequest { slots: self.room.slots(), ..self.request };
         match request_grant(self.session, self.pool_key, request, &avoid, self.deadline).await {
             Ok(grant) if self.session.control.shards() != self.pool_key.shards => {
                 // The pipeline regroups the pool's values.
@@ -216,7 +223,7 @@ fn refused(refusal: Refusal) -> PutError {
 async fn request_grant(
     session: &Session,
     pool_key: SlabPoolKey,
-    SlabRequest { slots, needed }: SlabRequest,
+    SlabRequest { slots, needed, width, turn }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Granted, CallError> {
@@ -233,6 +240,9 @@ async fn request_grant(
         avoid: avoid.iter().map(|node| node.0).collect(),
         seen,
         needed_slots: needed.clamp(1, slots),
+        host: session.locality.host().to_owned(),
+        slabs: width,
+        turn,
     };
     let reply = if pool_key.terms == Terms::default() {
         let send = |mut meta: Meta, request| async move { meta.grant(request).await };

@@ -3,7 +3,7 @@
 //! The values that go to one slab form a *batch*, which is committed as a whole. A batch is written in *parts* of about
 //! 2 MiB, with one operation per part and copy. The stages overlap: the next part is built (`frames.rs`) while earlier
 //! ones are in flight (`post.rs`), and the next batch is written while the previous one commits. A byte budget limits
-//! the data in flight.
+//! the data in flight. The batches of a dealt write (`deal.rs`) are written side by side and share that budget.
 //!
 //! Over sockets, the parts of a large batch take turns on several connections, its *stripes*. All of them end at the
 //! slab's lane, so closing the lane fences them all (*Fenced writers*).
@@ -19,7 +19,8 @@ use crate::{
     write::{
         commit,
         frames::{self, Frames},
-        pending::PendingPut,
+        links::SHARE_BYTES_MIN,
+        pending::{Payload, PendingPut},
         post::{HolderWriter, WriteFailure},
         slab::{Armed, Reservation},
         slab_pool::{Demand, SlabPool, SlabPools},
@@ -32,7 +33,7 @@ use quarry_fabric::{Pool, Span};
 use quarry_wire::{ids::NodeId, version::Version};
 use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
 use tokio::{
-    sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
     time::{Instant, timeout_at},
 };
 
@@ -93,8 +94,28 @@ pub(crate) struct PutPipeline<'a> {
     pub(crate) deadline: Instant,
 }
 
-/// Lets one batch at a time build parts. Guards the reserved memory of the values that are not built yet.
-type BuildGuard = OwnedMutexGuard<Option<Span>>;
+/// What the batches of one round share.
+struct Round {
+    /// Limits the bytes in flight.
+    budget: Arc<Semaphore>,
+    /// The number of batches that build parts side by side.
+    shares: usize,
+    /// Has a permit for each of them.
+    builders: Semaphore,
+}
+
+impl Round {
+    fn new(shares: usize, slot_size: usize) -> Self {
+        // Each share can have one value in flight, however large.
+        let permits = PERMITS.max(shares * (slot_size / PERMIT_BYTES).min(PERMITS));
+        Self { budget: Arc::new(Semaphore::new(permits)), shares, builders: Semaphore::new(shares) }
+    }
+
+    /// How many parts of this size one batch may have in flight, so that it leaves the other shares their budget.
+    fn parts_max(&self, part_bytes: usize) -> usize {
+        if self.shares == 1 { usize::MAX } else { (IN_FLIGHT_BYTES / self.shares / part_bytes).max(1) }
+    }
+}
 
 /// A part's index range in its batch, with the sorted holders that stored it or its values' result if too few did.
 type WrittenPart = (Range<usize>, Result<Vec<NodeId>, Result<AttemptResult, PutError>>);
@@ -111,10 +132,8 @@ impl PutPipeline<'_> {
         outcomes: &mut Outcomes,
     ) -> Vec<PendingPut> {
         let mut misrouted = Vec::new();
-        // Limits the bytes in flight.
-        let budget = Arc::new(Semaphore::new(PERMITS));
         while !values.is_empty() {
-            let failed = self.round(&budget, &mut values, &mut placed, &mut demand).await;
+            let failed = self.round(&mut values, &mut placed, &mut demand).await;
             let is_resharded = failed.is_some() && self.session.control.shards() != self.pool.key.shards;
             if let Some(unused) = placed.take().filter(|_| is_resharded) {
                 frames::copy_out(&mut values, self.pool.key.slot_size as usize, unused);
@@ -161,17 +180,18 @@ impl PutPipeline<'_> {
     /// got no slot, and leaves their reserved memory in `placed`.
     async fn round(
         &self,
-        budget: &Arc<Semaphore>,
         values: &mut [PendingPut],
         placed: &mut Option<Span>,
         demand: &mut Demand,
     ) -> Option<PutError> {
-        let build_lock = Arc::new(Mutex::new(placed.take()));
+        let slot_size = self.pool.key.slot_size as usize;
+        let round = Round::new(demand.deal(self.pools) as usize, slot_size);
         let mut batches = FuturesUnordered::new();
         let mut rest = values;
         let mut failed = None;
         while !rest.is_empty() {
-            let guard = while_driving(Arc::clone(&build_lock).lock_owned(), &mut batches, drop).await;
+            let builder = while_driving(round.builders.acquire(), &mut batches, drop).await;
+            let builder = builder.expect("the semaphore is never closed");
             let began = Instant::now();
             let reserved =
                 while_driving(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
@@ -185,33 +205,39 @@ impl PutPipeline<'_> {
             };
             let (batch, others) = rest.split_at_mut(reservation.slots.len());
             rest = others;
-            batches.push(self.batch(budget, guard, reservation, batch));
+            let is_placed = matches!(batch[0].payload, Payload::Placed);
+            let memory = is_placed.then(|| frames::take_placed(placed, batch.len() * slot_size));
+            batches.push(self.batch(&round, builder, reservation, batch, memory));
         }
         while batches.next().await.is_some() {}
-        if failed.is_some() {
-            *placed = build_lock.lock().await.take();
-        }
         failed
     }
 
-    /// Writes and commits the values that go to one slab.
+    /// Writes and commits the values that go to one slab. `placed` is their reserved memory.
     async fn batch(
         &self,
-        budget: &Arc<Semaphore>,
-        mut guard: BuildGuard,
+        round: &Round,
+        builder: SemaphorePermit<'_>,
         reservation: Reservation,
         values: &mut [PendingPut],
+        mut placed: Option<Span>,
     ) {
+        let began = Instant::now();
+        let slot_size = self.pool.key.slot_size as usize;
+        let bytes = values.len() * slot_size;
         let mut written: Vec<WrittenPart> = Vec::new();
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
         let mut turn = 0;
-        let is_striped = values.len() * self.pool.key.slot_size as usize >= STRIPED_BYTES_MIN;
+        let is_striped = bytes >= STRIPED_BYTES_MIN;
         while done < values.len() {
             let count = frames::part_len(&values[done..], self.pool.key.slot_size);
             let part = done..done + count;
             let slot = reservation.slots.start + u32::try_from(done).expect("slot indices fit in a u32");
-            let built = self.build(budget, &mut values[part.clone()], &mut guard);
+            if parts.len() >= round.parts_max(count * slot_size) {
+                written.extend(parts.next().await);
+            }
+            let built = self.build(&round.budget, &mut values[part.clone()], &mut placed);
             match while_driving(built, &mut parts, |part| written.push(part)).await {
                 Ok((frames, permit)) => parts.push(self.write(&reservation, slot, turn, part, frames, permit)),
                 Err(error) => {
@@ -225,12 +251,17 @@ impl PutPipeline<'_> {
             turn += usize::from(is_striped);
         }
         // Let the next batch build while this one is in flight.
-        drop(guard);
+        drop((builder, placed));
         while let Some(part) = parts.next().await {
             written.push(part);
         }
         drop(parts);
+        let is_sample = bytes as u64 >= SHARE_BYTES_MIN && written.iter().all(|(_, outcome)| outcome.is_ok());
+        let sent = Instant::now();
         self.commit(reservation, values, written).await;
+        if is_sample {
+            self.pools.links.record(bytes as u64, sent - began, sent.elapsed());
+        }
     }
 
     /// Waits for budget and window space, then builds the frames of one part.
@@ -275,7 +306,8 @@ impl PutPipeline<'_> {
         let spare = if holders.len() > slab.needed() { self.deadline - began } else { Duration::ZERO };
         let until = self.deadline - spare / RESOLVE_TIME_DIVISOR;
         // A single write may busy-poll, since it delays no other part or copy.
-        let alone = holders.len() == 1 && values.len() == reservation.slots.len();
+        let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
+        let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;
         let write = async |holder: &Armed| {
             let stripe = if turn == 0 { 0 } else { turn % self.endpoints.stripes(&holder.provider) };
             let writer =

@@ -67,7 +67,7 @@ pub(crate) struct Slab {
 #[derive(Debug)]
 struct State {
     fill: Fill,
-    /// The number of live reservations.
+    /// The slots of live reservations.
     outstanding: u32,
     retired: bool,
     /// Holders on which a write failed.
@@ -108,7 +108,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut state = self.slab.state.lock();
-        state.outstanding -= 1;
+        state.outstanding -= self.count();
         // Only a seal waits for this. Waking the keeper after every put would cost a thread switch.
         let is_settled = state.retired && state.outstanding == 0;
         drop(state);
@@ -172,6 +172,11 @@ impl Slab {
         if state.retired || Instant::now() >= self.write_until { 0 } else { state.fill.left() }
     }
 
+    /// Slots that are being written or committed.
+    pub(crate) fn slots_in_flight(&self) -> u32 {
+        self.state.lock().outstanding
+    }
+
     /// Reserves up to `wanted` slots. Returns `None` if the slab is retired, full or expiring.
     pub(crate) fn reserve(self: &Arc<Self>, wanted: u32) -> Option<Reservation> {
         let mut state = self.state.lock();
@@ -179,7 +184,7 @@ impl Slab {
             return None;
         }
         let slots = state.fill.take(wanted)?;
-        state.outstanding += 1;
+        state.outstanding += slots.end - slots.start;
         drop(state);
         Some(Reservation { slab: Arc::clone(self), slots })
     }

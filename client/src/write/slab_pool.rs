@@ -1,21 +1,27 @@
 //! Slab pools. A pool holds the open slabs for one namespace, shard, slot size and set of put options, and prefetches
-//! the next one.
+//! the next ones.
 //!
-//! A pool opens at most one slab at a time. All callers wait for the same background task, which continues if they are
-//! cancelled.
+//! A reservation takes the oldest slab that is not busy, so the shares of a large write and concurrent small writes go
+//! to different slabs (`deal.rs`). With a single path no slab is ever busy, and a pool opens one slab at a time. All
+//! callers wait for the same background tasks, which continue if they are cancelled.
 
 use crate::{
     endpoints::Endpoints,
     error::PutError,
     session::{Session, calls::Scope},
     write::{
+        deal::{Deal, Dealer, Shortfall, Supply, slots_of_one},
+        links::{Links, SHARE_BYTES_MIN},
         open,
         pool_key::SlabPoolKey,
         slab::{Reservation, Slab},
         slots::{PoolUsage, PrefetchState, SlabRequest, slots_to_request},
     },
 };
-use futures::{FutureExt as _, future::Shared};
+use futures::{
+    FutureExt as _,
+    future::{Shared, select_ok},
+};
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
 use quarry_wire::ids::NodeId;
@@ -32,6 +38,9 @@ use tokio::{
 /// A pool that was used this recently keeps its slabs during a memory shortage.
 const IN_USE: Duration = Duration::from_millis(100);
 
+/// How long a share waits for a slab of its own before it joins a busy one. An opening counts as stalled after this time.
+const PATIENCE: Duration = Duration::from_millis(300);
+
 /// Unused pools are dropped when a client has this many pools.
 const SLAB_POOLS_MAX: usize = 512;
 
@@ -40,12 +49,17 @@ const SLAB_POOLS_MAX: usize = 512;
 pub(crate) struct SlabPools {
     session: Arc<Session>,
     endpoints: Arc<Endpoints>,
+    pub(crate) links: Links,
     slab_pools: Mutex<HashMap<SlabPoolKey, Arc<SlabPool>>>,
 }
 
 impl SlabPools {
     pub(crate) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>) -> Self {
-        Self { session, endpoints, slab_pools: Mutex::default() }
+        Self { session, endpoints, links: Links::default(), slab_pools: Mutex::default() }
+    }
+
+    fn dealer(&self, slot_size: u32) -> Dealer {
+        Dealer::new(self.links.paths(), self.links.share_bytes_min(), self.session.options.slab_bytes_max, slot_size)
     }
 
     /// The pool for `key`, created on first use.
@@ -87,23 +101,73 @@ pub(crate) struct SlabPool {
 }
 
 /// The result of opening a slab, shared by all waiters.
-type Opening = Shared<oneshot::Receiver<Result<(), PutError>>>;
+type Opened = Shared<oneshot::Receiver<Result<(), PutError>>>;
+
+/// A slab that is being opened.
+#[derive(Debug)]
+struct Opening {
+    turn: u32,
+    began: Instant,
+    result: Opened,
+}
 
 #[derive(Debug)]
 struct State {
-    /// The current slab, followed by the prefetched ones.
-    slabs: VecDeque<Arc<Slab>>,
-    /// Usage since the pool was last idle.
+    /// The open slabs, ordered by their turns.
+    slabs: VecDeque<(u32, Arc<Slab>)>,
+    /// Usage since the pool was last idle. Slabs that are filled side by side count as one.
     usage: PoolUsage,
     /// Reservations since the pool was last idle.
     reservations: u64,
+    /// The most slabs that were wanted side by side since the pool was last idle.
+    width: u32,
+    /// The slots of the last call.
+    last_call: u32,
     /// Slots that pending puts still need.
     demand: u32,
-    /// The slab that is being opened.
-    opening: Option<Opening>,
+    openings: Vec<Opening>,
+    next_turn: u32,
     /// The last shortage since a slab was last opened.
     last_error: Option<PutError>,
     used: Instant,
+}
+
+impl State {
+    /// The index of the oldest slab that is not busy, or else of the least busy one, and whether it is busy.
+    fn choose(&self, dealer: Dealer) -> Option<(usize, bool)> {
+        if dealer.paths == 1 {
+            return self.slabs.front().map(|_| (0, false));
+        }
+        let load = |slab: &Slab| Some(slab.slots_in_flight()).filter(|slots| *slots >= dealer.share_min);
+        let (load, index) = self.slabs.iter().enumerate().map(|(index, (_, slab))| (load(slab), index)).min()?;
+        Some((index, load.is_some()))
+    }
+
+    fn supply(&self, dealer: Dealer, now: Instant) -> Supply {
+        let mut supply = Supply::default();
+        for (_, slab) in &self.slabs {
+            let free = slab.free_slots();
+            supply.free += free;
+            supply.slabs += u32::from(free > 0);
+            supply.busy += u32::from(free > 0 && dealer.paths > 1 && slab.slots_in_flight() >= dealer.share_min);
+        }
+        for opening in &self.openings {
+            let is_stalled = now.saturating_duration_since(opening.began) >= PATIENCE;
+            supply.stalled += u32::from(is_stalled);
+            supply.opening += u32::from(!is_stalled);
+        }
+        supply
+    }
+
+    /// The slabs to open for the pending puts.
+    fn shortfall(&self, dealer: Dealer, supply: Supply, share: u32) -> Shortfall {
+        let mut shortfall = dealer.shortfall(supply, self.demand, share);
+        if self.last_error.is_some() {
+            // During a shortage, further requests would only compete with the first.
+            shortfall.slabs = shortfall.slabs.min(self.openings.is_empty().into());
+        }
+        shortfall
+    }
 }
 
 /// The slots that one caller still needs. They count towards the pool's demand until this is dropped.
@@ -111,6 +175,10 @@ struct State {
 pub(crate) struct Demand {
     pool: Arc<SlabPool>,
     slots: u32,
+    /// The slots of the whole call.
+    total: u32,
+    /// The shares that are left of the current deal.
+    deal: Deal,
 }
 
 impl Demand {
@@ -119,7 +187,17 @@ impl Demand {
         let mut state = pool.state.lock();
         state.demand = state.demand.saturating_add(slots);
         drop(state);
-        Self { pool: Arc::clone(pool), slots }
+        Self { pool: Arc::clone(pool), slots, total: slots, deal: Deal { shares: 0, share: 0 } }
+    }
+
+    /// Deals the remaining slots, and returns the number of shares.
+    pub(crate) fn deal(&mut self, pools: &SlabPools) -> u32 {
+        let slot_size = self.pool.key.slot_size;
+        if u64::from(self.slots) * u64::from(slot_size) >= SHARE_BYTES_MIN {
+            pools.links.count_paths(&pools.session);
+        }
+        self.deal = pools.dealer(slot_size).deal(self.slots);
+        self.deal.shares
     }
 }
 
@@ -136,8 +214,11 @@ impl SlabPool {
             slabs: VecDeque::new(),
             usage: PoolUsage::default(),
             reservations: 0,
+            width: 1,
+            last_call: 0,
             demand: 0,
-            opening: None,
+            openings: Vec::new(),
+            next_turn: 0,
             last_error: None,
             used: Instant::now(),
         };
@@ -153,7 +234,7 @@ impl SlabPool {
 
     /// Retires the slabs that use a closed lane.
     fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
-        let slabs: Vec<_> = self.state.lock().slabs.iter().cloned().collect();
+        let slabs: Vec<_> = self.state.lock().slabs.iter().map(|(_, slab)| Arc::clone(slab)).collect();
         for slab in slabs {
             slab.lane_lost(node, lane);
         }
@@ -165,7 +246,7 @@ impl SlabPool {
         if state.demand > 0 || state.used.elapsed() < IN_USE {
             return;
         }
-        let slabs: Vec<_> = state.slabs.iter().cloned().collect();
+        let slabs: Vec<_> = state.slabs.iter().map(|(_, slab)| Arc::clone(slab)).collect();
         drop(state);
         for slab in slabs {
             slab.retire();
@@ -174,11 +255,11 @@ impl SlabPool {
 
     /// Removes a finished slab.
     fn forget(&self, slab: &Arc<Slab>) {
-        self.state.lock().slabs.retain(|held| !Arc::ptr_eq(held, slab));
+        self.state.lock().slabs.retain(|(_, held)| !Arc::ptr_eq(held, slab));
     }
 
-    /// Reserves contiguous slots for as much of `demand` as fits in one slab, and reduces `demand` accordingly. Opens a
-    /// slab if necessary.
+    /// Reserves contiguous slots for as much of the next share of `demand` as fits in one slab, and reduces `demand`
+    /// accordingly. Opens slabs if necessary.
     pub(crate) async fn reserve(
         self: &Arc<Self>,
         pools: &Arc<SlabPools>,
@@ -198,120 +279,176 @@ impl SlabPool {
                 PutError::Deadline { last: format!("waiting for a slab: {cause}") }
             })
         };
+        if demand.deal.shares == 0 {
+            demand.deal(pools);
+        }
+        let began = Instant::now();
+        let mut now = began;
+        let mut started_here = false;
         loop {
-            if let Some(reservation) = self.reserve_now(pools, demand) {
-                return Ok(reservation);
-            }
-            let (opening, started_here) = self.opening(pools, deadline);
-            match timeout_at(deadline, opening).await {
-                Ok(Ok(Ok(()))) => {}
-                Ok(Ok(Err(error))) if started_here || is_final(&error) => return Err(error),
+            let dealer = pools.dealer(self.key.slot_size);
+            let is_patient = demand.slots >= dealer.share_min && now < began + PATIENCE && now + PATIENCE < deadline;
+            let openings: Vec<Opened> = {
+                let mut state = self.state.lock();
+                if now.saturating_duration_since(state.used) >= pools.session.options.idle {
+                    // A past burst does not predict the load after an idle period.
+                    (state.usage, state.reservations, state.width, state.last_call) = (PoolUsage::default(), 0, 1, 0);
+                }
+                state.used = state.used.max(now);
+                if let Some(reservation) = self.reserve_now(pools, &mut state, demand, dealer, false) {
+                    return Ok(reservation);
+                }
+                let supply = state.supply(dealer, now);
+                let shortfall = state.shortfall(dealer, supply, demand.deal.share);
+                started_here |= shortfall.slabs > 0;
+                self.open(pools, &mut state, shortfall, deadline);
+                let is_slab_near = supply.opening + shortfall.slabs > 0 && state.last_error.is_none();
+                if !(is_patient && is_slab_near)
+                    && let Some(reservation) = self.reserve_now(pools, &mut state, demand, dealer, true)
+                {
+                    return Ok(reservation);
+                }
+                state.openings.iter().map(|opening| opening.result.clone()).collect()
+            };
+            let recheck_at = if is_patient { began } else { now } + PATIENCE;
+            let until = if dealer.paths > 1 { deadline.min(recheck_at) } else { deadline };
+            match timeout_at(until, first_opened(openings)).await {
+                Ok(Ok(())) => started_here = false,
+                Ok(Err(Some(error))) if started_here || is_final(&error) => {
+                    return self.reserve_now(pools, &mut self.state.lock(), demand, dealer, true).ok_or(error);
+                }
                 // Another caller started that attempt, with an earlier deadline. Try again.
-                Ok(Ok(Err(_))) => {}
-                Ok(Err(_)) | Err(_) => return Err(timed_out()),
+                Ok(Err(Some(_))) => {}
+                Err(_) if until < deadline => {}
+                Ok(Err(None)) | Err(_) => return Err(timed_out()),
             }
+            now = Instant::now();
         }
     }
 
-    /// Reserves from the current slab without waiting, and prefetches the next slab if free slots run low.
-    fn reserve_now(self: &Arc<Self>, pools: &Arc<SlabPools>, demand: &mut Demand) -> Option<Reservation> {
-        let mut state = self.state.lock();
-        let now = Instant::now();
-        if now.saturating_duration_since(state.used) >= pools.session.options.idle {
-            // A past burst does not predict the load after an idle period.
-            (state.usage, state.reservations) = (PoolUsage::default(), 0);
-        }
-        state.used = now;
+    /// Reserves from an open slab without waiting, and prefetches slabs if free slots run low.
+    fn reserve_now(
+        self: &Arc<Self>,
+        pools: &Arc<SlabPools>,
+        state: &mut State,
+        demand: &mut Demand,
+        dealer: Dealer,
+        accepts_busy: bool,
+    ) -> Option<Reservation> {
         let reservation = loop {
-            let slab = state.slabs.front()?;
-            if let Some(reservation) = slab.reserve(demand.slots) {
+            let (index, _) = state.choose(dealer).filter(|(_, is_busy)| accepts_busy || !is_busy)?;
+            let slab = &state.slabs[index].1;
+            let reservation = slab.reserve(demand.slots.min(demand.deal.share));
+            if reservation.is_none() || !slab.is_open() {
+                // The keeper task seals the finished slab.
+                slab.retire();
+                state.slabs.remove(index);
+            }
+            if let Some(reservation) = reservation {
                 break reservation;
             }
-            // The keeper task seals the finished slab.
-            slab.retire();
-            state.slabs.pop_front();
         };
         state.reservations += 1;
         let taken = reservation.count();
         state.usage.taken = state.usage.taken.saturating_add(taken);
         demand.slots -= taken;
+        demand.deal.shares -= 1;
         state.demand = state.demand.saturating_sub(taken);
-        let prefetch = PrefetchState {
-            free: state.slabs.iter().map(|slab| slab.free_slots()).fold(0, u32::saturating_add),
-            needed: state.demand,
-            taken,
-            slab: reservation.slab.grant().slots.0,
-            reservations: state.reservations,
-        };
-        let fetch = state.opening.is_none() && prefetch.should_prefetch();
-        drop(state);
-        if !reservation.slab.is_open() {
-            // Wakes the keeper.
-            reservation.slab.retire();
-        }
-        if fetch {
-            drop(self.opening(pools, now));
-        }
+        self.prefetch(pools, state, demand, dealer, &reservation);
         Some(reservation)
     }
 
-    /// Joins or starts the opening of a slab. The flag is true if this call started it.
-    fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>, deadline: Instant) -> (Opening, bool) {
-        let shards = pools.session.control.shards();
-        let mut state = self.state.lock();
-        if let Some(opening) = &state.opening {
-            return (opening.clone(), false);
+    /// Opens slabs for the pending puts, and for the calls that are likely to follow.
+    fn prefetch(
+        self: &Arc<Self>,
+        pools: &Arc<SlabPools>,
+        state: &mut State,
+        demand: &Demand,
+        dealer: Dealer,
+        reservation: &Reservation,
+    ) {
+        let now = state.used;
+        let supply = state.supply(dealer, now);
+        let mut shortfall = state.shortfall(dealer, supply, demand.deal.share);
+        let is_dealt = dealer.deal(demand.total).shares > 1;
+        if demand.slots == 0 {
+            // Expect the smaller of the last two calls, so that a single large one leaves no memory unused.
+            let expected = std::mem::replace(&mut state.last_call, demand.total).min(demand.total);
+            if is_dealt && shortfall.slabs == 0 && state.last_error.is_none() {
+                shortfall = dealer.shortfall(Supply { busy: 0, ..supply }, expected, dealer.deal(expected).share);
+            }
         }
-        let size = self.key.slot_size;
-        let most = pools.session.options.slab_bytes_max;
-        let slots = slots_to_request(state.usage, state.demand, size, most, shards);
-        let request = SlabRequest { slots, needed: state.demand };
-        let (sender, receiver) = oneshot::channel();
-        let opening = receiver.shared();
-        state.opening = Some(opening.clone());
-        drop(state);
-        let pool = Arc::clone(self);
-        let opener = Arc::clone(pools);
-        pools.session.tasks.spawn(Scope::current().run(async move {
-            // Other callers may join, so a short deadline of this one does not limit the attempt.
-            let deadline = deadline.max(Instant::now() + opener.session.options.timeout);
-            let on_shortage = |error: &PutError| {
-                let mut state = pool.state.lock();
-                state.last_error = Some(error.clone());
-                let is_needed = state.demand > 0;
-                drop(state);
-                if is_needed {
-                    opener.release_unused();
-                }
-            };
-            let session = &opener.session;
-            let endpoints = &opener.endpoints;
-            let outcome = open::open(session, endpoints, pool.key, request, deadline, &pool.arming, on_shortage)
-                .await
-                .map(|slab| pool.add(&opener, slab));
-            if let Err(error) = &outcome {
-                tracing::debug!(%error, "a slab could not be opened");
-            }
-            let mut state = pool.state.lock();
-            state.opening = None;
-            // Keep the last shortage for later callers until a slab opens.
-            if outcome.is_ok() {
-                state.last_error = None;
-            }
-            drop(state);
-            // A prefetch may have no waiters.
-            drop(sender.send(outcome));
-        }));
-        (opening, true)
+        let prefetch = PrefetchState {
+            free: supply.free,
+            needed: state.demand,
+            taken: reservation.count(),
+            slab: reservation.slab.grant().slots.0,
+            reservations: state.reservations,
+        };
+        if !is_dealt && state.openings.is_empty() && prefetch.should_prefetch() {
+            shortfall.slabs = shortfall.slabs.max(1);
+        }
+        self.open(pools, state, shortfall, now);
     }
 
-    fn add(self: &Arc<Self>, pools: &Arc<SlabPools>, slab: Arc<Slab>) {
+    /// Starts to open the missing slabs.
+    fn open(self: &Arc<Self>, pools: &Arc<SlabPools>, state: &mut State, shortfall: Shortfall, deadline: Instant) {
+        if shortfall.slabs == 0 {
+            return;
+        }
+        state.width = state.width.max(shortfall.width);
+        let most = pools.session.options.slab_bytes_max;
+        let slots_for = |usage, needed| slots_to_request(usage, needed, self.key.slot_size, most, self.key.shards);
+        let whole = slots_for(state.usage, shortfall.needed);
+        let needed = shortfall.needed.min(whole);
+        let slots = if state.width > 1 { slots_of_one(whole, state.width, needed) } else { whole };
+        for _ in 0..shortfall.slabs {
+            let turn = state.next_turn;
+            state.next_turn = turn.wrapping_add(1);
+            let request = SlabRequest { slots, needed, width: state.width, turn };
+            let (sender, receiver) = oneshot::channel();
+            state.openings.push(Opening { turn, began: Instant::now(), result: receiver.shared() });
+            let opening = Arc::clone(self).run_opening(Arc::clone(pools), request, deadline);
+            pools.session.tasks.spawn(Scope::current().run(async move {
+                // A prefetch may have no waiters.
+                drop(sender.send(opening.await));
+            }));
+        }
+    }
+
+    /// Opens one slab and adds it to the pool.
+    async fn run_opening(
+        self: Arc<Self>,
+        pools: Arc<SlabPools>,
+        request: SlabRequest,
+        deadline: Instant,
+    ) -> Result<(), PutError> {
+        let SlabPools { session, endpoints, links, .. } = &*pools;
+        // Other callers may join, so a short deadline of this one does not limit the attempt.
+        let deadline = deadline.max(Instant::now() + session.options.timeout);
+        let on_shortage = |error: &PutError| {
+            let mut state = self.state.lock();
+            state.last_error = Some(error.clone());
+            let is_needed = state.demand > 0;
+            drop(state);
+            if is_needed {
+                pools.release_unused();
+            }
+        };
+        let opened = open::open(session, endpoints, self.key, request, deadline, &self.arming, on_shortage).await;
+        links.count_paths(session);
         let mut state = self.state.lock();
-        state.usage.last = Some(slab.grant().slots.0);
+        state.openings.retain(|opening| opening.turn != request.turn);
+        let slab = opened.inspect_err(|error| tracing::debug!(%error, "a slab could not be opened"))?;
+        // The last shortage is kept for later callers until a slab opens.
+        state.last_error = None;
+        state.usage.last = Some(slab.grant().slots.0 * request.width);
         state.used = Instant::now();
-        state.slabs.push_back(Arc::clone(&slab));
+        let index = state.slabs.partition_point(|(turn, _)| *turn < request.turn);
+        state.slabs.insert(index, (request.turn, Arc::clone(&slab)));
         drop(state);
-        pools.session.tasks.spawn(Arc::clone(self).keep(Arc::clone(pools), slab));
+        session.tasks.spawn(Arc::clone(&self).keep(Arc::clone(&pools), slab));
+        Ok(())
     }
 
     /// The keeper task of one slab: waits until the slab is finished, removes it from the pool and seals it.
@@ -321,6 +458,16 @@ impl SlabPool {
         self.forget(&slab);
         slab.seal(&pools.session, &pools.endpoints).await;
     }
+}
+
+/// Waits until one of `openings` succeeds, or returns the last error. That is `None` if the task was dropped.
+async fn first_opened(openings: Vec<Opened>) -> Result<(), Option<PutError>> {
+    if openings.is_empty() {
+        // The slab that the caller saw has just been retired.
+        return Ok(());
+    }
+    let results = openings.into_iter().map(|it| it.map(|sent| sent.map_or(Err(None), |result| result.map_err(Some))));
+    select_ok(results).await.map(drop)
 }
 
 /// Whether a retry cannot help.

@@ -85,6 +85,10 @@ pub(crate) struct SlabRequest {
     pub(crate) slots: u32,
     /// The slots that pending puts need. The shard may cut the others, which only anticipate later puts.
     pub(crate) needed: u32,
+    /// The slabs that the pool fills side by side.
+    pub(crate) width: u32,
+    /// Counts the pool's slabs. The shard places consecutive ones on different nodes.
+    pub(crate) turn: u32,
 }
 
 /// The slot count of the next slab. It starts small, grows with use and covers the known demand, within

@@ -223,12 +223,17 @@ fn endpoint_at(port: Option<u16>) -> Endpoint {
 impl FakeCluster {
     /// Starts `nodes` data nodes and two meta servers, of which the second leads.
     pub(crate) async fn start(nodes: u64) -> Self {
+        Self::start_on(&vec![1; usize::try_from(nodes).unwrap()]).await
+    }
+
+    /// Like [`Self::start`], with one data node on the address 127.0.0.N for each N in `hosts`.
+    pub(crate) async fn start_on(hosts: &[u8]) -> Self {
         let root = SecretKey::from_seed(&[1; 32]);
         let mut holders = Vec::new();
         let mut listeners = Vec::new();
-        for number in 0..nodes {
+        for (number, host) in (0..).zip(hosts) {
             let id = NodeId(11 + number);
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 0, *host), 0)).await.unwrap();
             let key = SecretKey::from_seed(&[u8::try_from(id.0).unwrap(); 32]);
             let memory = Memory::allocate(usize::try_from(REGION_BYTES).unwrap()).unwrap();
             let read_epoch = Mutex::new(ReadEpoch::open(id, &key, &memory, 1, None));
@@ -321,6 +326,11 @@ impl FakeCluster {
             |issued: &&IssuedGrant| issued.sealed.is_none() && issued.recorded.len() < issued.grant.slots.0 as usize;
         let open = state.grants.values().filter(is_open).count();
         (marks, open)
+    }
+
+    /// The first holder of each issued grant, in order.
+    pub(crate) fn first_holders(&self) -> Vec<u64> {
+        self.cluster.state.lock().grants.values().map(|issued| issued.grant.holders[0].region.node.0).collect()
     }
 
     /// The slot count of each issued grant, in order.
@@ -542,9 +552,10 @@ impl ClusterState {
         let base = state.next_offset;
         state.next_offset += (u64::from(slots) * u64::from(request.slot_size)).next_multiple_of(4096);
         assert!(state.next_offset <= REGION_BYTES, "the fake cluster is out of memory");
-        let chosen: Vec<&Holder> = self
-            .holders
+        let first = if request.slabs > 1 { request.turn as usize % self.holders.len() } else { 0 };
+        let chosen: Vec<&Holder> = self.holders[first..]
             .iter()
+            .chain(&self.holders[..first])
             .filter(|holder| !request.avoid.contains(&holder.id.0))
             .take(namespace.copies as usize)
             .collect();

@@ -4,6 +4,7 @@
 
 mod basics;
 mod damage;
+mod dealing;
 mod durable_reads;
 mod durable_writes;
 mod fake_cluster;

@@ -81,19 +81,19 @@ pub(crate) struct Shortages {
 
 /// An exponential moving average of bytes per second.
 #[derive(Default)]
-struct Rate(Option<(f64, Instant)>);
+pub(super) struct Rate(Option<(f64, Instant)>);
 
 impl Rate {
     fn at(&self, now: Instant) -> f64 {
         self.0.map_or(0.0, |(rate, at)| rate * (-(now - at).div_duration_f64(RATE_WINDOW)).exp())
     }
 
-    fn add(&mut self, bytes: u64, now: Instant) {
+    pub(super) fn add(&mut self, bytes: u64, now: Instant) {
         self.0 = Some((self.at(now) + bytes as f64 / RATE_WINDOW.as_secs_f64(), now));
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "an estimate")]
-    fn per_second(&self, now: Instant) -> u64 {
+    pub(super) fn per_second(&self, now: Instant) -> u64 {
         self.at(now) as u64
     }
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod drains;
 pub(crate) mod eviction;
+mod homes;
 pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
@@ -22,6 +23,7 @@ use crate::{
 };
 use drains::Drains;
 use eviction::Eviction;
+use homes::Homes;
 use loads::LoadQueue;
 use moves::MoveState;
 use objects::ObjectWork;
@@ -52,6 +54,7 @@ pub(crate) struct HostedShard {
     pub(crate) leases: SlabLeases,
     pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
+    pub(crate) homes: Homes,
     pub(crate) moves: MoveState,
     pub(crate) drains: Drains,
     pub(crate) page_moves: PageMoves,
@@ -71,6 +74,7 @@ impl HostedShard {
             leases: SlabLeases::default(),
             trees: TreeCache::default(),
             eviction: Eviction::default(),
+            homes: Homes::default(),
             moves: MoveState::default(),
             drains: Drains::default(),
             page_moves: PageMoves::default(),

@@ -207,6 +207,11 @@ impl Evictor {
             }
             victims = select_victims(&incoming);
         }
+        // The victims of a quota say nothing about their nodes.
+        let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
+        let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));
+        let uses = for_memory.flat_map(|(grant, used)| grant.holders.iter().map(move |it| (it.region.node, used)));
+        shard.homes.record_victims(uses);
         let scan_time = began.elapsed();
         if shortages.is_empty() && !victims.is_empty() {
             self.move_leased_values(shard, &victims).await;
@@ -255,7 +260,8 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 fn victims(shard: &HostedShard, state: &Shard, need: Need<'_>) -> Vec<Victim> {
     let Some(now) = shard.hosted.log_now().ok().filter(|_| need.watermarks.low > 0) else { return Vec::new() };
     if state.has_version_9() {
-        state.cold_victims(need, shard.eviction.pace(now), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
+        let (pace, rates) = (shard.eviction.pace(now), shard.homes.rates());
+        state.cold_victims(need, pace, &rates, &shard.reclaim.draining(), |slab| shard.leases.of(slab))
     } else {
         state.victims(need, |slab| shard.leases.of(slab).last_used)
     }

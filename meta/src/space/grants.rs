@@ -7,7 +7,11 @@ use crate::{config::MetaConfig, service::rpc};
 use quarry_meta_state::{
     RequestRefusal, Shard,
     directory::Policy,
-    shard::{GrantRefusal, GrantRequest, ShardCommand, durable::Terms, plan::Bounds},
+    shard::{
+        GrantRefusal, GrantRequest, ShardCommand,
+        durable::Terms,
+        plan::{Bounds, Preference},
+    },
 };
 use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
 use quarry_wire::{
@@ -27,6 +31,7 @@ pub(crate) struct GrantPlanRequest {
     pub(crate) meta: NodeId,
     pub(crate) request: GrantRequest,
     pub(crate) bounds: Bounds,
+    pub(crate) preference: Preference,
     /// Set for a durable namespace, once its shard is at state version 7.
     pub(crate) terms: Option<Terms>,
 }
@@ -94,6 +99,7 @@ pub(crate) fn plan(
         .map(|plan_request| {
             let planner =
                 planners.entry(&plan_request.bounds).or_insert_with(|| state.planner_within(at, &plan_request.bounds));
+            planner.prefer(plan_request.preference.clone());
             let meta = plan_request.meta;
             let request = plan_request.request.clone();
             let planned = match plan_request.terms {

@@ -229,7 +229,7 @@ impl Writer {
             ttl_ms: 20_000,
             avoid: Vec::new(),
             seen: cluster.describe().await.changes.unwrap().at,
-            needed_slots: 0,
+            ..Default::default()
         }
     }
 

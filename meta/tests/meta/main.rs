@@ -8,6 +8,7 @@ mod encryption;
 mod eviction;
 mod failover;
 mod fakes;
+mod homes;
 mod leadership;
 mod lending;
 mod members;

@@ -153,7 +153,7 @@ impl Workload {
             ttl_ms: 20_000,
             avoid: Vec::new(),
             seen: described.changes.unwrap().at,
-            needed_slots: 0,
+            ..Default::default()
         };
         let reply =
             retry(async || cluster.call_leader(async |node: &Node| node.control().grant(message.clone()).await).await)

@@ -98,7 +98,7 @@ impl Messages {
             ttl_ms: milliseconds(params.ttl),
             avoid: params.avoid.iter().map(|node| node.0).collect(),
             seen,
-            needed_slots: 0,
+            ..Default::default()
         }
     }
 

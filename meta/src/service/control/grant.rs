@@ -23,7 +23,12 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     directory::Policy,
-    shard::{GrantRequest, ShardOutcome, Shortage, durable::Terms, plan::Bounds},
+    shard::{
+        GrantRequest, ShardOutcome, Shortage,
+        durable::Terms,
+        home::{Member, Survey, Turn},
+        plan::{Bounds, Preference},
+    },
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
@@ -32,7 +37,11 @@ use quarry_wire::{
     limits::GRANT_TTL_MAX,
     units::{SlotCount, SlotSize, millis},
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a grant waits for eviction to free part of an exhausted quota.
@@ -43,6 +52,8 @@ const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a `cache` grant waits for eviction. A longer wait means that the victims are not cold.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
+/// One of several slabs that a writer fills side by side may always take this many bytes.
+const DEALT_SLAB_BYTES_MIN: u64 = 1 << 20;
 
 /// The purpose of a slab.
 #[derive(Clone, Copy)]
@@ -52,6 +63,27 @@ pub(crate) enum Contents {
     Pages {
         unuploaded_percent: Option<u8>,
     },
+}
+
+/// A slab to allocate.
+struct Order {
+    request: GrantRequest,
+    /// `None` if all nodes share one link, so that free memory alone decides.
+    placement: Option<Placement>,
+}
+
+/// The input for choosing holders from a writer's home set.
+#[derive(Clone)]
+struct Placement {
+    survey: Arc<Survey>,
+    turn: Turn,
+    needed_bytes: u64,
+}
+
+impl Placement {
+    fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
+        Preference { nodes: self.survey.order(self.turn, avoid), needed_bytes: self.needed_bytes }
+    }
 }
 
 /// Plans, proposes and signs grants.
@@ -95,11 +127,14 @@ impl Allocator {
             slots: SlotCount(request.slots),
             ttl,
         };
-        let granted = match shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))? {
+        let policy = shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))?;
+        let placement = self.placement(shard, &request, terms, contents)?;
+        let turn = placement.as_ref().map(|placement| placement.turn);
+        let granted = match policy {
             None => {
-                let slots = self.slots_of_cache_slab(shard, &grant_request, request.needed_slots)?;
-                let grant_request = GrantRequest { slots, ..grant_request.clone() };
-                self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await
+                let slots = self.slots_of_cache_slab(shard, &request)?;
+                let order = Order { request: GrantRequest { slots, ..grant_request.clone() }, placement };
+                self.plan_grant(shard, &order, None, &request.avoid, deadline).await
             }
             // Boxed, so that the future of a `cache` grant stays small.
             Some(policy) => {
@@ -107,7 +142,8 @@ impl Allocator {
                     let candidates = self.candidates(shard, &grant_request, policy, contents, deadline).await?;
                     let unreachable = request.avoid.iter().copied().map(NodeId).collect();
                     let admit = |count| candidates.best(count, grant_request.slots, &unreachable);
-                    self.grant_durable(shard, &grant_request, terms, policy, admit, deadline).await
+                    let order = Order { request: grant_request.clone(), placement };
+                    self.grant_durable(shard, &order, terms, policy, admit, deadline).await
                 })
                 .await
             }
@@ -126,6 +162,9 @@ impl Allocator {
         }
         let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
         shard.eviction.record_grant(&grant);
+        if let Some(turn) = turn {
+            shard.homes.record_grant(turn, &grant);
+        }
         let shared = shard.hosted.read(|state| state.shared_domain(&grant));
         let signed = sign(&self.config, grant);
         metrics::granted(shard.id, shared);
@@ -136,25 +175,60 @@ impl Allocator {
         })
     }
 
+    fn placement(
+        &self,
+        shard: &HostedShard,
+        request: &v1::GrantRequest,
+        terms: Terms,
+        contents: Contents,
+    ) -> Result<Option<Placement>, Refusal> {
+        let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(shard));
+        if !survey.has_several_links() {
+            return Ok(None);
+        }
+        let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
+        let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
+        let turn = shard.homes.turn(request, copies, matches!(contents, Contents::Pages { .. }));
+        let needed_bytes = u64::from(request.needed_slots) * u64::from(request.slot_size);
+        Ok(Some(Placement { survey, turn, needed_bytes }))
+    }
+
+    /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.
+    fn members(&self, shard: &HostedShard) -> BTreeMap<NodeId, Member> {
+        let mut members = shard.hosted.read(Shard::members);
+        self.groups.directory.read(|directory| {
+            for region in directory.regions().filter(|it| it.state.up).map(|it| it.state.region) {
+                let Some((member, node)) = members.get_mut(&region.node).zip(directory.node(region.node)) else {
+                    continue;
+                };
+                member.free += directory.unlent_bytes(region);
+                node.address.rsplit_once(':').map_or(&*node.address, |(host, _)| host).clone_into(&mut member.address);
+            }
+        });
+        // This replica of the directory may lag behind the shard.
+        members.retain(|_, member| !member.address.is_empty());
+        members
+    }
+
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
     fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
         self.config.eviction.low > 0 && shard.hosted.read(Shard::has_version_9)
     }
 
     /// Limits the slots that a writer requests in advance, because slabs are evicted whole. A writer that does not
-    /// state its need gets what it requests.
-    fn slots_of_cache_slab(
-        &self,
-        shard: &HostedShard,
-        request: &GrantRequest,
-        needed: u32,
-    ) -> Result<SlotCount, Refusal> {
+    /// state its need gets what it requests. Slabs that are filled side by side share the limit.
+    fn slots_of_cache_slab(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<SlotCount, Refusal> {
+        let needed = request.needed_slots;
         if needed == 0 || !self.evicts_cold_slabs(shard) {
-            return Ok(request.slots);
+            return Ok(SlotCount(request.slots));
         }
         let pace = shard.eviction.pace(shard.hosted.log_now()?);
-        let fitting = shard.hosted.read(|state| state.slab_bytes_at(pace)).div_ceil(request.slot_size.0.max(1).into());
-        Ok(request.slots.min(SlotCount(u32::try_from(fitting).unwrap_or(u32::MAX).max(needed))))
+        let bytes = shard.hosted.read(|state| state.slab_bytes_at(pace)) / u64::from(request.slabs.max(1));
+        let fitting = bytes.max(DEALT_SLAB_BYTES_MIN).div_ceil(request.slot_size.max(1).into());
+        let fitting = u32::try_from(fitting).unwrap_or(u32::MAX);
+        // A remainder would make the writer's next shares uneven.
+        let remainder = if request.slabs > 1 { fitting % needed } else { 0 };
+        Ok(SlotCount(request.slots.min((fitting - remainder).max(needed))))
     }
 
     /// Prepares the shard for a durable grant and finds the journals with room for it.
@@ -187,7 +261,7 @@ impl Allocator {
     async fn grant_durable(
         &self,
         shard: &HostedShard,
-        grant_request: &GrantRequest,
+        order: &Order,
         terms: Terms,
         policy: Policy,
         admit: impl Fn(usize) -> Admission,
@@ -195,9 +269,9 @@ impl Allocator {
     ) -> Result<(Grant, u64), GrantError> {
         let [best, all] = [policy.copies.into(), usize::MAX].map(admit);
         let least = usize::from(policy.least.max(1));
-        match self.grant_on(shard, grant_request, terms, &best, least, deadline).await {
+        match self.grant_on(shard, order, terms, &best, least, deadline).await {
             Err(error) if error.is_placement() && best != all => {
-                self.grant_on(shard, grant_request, terms, &all, least, deadline).await
+                self.grant_on(shard, order, terms, &all, least, deadline).await
             }
             granted => granted,
         }
@@ -210,13 +284,14 @@ impl Allocator {
     async fn grant_on(
         &self,
         shard: &HostedShard,
-        grant_request: &GrantRequest,
+        order: &Order,
         terms: Terms,
         admission: &Admission,
         least: usize,
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
-        let request = GrantRequest { slots: admission.slots, ..grant_request.clone() };
+        let request = GrantRequest { slots: admission.slots, ..order.request.clone() };
+        let order = Order { request: request.clone(), placement: order.placement.clone() };
         let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
         let fits = |state: &Shard| {
             let bytes = request.slot_size.0.into();
@@ -227,7 +302,7 @@ impl Allocator {
         let until = wait_end(SLAB_TIMEOUT, deadline);
         let mut turn = None;
         loop {
-            let error = match self.plan_grant(shard, &request, Some(terms), &excluded, deadline).await {
+            let error = match self.plan_grant(shard, &order, Some(terms), &excluded, deadline).await {
                 Err(error) if error.is_placement() && shard.hosted.read(may_fit) => error,
                 granted => return granted,
             };
@@ -250,11 +325,12 @@ impl Allocator {
     async fn plan_grant(
         &self,
         shard: &HostedShard,
-        grant_request: &GrantRequest,
+        order: &Order,
         terms: Option<Terms>,
         unreachable: &[u64],
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
+        let Order { request: grant_request, placement } = order;
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         let quota_deadline = wait_end(QUOTA_TIMEOUT, deadline);
         let mut eviction_deadline = None;
@@ -267,6 +343,7 @@ impl Allocator {
                 meta: self.config.node,
                 request: grant_request.clone(),
                 bounds: bounds.clone(),
+                preference: placement.as_ref().map(|it| it.preference(&bounds.avoid)).unwrap_or_default(),
                 terms,
             };
             let done = match shard.hosted.plan(plan_request, deadline).await {

@@ -9,6 +9,7 @@
 //! | `command`, `refusal` | the commands, their outcomes and their errors | |
 //! | `memory` | extents, free ranges, quarantine and all other deadlines | *Fresh space*, *Nothing leaks* |
 //! | [`plan`] | placing slabs | |
+//! | [`home`] | the nodes that a writer's slabs go to | |
 //! | `writes` | grants, commits and deletes | *Fresh space*, *No partial copies*, *Idempotent commits* |
 //! | `read` | queries | |
 //! | `leases` | the lease horizon | *Leases hold* |
@@ -25,6 +26,7 @@ mod command;
 mod copies;
 pub mod durable;
 mod eviction;
+pub mod home;
 mod leases;
 mod memory;
 pub mod objects;

@@ -1,8 +1,9 @@
 //! Slab placement. Planning is pure and runs outside apply: leaders may plan differently, and replicas only validate.
 //!
-//! The planner ranks nodes by rendezvous hashing of the grant number, weighted by free bytes. Within a node it uses
-//! first fit and prefers ranges that are not warm (see `warm.rs`). It spreads a grant's holders across zones, then
-//! hosts, but accepts a shared failure domain if there is no alternative. It uses only integer arithmetic.
+//! The planner ranks the nodes of a [`Preference`] first, and the others by rendezvous hashing of the grant number,
+//! weighted by free bytes. Within a node it uses first fit and prefers ranges that are not warm (see `warm.rs`). It
+//! spreads a grant's holders across zones, then hosts, but accepts a shared failure domain if there is no alternative.
+//! It uses only integer arithmetic.
 
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
@@ -49,6 +50,15 @@ pub struct Bounds {
     pub cap_slab_size: bool,
 }
 
+/// Where one slab should go. It is not part of [`Bounds`], because grants with different bounds cannot share a planner.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Preference {
+    /// The best nodes, in order. The slab shrinks to fit on the first ones that have room for a slot.
+    pub nodes: Vec<NodeId>,
+    /// The bytes that the writer fills at once. The slab cap allows them on a node that has twice as many free.
+    pub needed_bytes: u64,
+}
+
 /// A capped slab may always take 1/N of an extent. The share is small because writers hold one slab per slot size.
 const EXTENT_PARTS: u64 = 128;
 
@@ -66,6 +76,7 @@ pub struct Planner<'a> {
     eviction_disabled: bool,
     /// See [`Bounds::cap_slab_size`].
     cap_slab_size: bool,
+    preference: Preference,
     /// Remaining free ranges of the extents that planned grants use.
     left: BTreeMap<ExtentId, Ranges>,
     /// The nodes that can be used.
@@ -129,6 +140,7 @@ impl Shard {
             lendable,
             eviction_disabled: false,
             cap_slab_size: false,
+            preference: Preference::default(),
             left: BTreeMap::new(),
             nodes: BTreeMap::new(),
             planned: BTreeMap::new(),
@@ -169,6 +181,11 @@ struct NodeCounts {
 }
 
 impl Planner<'_> {
+    /// Sets the preference for the following grants.
+    pub fn prefer(&mut self, preference: Preference) {
+        self.preference = preference;
+    }
+
     /// Plans the `Grant` command for `meta` to propose.
     ///
     /// If the slab does not fit, the planner reduces the slot count before it reduces the copy count. Under a quota, a
@@ -253,6 +270,7 @@ impl Planner<'_> {
         (shard.admit_request(&requested, terms, usize::from(least)))
             .map_err(|refusal| self.adjust_quota_refusal(requested.namespace, refusal))?;
         let requested_slots = requested.slots;
+        self.shrink_to_preferred(&mut requested, copies);
         let mut holders = self.fitting(&mut requested, copies, copies);
         if holders.is_empty() {
             requested.slots = requested_slots;
@@ -297,7 +315,27 @@ impl Planner<'_> {
             return u64::MAX;
         }
         let largest = room.extents.iter().map(|extent| self.shard.extents[extent].bytes).max().unwrap_or(0);
-        slab_bytes_max(room.bytes, room.unused).max(largest / EXTENT_PARTS)
+        let needed = self.preference.needed_bytes.min(room.bytes / 2);
+        slab_bytes_max(room.bytes, room.unused).max(largest / EXTENT_PARTS).max(needed)
+    }
+
+    /// The bytes of the largest slab that this node can take, if a slot has `one` bytes.
+    fn largest_slab(&self, room: &Room, one: u64) -> u64 {
+        let piece = room.extents.iter().map(|extent| self.free(*extent).largest()).max().unwrap_or(0);
+        piece.min(self.slab_cap(room).max(one))
+    }
+
+    /// Lowers the slot count to what the preferred holders can take. Otherwise a node with large free ranges would get
+    /// the turns of all full ones, and its link all writes.
+    fn shrink_to_preferred(&self, requested: &mut GrantRequest, copies: u8) {
+        if self.preference.nodes.is_empty() {
+            return;
+        }
+        let one = u64::from(requested.slot_size.0);
+        for place in self.places(one, copies.into()) {
+            let fitting = self.largest_slab(&self.nodes[&place.extent.region.node], one) / one;
+            requested.slots.0 = requested.slots.0.min(u32::try_from(fitting).unwrap_or(u32::MAX));
+        }
     }
 
     /// Fails with `NotLentYet` if a slot fits on fewer than `needed` nodes and another node has memory to lend.
@@ -318,11 +356,7 @@ impl Planner<'_> {
         let places = Some(self.slab_places(requested, usize::from(most))).filter(enough);
         places.unwrap_or_else(|| {
             let one = u64::from(requested.slot_size.0);
-            let largest = |room: &Room| {
-                let piece = room.extents.iter().map(|extent| self.free(*extent).largest()).max().unwrap_or(0);
-                piece.min(self.slab_cap(room).max(one))
-            };
-            let mut largest: Vec<u64> = self.nodes.values().map(largest).collect();
+            let mut largest: Vec<u64> = self.nodes.values().map(|room| self.largest_slab(room, one)).collect();
             largest.sort_unstable_by_key(|bytes| Reverse(*bytes));
             let on_all = usize::from(least).checked_sub(1).and_then(|last| largest.get(last)).copied().unwrap_or(0);
             let slots = u32::try_from(on_all / one).unwrap_or(u32::MAX).min(requested.slots.0);
@@ -349,7 +383,8 @@ impl Planner<'_> {
         let with_space = self.nodes.iter().filter(|(_, room)| room.bytes >= bytes && may_take(room));
         let mut ranked: Vec<_> =
             with_space.map(|(node, room)| (score(number, *node, room.bytes), *node, room)).collect();
-        ranked.sort_by_key(|(score, node, _)| Reverse((*score, *node)));
+        let preferred = |node: &NodeId| self.preference.nodes.iter().position(|it| it == node).unwrap_or(usize::MAX);
+        ranked.sort_by_cached_key(|(score, node, _)| (preferred(node), Reverse((*score, *node))));
         let mut placed: Vec<Proposed> = ranked.into_iter().filter_map(|(_, _, room)| self.place(room, bytes)).collect();
         if self.shard.labels.is_empty() || most >= placed.len() {
             placed.truncate(most);

@@ -11,7 +11,7 @@ use quarry_meta_state::{
 };
 use quarry_wire::{
     grant::Grant,
-    ids::{GrantId, ShardId, SlotIndex},
+    ids::{GrantId, NodeId, ShardId, SlotIndex},
     limits::QUARANTINE,
     units::{LogTime, SlotCount, millis},
 };
@@ -68,7 +68,12 @@ fn victims(
         let end = leases.iter().find(|(grant, _)| grant.sequence == slab).map(|(_, end)| LogTime(*end));
         SlabUse { last_used: LogTime(0), leased_until: end }
     };
-    bench.shard.cold_victims(need, pace, &BTreeSet::new(), uses).into_iter().map(|victim| victim.grant).collect()
+    bench
+        .shard
+        .cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), uses)
+        .into_iter()
+        .map(|victim| victim.grant)
+        .collect()
 }
 
 #[test]
@@ -171,6 +176,20 @@ fn the_default_watermarks_follow_the_rate_and_others_stay() {
     assert_eq!(watermarks(&Bench::new(1), Watermarks::default(), 0), Watermarks::default(), "before version 9");
     assert_eq!(victims(&bench, Watermarks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
     assert_eq!(victims(&bench, Watermarks { low: 500, high: 750 }, 0, &BTreeMap::new()), slabs[..96]);
+}
+
+#[test]
+fn a_busy_node_keeps_more_headroom_than_its_share_of_the_rate() {
+    let mut bench = cold_bench();
+    full(&mut bench);
+    let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
+    let need = Need { watermarks: Watermarks::default(), shortages, wanted: None, at_quota, incoming };
+    let victims = |node| {
+        let rates = BTreeMap::from([(NodeId(node), 100 * SLOTS * u64::from(SLOT))]);
+        let pace = Pace { now: LogTime(bench.at), bytes_per_second: 0 };
+        bench.shard.cold_victims(need, pace, &rates, &BTreeSet::new(), |_| SlabUse::default()).len()
+    };
+    assert_eq!((victims(1), victims(2)), (25, 8));
 }
 
 #[test]

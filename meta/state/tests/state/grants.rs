@@ -9,7 +9,8 @@ use quarry_meta_state::{
     directory::{FeedChange, Labels, Policy, SharedDomain, Standing},
     shard::{
         CommitRefusal, Committed, DropRefusal, GrantPhase, GrantRefusal, Mode, Proposed, SealRefusal, ShardCommand,
-        ShardOutcome, plan::Bounds,
+        ShardOutcome,
+        plan::{Bounds, Preference},
     },
 };
 use quarry_wire::{
@@ -498,6 +499,25 @@ fn the_slab_cap_keeps_as_many_bytes_free_as_are_unused() {
     let one = bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, requested).unwrap();
     assert_eq!(bench.try_grant(one).unwrap().slots, SlotCount(1), "a single slot is exempt from the cap");
     bench.drain();
+}
+
+#[test]
+fn a_slab_shrinks_to_fit_its_preferred_node_until_that_is_full() {
+    let mut bench = Bench::with(2, Policy::new(Class::Cache, 1), 1);
+    let whole = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
+    let mut grant = |slots, needed: u32| {
+        let requested = bench.grant_request(slots);
+        let bounds = Bounds { cap_slab_size: true, ..Bounds::default() };
+        let mut planner = bench.shard.planner_within(LogTime(bench.at), &bounds);
+        planner.prefer(Preference { nodes: vec![NodeId(2), NodeId(1)], needed_bytes: (needed * SLOT).into() });
+        let command = planner.grant(META, requested).unwrap();
+        let grant = bench.try_grant(command).unwrap();
+        (grant.holders[0].region.node.0, grant.slots.0)
+    };
+    for _ in 0..EXTENTS - 1 {
+        assert_eq!(grant(whole, whole), (2, whole), "the cap does not apply to needed slots");
+    }
+    assert_eq!([(); 6].map(|()| grant(whole, whole)), [(2, 8), (2, 4), (2, 2), (2, 1), (2, 1), (1, whole)]);
 }
 
 #[test]

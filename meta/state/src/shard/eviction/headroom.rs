@@ -58,6 +58,8 @@ impl Pace {
 #[derive(Clone, Copy, Default)]
 struct Supply {
     lent: u64,
+    /// The rate of grants on this node.
+    pace: Pace,
     /// Bytes that are free within [`REACTION`].
     soon: u64,
     /// The part of `soon` that is in whole slots.
@@ -101,10 +103,14 @@ impl Shard {
     /// of grants. Other watermarks are an operator's choice and stay as they are.
     #[must_use]
     pub fn watermarks_at(&self, configured: Watermarks, pace: Pace) -> Watermarks {
+        self.watermarks_of(self.lent_bytes(), configured, pace)
+    }
+
+    fn watermarks_of(&self, memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
         if !self.has_version_9() || configured != Watermarks::default() {
             return configured;
         }
-        let low = pace.share_in(LEAD, self.lent_bytes()).clamp(configured.low / FALL_DIVISOR, configured.low);
+        let low = pace.share_in(LEAD, memory).clamp(configured.low / FALL_DIVISOR, configured.low);
         Watermarks { low, high: low * configured.high / configured.low }
     }
 
@@ -122,11 +128,15 @@ impl Shard {
 
     /// The slabs to evict by [`crate::shard::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
     /// writers. Scans all slabs unless every node is above the configured low watermark.
+    ///
+    /// `rates` has the bytes per second granted on single nodes. A node's watermarks follow its own rate if that exceeds
+    /// its share of `pace`.
     #[must_use]
     pub fn cold_victims(
         &self,
         need: Need<'_>,
         pace: Pace,
+        rates: &BTreeMap<NodeId, u64>,
         draining: &BTreeSet<ExtentId>,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Victim> {
@@ -139,6 +149,12 @@ impl Shard {
         if nodes.is_empty() && need.shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
+        let lent = u128::from(self.lent_bytes().max(1));
+        for (node, supply) in &mut nodes {
+            let share = u128::from(pace.bytes_per_second) * u128::from(supply.lent) / lent;
+            let own = rates.get(node).copied().unwrap_or(0);
+            supply.pace = Pace { bytes_per_second: u64::try_from(share).unwrap_or(u64::MAX).max(own), ..pace };
+        }
         let candidates = self.candidates_by_wait(pace.now, REACTION, uses);
         let mut plan = Plan { nodes, chosen: self.victims_for_shortages(&need, &near_quota, &candidates) };
         for candidate in &candidates {
@@ -146,7 +162,7 @@ impl Shard {
                 plan.credit(candidate);
             }
         }
-        let watermarks = self.watermarks_at(most, pace);
+        let paced = |supply: &Supply| self.watermarks_of(supply.lent, most, supply.pace);
         // Large slots need more than a few percent.
         let watermark = |supply: &Supply, paced: u16, most: u16| {
             part(supply.lent, paced).max(part(supply.lent, most).min(slot * HEADROOM_SLOTS))
@@ -156,14 +172,15 @@ impl Shard {
             supply.soon < part(supply.lent, most.high)
                 && supply.soon + supply.later < part(supply.lent, most.high.max(500))
         };
-        let is_short = |(_, supply): &(&NodeId, &Supply)| supply.usable < watermark(supply, watermarks.low, most.low);
+        let is_short =
+            |(_, supply): &(&NodeId, &Supply)| supply.usable < watermark(supply, paced(supply).low, most.low);
         let short: BTreeSet<NodeId> = plan.nodes.iter().filter(is_short).map(|(node, _)| *node).collect();
         let (cold, leased): (Vec<_>, Vec<_>) =
             candidates.iter().filter(|it| !it.is_new).partition(|it| it.wait <= REACTION);
         for candidate in cold {
             plan.choose_if(candidate, |node, supply| {
                 short.contains(&node)
-                    && supply.usable < watermark(supply, watermarks.high, most.high)
+                    && supply.usable < watermark(supply, paced(supply).high, most.high)
                     && may_evict(supply)
             });
             if !plan.chosen.contains(&candidate.id) {
@@ -172,11 +189,11 @@ impl Shard {
                 }
             }
         }
-        let lent = self.lent_bytes();
         for candidate in leased {
-            let needed = watermarks.low.saturating_add(pace.share_in(candidate.wait, lent)).min(most.high);
             plan.choose_if(candidate, |_, supply| {
-                let needed = part(supply.lent, needed).max(watermark(supply, watermarks.low, most.low));
+                let during_wait = supply.pace.share_in(candidate.wait, supply.lent);
+                let needed = paced(supply).low.saturating_add(during_wait).min(most.high);
+                let needed = part(supply.lent, needed).max(watermark(supply, paced(supply).low, most.low));
                 supply.usable + supply.later + supply.cold < needed && may_evict(supply)
             });
         }

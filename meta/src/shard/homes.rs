@@ -1,0 +1,144 @@
+//! The leader's input to home sets: the writers, the rate of grants on each node, and the age of its victims.
+//!
+//! [`quarry_meta_state::shard::home`] decides. A new leader starts without history and learns it from its own grants
+//! and evictions.
+
+use super::eviction::Rate;
+use parking_lot::Mutex;
+use quarry_meta_state::shard::home::{Member, Survey, Turn, seed};
+use quarry_proto::v1;
+use quarry_wire::{grant::Grant, ids::NodeId, units::LogTime};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Grants share one survey for this long, because a survey visits all extents.
+const SURVEY_TTL: Duration = Duration::from_millis(250);
+/// A home set counts as in use for this long after a grant.
+const HOME_TTL: Duration = Duration::from_secs(60);
+
+/// The placement history of one shard.
+#[derive(Default)]
+pub(crate) struct Homes {
+    history: Mutex<History>,
+    survey: Mutex<Option<(Instant, Arc<Survey>)>>,
+    /// The turns of all writers that fill one slab at a time.
+    shared_turns: AtomicU64,
+}
+
+#[derive(Default)]
+struct History {
+    /// When each home set was last used, by seed.
+    homes: HashMap<u64, Instant>,
+    rates: BTreeMap<NodeId, Rate>,
+    /// The last use of each node's latest victim.
+    victims: BTreeMap<NodeId, LogTime>,
+}
+
+impl Homes {
+    /// The turn of a request. A writer that deals over several slabs numbers its own turns, so that its slabs avoid each
+    /// other. The others share one sequence, so that they avoid each other.
+    pub(crate) fn turn(&self, request: &v1::GrantRequest, copies: u8, is_for_pages: bool) -> Turn {
+        let home = seed(if request.host.is_empty() { &request.writer[..] } else { request.host.as_bytes() });
+        let number = if request.slabs > 1 {
+            // One call writes to all shards at once, so its pools begin at consecutive members.
+            let first = seed(&[&request.writer[..], &request.slot_size.to_le_bytes()[..]].concat()) >> 32;
+            first + u64::from(request.shard) + u64::from(request.turn)
+        } else {
+            self.shared_turns.fetch_add(1, Ordering::Relaxed)
+        };
+        // All clients may read an object at once, so its pages go to all nodes.
+        Turn { home: (!is_for_pages).then_some(home), number, copies }
+    }
+
+    /// A recent survey, or else a new one of `members` at log time `now`.
+    pub(crate) fn survey(&self, now: LogTime, members: impl FnOnce() -> BTreeMap<NodeId, Member>) -> Arc<Survey> {
+        if let Some((at, survey)) = &*self.survey.lock()
+            && at.elapsed() < SURVEY_TTL
+        {
+            return Arc::clone(survey);
+        }
+        let mut nodes = members();
+        let mut history = self.history.lock();
+        history.homes.retain(|_, used| used.elapsed() < HOME_TTL);
+        history.rates.retain(|node, _| nodes.contains_key(node));
+        history.victims.retain(|node, _| nodes.contains_key(node));
+        for (node, member) in &mut nodes {
+            member.victim_age = history.victims.get(node).map(|last_used| now.since(*last_used));
+        }
+        let survey = Arc::new(Survey { nodes, homes: history.homes.len() });
+        drop(history);
+        *self.survey.lock() = Some((Instant::now(), Arc::clone(&survey)));
+        survey
+    }
+
+    /// Records a grant that was placed by `turn`.
+    pub(crate) fn record_grant(&self, turn: Turn, grant: &Grant) {
+        let (mut history, now) = (self.history.lock(), Instant::now());
+        history.homes.extend(turn.home.map(|home| (home, now)));
+        for holder in &grant.holders {
+            history.rates.entry(holder.region.node).or_default().add(grant.slab_bytes(), now);
+        }
+    }
+
+    /// Records the last uses of one round's victims on their nodes. The oldest on each node counts.
+    pub(crate) fn record_victims(&self, victims: impl IntoIterator<Item = (NodeId, LogTime)>) {
+        let mut oldest = BTreeMap::new();
+        for (node, last_used) in victims {
+            let known = oldest.entry(node).or_insert(last_used);
+            *known = last_used.min(*known);
+        }
+        self.history.lock().victims.extend(oldest);
+    }
+
+    /// The bytes per second that home sets direct to each node.
+    pub(crate) fn rates(&self) -> BTreeMap<NodeId, u64> {
+        let (history, now) = (self.history.lock(), Instant::now());
+        history.rates.iter().map(|(node, rate)| (*node, rate.per_second(now))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(writer: u8, host: &str, slabs: u32, turn: u32) -> v1::GrantRequest {
+        v1::GrantRequest { writer: vec![writer; 16].into(), host: host.into(), slabs, turn, ..Default::default() }
+    }
+
+    #[test]
+    fn writers_of_one_host_share_a_home_and_pages_have_none() {
+        let homes = Homes::default();
+        let home = |writer, host| homes.turn(&request(writer, host, 0, 0), 1, false).home;
+        assert_eq!(home(1, "a"), home(2, "a"));
+        assert_ne!(home(1, "a"), home(1, "b"));
+        assert_ne!(home(1, ""), home(2, ""));
+        assert_eq!(homes.turn(&request(1, "a", 0, 0), 1, true).home, None);
+    }
+
+    #[test]
+    fn only_writers_with_several_slabs_number_their_own_turns() {
+        let homes = Homes::default();
+        let number = |writer, slabs, turn| homes.turn(&request(writer, "", slabs, turn), 1, false).number;
+        assert_eq!([number(1, 0, 0), number(2, 1, 9), number(3, 1, 9)], [0, 1, 2]);
+        assert_eq!(number(1, 8, 4) + 1, number(1, 8, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_survey_ages_the_oldest_victim_of_the_latest_round() {
+        let (homes, node) = (Homes::default(), NodeId(1));
+        let age = |now| homes.survey(LogTime(now), || [(node, Member::default())].into()).nodes[&node].victim_age;
+        assert_eq!(age(5_000), None);
+        homes.record_victims([(node, LogTime(1_000))]);
+        homes.record_victims([(node, LogTime(3_000)), (node, LogTime(2_000))]);
+        assert_eq!(age(5_000), None, "the survey is still fresh");
+        tokio::time::advance(SURVEY_TTL).await;
+        assert_eq!(age(9_000), Some(Duration::from_secs(7)));
+    }
+}

@@ -1,0 +1,297 @@
+//! Home sets: the few nodes that take a writer's slabs, and the order in which they take turns.
+//!
+//! The leader derives them, so they are not replicated. They only rank nodes: the planner (`plan.rs`) goes on to other
+//! nodes when the members lack room or share a failure domain.
+
+use super::{Shard, plan::score};
+use quarry_wire::{
+    grant::Grant,
+    ids::{GrantId, NodeId},
+};
+use sha2::{Digest, Sha256};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// The size of a home set.
+const HOME_NODES: usize = 8;
+/// A node with more than 1/N of its memory free has room. The default watermarks keep less than that free.
+const ROOM_DIVISOR: u64 = 4;
+/// A member gives way to nodes whose victims are more than this many times as old as its own.
+const AGE_FACTOR: u32 = 2;
+/// Free memory adds 1/N of its size to a node's weight. A higher bonus would make an empty node's link the limit.
+const BONUS_DIVISOR: u64 = 2;
+/// The heaviest member takes this many turns per cycle. It is small, so that similar nodes strictly alternate.
+const TURNS_MAX: u64 = 8;
+/// The members that share a slab change after this many turns.
+const TURNS_PER_SHIFT: u64 = 64;
+
+/// A data node that can take slabs.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Member {
+    /// Its network address without the port. Nodes on one address share a link.
+    pub address: String,
+    /// Its zone, or empty.
+    pub zone: String,
+    /// The bytes of its regions.
+    pub capacity: u64,
+    /// The bytes that the shard can use without evicting.
+    pub free: u64,
+    /// The time since the last use of its latest victim. `None` if it has not evicted.
+    pub victim_age: Option<Duration>,
+}
+
+impl Member {
+    /// How long an unread value survives here.
+    fn retention(&self) -> Duration {
+        self.victim_age.filter(|_| self.free <= self.capacity / ROOM_DIVISOR).unwrap_or(Duration::MAX)
+    }
+
+    fn weight(&self) -> u64 {
+        self.capacity + self.free.min(self.capacity) / BONUS_DIVISOR
+    }
+}
+
+/// The nodes from which home sets are drawn.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Survey {
+    /// The nodes that can take slabs.
+    pub nodes: BTreeMap<NodeId, Member>,
+    /// The number of home sets in use.
+    pub homes: usize,
+}
+
+/// The place of one grant in a writer's sequence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Turn {
+    /// The [`seed`] of the writer's home set. `None` deals over all nodes.
+    pub home: Option<u64>,
+    /// Consecutive numbers go to different members.
+    pub number: u64,
+    /// The holders of each slab.
+    pub copies: u8,
+}
+
+/// Hashes the name of a host or writer, alike on all leaders.
+#[must_use]
+pub fn seed(name: &[u8]) -> u64 {
+    let mut first = [0; 8];
+    first.copy_from_slice(&Sha256::digest(name)[..8]);
+    u64::from_le_bytes(first)
+}
+
+type Entry<'a> = (NodeId, &'a Member);
+
+impl Survey {
+    /// Whether the nodes have more than one address. Otherwise the choice of a node does not affect any link.
+    #[must_use]
+    pub fn has_several_links(&self) -> bool {
+        let mut addresses = self.nodes.values().map(|member| &member.address);
+        addresses.next().is_some_and(|first| addresses.any(|other| other != first))
+    }
+
+    /// The members outside `avoid`, beginning with those whose turn it is.
+    #[must_use]
+    pub fn order(&self, turn: Turn, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let usable = self.nodes.iter().filter(|(node, _)| !avoid.contains(node)).map(|(node, it)| (*node, it));
+        let members = match turn.home {
+            Some(seed) => home_set(usable.collect(), seed, self.homes),
+            None => usable.collect(),
+        };
+        let mut cycle = cycle(&interleaved(members));
+        // Without the shift, some members might never be the first holder, and failure domains could rule them out.
+        let shift = if turn.copies > 1 { turn.number / TURNS_PER_SHIFT } else { 0 };
+        let position = turn.number.wrapping_mul(turn.copies.into()).wrapping_add(shift);
+        let start = position.checked_rem(cycle.len() as u64).and_then(|at| usize::try_from(at).ok());
+        cycle.rotate_left(start.unwrap_or(0));
+        let mut seen = BTreeSet::new();
+        cycle.retain(|node| seen.insert(*node));
+        cycle
+    }
+}
+
+/// Draws a home set by rendezvous hashing, and replaces the members that would evict early.
+fn home_set(mut nodes: Vec<Entry<'_>>, seed: u64, homes: usize) -> Vec<Entry<'_>> {
+    nodes.sort_by_cached_key(|(node, _)| Reverse(score(seed, *node, 1)));
+    // Each node is a substitute in about eight sets. All nodes are thus in reach, but an empty one gets no stampede.
+    nodes.truncate(HOME_NODES + (HOME_NODES * nodes.len()).div_ceil(homes.max(1)));
+    let substitutes = nodes.split_off(HOME_NODES.min(nodes.len()));
+    let is_early = |member: &Member, retention: Duration| {
+        member.retention().checked_mul(AGE_FACTOR).is_some_and(|it| it < retention)
+    };
+    for substitute in substitutes {
+        let youngest = nodes.iter_mut().min_by_key(|(_, member)| member.retention());
+        if let Some(member) = youngest.filter(|(_, member)| is_early(member, substitute.1.retention())) {
+            *member = substitute;
+        }
+    }
+    let mut retentions: Vec<Duration> = nodes.iter().map(|(_, member)| member.retention()).collect();
+    retentions.sort_unstable();
+    if let Some(median) = retentions.get(retentions.len() / 2) {
+        nodes.retain(|(_, member)| !is_early(member, *median));
+    }
+    nodes
+}
+
+/// Orders the members so that neighbours have different addresses and zones.
+fn interleaved(mut members: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
+    members.sort_by_key(|(node, _)| *node);
+    let (mut by_address, mut by_zone) = (BTreeMap::new(), BTreeMap::new());
+    let rank = |(node, member): Entry<'_>| {
+        let at_address = *by_address.entry(member.address.clone()).and_modify(|count| *count += 1).or_insert(0_u32);
+        let zone = (at_address, member.zone.clone());
+        let in_zone = *by_zone.entry(zone).and_modify(|count| *count += 1).or_insert(0_u32);
+        (node, (at_address, in_zone))
+    };
+    let ranks: BTreeMap<NodeId, (u32, u32)> = members.iter().copied().map(rank).collect();
+    members.sort_by_key(|&(node, member)| (ranks[&node], member.zone.as_str()));
+    members
+}
+
+/// One cycle of turns. Each member has turns in proportion to its weight, evenly spaced.
+fn cycle(members: &[Entry<'_>]) -> Vec<NodeId> {
+    let heaviest = members.iter().map(|(_, member)| member.weight()).max().unwrap_or(0).max(1);
+    let mut cycle = Vec::new();
+    for round in 0..TURNS_MAX {
+        // Staggered, so that the light members do not all skip the same rounds.
+        for (step, (node, member)) in (round..).zip(members) {
+            let turns = ((member.weight() * TURNS_MAX + heaviest / 2) / heaviest).max(1);
+            if (step + 1) * turns / TURNS_MAX > step * turns / TURNS_MAX {
+                cycle.push(*node);
+            }
+        }
+    }
+    cycle
+}
+
+impl Shard {
+    /// The nodes that can take slabs, with what the shard knows of them: zone, capacity and its own free bytes.
+    #[must_use]
+    pub fn members(&self) -> BTreeMap<NodeId, Member> {
+        let mut members: BTreeMap<NodeId, Member> = BTreeMap::new();
+        for state in self.regions.values().filter(|state| self.is_open(state.region)) {
+            members.entry(state.region.node).or_default().capacity += state.bytes;
+        }
+        let rooms = self.room();
+        for (node, member) in &mut members {
+            member.free = rooms.get(node).map_or(0, |room| room.free);
+            member.zone = self.labels.get(node).map(|labels| labels.zone.clone()).unwrap_or_default();
+        }
+        members
+    }
+
+    /// The grant of a slab, even if its outcomes are forgotten.
+    #[must_use]
+    pub fn grant_of(&self, slab: GrantId) -> Option<&Grant> {
+        self.slabs.get(&slab.sequence).map(|slab| &slab.grant)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    /// Full nodes on distinct addresses, whose victims are 100 s old.
+    fn full(nodes: u64, homes: usize) -> Survey {
+        let victim_age = Some(Duration::from_secs(100));
+        let member = |node: u64| Member { address: node.to_string(), capacity: GIB, victim_age, ..Member::default() };
+        Survey { nodes: (0..nodes).map(|node| (NodeId(node), member(node))).collect(), homes }
+    }
+
+    fn member(survey: &mut Survey, node: u64) -> &mut Member {
+        survey.nodes.get_mut(&NodeId(node)).unwrap()
+    }
+
+    /// The holders of consecutive slabs.
+    fn holders(survey: &Survey, home: Option<u64>, turns: std::ops::Range<u64>, copies: u8) -> Vec<u64> {
+        let order = |number| survey.order(Turn { home, number, copies }, &BTreeSet::new());
+        turns.flat_map(|number| order(number).into_iter().take(copies.into())).map(|node| node.0).collect()
+    }
+
+    fn home(survey: &Survey, seed: u64) -> BTreeSet<u64> {
+        let order = survey.order(Turn { home: Some(seed), number: 0, copies: 1 }, &BTreeSet::new());
+        order.into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn consecutive_turns_go_to_distinct_members() {
+        let survey = full(128, 128);
+        for first in [0, 5, 61] {
+            assert_eq!(BTreeSet::from_iter(holders(&survey, Some(1), first..first + 8, 1)), home(&survey, 1));
+        }
+        assert_eq!(BTreeSet::from_iter(holders(&survey, Some(1), 3..7, 2)), home(&survey, 1));
+        assert_eq!(home(&survey, 1).len(), 8);
+        assert_ne!(home(&survey, 1), home(&survey, 2));
+        assert_eq!(BTreeSet::from_iter(holders(&survey, None, 0..128, 1)).len(), 128);
+    }
+
+    #[test]
+    fn an_avoided_member_is_replaced_and_the_others_stay() {
+        let survey = full(32, 32);
+        let before = home(&survey, 1);
+        let avoid = BTreeSet::from([NodeId(*before.first().unwrap())]);
+        let after = survey.order(Turn { home: Some(1), number: 0, copies: 1 }, &avoid);
+        assert_eq!((after.len(), after.iter().filter(|node| before.contains(&node.0)).count()), (8, 7));
+        let all = survey.nodes.keys().copied().collect();
+        assert_eq!(survey.order(Turn { home: Some(1), number: 9, copies: 2 }, &all), []);
+    }
+
+    #[test]
+    fn neighbours_differ_in_address_and_zone() {
+        let mut survey = full(8, 1);
+        for node in 0..8 {
+            let member = member(&mut survey, node);
+            (member.address, member.zone) = ((node / 2).to_string(), (node / 4).to_string());
+        }
+        assert_eq!(holders(&survey, Some(1), 0..8, 1), [0, 4, 2, 6, 1, 5, 3, 7]);
+        assert!(survey.has_several_links());
+        survey.nodes.values_mut().for_each(|member| member.address.clear());
+        assert!(!survey.has_several_links());
+    }
+
+    #[test]
+    fn turns_follow_capacity_with_a_small_bonus_for_free_memory() {
+        let mut survey = full(3, 1);
+        member(&mut survey, 0).capacity = 2 * GIB;
+        member(&mut survey, 1).free = GIB;
+        let holders = holders(&survey, Some(1), 0..180, 1);
+        assert_eq!([0, 1, 2].map(|node| holders.iter().filter(|it| **it == node).count()), [80, 60, 40]);
+    }
+
+    #[test]
+    fn a_single_writer_fills_all_nodes_before_it_stays_on_full_ones() {
+        let mut survey = full(40, 1);
+        survey.nodes.values_mut().for_each(|member| member.free = GIB);
+        for _ in 0..5 {
+            for node in home(&survey, 1) {
+                assert_eq!(std::mem::take(&mut member(&mut survey, node).free), GIB, "node {node} is full");
+            }
+        }
+        assert!(survey.nodes.values().all(|member| member.free == 0));
+    }
+
+    #[test]
+    fn a_member_with_young_victims_gives_way() {
+        for (nodes, size) in [(5, 4), (20, 8)] {
+            let mut survey = full(nodes, 4);
+            let node = *home(&survey, 1).first().unwrap();
+            member(&mut survey, node).victim_age = Some(Duration::from_secs(50));
+            assert!(home(&survey, 1).contains(&node));
+            member(&mut survey, node).victim_age = Some(Duration::from_secs(49));
+            assert!(!home(&survey, 1).contains(&node));
+            assert_eq!(home(&survey, 1).len(), size);
+        }
+    }
+
+    #[test]
+    fn an_empty_node_joins_few_of_many_home_sets() {
+        let mut survey = full(128, 128);
+        member(&mut survey, 7).free = GIB;
+        let joined = (0..128).filter(|seed| home(&survey, *seed).contains(&7)).count();
+        assert!((6..=28).contains(&joined), "{joined} of 128");
+    }
+}
