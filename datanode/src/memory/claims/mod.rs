@@ -11,8 +11,9 @@
 //! - While `cache` memory is reused within seconds, any other close retires the lane: it takes no new slabs, so it ends
 //!   before the fence comes. Writers that never report a drained claim rely on this.
 //! - A closed claim never reopens. Each of its slots can be confirmed until a higher token claims the slot's bytes.
-//! - A lane closes with its last open claim.
-//! - Below the lane limit, a durable slab has a lane of its own. Its memory can be granted again as soon as its pages
+//! - A lane closes with its last open claim. If all its claims were drained, it stays *idle* for as long as it accepts
+//!   new slabs, so that the writer's next slab needs no new connection.
+//! - Below the lane limit, a durable slab has a lane to itself. Its memory can be granted again as soon as its pages
 //!   are journaled, and that fence must not close the writer's other slabs.
 //! - The node's own writes (moves) are armed once, under the same rules, and need no lane. The node checks that the
 //!   claim is still open before it writes each piece ([`Claims::own_slot`]).
@@ -142,7 +143,7 @@ pub struct Claims {
     locations: BTreeMap<GrantId, (RegionIndex, ExtentIndex)>,
     /// Open claims for the node's own writes.
     own: BTreeSet<GrantId>,
-    /// Open lanes. Invariant: each has an open claim.
+    /// Open lanes. Invariant: each has an open claim, or is idle.
     lanes: BTreeMap<LaneId, Lane>,
     next_lane: u64,
     /// When a grant last reused `cache` memory whose claim had just closed.
@@ -193,14 +194,26 @@ struct FenceSet {
 
 #[derive(Clone, Debug)]
 struct Lane {
-    /// The writer whose further slabs use the lane; `None` if it was opened for a durable slab or is retired. At the
-    /// lane limit, any slab may share it.
-    owner: Option<WriterId>,
+    /// The writer that is connected to the lane. At the lane limit, others may share it.
+    writer: WriterId,
+    /// Whether further `cache` slabs of that writer use the lane. False if it carries a durable slab or is retired.
+    is_shared: bool,
     opened_at: NodeTime,
     /// The open claims on this lane.
     open: BTreeSet<GrantId>,
     /// All retained claims that used this lane, open or closed, unless they were drained.
     touched: BTreeSet<GrantId>,
+}
+
+impl Lane {
+    fn takes_new(&self, at: NodeTime) -> bool {
+        at.since(self.opened_at) < LANE_OPEN_TO_NEW
+    }
+
+    /// Whether all its claims were drained, so that no write can arrive through it.
+    fn is_idle(&self) -> bool {
+        self.touched.is_empty()
+    }
 }
 
 fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
@@ -238,12 +251,13 @@ impl Claims {
         assert!(before.is_none(), "{region} begins {incarnation} before its previous incarnation was voided");
     }
 
-    /// Ends a region's incarnation: closes every lane that can reach its memory and removes its claims.
+    /// Ends a region's incarnation: closes every lane that is idle or can reach its memory, and removes its claims.
     pub fn void(&mut self, at: NodeTime, region: RegionIndex) -> Closing {
         let mut closing = Closing::default();
         let Some(removed) = self.regions.get(&region) else { return closing };
         let on_lanes = removed.extents.values().flat_map(|extent| extent.claims.values());
-        let lanes: BTreeSet<LaneId> = on_lanes.filter_map(|claim| claim.lane).collect();
+        let idle = self.lanes.iter().filter(|(_, lane)| lane.is_idle()).map(|(id, _)| *id);
+        let lanes: BTreeSet<LaneId> = on_lanes.filter_map(|claim| claim.lane).chain(idle).collect();
         for lane in lanes {
             self.close_lane(at, lane, &mut closing);
         }
@@ -267,12 +281,15 @@ impl Claims {
             return claim.rearm(grant, &holder);
         }
         let older = self.fence_set(location, token, &span)?;
-        let owner = (grant.class == Class::Cache).then_some(writer);
-        let lane = self.choose_lane(at, grant, owner, &older.lanes)?;
+        let lane = self.choose_lane(at, grant, &older.lanes)?;
         let closing = self.fence(at, older);
         let opens = lane.is_none();
-        let lane = lane.unwrap_or_else(|| self.open_lane(at, owner));
+        let lane = lane.unwrap_or_else(|| self.open_lane(at, writer));
         let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
+        if on.is_idle() {
+            on.writer = writer;
+            on.is_shared = grant.class == Class::Cache;
+        }
         on.open.insert(grant.id);
         on.touched.insert(grant.id);
         let state = State::Open { closes_at: at.after(grant.ttl) };
@@ -364,7 +381,7 @@ impl Claims {
         if self.reused_at.is_some_and(|reused| at.since(reused) < LANE_LIFE_MAX)
             && let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane))
         {
-            lane.owner = None;
+            lane.is_shared = false;
         }
         Ok(closing)
     }
@@ -374,13 +391,13 @@ impl Claims {
     /// # Errors
     /// As for [`Claims::close`].
     pub fn close_drained(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
-        self.owned(grant, writer)?;
-        let mut closing = Closing::default();
-        self.close_claim(at, grant, &mut closing);
-        let lane = self.claim_mut(grant).and_then(|claim| claim.lane.take());
+        let lane = self.owned(grant, writer)?.lane;
         if let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane)) {
             lane.touched.remove(&grant);
         }
+        let mut closing = Closing::default();
+        self.close_claim(at, grant, &mut closing);
+        self.claim_mut(grant).expect("a closed claim is retained").lane = None;
         Ok(closing)
     }
 
@@ -394,7 +411,7 @@ impl Claims {
         let old: Vec<LaneId> = self
             .lanes
             .iter()
-            .filter(|(_, lane)| at.since(lane.opened_at) >= LANE_LIFE_MAX)
+            .filter(|(_, lane)| at.since(lane.opened_at) >= LANE_LIFE_MAX || (lane.is_idle() && !lane.takes_new(at)))
             .map(|(id, _)| *id)
             .collect();
         for lane in old {
@@ -486,21 +503,23 @@ impl Claims {
     fn choose_lane(
         &self,
         at: NodeTime,
-        &Grant { writer, ttl, .. }: &Grant,
-        owner: Option<WriterId>,
+        &Grant { writer, ttl, class, .. }: &Grant,
         fenced: &BTreeSet<LaneId>,
     ) -> Result<Option<LaneId>, ArmRefusal> {
         let remaining = || self.lanes.iter().filter(|(id, _)| !fenced.contains(id));
-        let takes_new = |lane: &Lane| at.since(lane.opened_at) < LANE_OPEN_TO_NEW;
-        if let Some((own, _)) = remaining().rfind(|(_, lane)| owner.is_some() && lane.owner == owner && takes_new(lane))
-        {
+        let young = || remaining().filter(|(_, lane)| lane.takes_new(at));
+        let has_room = |lane: &Lane| lane.is_idle() || (lane.is_shared && class == Class::Cache);
+        if let Some((own, _)) = young().rfind(|(_, lane)| lane.writer == writer && has_room(lane)) {
             return Ok(Some(*own));
         }
         if remaining().count() < self.lanes_max {
             return Ok(None);
         }
+        if let Some((idle, _)) = young().find(|(_, lane)| lane.is_idle()) {
+            return Ok(Some(*idle));
+        }
         // Share a lane, chosen by writer id. Prefer lanes that accept new slabs, then lanes that outlive this grant.
-        let new: Vec<LaneId> = remaining().filter(|(_, lane)| takes_new(lane)).map(|(id, _)| *id).collect();
+        let new: Vec<LaneId> = young().map(|(id, _)| *id).collect();
         let outlives = |lane: &Lane| at.after(ttl) < lane.opened_at.after(LANE_LIFE_MAX);
         let candidates = if new.is_empty() {
             remaining().filter(|(_, lane)| outlives(lane)).map(|(id, _)| *id).collect()
@@ -515,14 +534,15 @@ impl Claims {
         Ok(Some(candidates[usize::try_from(index).expect("smaller than a length")]))
     }
 
-    fn open_lane(&mut self, at: NodeTime, owner: Option<WriterId>) -> LaneId {
+    fn open_lane(&mut self, at: NodeTime, writer: WriterId) -> LaneId {
         let id = LaneId(self.next_lane);
         self.next_lane += 1;
-        self.lanes.insert(id, Lane { owner, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() });
+        let lane = Lane { writer, is_shared: false, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() };
+        self.lanes.insert(id, lane);
         id
     }
 
-    /// Closes an open claim, and its lane if it was the last open one there.
+    /// Closes an open claim, and its lane if it was the last open one there, unless the lane can stay idle.
     fn close_claim(&mut self, at: NodeTime, id: GrantId, closing: &mut Closing) {
         let Some(claim) = self.claim_mut(id) else { return };
         if !matches!(claim.state, State::Open { .. }) {
@@ -536,7 +556,7 @@ impl Claims {
         closing.claims.push((lane, id));
         let on = self.lanes.get_mut(&lane).expect("a claim names its lane while that is open");
         on.open.remove(&id);
-        if on.open.is_empty() {
+        if on.open.is_empty() && !(on.is_idle() && on.takes_new(at)) {
             self.close_lane(at, lane, closing);
         }
     }
@@ -610,7 +630,7 @@ impl Claims {
             assert!(on.is_none_or(|lane| lane.touched.contains(id)), "a lane lists every claim that used it");
         }
         for lane in self.lanes.values() {
-            assert!(!lane.open.is_empty(), "a lane closes with its last claim");
+            assert_eq!(lane.open.is_empty(), lane.is_idle(), "a lane outlasts its claims only if all were drained");
             assert!(lane.open.is_subset(&lane.touched), "open claims were armed");
         }
         assert!(self.lanes.len() <= self.lanes_max, "lanes are capped");

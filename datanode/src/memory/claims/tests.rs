@@ -131,6 +131,52 @@ fn arming_over_a_drained_claim_leaves_its_lane_open() {
     assert!(claims.close_drained(at(2), id(2), writer(2)).is_err(), "only its writer drains a claim");
 }
 
+fn drain(claims: &mut Claims, now: NodeTime, sequence: u64, by: u8) -> Vec<LaneId> {
+    let closing = claims.close_drained(now, id(sequence), writer(by)).unwrap();
+    claims.check();
+    closing.lanes
+}
+
+#[test]
+fn a_drained_lane_takes_its_writers_next_slab_of_either_class_for_five_seconds() {
+    let mut claims = claims();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 1)));
+    assert_eq!(drain(&mut claims, at(1), 1, 1), []);
+    assert_ne!(new_lane(arm(&mut claims, at(1), &grant(2, 1, 2, 0, 0, 1))).0, lane, "another writer");
+    assert_eq!(new_lane(arm(&mut claims, at(2), &durable(3, 1, 1))).0, lane);
+    assert_ne!(new_lane(arm(&mut claims, at(2), &grant(4, 1, 1, 0, 2, 1))).0, lane, "a durable slab stays alone");
+    assert_eq!(drain(&mut claims, at(3), 3, 1), []);
+    assert!(claims.expire(at(4)).is_empty());
+    assert_eq!(claims.expire(at(5)).lanes, [lane]);
+    assert_eq!(drain(&mut claims, at(6), 2, 2).len(), 1, "a lane that takes no new slabs closes at once");
+}
+
+#[test]
+fn a_lane_with_an_undrained_claim_closes_with_its_last_claim() {
+    let mut claims = claims();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 1)));
+    arm(&mut claims, at(0), &grant(2, 1, 1, 0, 1, 1)).unwrap();
+    assert_eq!(claims.close(at(1), id(1), writer(1)).unwrap().lanes, []);
+    assert_eq!(drain(&mut claims, at(1), 2, 1), [lane]);
+}
+
+#[test]
+fn at_the_limit_an_idle_lane_goes_to_another_writer_and_a_void_closes_it() {
+    let mut claims = Claims::new(NODE, 2);
+    claims.begin(REGION, INCARNATION, LENGTH);
+    arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 1)).unwrap();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(2, 1, 2, 0, 1, 1)));
+    drain(&mut claims, at(0), 2, 2);
+    // By its ID alone, writer 4 would share the first lane.
+    for sequence in [3, 4] {
+        assert_eq!(new_lane(arm(&mut claims, at(1), &grant(sequence, 1, 4, 0, sequence, 1))).0, lane);
+    }
+    for sequence in [3, 4] {
+        assert_eq!(drain(&mut claims, at(1), sequence, 4), []);
+    }
+    assert_eq!(claims.void(at(1), REGION).lanes.len(), 2);
+}
+
 #[test]
 fn under_fast_reuse_a_writer_that_never_drains_moves_on_to_new_lanes() {
     let mut claims = claims();
@@ -362,6 +408,9 @@ enum Event {
     Close {
         nth: usize,
     },
+    Drain {
+        nth: usize,
+    },
     Pass {
         seconds: u64,
     },
@@ -386,6 +435,7 @@ fn event() -> impl Strategy<Value = Event> {
         8 => any::<usize>().prop_map(|nth| Event::Arm { nth }),
         3 => any::<usize>().prop_map(|nth| Event::ArmOwn { nth }),
         2 => any::<usize>().prop_map(|nth| Event::Close { nth }),
+        3 => any::<usize>().prop_map(|nth| Event::Drain { nth }),
         2 => (1u64..40).prop_map(|seconds| Event::Pass { seconds }),
         1 => any::<usize>().prop_map(|nth| Event::Force { nth }),
     ]
@@ -402,7 +452,7 @@ struct ArmedGrant {
     token: Token,
     extent: ExtentIndex,
     span: Range<u64>,
-    /// None if the node itself writes.
+    /// None if the node itself writes, or if the claim was drained.
     lane: Option<LaneId>,
     open: bool,
     closed_at: NodeTime,
@@ -555,6 +605,16 @@ proptest! {
                     }
                     history.close(now, &closing);
                 }
+                Event::Drain { nth } if !history.armed.is_empty() => {
+                    let nth = nth % history.armed.len();
+                    let past = &mut history.armed[nth];
+                    let closing = claims.close_drained(now, past.grant.id, past.grant.writer).unwrap_or_default();
+                    if past.open {
+                        (past.open, past.closed_at) = (false, now);
+                    }
+                    past.lane = None;
+                    history.close(now, &closing);
+                }
                 Event::Force { nth } if !history.open_lanes.is_empty() => {
                     let lane = *history.open_lanes.iter().nth(nth % history.open_lanes.len()).unwrap();
                     let closing = claims.force_lane_closed(now, lane);
@@ -570,7 +630,7 @@ proptest! {
                     }
                     history.close(now, &closing);
                 }
-                Event::Close { .. } | Event::Force { .. } => {}
+                Event::Close { .. } | Event::Drain { .. } | Event::Force { .. } => {}
             }
             claims.check();
             history.check(&claims, now);
