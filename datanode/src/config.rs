@@ -1,6 +1,7 @@
 //! Data node configuration, validated once at startup.
 
 use crate::DataNodeError;
+use quarry_fabric::Provider;
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -44,6 +45,67 @@ pub struct Labels {
     pub zone: String,
 }
 
+/// The ports on which a data node's fabric endpoints listen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PortRange {
+    first: u16,
+    last: u16,
+}
+
+impl PortRange {
+    /// Parses `FIRST-LAST`. Both belong to the range, and neither is a privileged port.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (first, last) = text.split_once('-')?;
+        let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+        (1024..=last).contains(&first).then_some(Self { first, last })
+    }
+
+    /// The number of ports.
+    #[must_use]
+    pub fn count(self) -> usize {
+        usize::from(self.last - self.first) + 1
+    }
+
+    /// Describes the ranges that are large enough, unless this is one of them.
+    #[must_use]
+    pub fn check_size(self, regions: usize, lanes_max: usize) -> Option<String> {
+        let stripes = Provider::STRIPES_MAX;
+        let needed = stripes * regions + lanes_max;
+        (self.count() < needed)
+            .then(|| format!("at least {needed} ports: {stripes} per region, and {lanes_max} for fabric.lanes_max"))
+    }
+
+    /// The port at `position`, which wraps around.
+    pub(crate) fn nth(self, position: usize) -> u16 {
+        self.first + u16::try_from(position % self.count()).expect("less than a number of ports")
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.first, self.last)
+    }
+}
+
+/// Explains the mistake if other hosts can call a node at the `advertised` `host:port`, but cannot reach its fabric.
+#[must_use]
+pub fn loopback_warning(advertised: &str, fabric_bind: IpAddr) -> Option<String> {
+    let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+    let ip = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
+    // Names are not resolved: many hosts resolve their own name to a loopback address, unlike their peers.
+    let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host).trim_end_matches('.');
+    let is_localhost = host.rsplit('.').next().is_some_and(|name| name.eq_ignore_ascii_case("localhost"));
+    if !is_loopback(fabric_bind) || ip.map_or(is_localhost, is_loopback) {
+        return None;
+    }
+    let example = ip.map(|ip| format!(", such as {ip}")).unwrap_or_default();
+    Some(format!(
+        "fabric.bind is {fabric_bind}, so clients on other hosts can call {advertised} but cannot read or write its memory: \
+         set fabric.bind to an address that they reach{example}, and restart the node"
+    ))
+}
+
 /// The configuration of a data node.
 #[derive(Clone, Debug)]
 pub struct DataNodeConfig {
@@ -79,6 +141,8 @@ pub struct DataNodeConfig {
     pub populate: bool,
     /// Local address of the fabric endpoints.
     pub fabric_bind: IpAddr,
+    /// The ports of the fabric endpoints. `None` lets the system choose.
+    pub fabric_ports: Option<PortRange>,
     /// The libfabric provider. `None` selects the default for the installed library.
     pub provider: Option<String>,
     /// The algorithm of the fabric's TCP sockets. `None` keeps the default.
@@ -139,6 +203,11 @@ impl DataNodeConfig {
         if !(1..=LANES_MAX).contains(&self.lanes_max) {
             return invalid("lanes_max", "1 to 256", self.lanes_max.to_string());
         }
+        if let Some(ports) = self.fabric_ports
+            && let Some(expected) = ports.check_size(self.region_bytes.len(), self.lanes_max)
+        {
+            return invalid("fabric_ports", &expected, ports.to_string());
+        }
         if let Err(error) = self.limits.check() {
             return invalid(error.name, &error.expected, error.found.to_string());
         }
@@ -170,4 +239,34 @@ pub(crate) fn check_certificate(
         return Err((format!("one for the key {}", key.public()), certificate.key.to_string()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_range_is_ordered_unprivileged_and_holds_all_readers_and_lanes() {
+        for invalid in ["", "7600", "7600-", "7601-7600", "0-9000", "1023-9000", "7600-65536", "1-2-3"] {
+            assert_eq!(PortRange::parse(invalid), None, "{invalid}");
+        }
+        let range = PortRange::parse("65524-65535").unwrap();
+        assert_eq!([0, 11, 12].map(|position| range.nth(position)), [65524, 65535, 65524]);
+        assert_eq!(range.check_size(2, 4), None);
+        assert!(range.check_size(2, 5).unwrap().starts_with("at least 13 ports"));
+    }
+
+    #[test]
+    fn only_a_loopback_fabric_beside_a_routable_address_gets_a_warning() {
+        let warning = |advertised, bind: &str| loopback_warning(advertised, bind.parse().unwrap());
+        for local in ["127.0.0.1:1", "127.0.3.4:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "localhost:1", "a.localhost.:1"]
+        {
+            assert_eq!((warning(local, "127.0.0.1"), warning(local, "192.0.2.1")), (None, None), "{local}");
+        }
+        for routable in ["192.0.2.7:1", "[2001:db8::7]:1", "data-101:1", "localhost.example:1"] {
+            assert!(warning(routable, "127.0.0.1").is_some() && warning(routable, "::1").is_some(), "{routable}");
+            assert_eq!(warning(routable, "198.51.100.7"), None, "{routable}");
+        }
+        assert!(warning("192.0.2.7:1", "127.0.0.1").unwrap().contains("such as 192.0.2.7,"));
+    }
 }

@@ -32,7 +32,7 @@ mod origins;
 mod service;
 mod staging;
 
-pub use config::{DataNodeConfig, KeySource, Labels};
+pub use config::{DataNodeConfig, KeySource, Labels, PortRange, loopback_warning};
 pub use durable::offer;
 pub use error::DataNodeError;
 pub use journal::JournalConfig;

@@ -80,6 +80,9 @@ pub enum FabricError {
     /// The port is in use.
     #[error("{ip} port {port} is in use by another endpoint or process; choose another port or none")]
     AddressInUse { ip: IpAddr, port: u16 },
+    /// None of the ports that an endpoint may use is free.
+    #[error("{ip} has no free port for an endpoint: {why}")]
+    NoFreePort { ip: IpAddr, why: String },
     /// Peers could not reach an endpoint at an unspecified address.
     #[error("cannot bind to the unspecified address {ip}: name an address of this host that peers can reach")]
     BindUnspecified { ip: IpAddr },

@@ -20,6 +20,7 @@ mod namespaces;
 mod observe;
 mod operators;
 mod pins;
+mod ports;
 mod recorded;
 mod restores;
 mod revocations;

@@ -23,13 +23,17 @@ const LISTEN: &str = "0A";
 /// If `/proc/self/net/tcp` is unreadable.
 #[must_use]
 pub fn all() -> Vec<Socket> {
+    table(|state| state != LISTEN)
+}
+
+fn table(is_wanted: impl Fn(&str) -> bool) -> Vec<Socket> {
     let table = fs::read_to_string("/proc/self/net/tcp").expect("the kernel shows its TCP sockets");
     let socket = |line: &str| {
         // number, local, remote, state, send:receive queue, timer, retransmits, user, timeout, inode
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (_, port) = fields.get(1)?.split_once(':')?;
         let (sent, received) = fields.get(4)?.split_once(':')?;
-        (*fields.get(3)? != LISTEN).then_some(Socket {
+        is_wanted(fields.get(3)?).then_some(Socket {
             port: u16::from_str_radix(port, 16).ok()?,
             unacknowledged: u64::from_str_radix(sent, 16).ok()?,
             unread: u64::from_str_radix(received, 16).ok()?,
@@ -45,9 +49,22 @@ pub fn all() -> Vec<Socket> {
 /// If the process has exited or belongs to another user.
 #[must_use]
 pub fn of(process: u32) -> Vec<Socket> {
+    owned_by(process, all)
+}
+
+/// The ports on which one process listens.
+///
+/// # Panics
+/// As for [`of`].
+#[must_use]
+pub fn listening(process: u32) -> Vec<u16> {
+    owned_by(process, || table(|state| state == LISTEN)).iter().map(|socket| socket.port).collect()
+}
+
+fn owned_by(process: u32, sockets: impl FnOnce() -> Vec<Socket>) -> Vec<Socket> {
     let files = fs::read_dir(format!("/proc/{process}/fd")).expect("the child process is running");
     let names = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
     let inode = |name: PathBuf| name.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u64>().ok();
     let own: BTreeSet<u64> = names.filter_map(inode).collect();
-    all().into_iter().filter(|socket| own.contains(&socket.inode)).collect()
+    sockets().into_iter().filter(|socket| own.contains(&socket.inode)).collect()
 }

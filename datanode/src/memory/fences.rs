@@ -3,11 +3,16 @@
 //!
 //! The cluster tests repeat the write case on the real provider, with a stopped writer process.
 
-use crate::memory::{
-    claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
-    holdings::{ArmError, Holdings},
-    lanes::{Lanes, WriteRegion},
-    readers::{Previous, Reader},
+use crate::{
+    PortRange,
+    memory::{
+        claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
+        holdings::{ArmError, Holdings},
+        lanes::{Lanes, WriteRegion},
+        mappings,
+        ports::Ports,
+        readers::{Previous, Reader},
+    },
 };
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, Faults, LocalSpan, Memory, OperationError, Peer,
@@ -23,6 +28,7 @@ use quarry_wire::{
     units::{Offset, SlotCount, SlotSize},
 };
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
     time::Duration,
@@ -70,9 +76,18 @@ fn config(network: &FakeNetwork) -> EndpointConfig {
 }
 
 fn begun(network: &FakeNetwork, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
-    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(network));
+    begun_on(&ports(network, ""), memory)
+}
+
+/// Without a valid `range`, the network chooses the ports.
+fn ports(network: &FakeNetwork, range: &str) -> Arc<Ports> {
+    Arc::new(Ports::new(config(network), PortRange::parse(range), 0))
+}
+
+fn begun_on(ports: &Arc<Ports>, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), Arc::clone(ports));
     holdings.add_region(REGION, Arc::clone(memory));
-    let reader = Reader::open(&config(network), memory, &Previous::default()).unwrap();
+    let reader = Reader::open(ports, memory, &Previous::default()).unwrap();
     let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
     (holdings, record)
 }
@@ -103,7 +118,11 @@ impl Writer {
     }
 
     async fn write(&self) -> Result<(), OperationError> {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        self.write_within(Duration::from_secs(30)).await
+    }
+
+    async fn write_within(&self, time: Duration) -> Result<(), OperationError> {
+        let deadline = Instant::now() + time;
         self.endpoint.write(&self.peer, self.local.clone(), self.remote, deadline).await
     }
 }
@@ -172,7 +191,7 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     let mut claims = Claims::new(REGION.node, 8);
-    let mut lanes = Lanes::new(config(&network));
+    let mut lanes = Lanes::new(ports(&network, ""));
     claims.begin(REGION.index, INCARNATION, REGION_BYTES as u64);
     let mut arm = |sequence| {
         let grant = grant(sequence);
@@ -207,6 +226,98 @@ async fn closing_the_write_region_alone_would_let_a_late_write_land() {
     };
     let found = after_a_late_write(no_lanes).await;
     assert!(found.contains(&OLD), "control: the late write lands if the lane stays open");
+}
+
+/// Regrants the first slab to a second writer, and lets the first write afterwards. Returns whether its bytes landed.
+async fn lands_after_a_regrant(is_drained: bool) -> bool {
+    let network = FakeNetwork::of_cards(1).unwrap();
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    // One port for the reader, and two for lanes.
+    let (mut holdings, _) = begun_on(&ports(&network, "7600-7602"), &memory);
+    let old = arm(&mut holdings, 1);
+    holdings.close(at(10), grant(1).id, grant(1).writer, is_drained).unwrap();
+    arm(&mut holdings, 10);
+    holdings.close(at(20), grant(10).id, grant(10).writer, true).unwrap();
+    assert_eq!(arm(&mut holdings, 20).key, old.key, "the card repeats the key");
+    // A write to a closed port ends only at its deadline.
+    let time = if is_drained { Duration::from_secs(30) } else { Duration::from_millis(100) };
+    drop(Writer::new(&network, &old, OLD).write_within(time).await);
+    memory.copy_to_vec(0, SLAB_BYTES).unwrap().contains(&OLD)
+}
+
+#[tokio::test]
+async fn a_stalled_writer_cannot_reach_a_later_lane_on_a_card_that_repeats_its_key() {
+    assert!(lands_after_a_regrant(true).await, "control: the port of a drained claim is used again");
+    assert!(!lands_after_a_regrant(false).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lane_is_refused_rather_than_opened_on_the_port_of_an_undrained_claim() {
+    for is_closed_early in [false, true] {
+        let network = FakeNetwork::of_cards(1).unwrap();
+        let (mut holdings, _) = begun_on(&ports(&network, "7600-7601"), &Memory::allocate(REGION_BYTES).unwrap());
+        arm(&mut holdings, 1);
+        if is_closed_early {
+            // The lane outlives the undrained claim, and then closes with a drained one.
+            let mut beside = Grant { writer: grant(1).writer, ..(*grant(2)).clone() };
+            beside.holders[0].base = Offset(SLAB_BYTES as u64);
+            holdings.arm(at(2), &Arc::new(beside), grant(1).writer).unwrap().open().unwrap();
+            holdings.close(at(2), grant(1).id, grant(1).writer, false).unwrap();
+            holdings.close(at(2), grant(2).id, grant(1).writer, true).unwrap();
+        }
+        let opening = holdings.arm(at(3), &grant(3), grant(3).writer).unwrap();
+        let refused = holdings.issue(at(3), &opening, opening.open()).unwrap_err().to_string();
+        assert!(refused.contains("1 rest for up to") && refused.contains("widen the range"), "{refused}");
+        tokio::time::advance(super::ports::REST).await;
+        arm(&mut holdings, 4);
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_writer_cannot_reach_the_same_port_and_key_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let allocate = || mappings::allocate(folder.path(), &[REGION_BYTES]).unwrap().remove(0);
+    for is_mapped_anew in [false, true] {
+        let network = FakeNetwork::of_cards(1).unwrap();
+        let start = |memory: &Arc<Memory>| {
+            let (mut holdings, _) = begun_on(&ports(&network, "7600-7601"), memory);
+            (arm(&mut holdings, 1), holdings)
+        };
+        let mut memory = allocate();
+        let (old, mut holdings) = start(&memory);
+        // The lane closes before the reader, so the card issues both keys in the same order again.
+        holdings.void_all(at(2));
+        drop(holdings);
+        if is_mapped_anew {
+            drop(memory);
+            memory = allocate();
+        }
+        let (new, _holdings) = start(&memory);
+        assert_eq!((&new.address, new.key), (&old.address, old.key));
+        let written = Writer::new(&network, &old, OLD).write().await;
+        let has_landed = memory.copy_to_vec(0, SLAB_BYTES).unwrap().contains(&OLD);
+        assert_eq!((written.is_ok(), has_landed), (!is_mapped_anew, !is_mapped_anew));
+    }
+}
+
+#[test]
+fn no_epoch_repeats_the_port_and_key_of_an_earlier_one() {
+    for (network, ports_used) in [(FakeNetwork::new(1), 1), (FakeNetwork::of_cards(1), 6)] {
+        let ports = ports(&network.unwrap(), "7600-7607");
+        let memory = Memory::allocate(REGION_BYTES).unwrap();
+        let (mut holdings, first) = begun_on(&ports, &memory);
+        let mut records = vec![first];
+        for _ in 0..5 {
+            let (previous, closed) = holdings.end_epoch(REGION.index, INCARNATION).unwrap();
+            drop(closed);
+            let reader = Reader::open(&ports, &memory, &previous).unwrap();
+            records.extend(holdings.begin_epoch(REGION.index, INCARNATION, reader).unwrap());
+        }
+        assert!(records.windows(2).all(|pair| pair[0].read_key != pair[1].read_key));
+        let pairs: BTreeSet<_> = records.iter().map(|it| (it.address.as_bytes(), it.read_key)).collect();
+        let addresses: BTreeSet<_> = pairs.iter().map(|(address, _)| address).collect();
+        assert_eq!((pairs.len(), addresses.len()), (6, ports_used));
+    }
 }
 
 /// Stalls a read, runs `meanwhile`, overwrites the memory, resumes the read and returns its result.

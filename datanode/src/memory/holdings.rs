@@ -9,10 +9,11 @@ use crate::{
     memory::{
         claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
         lanes::{Lanes, Opening, WriteRegion},
+        ports::Ports,
         readers::{Previous, Reader},
     },
 };
-use quarry_fabric::{EndpointConfig, FabricAddress, FabricError, Memory};
+use quarry_fabric::{FabricAddress, FabricError, Memory};
 use quarry_wire::{
     frame::header_bytes,
     grant::{Class, Grant, Purpose},
@@ -29,7 +30,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// The state behind the store's lock.
 pub(crate) struct Holdings {
-    endpoints: EndpointConfig,
+    ports: Arc<Ports>,
     regions: BTreeMap<RegionIndex, Region>,
     claims: Claims,
     lanes: Lanes,
@@ -90,10 +91,10 @@ pub(crate) enum ArmError {
 }
 
 impl Holdings {
-    pub(crate) fn new(claims: Claims, endpoints: EndpointConfig) -> Self {
+    pub(crate) fn new(claims: Claims, ports: Arc<Ports>) -> Self {
         Self {
-            lanes: Lanes::new(endpoints.clone()),
-            endpoints,
+            lanes: Lanes::new(Arc::clone(&ports)),
+            ports,
             regions: BTreeMap::new(),
             claims,
             reservations: BTreeMap::new(),
@@ -119,7 +120,7 @@ impl Holdings {
     ) -> Result<RegionRecord, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let epoch = RegionEpoch(1);
-        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
+        let record = record(region, incarnation, epoch, &reader, &self.ports)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
         let reader = Some(reader);
         let previous = Previous::default();
@@ -140,7 +141,7 @@ impl Holdings {
         active.record = None;
         let reader = active.reader.take();
         if let Some(reader) = &reader {
-            active.previous = reader.close();
+            active.previous = reader.close(&self.ports);
         }
         Some((active.previous.clone(), reader))
     }
@@ -158,7 +159,7 @@ impl Holdings {
         };
         active.epoch = RegionEpoch(active.epoch.0 + 1);
         let epoch = active.epoch;
-        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
+        let record = record(region, incarnation, epoch, &reader, &self.ports)?;
         region.active.as_mut().expect("checked above").reader = Some(reader);
         Ok(Some(record))
     }
@@ -170,7 +171,7 @@ impl Holdings {
         else {
             return Vec::new();
         };
-        reader.open_stripes(&self.endpoints, memory, wanted, &[]);
+        reader.open_stripes(&self.ports, memory, wanted, &[]);
         reader.addresses().skip(1).collect()
     }
 
@@ -197,7 +198,7 @@ impl Holdings {
         let closing = self.claims.void(at, index);
         self.apply(&closing);
         if let Some(reader) = active.reader {
-            reader.close();
+            reader.close(&self.ports);
         }
         true
     }
@@ -329,6 +330,9 @@ impl Holdings {
     ) -> Result<(), ConfirmRefusal> {
         let close = if is_drained { Claims::close_drained } else { Claims::close };
         let closing = close(&mut self.claims, at, grant, writer)?;
+        if is_drained {
+            self.lanes.drain(&closing.claims);
+        }
         self.apply(&closing);
         Ok(())
     }
@@ -414,7 +418,7 @@ fn record(
     incarnation: Incarnation,
     epoch: RegionEpoch,
     reader: &Reader,
-    endpoints: &EndpointConfig,
+    ports: &Ports,
 ) -> Result<RegionRecord, FabricError> {
     Ok(RegionRecord {
         region: region.id,
@@ -423,7 +427,7 @@ fn record(
         length: region.memory.len() as u64,
         base: reader.base(),
         read_key: reader.key(),
-        provider: endpoints.provider.name().to_owned(),
+        provider: ports.provider().name().to_owned(),
         address: FabricName::new(reader.address().as_bytes()).map_err(|error| FabricError::BadAddress {
             expected: "an address that fits in a region record".to_owned(),
             found: format!("{} bytes", error.found),

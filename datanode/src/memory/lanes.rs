@@ -8,10 +8,13 @@
 //! store's lock. A fence does not wait for it: its key is issued only if the write region is still listed afterwards.
 
 use crate::{
-    memory::claims::{Closing, LaneId},
+    memory::{
+        claims::{Closing, LaneId},
+        ports::Ports,
+    },
     node::entropy,
 };
-use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricError, Memory, Registration};
+use quarry_fabric::{Access, Endpoint, FabricError, Memory, Registration};
 use quarry_wire::ids::GrantId;
 use std::{
     collections::BTreeMap,
@@ -35,21 +38,30 @@ pub(crate) struct WriteRegion {
 
 /// The open lanes.
 pub(crate) struct Lanes {
-    config: EndpointConfig,
+    ports: Arc<Ports>,
     open: BTreeMap<LaneId, Lane>,
 }
 
 struct Lane {
     endpoint: Arc<LaneEndpoint>,
     writes: BTreeMap<GrantId, Arc<Slab>>,
+    /// Whether a write region was closed whose writer may still use its key.
+    is_spent: bool,
+}
+
+impl Lane {
+    /// Returns whether the write region had a key.
+    fn close_write_region(&mut self, grant: GrantId) -> bool {
+        self.writes.remove(&grant).is_some_and(|slab| slab.registration().map(Registration::close).is_some())
+    }
 }
 
 /// A lane's endpoint, which the first [`Opening`] opens.
 struct LaneEndpoint {
-    config: EndpointConfig,
+    ports: Arc<Ports>,
     /// The stripe whose thread serves the lane.
     poller: usize,
-    opened: OnceLock<Result<Endpoint, FabricError>>,
+    opened: OnceLock<Result<Arc<Endpoint>, FabricError>>,
 }
 
 /// The memory of a write region, which the first [`Opening`] registers.
@@ -57,6 +69,12 @@ struct Slab {
     memory: Arc<Memory>,
     span: Range<usize>,
     registered: OnceLock<Result<Registration, FabricError>>,
+}
+
+impl Slab {
+    fn registration(&self) -> Option<&Registration> {
+        self.registered.get()?.as_ref().ok()
+    }
 }
 
 /// A write region that may still have to be opened.
@@ -70,10 +88,10 @@ pub(crate) struct Opening {
 impl Opening {
     /// Opens the lane and registers the slab under a random key, or waits for the call that does.
     pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
-        let LaneEndpoint { config, poller, opened } = &*self.endpoint;
+        let LaneEndpoint { ports, poller, opened } = &*self.endpoint;
         let Slab { memory, span, registered } = &*self.slab;
         let endpoint = opened.get_or_init(|| {
-            let endpoint = Endpoint::open_stripe(config.clone(), *poller)?;
+            let endpoint = ports.open(*poller)?;
             tracing::debug!(lane = self.lane.0, address = %endpoint.address(), poller, "lane opened");
             Ok(endpoint)
         });
@@ -86,8 +104,8 @@ impl Opening {
 }
 
 impl Lanes {
-    pub(crate) fn new(config: EndpointConfig) -> Self {
-        Self { config, open: BTreeMap::new() }
+    pub(crate) fn new(ports: Arc<Ports>) -> Self {
+        Self { ports, open: BTreeMap::new() }
     }
 
     /// Closes the given lanes and write regions. On return, no write can land through a closed lane. One that is still
@@ -97,15 +115,26 @@ impl Lanes {
             if let Some(lane) = self.open.remove(id)
                 && let Some(Ok(endpoint)) = lane.endpoint.opened.get()
             {
-                endpoint.close();
+                if lane.is_spent || lane.writes.values().any(|slab| slab.registration().is_some()) {
+                    self.ports.close_spent(endpoint);
+                } else {
+                    endpoint.close();
+                }
                 tracing::debug!(lane = id.0, "lane closed");
             }
         }
         for (lane, grant) in &closing.claims {
-            if let Some(slab) = self.open.get_mut(lane).and_then(|lane| lane.writes.remove(grant))
-                && let Some(Ok(registration)) = slab.registered.get()
-            {
-                registration.close();
+            if let Some(lane) = self.open.get_mut(lane) {
+                lane.is_spent |= lane.close_write_region(*grant);
+            }
+        }
+    }
+
+    /// Closes write regions whose writers have stopped using their keys, so that they do not spend their lanes' ports.
+    pub(crate) fn drain(&mut self, claims: &[(LaneId, GrantId)]) {
+        for (lane, grant) in claims {
+            if let Some(lane) = self.open.get_mut(lane) {
+                lane.close_write_region(*grant);
             }
         }
     }
@@ -113,9 +142,9 @@ impl Lanes {
     /// Adds a lane, served by the thread that has the fewest.
     pub(crate) fn add(&mut self, lane: LaneId) {
         let served = |poller: &usize| self.open.values().filter(|lane| lane.endpoint.poller == *poller).count();
-        let poller = (0..self.config.provider.pollers()).min_by_key(served).unwrap_or(0);
-        let endpoint = Arc::new(LaneEndpoint { config: self.config.clone(), poller, opened: OnceLock::new() });
-        self.open.insert(lane, Lane { endpoint, writes: BTreeMap::new() });
+        let poller = (0..self.ports.provider().pollers()).min_by_key(served).unwrap_or(0);
+        let endpoint = Arc::new(LaneEndpoint { ports: Arc::clone(&self.ports), poller, opened: OnceLock::new() });
+        self.open.insert(lane, Lane { endpoint, writes: BTreeMap::new(), is_spent: false });
     }
 
     /// Adds a write region over `span` of `memory` to a lane.
@@ -157,15 +186,15 @@ pub(crate) fn register(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_fabric::{FakeNetwork, Provider};
+    use quarry_fabric::{EndpointConfig, FakeNetwork, Provider};
     use std::{net::Ipv4Addr, time::Duration};
 
     #[test]
     fn a_new_lane_goes_to_the_poller_with_the_fewest() {
         let provider = Provider::fake(&FakeNetwork::new(1).unwrap());
         let pollers = provider.pollers();
-        let mut lanes =
-            Lanes::new(EndpointConfig { provider, bind: Ipv4Addr::LOCALHOST.into(), port: None, spin: Duration::ZERO });
+        let config = EndpointConfig { provider, bind: Ipv4Addr::LOCALHOST.into(), port: None, spin: Duration::ZERO };
+        let mut lanes = Lanes::new(Arc::new(Ports::new(config, None, 0)));
         let last = LaneId(2 * pollers as u64 - 1);
         (0..=last.0).for_each(|lane| lanes.add(LaneId(lane)));
         lanes.apply(&Closing { claims: Vec::new(), lanes: vec![last] });

@@ -2,7 +2,7 @@
 //!
 //! [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the endpoints that
 //! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `regions` registers each region
-//! with the directory and rotates its read key.
+//! with the directory and rotates its read key. `ports` and `mappings` keep an old key from working again.
 
 pub mod claims;
 pub(crate) mod clock;
@@ -11,6 +11,8 @@ mod fences;
 pub(crate) mod holdings;
 pub(crate) mod lanes;
 pub(crate) mod lock_budget;
+pub(crate) mod mappings;
+pub(crate) mod ports;
 pub(crate) mod readers;
 pub(crate) mod regions;
 pub(crate) mod rotations;

@@ -3,16 +3,20 @@
 //! Ending an epoch closes its endpoints as well as its key. Closing only the registration would refuse new reads, but a
 //! read in flight would continue and return newer contents (*Epochs are monotonic*).
 
-use crate::memory::lanes;
-use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricAddress, FabricError, Memory, Registration};
+use crate::memory::{lanes, ports::Ports};
+use quarry_fabric::{Access, Endpoint, FabricAddress, FabricError, Memory, Registration};
 use std::sync::Arc;
+
+/// On a card, a reader moves to another port after it has issued this many keys on one.
+const KEYS_PER_PORT_MAX: usize = 64;
 
 /// An open reader. Each of its domains holds only read keys and is not shared with any lane.
 pub(crate) struct Reader {
     /// The region record names the first. The others open on request, with the same key.
-    stripes: Vec<(Endpoint, Registration)>,
+    stripes: Vec<(Arc<Endpoint>, Registration)>,
     /// The node's staging area, on the first stripe.
     staging: Option<Registration>,
+    /// The keys that a card has issued on this port in earlier epochs.
     previous_keys: Vec<u64>,
 }
 
@@ -35,33 +39,29 @@ pub(crate) struct Previous {
 impl Reader {
     /// Opens a reader over all of `memory` with a new key, and as many stripes as the `previous` one had. Uses their
     /// ports if they are free, so that a read with the previous key is refused at once.
-    pub(crate) fn open(
-        endpoints: &EndpointConfig,
-        memory: &Arc<Memory>,
-        previous: &Previous,
-    ) -> Result<Self, FabricError> {
-        let Previous { ports, keys } = previous;
-        let endpoint = open_endpoint(endpoints, 0, ports)?;
-        let readable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead)?;
-        // A card chooses its own keys, and may reuse one that was just released.
-        if keys.contains(&readable.key()) {
-            return Err(FabricError::KeyInUse { key: readable.key() });
+    pub(crate) fn open(ports: &Ports, memory: &Arc<Memory>, previous: &Previous) -> Result<Self, FabricError> {
+        let open = |port: Option<&u16>| {
+            let endpoint = open_endpoint(ports, 0, port)?;
+            let readable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead)?;
+            Ok::<_, FabricError>((endpoint, readable))
+        };
+        let mut first = open(previous.ports.first().filter(|_| previous.keys.len() < KEYS_PER_PORT_MAX))?;
+        if previous.keys.contains(&first.1.key()) {
+            // A card has given a freed key out again. It stays registered meanwhile, so that the next one differs.
+            first.0.close();
+            first = open(None)?;
         }
-        let mut reader = Self { stripes: vec![(endpoint, readable)], staging: None, previous_keys: keys.clone() };
-        reader.open_stripes(endpoints, memory, ports.len(), ports);
+        let has_moved = first.0.address().port() != previous.ports.first().copied();
+        let previous_keys = if has_moved { Vec::new() } else { previous.keys.clone() };
+        let mut reader = Self { stripes: vec![first], staging: None, previous_keys };
+        reader.open_stripes(ports, memory, previous.ports.len(), &previous.ports);
         Ok(reader)
     }
 
     /// Opens stripes until there are `wanted`, or as many as the provider benefits from.
-    pub(crate) fn open_stripes(
-        &mut self,
-        endpoints: &EndpointConfig,
-        memory: &Arc<Memory>,
-        wanted: usize,
-        ports: &[u16],
-    ) {
-        for stripe in self.stripes.len()..wanted.min(endpoints.provider.stripes()) {
-            let opened = open_endpoint(endpoints, stripe, ports).and_then(|endpoint| {
+    pub(crate) fn open_stripes(&mut self, ports: &Ports, memory: &Arc<Memory>, wanted: usize, preferred: &[u16]) {
+        for stripe in self.stripes.len()..wanted.min(ports.provider().stripes()) {
+            let opened = open_endpoint(ports, stripe, preferred.get(stripe)).and_then(|endpoint| {
                 let readable = endpoint.register(memory, 0..memory.len(), Access::RemoteRead, Some(self.key()))?;
                 Ok((endpoint, readable))
             });
@@ -73,8 +73,8 @@ impl Reader {
     }
 
     /// The endpoint on which to register the staging area.
-    pub(crate) fn endpoint(&self) -> Endpoint {
-        self.stripes[0].0.clone()
+    pub(crate) fn endpoint(&self) -> Arc<Endpoint> {
+        Arc::clone(&self.stripes[0].0)
     }
 
     /// Keeps a registration of the staging area on [`Self::endpoint`] until the epoch ends.
@@ -121,17 +121,17 @@ impl Reader {
 
     /// Ends the epoch. On return, reads in flight have stopped and no endpoint accepts the key. The memory stays
     /// registered until the reader is dropped.
-    pub(crate) fn close(&self) -> Previous {
-        self.stripes.iter().for_each(|(endpoint, _)| endpoint.close());
-        let keys = self.staging.iter().map(Registration::key).chain([self.key()]).collect();
+    pub(crate) fn close(&self, ports: &Ports) -> Previous {
+        self.stripes.iter().for_each(|(endpoint, _)| ports.close_spent(endpoint));
+        let mut keys = if ports.provider().chooses_keys() { self.previous_keys.clone() } else { Vec::new() };
+        keys.extend(self.staging.iter().map(Registration::key).chain([self.key()]));
         Previous { ports: self.addresses().filter_map(|address| address.port()).collect(), keys }
     }
 }
 
-fn open_endpoint(endpoints: &EndpointConfig, stripe: usize, ports: &[u16]) -> Result<Endpoint, FabricError> {
-    let open = |port| Endpoint::open_stripe(EndpointConfig { port, ..endpoints.clone() }, stripe);
-    match ports.get(stripe) {
-        Some(port) => open(Some(*port)).or_else(|_| open(None)),
-        None => open(None),
+fn open_endpoint(ports: &Ports, stripe: usize, preferred: Option<&u16>) -> Result<Arc<Endpoint>, FabricError> {
+    match preferred {
+        Some(port) => ports.open_at(Some(*port), stripe).or_else(|_| ports.open(stripe)),
+        None => ports.open(stripe),
     }
 }

@@ -12,13 +12,14 @@ use crate::{
         clock::Clock,
         holdings::{ArmError, Holdings},
         lanes::{self, WriteRegion},
+        ports::Ports,
         readers::{Previous, Reader, StagingAccess},
         rotations::{Rotated, Rotations},
     },
     service::refusals,
 };
 use parking_lot::{Mutex, MutexGuard};
-use quarry_fabric::{Access, EndpointConfig, FabricError, Memory};
+use quarry_fabric::{Access, FabricError, Memory};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
@@ -43,7 +44,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The regions of this node and the claims on them.
 pub(crate) struct Store {
     holdings: Mutex<Holdings>,
-    endpoints: EndpointConfig,
+    ports: Arc<Ports>,
     clock: Clock,
     regions: Vec<RegionHandle>,
     registration: watch::Sender<RegistrationStatus>,
@@ -63,9 +64,9 @@ pub(crate) struct RegionHandle {
 
 impl Store {
     /// Creates one unregistered region for each of `memories`.
-    pub(crate) fn new(claims: Claims, endpoints: EndpointConfig, memories: Vec<Arc<Memory>>) -> Self {
+    pub(crate) fn new(claims: Claims, ports: Arc<Ports>, memories: Vec<Arc<Memory>>) -> Self {
         let node = claims.node();
-        let mut holdings = Holdings::new(claims, endpoints.clone());
+        let mut holdings = Holdings::new(claims, Arc::clone(&ports));
         let mut regions = Vec::with_capacity(memories.len());
         for (index, memory) in (0..).map(RegionIndex).zip(memories) {
             let id = RegionId { node, index };
@@ -81,7 +82,7 @@ impl Store {
 
         Self {
             holdings: Mutex::new(holdings),
-            endpoints,
+            ports,
             clock: Clock::start(),
             regions,
             registration: watch::Sender::default(),
@@ -142,19 +143,19 @@ impl Store {
         previous: Previous,
         closed: Option<Reader>,
     ) -> Result<Reader, FabricError> {
-        let endpoints = self.endpoints.clone();
+        let ports = Arc::clone(&self.ports);
         let memory = Arc::clone(&region.memory);
         self.registering(move || {
             // Both registrations would count against the limit of locked memory.
             drop(closed);
-            Reader::open(&endpoints, &memory, &previous)
+            Reader::open(&ports, &memory, &previous)
         })
         .await
     }
 
     /// How peers read the staging area, if it is registered in this epoch.
     pub(crate) fn staging_access(&self) -> Option<StagingAccess> {
-        self.lock().first_reader()?.staging_access(self.endpoints.provider.name())
+        self.lock().first_reader()?.staging_access(self.ports.provider().name())
     }
 
     /// Registers the staging area for the current epoch of the first region. Does nothing between epochs. Blocks.
@@ -171,7 +172,7 @@ impl Store {
 
     /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.
     async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        if !self.endpoints.provider.is_card() {
+        if !self.ports.provider().is_card() {
             return work();
         }
         match tokio::task::spawn_blocking(work).await {

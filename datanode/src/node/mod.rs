@@ -18,13 +18,14 @@ use crate::{
         view::NodeView,
     },
     commit::{Coordinator, confirm::Attestor},
+    config::loopback_warning,
     copies::{damage::DamageChecker, moves::Mover, own_slab::OwnSlabs, replenish::Replenisher},
     durable::{
         folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
         writes::PageWriter,
     },
     journal::JournalConfig,
-    memory::{claims::Claims, lock_budget::LockBudget, regions::Registrar, store::Store},
+    memory::{claims::Claims, lock_budget::LockBudget, mappings, ports::Ports, regions::Registrar, store::Store},
     metrics::Meters,
     origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
     service::{self, Service},
@@ -35,7 +36,7 @@ use futures::future::BoxFuture;
 use identity::Identity;
 use probe::DataProbe;
 use quarry_encryption::MasterKeySource;
-use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Memory, Provider, lock_limit};
+use quarry_fabric::{EndpointConfig, FabricError, Memory, Provider, lock_limit};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
 use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
@@ -138,7 +139,8 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origins, page_cache, provider, memories, staging } = prepared;
+        let Prepared { config, folder, scrub_rate, origins, page_cache, ports, memories, staging } = prepared;
+        let provider = ports.provider().clone();
         let journal = folder.journal().clone();
         let positions = Arc::clone(&folder.positions);
         let encryption = Arc::new(FolderEncryption::new(
@@ -155,12 +157,13 @@ impl DataNode {
             admin_address: config.admin_address,
             labels: config.labels,
         };
-        let endpoints =
-            EndpointConfig { provider: provider.clone(), bind: config.fabric_bind, port: None, spin: Duration::ZERO };
+        if let Some(problem) = loopback_warning(&identity.address, config.fabric_bind) {
+            tracing::warn!(problem, "the fabric is reachable only from this host");
+        }
         let meters = Arc::new(Meters::new());
         let counters = Counters::default();
 
-        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), endpoints, memories));
+        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), Arc::new(ports), memories));
         let staging = Arc::new(Staging::new(staging, Arc::clone(&store)));
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::new(trust.clone());
@@ -355,7 +358,7 @@ struct Prepared {
     scrub_rate: Option<NonZeroU64>,
     origins: OriginConfig,
     page_cache: Arc<PageCache>,
-    provider: Provider,
+    ports: Ports,
     memories: Vec<Arc<Memory>>,
     staging: Option<Arc<Memory>>,
 }
@@ -384,20 +387,27 @@ impl Prepared {
         if provider.is_card() {
             staging_bytes = staging_on_card(&config, &provider, staging_bytes);
             config.lanes_max = lanes_on_card(&config, &provider)?;
-            // Report a wrong address or setting now. The registration of a region would retry forever.
-            let provider = provider.clone();
-            let bind = config.fabric_bind;
-            Endpoint::open(EndpointConfig { provider, bind, port: None, spin: Duration::ZERO })?.close();
         }
-        let allocate = |bytes: &u64| {
-            let bytes = usize::try_from(*bytes).expect("checked with the settings");
-            if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
+        let endpoints = EndpointConfig { provider, bind: config.fabric_bind, port: None, spin: Duration::ZERO };
+        // A random first port, because clients may still have connections to the ports of the previous process.
+        let ports = Ports::new(endpoints, config.fabric_ports, u16::from_le_bytes(entropy::bytes()));
+        if ports.provider().is_card() || config.fabric_ports.is_some() {
+            // Report a wrong address or setting now. The registration of a region would retry forever.
+            ports.open(0)?.close();
+        }
+        let sizes = config.region_bytes.iter().copied().chain((staging_bytes > 0).then_some(staging_bytes));
+        let sizes: Vec<usize> = sizes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).collect();
+        let mut memories = if ports.provider().chooses_keys() {
+            mappings::allocate(&config.data_dir, &sizes)?
+        } else {
+            sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
         };
-        let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
-        let staging_bytes = usize::try_from(staging_bytes).unwrap_or(usize::MAX);
-        let staging = (staging_bytes > 0).then(|| Memory::allocate(staging_bytes)).transpose()?;
+        let staging = memories.pop_if(|_| staging_bytes > 0);
+        if config.populate {
+            memories.iter().try_for_each(|memory| memory.populate())?;
+        }
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origins, page_cache, provider, memories, staging })
+        Ok(Self { config, folder, scrub_rate, origins, page_cache, ports, memories, staging })
     }
 }
 

@@ -531,6 +531,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         region_bytes: vec![REGION_BYTES],
         populate: false,
         fabric_bind: LOCALHOST,
+        fabric_ports: None,
         congestion_control: None,
         provider: None,
         heartbeat: Duration::from_millis(20),

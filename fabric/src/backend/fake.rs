@@ -8,6 +8,9 @@
 //! - A completed write is in the target's memory. A failed one may have landed in part.
 //! - Posting to an unreachable peer fails with `EAGAIN`.
 //!
+//! [`FakeNetwork::of_cards`] adds two traits of ConnectX cards: the key that was freed last is issued next, and peers
+//! name memory by its virtual address.
+//!
 //! One lock guards the whole network, including the copies, so no bytes land after a close returns.
 
 use crate::{
@@ -83,6 +86,8 @@ struct State {
     rng_state: u64,
     last_number: u64,
     last_port: u16,
+    /// The stack of freed remote keys, if the network imitates cards.
+    freed_keys: Option<Vec<u64>>,
     /// Registrations, by domain and key.
     regions: HashMap<(u64, u64), RegisteredMemory>,
     endpoints: HashMap<u64, FakeEndpoint>,
@@ -157,6 +162,7 @@ impl FakeNetwork {
             rng_state: seed,
             last_number: 0,
             last_port: 1024,
+            freed_keys: None,
             regions: HashMap::new(),
             endpoints: HashMap::new(),
             addresses: HashMap::new(),
@@ -172,6 +178,20 @@ impl FakeNetwork {
             hint: "",
         })?;
         Ok(Self(shared))
+    }
+
+    /// Like [`new`](Self::new), for a provider that [chooses its keys](crate::Provider::chooses_keys).
+    ///
+    /// # Errors
+    /// As for [`new`](Self::new).
+    pub fn of_cards(seed: u64) -> Result<Self, FabricError> {
+        let network = Self::new(seed)?;
+        network.state().freed_keys = Some(Vec::new());
+        Ok(network)
+    }
+
+    pub(crate) fn has_cards(&self) -> bool {
+        self.state().freed_keys.is_some()
     }
 
     /// Sets the faults. Delays and losses apply only to new operations; the rest also applies to those in flight.
@@ -296,7 +316,8 @@ impl State {
             Direction::Write => Access::RemoteWrite,
             Direction::Read => Access::RemoteRead,
         };
-        let start = usize::try_from(transfer.remote_address).ok()?;
+        let base = if self.freed_keys.is_some() { registered.start.addr() } else { 0 };
+        let start = usize::try_from(transfer.remote_address).ok()?.checked_sub(base)?;
         let end = start.checked_add(transfer.length)?;
         (registered.access == wanted && end <= registered.length).then(|| registered.start.wrapping_add(start))
     }
@@ -381,6 +402,10 @@ pub(crate) struct Domain {
 }
 
 impl Domain {
+    pub(crate) fn virtual_addresses(&self) -> bool {
+        self.network.has_cards()
+    }
+
     pub(crate) fn register(
         &self,
         start: *mut u8,
@@ -389,6 +414,10 @@ impl Domain {
         key: u64,
     ) -> Result<Region, FabricError> {
         let mut state = self.network.state();
+        let key = match state.freed_keys.as_mut().filter(|_| access != Access::Local).map(Vec::pop) {
+            Some(freed) => freed.unwrap_or_else(|| state.draw()),
+            None => key,
+        };
         if state.regions.contains_key(&(self.number, key)) {
             return Err(FabricError::KeyInUse { key });
         }
@@ -449,7 +478,11 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        self.network.state().regions.remove(&(self.domain, self.key));
+        let mut state = self.network.state();
+        let is_remote = state.regions.remove(&(self.domain, self.key)).is_some_and(|it| it.access != Access::Local);
+        if let Some(freed) = state.freed_keys.as_mut().filter(|_| is_remote) {
+            freed.push(self.key);
+        }
     }
 }
 

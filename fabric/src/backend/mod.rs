@@ -65,7 +65,7 @@ impl Domain {
         match self {
             Self::Library { domain, .. } => domain.info.virtual_addresses(),
             #[cfg(feature = "fake")]
-            Self::Fake(_) => false,
+            Self::Fake(domain) => domain.virtual_addresses(),
         }
     }
 }

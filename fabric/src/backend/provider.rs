@@ -78,6 +78,9 @@ fn buffer_bytes() -> u64 {
 }
 
 impl Provider {
+    /// The most [`stripes`](Self::stripes) of any provider on any host.
+    pub const STRIPES_MAX: usize = STRIPES_MAX;
+
     /// Returns the default provider for the installed library.
     ///
     /// # Errors
@@ -210,6 +213,17 @@ impl Provider {
     #[must_use]
     pub fn is_card(&self) -> bool {
         self.traits.is_card
+    }
+
+    /// Whether the provider ignores the requested memory keys, and may give a freed key out again. Peers then name
+    /// memory by its virtual address.
+    #[must_use]
+    pub fn chooses_keys(&self) -> bool {
+        #[cfg(feature = "fake")]
+        if let Some(network) = &self.network {
+            return network.has_cards();
+        }
+        self.is_card()
     }
 
     /// Over how many endpoints a large transfer should be spread. With sockets, one thread copies all bytes of an

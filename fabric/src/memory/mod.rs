@@ -56,12 +56,21 @@ impl Memory {
     /// # Errors
     /// [`FabricError::Empty`] for zero bytes, [`FabricError::System`] if the mapping fails.
     pub fn allocate(bytes: usize) -> Result<Arc<Self>, FabricError> {
+        Self::allocate_at(0, bytes)
+    }
+
+    /// Like [`allocate`](Self::allocate), at the virtual [`address`](Self::address) if that is free and not zero.
+    ///
+    /// # Errors
+    /// As [`allocate`](Self::allocate).
+    pub fn allocate_at(address: usize, bytes: usize) -> Result<Arc<Self>, FabricError> {
         if bytes == 0 {
             return Err(FabricError::Empty { what: "an allocation" });
         }
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-        // SAFETY: a new anonymous mapping at an address that the kernel chooses touches no existing memory.
-        let start = unsafe { mmap_anonymous(std::ptr::null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, flags) }
+        let hint = std::ptr::without_provenance_mut(address);
+        // SAFETY: without MAP_FIXED the address is only a hint, so the new mapping touches no existing memory.
+        let start = unsafe { mmap_anonymous(hint, bytes, ProtFlags::READ | ProtFlags::WRITE, flags) }
             .map_err(|error| system("mmap", error))?;
         let start = NonNull::new(start.cast::<u8>()).expect("mmap without MAP_FIXED never returns address zero");
         let memory = Self { start, length: bytes, owner: None };
@@ -112,17 +121,26 @@ impl Memory {
     /// As [`allocate`](Self::allocate).
     pub fn allocate_populated(bytes: usize) -> Result<Arc<Self>, FabricError> {
         let memory = Self::allocate(bytes)?;
-        match memory.advise(Advice::LinuxPopulateWrite) {
-            Ok(()) => {}
-            // Kernels before 5.14 do not know this advice: touch every page instead.
-            Err(rustix::io::Errno::INVAL) => {
-                for offset in (0..bytes).step_by(4096) {
-                    memory.copy_in(offset, &[0])?;
-                }
-            }
-            Err(error) => return Err(system("madvise(MADV_POPULATE_WRITE)", error)),
-        }
+        memory.populate()?;
         Ok(memory)
+    }
+
+    /// Prefaults all pages of a new allocation. It may zero bytes that were already written.
+    ///
+    /// # Errors
+    /// [`FabricError::System`] if memory is short.
+    pub fn populate(&self) -> Result<(), FabricError> {
+        match self.advise(Advice::LinuxPopulateWrite) {
+            // Kernels before 5.14 do not know this advice: touch every page instead.
+            Err(rustix::io::Errno::INVAL) => (0..self.length).step_by(4096).try_for_each(|at| self.copy_in(at, &[0])),
+            result => result.map_err(|error| system("madvise(MADV_POPULATE_WRITE)", error)),
+        }
+    }
+
+    /// The virtual address of the first byte.
+    #[must_use]
+    pub fn address(&self) -> usize {
+        self.start.addr().get()
     }
 
     /// Whether the kernel can prefault a mapping in one call (Linux 5.14). Otherwise

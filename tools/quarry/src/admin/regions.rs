@@ -65,6 +65,12 @@ impl Known {
         self.nodes.iter().find(|it| it.node == node)
     }
 
+    /// The record of a data node's first region.
+    #[must_use]
+    pub fn first_record(&self, node: NodeId) -> Option<&RegionRecord> {
+        self.records.iter().find(|record| record.region.node == node)
+    }
+
     /// Whether the directory considers `node` alive.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
@@ -77,6 +83,14 @@ impl Known {
 pub fn reader_address(record: &RegionRecord) -> String {
     let address = FabricAddress::from_bytes(record.address.as_bytes());
     address.map_or_else(|_| hex::encode(record.address.as_bytes()), |address| address.to_string())
+}
+
+/// Explains the mistake if the data node at `address` has a region that only its own host can reach.
+#[must_use]
+pub fn loopback_warning(address: &str, record: &RegionRecord) -> Option<String> {
+    let bind = FabricAddress::from_bytes(record.address.as_bytes()).ok()?.ip()?;
+    let problem = quarry_datanode::loopback_warning(address, bind)?;
+    Some(format!("on data node {}, {problem}", record.region.node.0))
 }
 
 /// Fetches the regions from the most up-to-date meta node.

@@ -472,6 +472,9 @@ mod tests {
                 "fabric.lanes_max=0",
                 "limits.bytes_max=0",
                 "fabric.lanes_max=100000",
+                "fabric.ports=7600",
+                "fabric.ports=7999-7600",
+                "fabric.ports=7600-7862",
                 "membership.heartbeat_ms=0",
                 "membership.heartbeat_ms=60001",
                 "fabric.bind=\"0.0.0.0\"",
@@ -486,6 +489,7 @@ mod tests {
                     "{invalid}: {outcome:?}"
                 );
             }
+            flags.set("fabric.ports=7600-7863").unwrap();
             flags.set("node.listen=\"0.0.0.0:7500\"").unwrap();
             let outcome = load::<DataNodeFile>(&path, &flags);
             assert!(matches!(&outcome, Err(ConfigError::Value { key, .. }) if key == "node.advertise"), "{outcome:?}");

@@ -226,8 +226,12 @@ const fn yes() -> bool {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FabricSection {
-    /// The address that its endpoints bind to; ports are chosen by the system.
+    /// The address that its endpoints bind to. Clients connect to it, so the default serves only those on this host.
     pub bind: IpAddr,
+    /// The ports that its endpoints listen on, for a firewall: at least `lanes_max`, plus 4 per region. By default the
+    /// system chooses them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ports: Option<String>,
     /// The libfabric provider; detected by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
@@ -246,6 +250,7 @@ impl Default for FabricSection {
     fn default() -> Self {
         Self {
             bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            ports: None,
             provider: None,
             congestion_control: None,
             lanes_max: LANES_MAX,

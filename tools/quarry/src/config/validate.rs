@@ -8,6 +8,7 @@ use super::{
     schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
 };
 use crate::output::plural;
+use quarry_datanode::PortRange;
 use quarry_meta::{SHARDS_MAX, Watermarks};
 use quarry_wire::limits::{
     EXTENT_BYTES, LABEL_BYTES_MAX, LANES_MAX, REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN,
@@ -150,6 +151,15 @@ impl ConfigFile for DataNodeFile {
         }
         if !(1..=LANES_MAX).contains(&self.fabric.lanes_max) {
             return Some(("fabric.lanes_max", format!("1 to {LANES_MAX}"), self.fabric.lanes_max.to_string()));
+        }
+        if let Some(ports) = &self.fabric.ports {
+            let expected = match PortRange::parse(ports) {
+                Some(range) => range.check_size(regions.len(), self.fabric.lanes_max),
+                None => Some("a range within 1024 to 65535, such as \"7600-7999\"".to_owned()),
+            };
+            if let Some(expected) = expected {
+                return Some(("fabric.ports", expected, ports.clone()));
+            }
         }
         if let Some(every) = self.fabric.rotate_every
             && !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&every)

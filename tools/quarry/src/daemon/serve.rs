@@ -21,7 +21,7 @@ use quarry::{
     machine::Memory,
 };
 use quarry_client::Cluster;
-use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels, check_room_for_encryption};
+use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels, PortRange, check_room_for_encryption};
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile};
 use quarry_fabric::{CongestionControl, Provider};
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
@@ -157,6 +157,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
         region_bytes: file.memory.region_bytes,
         populate: file.memory.populate,
         fabric_bind: file.fabric.bind,
+        fabric_ports: file.fabric.ports.as_deref().and_then(PortRange::parse),
         provider: file.fabric.provider,
         congestion_control: congestion_control.map_err(Failure::error)?,
         heartbeat: ms(file.membership.heartbeat_ms),

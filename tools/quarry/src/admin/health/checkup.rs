@@ -7,7 +7,7 @@ use crate::{
     admin::{
         CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption,
         enforcement::Gap,
-        leader_of, node_status,
+        leader_of, node_status, regions,
         replicas::{self, Verdict},
     },
     output::plural,
@@ -15,7 +15,7 @@ use crate::{
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
-use quarry_wire::ids::NodeId;
+use quarry_wire::{ids::NodeId, region::RegionRecord, signed::Signed};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,8 +40,8 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, and an upgrade or
-    /// encryption that is not finished. They do not change the state.
+    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, a fabric on a
+    /// loopback address, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
     #[serde(skip)]
@@ -92,7 +92,7 @@ impl Checkup {
         checkup
     }
 
-    /// The warnings, each after its topic: `encryption`, `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `encryption`, `fabric.bind`, `journal`, `origin` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }
@@ -143,6 +143,11 @@ impl Checkup {
             match reply {
                 Ok(reply) if reply.node == node.node => {
                     self.credentials(now_ms, &format!("{name} at {}", node.address), reply.credentials.as_ref());
+                    let record = reply.records.first().and_then(|bytes| Signed::<RegionRecord>::decode(bytes).ok());
+                    self.warn(
+                        "fabric.bind",
+                        record.and_then(|it| regions::loopback_warning(&node.address, &it.statement)),
+                    );
                 }
                 Ok(reply) => {
                     untrusted += serves;

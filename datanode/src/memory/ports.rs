@@ -1,0 +1,222 @@
+//! Opens the endpoints of lanes and readers, and chooses their ports.
+//!
+//! Closing an endpoint fences its peers only as long as no later endpoint accepts their keys (*No repeated keys*).
+//! Random keys ensure that. A card chooses its own, and gives a freed key out again first. There a port is *spent* once
+//! its endpoint has closed while a peer may still use one of its keys:
+//!
+//! - A spent port is used again only if no other is free, the oldest first.
+//! - Even then it rests until every client that keeps its deadlines has given up.
+//!
+//! The key cannot be checked instead: it is known only once it is valid, when a late write may already have begun.
+//! `mappings` covers the keys of earlier processes. The model is `tests/models/src/keys.rs`.
+
+use crate::{
+    config::PortRange,
+    memory::{claims::NodeTime, clock::Clock},
+};
+use parking_lot::Mutex;
+use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Provider};
+use quarry_wire::limits::GRANT_TTL_MAX;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+/// The least time for which a spent port stays unused. A client starts no write after its grant has expired.
+pub(crate) const REST: Duration = GRANT_TTL_MAX.saturating_mul(2);
+/// Beyond this many spent ports, the oldest rested ones count as unspent. Otherwise the system would offer few others.
+const SPENT_MAX: usize = 4096;
+/// How many ports the system may choose before a rested one is used.
+const SYSTEM_CHOICES_MAX: usize = 8;
+
+/// The fabric ports of one node.
+pub(crate) struct Ports {
+    config: EndpointConfig,
+    clock: Clock,
+    table: Mutex<Table>,
+}
+
+/// Decides which port comes next, without I/O.
+struct Table {
+    /// `None` lets the system choose.
+    range: Option<PortRange>,
+    /// The position in the range at which the next search starts. Ports take turns, so that a client rarely has an old
+    /// connection to the port of a new lane.
+    turn: usize,
+    /// The latest endpoint on each port of the range.
+    endpoints: BTreeMap<u16, Weak<Endpoint>>,
+    /// When each port was last spent.
+    spent: BTreeMap<u16, NodeTime>,
+}
+
+impl Ports {
+    /// The first port is at the position `turn` of `range`.
+    pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, turn: u16) -> Self {
+        let table = Table { range, turn: turn.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
+        Self { config, clock: Clock::start(), table: Mutex::new(table) }
+    }
+
+    pub(crate) fn provider(&self) -> &Provider {
+        &self.config.provider
+    }
+
+    /// Opens an endpoint on a port to which no peer has a key. The thread of `stripe` serves it.
+    pub(crate) fn open(&self, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
+        let has_range = self.table.lock().range.is_some();
+        if !has_range {
+            self.table.lock().forget_oldest(self.clock.now());
+            for _ in 0..SYSTEM_CHOICES_MAX {
+                let endpoint = self.open_at(None, stripe)?;
+                if endpoint.address().port().is_none_or(|port| !self.table.lock().spent.contains_key(&port)) {
+                    return Ok(endpoint);
+                }
+            }
+        }
+        let mut tried = BTreeSet::new();
+        loop {
+            let next = self.table.lock().next(self.clock.now(), &tried);
+            let port = next.map_err(|why| FabricError::NoFreePort { ip: self.config.bind, why })?;
+            tried.insert(port);
+            match self.open_at(Some(port), stripe) {
+                Err(FabricError::AddressInUse { .. }) => {}
+                // Another thread has opened and spent the port meanwhile.
+                Ok(_) if self.table.lock().is_resting(self.clock.now(), port) => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    /// Opens an endpoint on `port` even if it is spent. The caller must know the keys that were issued there.
+    pub(crate) fn open_at(&self, port: Option<u16>, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
+        let endpoint = Arc::new(Endpoint::open_stripe(EndpointConfig { port, ..self.config.clone() }, stripe)?);
+        let mut table = self.table.lock();
+        if let Some(port) = port.filter(|_| table.range.is_some()) {
+            table.endpoints.insert(port, Arc::downgrade(&endpoint));
+        }
+        Ok(endpoint)
+    }
+
+    /// Closes an endpoint whose keys a peer may still use.
+    pub(crate) fn close_spent(&self, endpoint: &Endpoint) {
+        // Record the port first: once it is closed, another thread can open it.
+        if let Some(port) = endpoint.address().port().filter(|_| self.provider().chooses_keys()) {
+            self.table.lock().spent.insert(port, self.clock.now());
+        }
+        endpoint.close();
+    }
+}
+
+impl Table {
+    /// The next port to try. The error explains why there is none.
+    fn next(&mut self, at: NodeTime, tried: &BTreeSet<u16>) -> Result<u16, String> {
+        let is_free = |port: &u16| !tried.contains(port) && !self.is_open(*port);
+        let unspent = self.range.and_then(|range| {
+            let mut turns = (self.turn..self.turn + range.count()).map(|turn| (turn, range.nth(turn)));
+            turns.find(|(_, port)| is_free(port) && !self.spent.contains_key(port))
+        });
+        let Some((turn, port)) = unspent else {
+            return self.rested(at).find(is_free).ok_or_else(|| self.explain(at, tried.len()));
+        };
+        self.turn = turn + 1;
+        Ok(port)
+    }
+
+    fn is_open(&self, port: u16) -> bool {
+        self.endpoints.get(&port).and_then(Weak::upgrade).is_some_and(|endpoint| !endpoint.is_closed())
+    }
+
+    fn is_resting(&self, at: NodeTime, port: u16) -> bool {
+        self.spent.get(&port).is_some_and(|spent| at.since(*spent) < REST)
+    }
+
+    /// The spent ports that have rested, the oldest first.
+    fn rested(&self, at: NodeTime) -> impl Iterator<Item = u16> + use<> {
+        let rested = self.spent.iter().filter(|(port, _)| !self.is_resting(at, **port));
+        let by_age: BTreeSet<(NodeTime, u16)> = rested.map(|(port, spent)| (*spent, *port)).collect();
+        by_age.into_iter().map(|(_, port)| port)
+    }
+
+    fn forget_oldest(&mut self, at: NodeTime) {
+        if self.spent.len() > SPENT_MAX {
+            for port in self.rested(at).take(self.spent.len() - SPENT_MAX) {
+                self.spent.remove(&port);
+            }
+        }
+    }
+
+    fn explain(&self, at: NodeTime, foreign: usize) -> String {
+        let resting = self.spent.keys().filter(|port| self.is_resting(at, **port) && !self.is_open(**port)).count();
+        let resting = format!("{resting} rest for up to {} s after an unfinished write", REST.as_secs());
+        let Some(range) = self.range else { return format!("of the ports that the system chooses, {resting}") };
+        let own = self.endpoints.keys().filter(|port| self.is_open(**port)).count();
+        format!(
+            "of fabric.ports = \"{range}\", this node uses {own}, other sockets use {foreign}, and {resting}; widen the range"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_fabric::FakeNetwork;
+    use std::net::Ipv4Addr;
+    use tokio::time::advance;
+
+    fn ports(network: &FakeNetwork, range: &str) -> Ports {
+        let bind = Ipv4Addr::LOCALHOST.into();
+        let config = EndpointConfig { provider: Provider::fake(network), bind, port: None, spin: Duration::ZERO };
+        Ports::new(config, PortRange::parse(range), 0)
+    }
+
+    fn port(endpoint: &Endpoint) -> u16 {
+        endpoint.address().port().unwrap()
+    }
+
+    #[test]
+    fn ports_take_turns_and_a_full_range_is_refused_with_its_users() {
+        let network = FakeNetwork::new(1).unwrap();
+        let _foreign = ports(&network, "7601-7601").open(0).unwrap();
+        let ports = ports(&network, "7600-7603");
+        let first = ports.open(0).unwrap();
+        ports.close_spent(&first);
+        let open = [(); 3].map(|()| ports.open(0).unwrap());
+        assert_eq!(open.each_ref().map(|it| port(it)), [7602, 7603, 7600], "random keys spend no port");
+        let refused = ports.open(0).unwrap_err().to_string();
+        assert!(refused.contains("\"7600-7603\", this node uses 3, other sockets use 1, and 0 rest"), "{refused}");
+        open[1].close();
+        assert_eq!(port(&ports.open(0).unwrap()), 7603);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spent_port_is_used_last_and_only_after_its_rest() {
+        let ports = ports(&FakeNetwork::of_cards(1).unwrap(), "7600-7602");
+        let [first, second, third] = [(); 3].map(|()| ports.open(0).unwrap());
+        ports.close_spent(&second);
+        advance(Duration::from_secs(1)).await;
+        ports.close_spent(&first);
+        let refused = ports.open(0).unwrap_err().to_string();
+        assert!(refused.contains("uses 1, other sockets use 0, and 2 rest for up to 60 s"), "{refused}");
+        advance(REST).await;
+        drop(third);
+        assert_eq!([(); 3].map(|()| port(&ports.open(0).unwrap())), [7602; 3]);
+        assert_eq!([(); 3].map(|()| ports.open(0).unwrap()).map(|it| port(&it)), [7602, 7601, 7600]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_system_cannot_choose_a_spent_port_and_only_rested_ones_are_forgotten() {
+        let ports = ports(&FakeNetwork::of_cards(1).unwrap(), "");
+        // The fake network counts its ports upwards.
+        let next = port(&ports.open(0).unwrap()) + 1;
+        ports.close_spent(&ports.open_at(Some(next), 0).unwrap());
+        assert_eq!(port(&ports.open(0).unwrap()), next + 1);
+        advance(Duration::from_secs(1)).await;
+        ports.table.lock().spent.extend((20_000..).take(SPENT_MAX).map(|port| (port, ports.clock.now())));
+        for is_kept in [true, false] {
+            ports.open(0).unwrap();
+            assert_eq!(ports.table.lock().spent.contains_key(&next), is_kept);
+            advance(REST).await;
+        }
+        assert_eq!(ports.table.lock().spent.len(), SPENT_MAX);
+    }
+}
