@@ -29,11 +29,13 @@ spec:
   podSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
   policyTypes: [Ingress]
   ingress:
-    # All ports, because fabric endpoints use ephemeral ones.
     - from:
         - podSelector: { matchLabels: { app.kubernetes.io/part-of: quarry } }
         - podSelector: { matchExpressions: [{ key: quarry.io/client, operator: In, values: ["true"] }] }
+      # The range is fabric.ports of datanode.toml. The network plugin must support endPort.
+      ports: [{ port: grpc }, { port: 7600, endPort: 7999 }]
     - from:
+        - podSelector: { matchLabels: { app.kubernetes.io/component: meta } }
         - podSelector: { matchExpressions: [{ key: quarry.io/monitoring, operator: In, values: ["true"] }] }
           namespaceSelector: {}
       ports: [{ port: admin }]

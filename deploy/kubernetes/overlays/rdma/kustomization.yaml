@@ -16,6 +16,8 @@ patches:
     patch: |
       - { op: add, path: /spec/template/spec/hostNetwork, value: true }
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PROVIDER, value: "verbs;ofi_rxm" } }
+      # A card needs a wide range. These are no TCP ports.
+      - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PORTS, value: "10000-29999" } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/rdma~1hca, value: "1" }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/hugepages-2Mi, value: 1Gi }
