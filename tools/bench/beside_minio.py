@@ -8,7 +8,8 @@ Equal on both sides:
 - One copy of the data, in the same folder's file system. `--copies 2` changes that for Quarry only.
 - A put returns after its bytes are synced: Quarry's journal and MinIO's files both use fdatasync or O_DSYNC.
 - The source files are in the page cache. A get writes a new file, and its time includes an fsync of that file.
-- A time includes the start of the client program, which has its default settings.
+- A time includes the start of the client program, which has its default settings. Only rclone gets options, because
+  by default it copies four files at a time, and adds checksum passes and requests that Quarry does not make.
 
 Not equal: Quarry also syncs its metadata on three meta nodes, and MinIO does not sync the rename that publishes a file.
 The large file's namespace has no origin. That of the small files has MinIO as its origin, so Quarry's uploads run
@@ -35,6 +36,14 @@ LOOPBACK = "127.0.0.1"
 TIMEOUT = 600
 BUCKET = "bench"
 MIB = 1 << 20
+RCLONE_OPTIONS = [
+    "--transfers=32",
+    "--no-check-dest",
+    "--ignore-checksum",
+    "--s3-disable-checksum",
+    "--s3-no-check-bucket",
+    "--s3-no-head",
+]
 
 
 @dataclass
@@ -131,7 +140,7 @@ class Bench:
         client = "mc" if args.mc else "rclone"
         copy, remove = ([args.mc, "cp", "-q"], [args.mc, "rm"])
         if not args.mc:
-            copy, remove = [args.rclone, "copyto"], [args.rclone, "deletefile"]
+            copy, remove = [args.rclone, "copyto", *RCLONE_OPTIONS], [args.rclone, "deletefile"]
         put, get = Row(f"put {args.mib} MiB", client, 1.0), Row(f"get {args.mib} MiB", client, 1.5)
         for number in range(args.rounds):
             ours, theirs = f"quarry://large/{number}", f"minio{'/' if args.mc else ':'}{BUCKET}/large/{number}"
@@ -159,7 +168,9 @@ class Bench:
             uploaded.ours.append(stored.ours[-1] + self.wait_for_uploads(f"{number}/"))
             self.run(args.rclone, "check", source, f"minio:{BUCKET}/quarry/{number}")
             os.sync()
-            stored.theirs.append(self.run(args.rclone, "copy", source, f"minio:{BUCKET}/rclone/{number}"))
+            stored.theirs.append(
+                self.run(args.rclone, "copy", *RCLONE_OPTIONS, source, f"minio:{BUCKET}/rclone/{number}")
+            )
         uploaded.theirs = stored.theirs
         return [stored, uploaded]
 

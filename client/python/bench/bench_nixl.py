@@ -31,36 +31,44 @@ def serve() -> None:
 
 
 class Nixl:
-    """A value has the same offset in the source, the holder's memory and the target."""
+    """A value has the same offset in the source, the holder's memory and the target.
+
+    Like the engines' connectors, it prepares the descriptors of all values once, and names them by index in a transfer.
+    """
 
     def __init__(self, holder: Process, source: Any, target: Any) -> None:
         self.remote, *metadata = map(int, holder.request())
-        self.source, self.target = source.ctypes.data, target
+        self.source, self.target = source, target
         self.agent = open_agent("client", source, target)
         self.agent.add_remote_agent(bytes(metadata))
-        self.places: dict[str, tuple[int, int]] = {}
+        self.indices: dict[str, int] = {}
 
     def buffers(self, rows: Any) -> list[Any]:
-        return [row.ctypes.data - self.source for row in rows]
+        count, size = rows.shape
+
+        def prepare(agent: str, base: int) -> Any:
+            return self.agent.prep_xfer_dlist(agent, [(base + at * size, size, 0) for at in range(count)], "DRAM")
+
+        self.sources, self.targets = (prepare("NIXL_INIT_AGENT", it.ctypes.data) for it in (self.source, self.target))
+        self.held = prepare("holder", self.remote)
+        self.rows = list(self.target[: count * size].reshape(count, size))
+        return list(range(count))
 
     def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
-        places = [(offset, size) for offset in buffers]
-        self.places.update(zip(keys, places, strict=True))
-        self.transfer("WRITE", self.source, places)
+        self.indices.update(zip(keys, buffers, strict=True))
+        self.transfer("WRITE", self.sources, buffers)
 
     def get(self, keys: list[str]) -> Sequence[Any]:
-        places = [self.places[key] for key in keys]
-        self.transfer("READ", self.target.ctypes.data, places)
-        return [self.target[offset : offset + size] for offset, size in places]
+        indices = [self.indices[key] for key in keys]
+        self.transfer("READ", self.targets, indices)
+        return [self.rows[at] for at in indices]
 
     def delete(self, keys: list[str]) -> None:
-        self.places.clear()
+        self.indices.clear()
         self.target.fill(0)
 
-    def transfer(self, operation: str, local: int, places: list[tuple[int, int]]) -> None:
-        sides = ([(base + offset, size, 0) for offset, size in places] for base in (local, self.remote))
-        descriptors = (self.agent.get_xfer_descs(side, "DRAM") for side in sides)
-        handle = self.agent.initialize_xfer(operation, *descriptors, "holder")
+    def transfer(self, operation: str, local: Any, indices: list[int]) -> None:
+        handle = self.agent.make_prepped_xfer(operation, local, indices, self.held, indices)
         state, deadline = self.agent.transfer(handle), monotonic() + TIMEOUT
         while state == "PROC" and monotonic() < deadline:
             state = self.agent.check_xfer_state(handle)

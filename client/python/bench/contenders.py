@@ -7,7 +7,7 @@ verified outside the timed calls.
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from time import perf_counter
 from typing import Any
 
@@ -17,6 +17,8 @@ from processes import LOOPBACK, TIMEOUT
 
 POOL_BYTES = 100 << 20
 REDIS_VIEW_BYTES_MIN = 64 << 10
+# The server and redis-py each buffer a whole reply, which is slow once it outgrows the CPU's caches.
+REDIS_REPLY_BYTES_MAX = 1 << 20
 
 
 class Quarry:
@@ -103,7 +105,9 @@ class Redis:
     def __init__(self, port: int) -> None:
         import redis
 
-        self.server = redis.Redis(LOOPBACK, port, socket_timeout=TIMEOUT)
+        self.server = redis.Redis(LOOPBACK, port, socket_timeout=TIMEOUT, socket_read_size=REDIS_REPLY_BYTES_MAX)
+        # The size of the values that `get` will find.
+        self.size = 1
 
     def buffers(self, rows: Any) -> list[Any]:
         # redis-py copies `bytes` into its request, and sends each view by a system call of its own.
@@ -113,8 +117,12 @@ class Redis:
         return [row.data for row in rows]
 
     def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        self.size = size
         if len(keys) == 1:
             self.server.set(keys[0], buffers[0])
+        elif size < REDIS_VIEW_BYTES_MIN:
+            # One command saves the client's work per command. Large values are faster in a pipeline.
+            self.server.mset(dict(zip(keys, buffers, strict=True)))
         else:
             assert self.offer(keys, buffers, size) == len(keys)
 
@@ -125,14 +133,21 @@ class Redis:
         return sum(it is True for it in pipeline.execute(raise_on_error=False))
 
     def get(self, keys: list[str]) -> Sequence[Any]:
-        return [self.server.get(keys[0])] if len(keys) == 1 else list(self.server.mget(keys))
+        return list(self.values(keys, self.size))
 
     def get_into(self, keys: list[str], buffers: list[Any], size: int) -> list[bool]:
-        values = self.get(keys)
-        for buffer, value in zip(buffers, values, strict=True):
+        found = []
+        for buffer, value in zip(buffers, self.values(keys, size), strict=True):
+            found.append(value is not None)
             if value is not None:
                 buffer[:] = value
-        return [value is not None for value in values]
+        return found
+
+    def values(self, keys: list[str], size: int) -> Iterator[Any]:
+        step = max(1, REDIS_REPLY_BYTES_MAX // size)
+        for at in range(0, len(keys), step):
+            some = keys[at : at + step]
+            yield from [self.server.get(some[0])] if len(some) == 1 else self.server.mget(some)
 
     def count(self, keys: list[str]) -> int:
         return int(self.server.dbsize())

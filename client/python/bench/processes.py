@@ -60,6 +60,8 @@ def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
     assert package
     assert package.origin
     os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR", MC_TCP_BIND_ADDRESS=LOOPBACK)
+    # Without the pool, Mooncake opens a connection per transfer.
+    os.environ["MC_TCP_ENABLE_CONNECTION_POOL"] = "1"
     port, metrics = free_ports(2)
     rpc = [f"--rpc_port={port}", f"--rpc_address={LOOPBACK}"]
     master = Path(package.origin).with_name("mooncake_master")

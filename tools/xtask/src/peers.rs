@@ -53,7 +53,7 @@ const PEERS: [Peer; 3] = [
         script: "bench_redis.py",
         arguments: &[],
         packages: &[&["redis", "hiredis", "numpy"]],
-        operations: &[("put", false, "SET"), ("get", false, "GET"), ("put", true, "SET-pipe"), ("get", true, "MGET")],
+        operations: &[("put", false, "SET"), ("get", false, "GET"), ("put", true, "SET-batch"), ("get", true, "MGET")],
     },
     Peer {
         name: "nixl",
@@ -322,7 +322,7 @@ mod tests {
     fn results_of_one_case_share_a_row() {
         let redis = temporary(
             "redis.json",
-            r#"{"median": [{"op": "SET-pipe", "size": 4096, "per_call": 100, "gib_s": 0.25, "p50_us": 1400.0, "n": 1},
+            r#"{"median": [{"op": "SET-batch", "size": 4096, "per_call": 100, "gib_s": 0.25, "p50_us": 1400.0, "n": 1},
                 {"op": "SET", "size": 4096, "per_call": 1, "gib_s": 0.05, "p50_us": 70.0},
                 {"op": "UNKNOWN", "size": 4096, "per_call": 1, "gib_s": 9.0, "p50_us": 9.0}]}"#,
         );
