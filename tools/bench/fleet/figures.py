@@ -75,8 +75,9 @@ class Phase:
     def _rates(self, moved: dict[int, Traffic]) -> dict[str, float]:
         payload = self._done() * self.options.size(self.verb)
         rates = {host: mbit * 1e6 / 8 for host, mbit in self.mbit.items() if mbit}
-        of_nodes = sum(rates[node] for node in self.nodes) / self.options.copies_moved(self.verb)
-        ideal = min(sum(rates[host] for host in self.clients), of_nodes)
+        # Each copy crosses the link of a client and that of a node.
+        narrower = min(sum(rates[host] for host in side) for side in (self.clients, self.nodes))
+        ideal = narrower / self.options.copies_moved(self.verb)
         busiest_seconds = max(max(moved[host]) / rate for host, rate in rates.items()) or self.seconds
         peaks = sum(max(self._at_nodes(_between(*pair))) for pair in pairwise(self.samples))
         return {

@@ -1,9 +1,11 @@
 //! `cargo xtask figures`: measures one build, and generates the figures of docs/performance.md and the README.
 //!
 //! [`parts`] measures, [`results`] is the JSON file, and [`tables`] and [`plots`] are pure functions of that file. The
-//! file is saved after every part, and a part that fails does not stop the others.
+//! file is saved after every part, and a part that fails does not stop the others. The model of links needs root, so it
+//! is a run of its own, with the file and the blocks of [`links`].
 
 mod bars;
+mod links;
 mod parts;
 mod plots;
 mod results;
@@ -15,8 +17,10 @@ use crate::{
     prepare::{self, PrepareError},
 };
 use clap::Args;
-use parts::{Scale, Testbed};
-use results::Results;
+use links::Links;
+use parts::{Build, Scale, Testbed};
+use results::{Machine, Results};
+use serde::de::DeserializeOwned;
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -26,11 +30,12 @@ const README: &str = "README.md";
 /// The folder of the results and the plots.
 const FOLDER: &str = "docs/performance";
 const RESULTS: &str = "docs/performance/results.json";
+const LINKS: &str = "docs/performance/links.json";
 
 #[derive(Args, Debug)]
 pub(crate) struct FiguresArgs {
     /// Instead, run these whole suites of `quarry bench`, and add their tables to the end of the page.
-    #[arg(value_name = "BENCH", conflicts_with_all = ["render", "resume", "out", "note"])]
+    #[arg(value_name = "BENCH", conflicts_with_all = ["render", "resume", "out", "note", "only", "links"])]
     benches: Vec<String>,
     /// Seconds to measure each side of a case.
     #[arg(long, default_value = "1")]
@@ -38,9 +43,12 @@ pub(crate) struct FiguresArgs {
     /// Python interpreter with Mooncake installed, for the suite `lifecycle`; `cargo xtask peers` creates one.
     #[arg(long, value_name = "PYTHON")]
     mooncake: Option<PathBuf>,
-    /// Measure the `quarry` and `libquarry_python.so` in this folder, instead of building them.
+    /// Measure the `quarry`, `libquarry_python.so` and `raft-admin` in this folder, instead of building them.
     #[arg(long, value_name = "DIR")]
     build: Option<PathBuf>,
+    /// The Cargo profile of --build, for the page [default: the folder's name].
+    #[arg(long, value_name = "NAME", requires = "build")]
+    profile: Option<String>,
     /// Folder for the Python environment of the other stores [default: target/peers].
     #[arg(long, value_name = "DIR")]
     environments: Option<PathBuf>,
@@ -50,8 +58,15 @@ pub(crate) struct FiguresArgs {
     /// Keep the results of this build, and measure only the parts that are missing.
     #[arg(long, conflicts_with = "note")]
     resume: bool,
+    /// Measure only the parts whose command contains this text, such as `python`, and the first part, which identifies
+    /// the machine. The page lists them as a later run, and keeps the other figures.
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["resume", "note"])]
+    only: Option<String>,
+    /// Instead, measure the model of links, with all stores or with these. Needs root, ip, tc and curl.
+    #[arg(long, value_name = "STORE", num_args = 0.., conflicts_with_all = ["resume", "note", "only", "tiny"])]
+    links: Option<Vec<String>>,
     /// Generate the tables and plots from the results, without measuring.
-    #[arg(long, conflicts_with_all = ["resume", "note", "build", "tiny"])]
+    #[arg(long, conflicts_with_all = ["resume", "note", "build", "tiny", "only", "links"])]
     render: bool,
     /// Keep the results, pages and plots below this folder instead of the repository.
     #[arg(long, value_name = "DIR")]
@@ -78,6 +93,8 @@ pub(crate) enum FiguresError {
     OtherRun { expected: String, found: String },
     #[error("this is a {profile} build: measure a release build, or pass --out")]
     NotRelease { profile: String },
+    #[error("no part's command contains {0:?}: {RESULTS} lists the commands")]
+    NoPart(String),
     #[error("these parts failed, and --resume measures them again: {}", .0.join("; "))]
     Incomplete(Vec<String>),
 }
@@ -88,9 +105,18 @@ pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, Figur
     }
     let out = args.out.as_deref().unwrap_or(repository);
     // Check the markers first, so that a missing one does not waste a measurement.
-    generate(repository, &Results::default())?;
-    let failed = if args.render { Vec::new() } else { measure(repository, &out.join(RESULTS), args)? };
-    for (path, text) in generate(repository, &Results::load(&out.join(RESULTS))?)? {
+    generate(repository, &Results::default(), &Links::default())?;
+    let mut failed = Vec::new();
+    if let Some(stores) = &args.links {
+        measure_links(repository, &out.join(LINKS), stores, args)?;
+    } else if let Some(text) = &args.only {
+        measure_again(repository, &out.join(RESULTS), text, args)?;
+    } else if !args.render {
+        failed = measure(repository, &out.join(RESULTS), args)?;
+    }
+    // A folder of `--out` may have only one of the files.
+    let results = load_or_default(&out.join(RESULTS))?;
+    for (path, text) in generate(repository, &results, &load_or_default(&out.join(LINKS))?)? {
         page::write(&out.join(path), &text)?;
     }
     if !failed.is_empty() {
@@ -101,9 +127,7 @@ pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, Figur
 
 /// Measures the parts that the results lack, and returns those that failed.
 fn measure(repository: &Path, file: &Path, args: &FiguresArgs) -> Result<Vec<String>, FiguresError> {
-    let build = build(repository, args, &["quarry", "quarry-python"])?;
-    let environments = args.environments.clone().unwrap_or_else(|| prepare::target(repository).join("peers"));
-    let testbed = Testbed::prepare(repository, &build, &environments)?;
+    let testbed = testbed(repository, args, &["quarry"])?;
     let scale = Scale { seconds: &args.seconds, is_tiny: args.tiny };
     let mut results = Results { note: args.note.clone(), ..testbed.describe(scale)? };
     if args.resume {
@@ -118,9 +142,7 @@ fn measure(repository: &Path, file: &Path, args: &FiguresArgs) -> Result<Vec<Str
         eprintln!("==> {command}");
         match testbed.measure(&part) {
             Ok((machine, measured)) => {
-                if let Some(machine) = machine.as_ref().filter(|it| !it.is_release() && args.out.is_none()) {
-                    return Err(FiguresError::NotRelease { profile: machine.profile.clone() });
-                }
+                check_release(machine.as_ref(), args)?;
                 results.add(machine, measured)?;
                 results.save(file)?;
             }
@@ -134,12 +156,57 @@ fn measure(repository: &Path, file: &Path, args: &FiguresArgs) -> Result<Vec<Str
     if results.parts.is_empty() { Err(FiguresError::Incomplete(failed)) } else { Ok(failed) }
 }
 
+/// Measures the parts whose command contains `text` as a later run. Saves nothing unless all succeed, because the
+/// stores of one table must come from one run.
+fn measure_again(repository: &Path, file: &Path, text: &str, args: &FiguresArgs) -> Result<(), FiguresError> {
+    let mut results = Results::load(file)?;
+    let scale = Scale { seconds: &args.seconds, is_tiny: args.tiny };
+    let parts = parts::matching(scale, text).ok_or_else(|| FiguresError::NoPart(text.to_owned()))?;
+    let testbed = testbed(repository, args, &["quarry"])?;
+    let mut run = testbed.describe(scale)?;
+    run.command = format!("{} --only {text}", run.command);
+    for part in parts {
+        eprintln!("==> {part}");
+        let (machine, measured) = testbed.measure(&part)?;
+        check_release(machine.as_ref(), args)?;
+        run.add(machine, measured)?;
+    }
+    results.supersede(run);
+    results.save(file)
+}
+
+fn measure_links(repository: &Path, file: &Path, stores: &[String], args: &FiguresArgs) -> Result<(), FiguresError> {
+    testbed(repository, args, &["quarry", "raft-admin"])?.measure_links(stores, file)
+}
+
+fn check_release(machine: Option<&Machine>, args: &FiguresArgs) -> Result<(), FiguresError> {
+    let debug = machine.filter(|it| !it.is_release() && args.out.is_none());
+    debug.map_or(Ok(()), |it| Err(FiguresError::NotRelease { profile: it.profile.clone() }))
+}
+
+/// Prepares a testbed with these programs and the Python package.
+fn testbed(repository: &Path, args: &FiguresArgs, programs: &[&str]) -> Result<Testbed, FiguresError> {
+    let folder = build(repository, args, &[programs, &["quarry-python"]].concat())?;
+    let name = || folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let profile = args.profile.clone().unwrap_or_else(name);
+    let environments = args.environments.clone().unwrap_or_else(|| prepare::target(repository).join("peers"));
+    Testbed::prepare(repository, &Build { folder: &folder, profile: &profile, programs }, &environments)
+}
+
+fn load_or_default<T: DeserializeOwned + Default>(path: &Path) -> Result<T, FiguresError> {
+    if path.exists() { results::parse(&path.display().to_string(), &page::read(path)?) } else { Ok(T::default()) }
+}
+
 /// The path and text of every file that depends on the results.
-fn generate(repository: &Path, results: &Results) -> Result<Vec<(String, String)>, FiguresError> {
+fn generate(repository: &Path, results: &Results, links: &Links) -> Result<Vec<(String, String)>, FiguresError> {
     let mut files = Vec::new();
-    for (page, blocks) in [(PERFORMANCE, tables::performance(results)), (README, tables::readme(results))] {
+    let pages = [
+        (PERFORMANCE, tables::performance(results), links.table()),
+        (README, tables::readme(results), links.headline()),
+    ];
+    for (page, blocks, links) in pages {
         let mut text = page::read(&repository.join(page))?;
-        for (name, block) in blocks {
+        for (name, block) in blocks.into_iter().chain([("links", links)]) {
             text = page::replace_block(&text, name, &block).ok_or(FiguresError::NoMarkers { page, name })?;
         }
         files.push((page.to_owned(), text));
@@ -174,10 +241,13 @@ mod tests {
     fn the_pages_and_plots_agree_with_the_results() {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let results = Results::load(&repository.join(RESULTS)).unwrap();
-        for (path, text) in generate(&repository, &results).unwrap() {
+        let links = load_or_default(&repository.join(LINKS)).unwrap();
+        for (path, text) in generate(&repository, &results, &links).unwrap() {
             let is_current = page::read(&repository.join(&path)).unwrap() == text;
-            assert!(is_current, "{path} differs from {RESULTS}: run `cargo xtask figures --render`");
+            assert!(is_current, "{path} differs from {FOLDER}: run `cargo xtask figures --render`");
         }
-        assert!(results.machine.is_none_or(|machine| machine.is_release()) && !results.command.contains("--tiny"));
+        for run in results.runs() {
+            assert!(run.machine.as_ref().is_none_or(Machine::is_release) && !run.command.contains("--tiny"));
+        }
     }
 }

@@ -45,6 +45,7 @@ const NOT_TINY: [&str; 2] = ["put/4KiB/copies2/writers1", "leader-kill"];
 const TIMEOUT_SECONDS: f64 = 300.0;
 /// The name of the Python environment.
 const ENVIRONMENT: &str = "figures";
+const LINKS_SCRIPT: &str = "tools/bench/links.py";
 
 /// The options that set the size of a run.
 #[derive(Clone, Copy)]
@@ -93,6 +94,14 @@ pub(super) fn all(scale: Scale<'_>) -> Vec<Part> {
     parts
 }
 
+/// The first part and those whose command contains `text`, or `None` if none does.
+pub(super) fn matching(scale: Scale<'_>, text: &str) -> Option<Vec<Part>> {
+    let is_match = |part: &Part| part.to_string().contains(text);
+    let parts = all(scale).into_iter().enumerate().filter(|(at, part)| *at == 0 || is_match(part));
+    let parts: Vec<Part> = parts.map(|(_, part)| part).collect();
+    parts.iter().any(is_match).then_some(parts)
+}
+
 /// The output of `quarry bench` and of `compare.py`.
 #[derive(Deserialize)]
 struct Report {
@@ -100,16 +109,25 @@ struct Report {
     rows: Vec<Row>,
 }
 
+/// The files to measure.
+pub(super) struct Build<'a> {
+    /// Has the programs and the library of the Python package.
+    pub(super) folder: &'a Path,
+    pub(super) profile: &'a str,
+    pub(super) programs: &'a [&'a str],
+}
+
 /// A build of Quarry, and a Python environment with the other stores.
 pub(super) struct Testbed {
     repository: PathBuf,
     environment: PathBuf,
-    /// Has copies of the command and the Python package, so that a new build cannot change a run.
+    /// Has copies of the programs and the Python package, so that a new build cannot change a run.
     stage: PathBuf,
+    profile: String,
 }
 
 impl Testbed {
-    pub(super) fn prepare(repository: &Path, build: &Path, environments: &Path) -> Result<Self, FiguresError> {
+    pub(super) fn prepare(repository: &Path, build: &Build<'_>, environments: &Path) -> Result<Self, FiguresError> {
         prepare::server("redis-server", "redis-server")?;
         prepare::environment(environments, ENVIRONMENT, &[&[MOONCAKE, "redis", "hiredis", "numpy"]])?;
         let environment = environments.join(ENVIRONMENT).canonicalize().map_err(FileError::at(environments))?;
@@ -118,17 +136,16 @@ impl Testbed {
             fs::remove_dir_all(&stage).map_err(FileError::at(&stage))?;
         }
         fs::create_dir(&stage).map_err(FileError::at(&stage))?;
-        let copies = [
-            (build.join("quarry"), "quarry"),
+        let package = [
             (repository.join("client/python/quarry_store"), "quarry_store"),
-            (build.join("libquarry_python.so"), "quarry_store/_native.abi3.so"),
+            (build.folder.join("libquarry_python.so"), "quarry_store/_native.abi3.so"),
         ];
-        for (from, to) in copies {
+        for (from, to) in build.programs.iter().map(|name| (build.folder.join(name), *name)).chain(package) {
             execute("cp", Command::new("cp").arg("-RL").arg(from).arg(stage.join(to)))?;
         }
         // Writeback of the copies would delay the syncs of the first part.
         execute("sync", Command::new("sync").arg("--file-system").arg(&stage))?;
-        Ok(Self { repository: repository.to_owned(), environment, stage })
+        Ok(Self { repository: repository.to_owned(), environment, stage, profile: build.profile.to_owned() })
     }
 
     /// The results of a run without any part.
@@ -146,6 +163,7 @@ print('hiredis', version('hiredis'))";
         Ok(Results {
             command: format!("cargo xtask figures{seconds}{}", if scale.is_tiny { " --tiny" } else { "" }),
             build: output("quarry", Command::new(self.stage.join("quarry")).arg("--version"))?,
+            profile: self.profile.clone(),
             software: redis.into_iter().chain(versions.lines().map(str::to_owned)).collect(),
             ..Results::default()
         })
@@ -161,6 +179,17 @@ print('hiredis', version('hiredis'))";
             Kind::PythonFull(store) => Report { machine: None, rows: full_rows(store, &parse(&command, &text)?) },
         };
         Ok((machine, Measured { command, started, ended: now()?, rows }))
+    }
+
+    /// Runs the model of links, which merges its results into `file`. No `stores` means all.
+    pub(super) fn measure_links(&self, stores: &[String], file: &Path) -> Result<(), FiguresError> {
+        let mut python = Command::new(self.environment.join("bin/python"));
+        python.arg(self.repository.join(LINKS_SCRIPT)).args(["--profile", &self.profile]).arg("--out").arg(file);
+        python.arg("--binaries").arg(&self.stage).arg("--package").arg(&self.stage);
+        if !stores.is_empty() {
+            python.arg("--stores").args(stores);
+        }
+        Ok(execute(LINKS_SCRIPT, &mut python)?)
     }
 
     /// Returns the JSON output of a part.
@@ -198,4 +227,19 @@ fn full_rows(store: Store, figures: &Figures) -> Vec<Row> {
         row("hits", 100.0 * figures.hit_share, "%"),
         row("memory", 100.0 * figures.held_share, "%"),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_selection_of_parts_begins_with_the_one_that_identifies_the_machine() {
+        let scale = Scale { seconds: "1", is_tiny: false };
+        let commands = |text| matching(scale, text).map(|parts| Vec::from_iter(parts.iter().map(Part::to_string)));
+        let first = "quarry bench small --filter 4KiB --seconds 1";
+        assert_eq!(commands("frozen").unwrap(), [first, "quarry bench calls --filter frozen --seconds 1"]);
+        assert_eq!(commands("small").unwrap(), [first]);
+        assert_eq!(commands("absent"), None);
+    }
 }

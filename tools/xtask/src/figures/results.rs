@@ -1,9 +1,10 @@
-//! The JSON file of one run: its build, its machine, and the command and rows of each part.
+//! The JSON file of one run: its build, its machine, and the command and rows of each part. Later runs can
+//! replace some of its parts.
 
 use super::FiguresError;
 use crate::page;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::{fmt, path::Path};
+use std::{fmt, iter, path::Path};
 
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(super) struct Results {
@@ -11,12 +12,17 @@ pub(super) struct Results {
     pub(super) command: String,
     /// The output of `quarry --version`.
     pub(super) build: String,
+    /// The Cargo profile of the build.
+    pub(super) profile: String,
     /// Known after the first part that runs `quarry bench`.
     pub(super) machine: Option<Machine>,
     pub(super) note: Option<String>,
     /// Names and versions of the other stores and their clients.
     pub(super) software: Vec<String>,
     pub(super) parts: Vec<Measured>,
+    /// The runs of `--only`, oldest first. Each part is in one run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) later: Vec<Self>,
 }
 
 /// The machine as `quarry bench` describes it.
@@ -88,12 +94,31 @@ impl Results {
         Ok(())
     }
 
+    /// Adds a later run, and removes the earlier results of its parts.
+    pub(super) fn supersede(&mut self, run: Self) {
+        for parts in iter::once(&mut self.parts).chain(self.later.iter_mut().map(|it| &mut it.parts)) {
+            parts.retain(|part| !run.has(&part.command));
+        }
+        self.later.retain(|it| !it.parts.is_empty());
+        self.later.push(run);
+    }
+
+    /// This run and the later ones.
+    pub(super) fn runs(&self) -> impl Iterator<Item = &Self> {
+        iter::once(self).chain(&self.later)
+    }
+
+    /// The run that measured `case`.
+    pub(super) fn run_of(&self, case: &str) -> Option<&Self> {
+        self.runs().find(|run| run.parts.iter().flat_map(|part| &part.rows).any(|row| row.case == case))
+    }
+
     pub(super) fn has(&self, command: &str) -> bool {
-        self.parts.iter().any(|part| part.command == command)
+        self.runs().flat_map(|run| &run.parts).any(|part| part.command == command)
     }
 
     pub(super) fn row(&self, case: &str) -> Option<&Row> {
-        self.parts.iter().flat_map(|part| &part.rows).find(|row| row.case == case)
+        self.runs().flat_map(|run| &run.parts).flat_map(|part| &part.rows).find(|row| row.case == case)
     }
 
     pub(super) fn value(&self, case: &str) -> Option<f64> {
@@ -226,6 +251,24 @@ mod tests {
         };
         assert_eq!([None, Some(2), Some(2), None, Some(4)].map(&mut add), [true, true, true, true, false]);
         assert_eq!(results.parts.len(), 4);
+    }
+
+    #[test]
+    fn a_later_run_replaces_only_its_own_parts() {
+        let run = |build: &str, cases: &[&str], value| {
+            let part = |case: &&str| Measured {
+                command: (*case).to_owned(),
+                rows: vec![Row { case: (*case).to_owned(), value, ..Row::default() }],
+                ..Measured::default()
+            };
+            Results { build: build.to_owned(), parts: cases.iter().map(part).collect(), ..Results::default() }
+        };
+        let mut results = run("first", &["a", "b"], 1.0);
+        results.supersede(run("second", &["b"], 2.0));
+        results.supersede(run("third", &["b"], 3.0));
+        assert_eq!(["a", "b"].map(|case| results.value(case)), [Some(1.0), Some(3.0)]);
+        assert_eq!(["a", "b"].map(|case| &*results.run_of(case).unwrap().build), ["first", "third"]);
+        assert_eq!(results.runs().count(), 2);
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! The generated blocks of the pages. A figure that the results lack is a dash.
 
 use super::results::{Call, Results, Store};
+use crate::prepare::SCRIPTS;
 
 /// The name of a block's markers, and its text.
 type Block = (&'static str, String);
 
-const MISSING: &str = "–";
-const NOT_MEASURED: &str = "No run has been recorded.";
+pub(super) const MISSING: &str = "–";
+pub(super) const NOT_MEASURED: &str = "No run has been recorded.";
 
 pub(super) fn performance(results: &Results) -> Vec<Block> {
     vec![
@@ -39,7 +40,7 @@ pub(super) fn readme(results: &Results) -> Vec<Block> {
             });
         }
     }
-    let machine = results.machine.as_ref().map_or_else(
+    let machine = results.run_of(&Store::Quarry.full("put")).and_then(|run| run.machine.as_ref()).map_or_else(
         || NOT_MEASURED.to_owned(),
         |it| format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
     );
@@ -54,18 +55,43 @@ pub(super) fn readme(results: &Results) -> Vec<Block> {
     vec![("figures", text)]
 }
 
+/// Describes each run. A later one repeats only what differs from the first.
 fn run(results: &Results) -> String {
-    let (Some(machine), Some(first)) = (&results.machine, results.parts.first()) else {
-        return NOT_MEASURED.to_owned();
+    let mut lines = Vec::new();
+    for (at, run) in results.runs().enumerate() {
+        let (Some(machine), Some(first)) = (&run.machine, run.parts.first()) else { continue };
+        let day = first.started.split('T').next().unwrap_or_default();
+        let Results { command, build, profile, note, software, .. } = run;
+        let debug = if machine.is_release() { "" } else { ", a debug build" };
+        let source = format!("`{command}` on {day}; {build} in the profile `{profile}`{debug}.");
+        let is_first = lines.is_empty();
+        lines.push(if at == 0 {
+            format!("- Run: {source}")
+        } else {
+            format!("- Later run: {source} It measured {}.", parts(run))
+        });
+        let indent = if at == 0 { "" } else { "  " };
+        if is_first || run.machine != results.machine {
+            let note = note.as_ref().map_or_else(String::new, |note| format!(" {note}"));
+            lines.push(format!("{indent}- Machine: {machine}.{note}"));
+        }
+        if is_first || *software != results.software {
+            lines.push(format!("{indent}- Other software: {}.", software.join(", ")));
+        }
+    }
+    if lines.is_empty() { NOT_MEASURED.to_owned() } else { lines.join("\n") }
+}
+
+/// The commands of a run's parts, without folders and sizes.
+fn parts(run: &Results) -> String {
+    let short = |command: &str| {
+        let end = ["--memory", "--seconds", "--no-rust"].iter().filter_map(|option| command.find(option)).min();
+        format!(
+            "`{}`",
+            command[..end.unwrap_or(command.len())].trim().trim_start_matches(&format!("python {SCRIPTS}/"))
+        )
     };
-    let day = first.started.split('T').next().unwrap_or_default();
-    let Results { command, build, note, software, .. } = results;
-    let note = note.as_ref().map_or_else(String::new, |note| format!(" {note}"));
-    let debug = if machine.is_release() { "" } else { ", a debug build" };
-    format!(
-        "- Run: `{command}` on {day}; {build}{debug}.\n- Machine: {machine}.{note}\n- Other software: {}.",
-        software.join(", ")
-    )
+    Vec::from_iter(run.parts.iter().map(|part| short(&part.command))).join(", ")
 }
 
 const FULL_HEADER: &str = "empty, GiB/s | full, GiB/s | hit rate | slowest call, ms | memory with values";
@@ -194,12 +220,12 @@ fn failures(results: &Results) -> String {
 }
 
 /// A Markdown table whose columns after the first are aligned to the right.
-fn table(header: &str, lines: impl IntoIterator<Item = String>) -> String {
+pub(super) fn table(header: &str, lines: impl IntoIterator<Item = String>) -> String {
     let rule = " ---: |".repeat(header.matches('|').count());
     format!("| {header} |\n| --- |{rule}\n{}", String::from_iter(lines))
 }
 
-fn line(label: &str, cells: impl IntoIterator<Item = String>) -> String {
+pub(super) fn line(label: &str, cells: impl IntoIterator<Item = String>) -> String {
     format!("| {label} | {} |\n", Vec::from_iter(cells).join(" | "))
 }
 

@@ -1,0 +1,42 @@
+"""The arithmetic of the model of links in tools/bench. The model itself needs root."""
+
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
+
+from fleet.figures import Call, Phase
+from fleet.network import Traffic
+from fleet.options import Options, Verb
+from fleet.trace import Request, ideal_lru
+
+BLOCK = 1 << 20
+OPTIONS = Options(block=BLOCK >> 10, copies=2)
+# A data node's link moves a million bytes per second.
+MBIT = {1: 0, 101: 8, 102: 8, 201: 80}
+
+
+def figures(verb: Verb, done: list[bool], seconds: float, *samples: dict[int, Traffic]) -> dict[str, object]:
+    idle = dict.fromkeys(MBIT, Traffic(0, 0))
+    counters = [idle, *(idle | it for it in samples)]
+    phase = Phase(OPTIONS, verb, {201}, [101, 102], MBIT, [Call(seconds, done, "")], counters, seconds, 0)
+    return phase.figures(is_paced=False)
+
+
+def test_a_get_that_uses_one_link_after_the_other_reaches_half_of_the_ideal() -> None:
+    first = {101: Traffic(BLOCK, 0), 201: Traffic(0, BLOCK)}
+    both = {101: Traffic(BLOCK, 0), 102: Traffic(BLOCK, 0), 201: Traffic(0, 2 * BLOCK)}
+    found = figures("get", [True, False, True, False], 2 * BLOCK / 1e6, first, both)
+    expected = {"done": 0.5, "prefixes": 0.25, "of_ideal": 0.5, "by_bytes": 1, "at_once": 1, "node_shares": [50, 50]}
+    assert expected.items() <= found.items()
+
+
+def test_the_ideal_of_a_put_allows_for_its_copies() -> None:
+    moved = {101: Traffic(0, BLOCK), 102: Traffic(0, BLOCK), 201: Traffic(2 * BLOCK, 0)}
+    found = figures("put", [True], BLOCK / 1e6, moved)
+    assert {"of_ideal": 1, "at_once": 2, "client_wire": 2}.items() <= found.items()
+
+
+def test_the_ideal_cache_evicts_the_tail_of_a_prompt_before_its_head() -> None:
+    requests = [Request(0, list(keys)) for keys in ("abc", "de", "abc")]
+    assert [8 * ideal_lru(requests, capacity) for capacity in (2, 3, 4, 5)] == [0, 1, 2, 3]

@@ -1,0 +1,135 @@
+//! The results of `tools/bench/links.py`, and the blocks that show them.
+
+use super::tables::{MISSING, NOT_MEASURED, line, table};
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The ID and the name of each store.
+const STORES: [(&str, &str); 3] = [("quarry", "Quarry"), ("mooncake", "Mooncake"), ("sockets", "plain sockets")];
+/// A case, one of its phases, and the label of the row.
+type Row = (&'static str, &'static str, &'static str);
+const ROWS: [Row; 9] = [
+    ("scale", "put", "eight clients put"),
+    ("scale", "get", "eight clients get"),
+    ("hot", "get", "eight clients get the same prefix"),
+    ("one", "put", "one fast client puts"),
+    ("one", "get", "one fast client gets"),
+    ("grow", "joined", "four clients put after an empty node has joined"),
+    ("checkpoint", "save", "eight clients save an object each"),
+    ("checkpoint", "load own", "eight clients load their own object"),
+    ("checkpoint", "load same", "eight clients load the same object"),
+];
+/// The cases in the README.
+const HEADLINE: [&str; 3] = ["scale", "hot", "one"];
+
+#[derive(Default, Debug, Deserialize)]
+pub(super) struct Links(Vec<Measured>);
+
+/// One case with one store.
+#[derive(Debug, Deserialize)]
+struct Measured {
+    case: String,
+    store: String,
+    /// The store's name and version, and Quarry's profile.
+    software: String,
+    day: String,
+    machine: String,
+    runs: u32,
+    phases: BTreeMap<String, Figures>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Figures {
+    of_ideal: f64,
+    done: f64,
+    client_wire: f64,
+    cpu_idle: f64,
+}
+
+impl Links {
+    /// All rows, and the origin of their figures.
+    pub(super) fn table(&self) -> String {
+        if self.0.is_empty() {
+            return NOT_MEASURED.to_owned();
+        }
+        let row = |row: &Row| {
+            let wire = self.figures(STORES[0].0, row).map(|it| format!("{:.2}", it.client_wire));
+            line(row.2, self.shares(row).into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
+        };
+        let header = format!("{} | Quarry's bytes per payload byte", header());
+        format!("{}\n{}", table(&header, ROWS.iter().map(row)), self.sources())
+    }
+
+    pub(super) fn headline(&self) -> String {
+        if self.0.is_empty() {
+            return NOT_MEASURED.to_owned();
+        }
+        let rows = ROWS.iter().filter(|(case, ..)| HEADLINE.contains(case));
+        let machines: BTreeSet<&str> = self.0.iter().map(|it| it.machine.as_str()).collect();
+        let shares = table(&header(), rows.map(|row| line(row.2, self.shares(row))));
+        format!("{shares}\nMeasured by `cargo xtask figures --links` on {}.", Vec::from_iter(machines).join(" and "))
+    }
+
+    fn figures(&self, store: &str, (case, phase, _): &Row) -> Option<&Figures> {
+        self.0.iter().find(|it| it.store == store && it.case == *case)?.phases.get(*phase)
+    }
+
+    fn shares(&self, row: &Row) -> [String; 3] {
+        STORES.map(|(store, _)| match self.figures(store, row) {
+            None => MISSING.to_owned(),
+            Some(it) if it.done < 1.0 => format!("{:.2} ({:.1} % failed)", it.of_ideal, 100.0 * (1.0 - it.done)),
+            Some(it) => format!("{:.2}", it.of_ideal),
+        })
+    }
+
+    /// A line for each build, day and machine.
+    fn sources(&self) -> String {
+        let mut sources: Vec<(String, Vec<&Measured>)> = Vec::new();
+        for it in &self.0 {
+            let runs = if it.runs == 1 { "one run".to_owned() } else { format!("the median of {} runs", it.runs) };
+            let source = format!("{}: {runs} on {}; {}", it.software, it.day, it.machine);
+            match sources.iter_mut().find(|(known, _)| *known == source) {
+                Some((_, cases)) => cases.push(it),
+                None => sources.push((source, vec![it])),
+            }
+        }
+        let describe = |(source, cases): &(String, Vec<&Measured>)| {
+            let idle = cases.iter().flat_map(|it| it.phases.values()).map(|it| it.cpu_idle).fold(1.0, f64::min);
+            format!("- {source}. The CPU was at least {:.0} % idle.\n", 100.0 * idle)
+        };
+        sources.iter().map(describe).collect()
+    }
+}
+
+fn header() -> String {
+    format!("share of the links' rate | {}", STORES.map(|(_, name)| name).join(" | "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn measured(case: &str, store: &str, phase: &str, [of_ideal, done, cpu_idle]: [f64; 3]) -> Value {
+        let figures = json!({ "of_ideal": of_ideal, "done": done, "client_wire": 1.02, "cpu_idle": cpu_idle });
+        json!({ "case": case, "store": store, "software": store, "day": "2026-01-02", "machine": "m", "runs": 1,
+            "phases": { phase: figures } })
+    }
+
+    #[test]
+    fn the_table_shows_failures_gaps_and_the_busiest_cpu_of_each_source() {
+        let links: Links = serde_json::from_value(json!([
+            measured("scale", "quarry", "put", [0.8, 1.0, 0.5]),
+            measured("grow", "quarry", "joined", [0.7, 1.0, 0.25]),
+            measured("scale", "mooncake", "put", [0.6, 0.9, 0.75]),
+        ]))
+        .unwrap();
+        let table = links.table();
+        assert!(table.contains("| eight clients put | 0.80 | 0.60 (10.0 % failed) | – | 1.02 |"), "{table}");
+        let sources = "- quarry: one run on 2026-01-02; m. The CPU was at least 25 % idle.\n\
+                       - mooncake: one run on 2026-01-02; m. The CPU was at least 75 % idle.\n";
+        assert!(table.ends_with(sources), "{table}");
+        let headline = links.headline();
+        assert!(headline.contains("| eight clients put | 0.80 |") && !headline.contains("joined"), "{headline}");
+    }
+}
