@@ -103,6 +103,14 @@ groups:
           summary: "{{ $value }} data nodes of {{ $labels.cluster }} are declared dead"
           description: "Their copies in memory are dropped; cache values with no other copy are lost."
           runbook_url: docs/operate/alerts.md#quarrydatanodedead
+      - alert: QuarryPathFailed
+        expr: "max by (cluster, fault) (quarry_meta_failed_paths) > 0"
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} paths to data nodes of {{ $labels.cluster }} have the fault {{ $labels.fault }}"
+          description: "Clients avoid these nodes, and cannot read values that have no other copy."
+          runbook_url: docs/operate/alerts.md#quarrypathfailed
       - alert: QuarryFollowerLags
         expr: "quarry:raft_lag_entries > 5000"
         for: 2m

@@ -173,6 +173,25 @@ tests:
               description: The follower must catch up before it can take over as leader.
               runbook_url: docs/operate/alerts.md#quarryfollowerlags
 
+  - name: a failed path alerts once, and only if it lasts
+    interval: 15s
+    input_series:
+      - series: 'quarry_meta_failed_paths{cluster="a", instance="m1", fault="no_data"}'
+        values: "0x3 8x40"
+      - series: 'quarry_meta_failed_paths{cluster="a", instance="m2", fault="no_data"}'
+        values: "0x3 7x40"
+      - series: 'quarry_meta_failed_paths{cluster="a", instance="m1", fault="slow"}'
+        values: "0x12 1x30"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuarryPathFailed
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, fault: no_data }
+            exp_annotations:
+              summary: 8 paths to data nodes of a have the fault no_data
+              description: Clients avoid these nodes, and cannot read values that have no other copy.
+              runbook_url: docs/operate/alerts.md#quarrypathfailed
+
   - name: full memory, damage, a dead data node and an untrusted caller each alert once
     interval: 15s
     input_series:

@@ -71,6 +71,10 @@ pub const PINS_PER_OWNER_MAX: usize = 128;
 pub const PINS_PER_SHARD_MAX: usize = 2048;
 /// A leader rejects versions that are further ahead of its wall clock than this.
 pub const VERSION_AHEAD_MAX: Duration = Duration::from_secs(600);
+/// Maximum failed paths in one report of a client or data node.
+pub const PATHS_PER_REPORT_MAX: usize = 256;
+/// How often a client repeats its report of failed paths.
+pub const PATH_REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// Longest fabric address, in bytes.
 pub const FABRIC_ADDRESS_BYTES_MAX: usize = 64;
 /// Longest name of a libfabric provider, in bytes.

@@ -3,7 +3,7 @@
 //! falling silent.
 
 use crate::{
-    cluster::{meta_client::with_timeout, sync::ClusterSync},
+    cluster::{meta_client::with_timeout, peers::Peers, sync::ClusterSync},
     durable::{reporter::Reporter, upkeep},
     journal::Journal,
     memory::store::Store,
@@ -34,6 +34,7 @@ pub(crate) struct Heartbeats {
     cluster: Arc<ClusterSync>,
     journal: Journal,
     reporter: Arc<Reporter>,
+    peers: Arc<Peers>,
 }
 
 impl Heartbeats {
@@ -44,8 +45,9 @@ impl Heartbeats {
         cluster: Arc<ClusterSync>,
         journal: Journal,
         reporter: Arc<Reporter>,
+        peers: Arc<Peers>,
     ) -> Self {
-        Self { node, period, store, cluster, journal, reporter }
+        Self { node, period, store, cluster, journal, reporter, peers }
     }
 
     /// Runs one heartbeat task per meta node, until cancelled.
@@ -132,6 +134,7 @@ impl Heartbeats {
             seen: seen.map(Into::into),
             journal: Some(upkeep::status(&self.journal)),
             positions: self.reporter.positions.brief(),
+            unreachable: self.peers.unreachable(),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };

@@ -18,7 +18,8 @@ pub(crate) mod slot_ledger;
 
 use crate::{
     cluster::{
-        meta_client::{self, Channels, LeaderCallError, MetaClient, with_timeout},
+        meta_client::{self, LeaderCallError, MetaClient, with_timeout},
+        peers::Peers,
         sync::ClusterSync,
     },
     memory::{claims::ConfirmRefusal, holdings::is_journaled},
@@ -93,7 +94,7 @@ enum ConfirmResult {
 pub(crate) struct Coordinator {
     attestor: Arc<Attestor>,
     cluster: Arc<ClusterSync>,
-    peers: Channels,
+    peers: Arc<Peers>,
     meters: Arc<Meters>,
     batcher: Arc<PublishBatcher<MetaClient>>,
 }
@@ -102,7 +103,7 @@ impl Coordinator {
     pub(crate) fn new(
         attestor: Arc<Attestor>,
         cluster: Arc<ClusterSync>,
-        peers: Channels,
+        peers: Arc<Peers>,
         meters: Arc<Meters>,
     ) -> Self {
         let batcher = PublishBatcher::new(Arc::clone(cluster.metas()));
@@ -371,7 +372,11 @@ impl Commit {
             return self.confirm_local(entries, deadline).await;
         }
         let confirmation = timeout_at(deadline, self.confirm_remote(holder, entries, deadline)).await;
-        confirmation.unwrap_or_else(|_| ConfirmResult::NoReply("no answer in time".to_owned()))
+        let confirmation = confirmation.unwrap_or_else(|_| ConfirmResult::NoReply("no answer in time".to_owned()));
+        if matches!(confirmation, ConfirmResult::NoReply(_)) {
+            self.coordinator.peers.suspect(holder);
+        }
+        confirmation
     }
 
     async fn confirm_local(&self, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
@@ -394,7 +399,7 @@ impl Commit {
             writer: Bytes::copy_from_slice(&self.writer.0),
             entries: entries.to_vec(),
         };
-        let reply = match meta_client::data_node(peers, holder, &address) {
+        let reply = match meta_client::data_node(&peers.channels, holder, &address) {
             Ok(mut client) => client.confirm(with_timeout(request, deadline)).await,
             Err(status) => Err(status),
         };

@@ -12,6 +12,7 @@ use crate::{
     cluster::{
         heartbeat::Heartbeats,
         meta_client::{Channels, MetaClient},
+        peers::Peers,
         re_sign::KeyRotator,
         revoked,
         sync::ClusterSync,
@@ -213,7 +214,9 @@ impl DataNode {
             Arc::clone(&staging),
             stop.clone(),
         );
-        let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
+        let peers = Peers::new(peers, Arc::clone(&cluster));
+        let coordinator =
+            Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), Arc::clone(&peers), Arc::clone(&meters));
         let service = Service {
             provider: provider.clone(),
             store: Arc::clone(&store),
@@ -243,6 +246,7 @@ impl DataNode {
             Arc::clone(&cluster),
             journal.clone(),
             Arc::clone(&reporter),
+            Arc::clone(&peers),
         ));
         let registrar =
             Registrar::new(identity, config.rotate_every, store.clone(), journal.clone(), cluster, meters.clone());
@@ -255,6 +259,7 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(peers.run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));

@@ -8,6 +8,7 @@ use crate::{
         disks::MissingDisks,
         duplicates::Duplicates,
         judge::{Findings, Silences},
+        paths::PathReports,
     },
     groups::hosted::Hosted,
 };
@@ -64,6 +65,7 @@ pub(crate) struct NodeLiveness {
     /// The nodes with a registration in flight.
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
+    pub(crate) paths: PathReports,
     pub(crate) missing_disks: MissingDisks,
     pub(crate) duplicates: Duplicates,
     findings: Mutex<Findings>,
@@ -86,7 +88,8 @@ impl Drop for Registering<'_> {
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
         let (heard, registering, journals, missing_disks, duplicates, findings) = Default::default();
-        Self { heard, registering, journals, missing_disks, duplicates, findings, started: now, silence }
+        let paths = PathReports::new(now);
+        Self { heard, registering, journals, paths, missing_disks, duplicates, findings, started: now, silence }
     }
 
     /// The silence after which a data node is normally declared dead.
@@ -100,6 +103,7 @@ impl NodeLiveness {
     /// The caller serializes the registrations of a node.
     pub(crate) fn registering(&self, node: NodeId) -> Registering<'_> {
         self.registering.lock().insert(node);
+        self.paths.forget(node);
         Registering { liveness: self, node }
     }
 

@@ -5,6 +5,7 @@
 //! | `liveness` | the times of heartbeats, and the journals' status |
 //! | `judge` | deciding which data nodes are dead, and whether this node is deaf (*No needless death*) |
 //! | `detector` | asking the other meta nodes, and acting on those decisions |
+//! | `paths` | reports of failed paths, and holders that must not be paired |
 //! | `duplicates` | refusing a second process under one node number |
 //! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
@@ -19,5 +20,6 @@ pub(crate) mod duplicates;
 pub(crate) mod holders;
 pub(crate) mod judge;
 pub(crate) mod liveness;
+pub(crate) mod paths;
 pub(crate) mod purge;
 pub(crate) mod revocations;

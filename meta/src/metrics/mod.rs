@@ -40,6 +40,7 @@ const KEYS: &str = "quarry_meta_keys";
 const HORIZON: &str = "quarry_meta_lease_horizon_seconds";
 const DATA_NODES: &str = "quarry_meta_data_nodes";
 const UNHEARD_DATA_NODES: &str = "quarry_meta_unheard_data_nodes";
+const FAILED_PATHS: &str = "quarry_meta_failed_paths";
 const VOTERS: &str = "quarry_meta_voters";
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
@@ -125,6 +126,11 @@ pub fn describe_metrics() {
         "How far the lease horizon is ahead of the leader's clock. Reported by the shard's leader, 0 elsewhere."
     );
     describe_gauge!(DATA_NODES, Unit::Count, "Data nodes that the directory knows, by state: alive, dead.");
+    describe_gauge!(
+        FAILED_PATHS,
+        Unit::Count,
+        "Paths from clients and data nodes to live data nodes that are reported as failed, by fault: no_reply, no_data, no_writes, slow."
+    );
     describe_gauge!(
         VOTERS,
         Unit::Count,
@@ -270,6 +276,16 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     gauge!(SHORT_VALUES, "shard" => id.clone()).set(gauges.short_values as f64);
     gauge!(HORIZON, "shard" => id).set(gauges.horizon.as_secs_f64());
     durable::set_gauges(shard, &gauges.census);
+}
+
+/// Sets the number of reported paths with each fault.
+#[expect(clippy::cast_precision_loss, reason = "gauges are floating point; the reports are bounded")]
+pub(crate) fn failed_paths(paths: &[v1::FailedPathStatus]) {
+    use v1::PathFault::{NoData, NoReply, NoWrites, Slow};
+    for (fault, name) in [(NoReply, "no_reply"), (NoData, "no_data"), (NoWrites, "no_writes"), (Slow, "slow")] {
+        let reports = paths.iter().filter(|it| it.fault() == fault).map(|it| it.clients as usize + it.peers.len());
+        gauge!(FAILED_PATHS, "fault" => name).set(reports.sum::<usize>() as f64);
+    }
 }
 
 /// Sets the number of voters in the directory's group, or 0 if `own` is not a voter.

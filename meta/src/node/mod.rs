@@ -302,6 +302,7 @@ impl MetaNode {
             Arc::clone(&config),
             reads,
             Arc::clone(&groups),
+            Arc::clone(&liveness),
             allocator,
             Arc::clone(&upgrader),
         );

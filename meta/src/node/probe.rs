@@ -125,6 +125,12 @@ impl MetaProbe {
             let (totals, now) = totals.unwrap_or_default();
             metrics::objects::set_gauges(shard.id, &totals, now, shard.objects.staged_bytes_total());
         }
+        let mut failed_paths = self.status.failed_paths();
+        self.groups.directory.read(|directory| {
+            // Peers go on reporting a dead node, which has its own metric.
+            failed_paths.retain(|path| directory.regions_of(NodeId(path.node)).any(|region| region.state.up));
+        });
+        metrics::failed_paths(&failed_paths);
         let (alive, all) = self.groups.directory.read(|directory| {
             let up = |node: NodeId| directory.regions_of(node).any(|region| region.state.up);
             let nodes = || directory.nodes().filter(|node| directory.regions_of(node.id).next().is_some());

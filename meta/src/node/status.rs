@@ -91,6 +91,7 @@ impl StatusReporter {
             build: env!("CARGO_PKG_VERSION").to_owned(),
             groups: std::iter::once(group_status(&self.groups.directory)).chain(shards).collect(),
             data_nodes,
+            failed_paths: self.failed_paths(),
             counters: self.counters.read(),
             space: (self.groups.directory.read(unlent).into_iter())
                 .chain(self.groups.shards.iter().flat_map(|shard| space(&shard.hosted.frozen())))
@@ -121,6 +122,10 @@ impl StatusReporter {
             state_version: crate::members::upgrade::entered_version(&self.groups),
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }
+    }
+
+    pub(crate) fn failed_paths(&self) -> Vec<v1::FailedPathStatus> {
+        self.liveness.paths.status(Instant::now())
     }
 
     /// The census of a shard at state version 7.

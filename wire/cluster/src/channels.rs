@@ -97,6 +97,11 @@ impl Channels {
         open.insert(address.to_owned(), (expect, link.clone()));
         Ok(link)
     }
+
+    /// Makes the next call to `address` open a new connection. Calls in flight keep the old one.
+    pub fn forget(&self, address: &str) {
+        self.open.lock().remove(address);
+    }
 }
 
 /// A request that carries the caller's deadline to the server.

@@ -20,6 +20,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Control/ReleasePin", &[Reader, Writer]),
     ("/quarry.v1.Control/Exists", &[Reader, Writer]),
     ("/quarry.v1.Control/List", &[Reader, Writer]),
+    ("/quarry.v1.Control/ReportPaths", &[Reader, Writer]),
     ("/quarry.v1.Registry/RegisterRegion", &[DataNode]),
     ("/quarry.v1.Registry/RecordRegion", &[DataNode]),
     ("/quarry.v1.Registry/Heartbeat", &[DataNode]),
@@ -233,7 +234,7 @@ mod tests {
                 .filter(|path| path.starts_with("/quarry") && *path != quarry_proto::multiplex::PATH)
                 .collect()
         };
-        let reads = ["Describe", "Resolve", "Pin", "RenewPin", "ReleasePin", "Exists", "List"]
+        let reads = ["Describe", "Resolve", "Pin", "RenewPin", "ReleasePin", "Exists", "List", "ReportPaths"]
             .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));

@@ -22,7 +22,7 @@ use crate::{
 };
 use quarry_meta_state::{
     Shard,
-    directory::Policy,
+    directory::{Policy, Standing},
     shard::{
         GrantRequest, ShardOutcome, Shortage,
         durable::Terms,
@@ -108,7 +108,7 @@ impl Allocator {
 
     pub(crate) async fn grant(
         &self,
-        request: v1::GrantRequest,
+        mut request: v1::GrantRequest,
         terms: Terms,
         contents: Contents,
         deadline: Instant,
@@ -118,6 +118,7 @@ impl Allocator {
         shard.check_history(NamespaceId(request.namespace))?;
         self.groups.directory.read(|directory| check_not_deleted(directory, NamespaceId(request.namespace)))?;
         shard.catch_up(request.seen, deadline).await?;
+        self.keep_holders_apart(shard, &mut request, terms);
         let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
         let grant_request = GrantRequest {
             request: request_id(request.request, 0)?,
@@ -208,6 +209,22 @@ impl Allocator {
         // This replica of the directory may lag behind the shard.
         members.retain(|_, member| !member.address.is_empty());
         members
+    }
+
+    /// Makes the request avoid one node of each pair that cannot reach each other.
+    fn keep_holders_apart(&self, shard: &HostedShard, request: &mut v1::GrantRequest, terms: Terms) {
+        let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
+        let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
+        let usable = || {
+            let unusable = self.liveness.unusable_nodes(&self.groups.directory, &request.avoid);
+            self.groups.directory.read(|directory| {
+                let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+                let serves = |node| directory.node(node).is_none_or(|it| it.standing == Standing::Serving);
+                up.filter(|node| serves(*node) && !unusable.contains(node)).collect()
+            })
+        };
+        let apart = self.liveness.paths.keep_apart(copies.into(), usable, Instant::now());
+        request.avoid.extend(apart.into_iter().map(|node| node.0));
     }
 
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.

@@ -2,6 +2,7 @@
 
 pub(crate) mod grant;
 pub(crate) mod namespaces;
+mod paths;
 pub(crate) mod pins;
 pub(crate) mod probe;
 pub(crate) mod publish;
@@ -14,6 +15,7 @@ use super::{
 };
 use crate::{
     config::{MetaConfig, ReadsConfig},
+    datanodes::liveness::NodeLiveness,
     groups::{Groups, suspend::SuspendWatch},
     members::upgrade::Upgrader,
     service::{
@@ -56,6 +58,7 @@ pub(crate) struct ControlService {
     gate: Arc<Gate>,
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
     allocator: Arc<Allocator>,
     upgrader: Arc<Upgrader>,
     suspend: SuspendWatch,
@@ -67,11 +70,12 @@ impl ControlService {
         config: Arc<MetaConfig>,
         reads: ReadsConfig,
         groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
         allocator: Arc<Allocator>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
         let suspend = SuspendWatch::new(reads.leader_lease.then(|| config.timing.leader_lease()));
-        Self { gate, config, groups, allocator, upgrader, suspend }
+        Self { gate, config, groups, liveness, allocator, upgrader, suspend }
     }
 }
 
@@ -179,6 +183,20 @@ impl Control for ControlService {
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(probe::list(&self.groups, request.into_inner(), deadline)).await
+    }
+
+    async fn report_paths(
+        &self,
+        request: Request<v1::ReportPathsRequest>,
+    ) -> Result<Response<v1::ReportPathsReply>, Status> {
+        let caller = Caller::of(request.extensions());
+        let host = request.remote_addr().map(|address| address.ip().to_canonical());
+        self.gate
+            .call(async {
+                caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "ReportPaths")?;
+                paths::report(&self.groups, &self.liveness.paths, request.get_ref(), host)
+            })
+            .await
     }
 }
 

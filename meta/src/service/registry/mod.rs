@@ -285,6 +285,7 @@ fn heartbeat(
     if counts {
         liveness.record_heartbeat(node, Instant::now());
         liveness.record_journal(node, request.journal);
+        liveness.paths.record_peers(node, &request.unreachable, Instant::now());
     }
     Ok(v1::HeartbeatReply {
         void,

@@ -30,6 +30,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Control/ReleasePin", Owned),
     ("/quarry.v1.Control/Exists", Named),
     ("/quarry.v1.Control/List", Named),
+    ("/quarry.v1.Control/ReportPaths", Cluster),
     ("/quarry.v1.DataNode/Arm", Owned),
     ("/quarry.v1.DataNode/Commit", Owned),
     ("/quarry.v1.DataNode/Close", Owned),

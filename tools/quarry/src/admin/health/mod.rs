@@ -3,6 +3,7 @@
 pub(super) mod checkup;
 pub(super) mod objects;
 pub(super) mod outsiders;
+mod paths;
 
 use super::{
     CallError, DIRECTORY,
@@ -198,6 +199,9 @@ impl Health {
                 let may_return = answer + late - overdue >= needed as usize;
                 health.add(if may_return { State::Degraded } else { State::Unavailable }, problem);
             }
+        }
+        for problem in paths::problems(directory) {
+            health.add(State::Degraded, problem);
         }
         for problem in durable::problems(&DurableShard::all(replies.iter().copied()), &directory.data_nodes) {
             health.add(State::Degraded, problem);

@@ -1,0 +1,30 @@
+//! `ReportPaths`: records the paths to data nodes that have failed for a client.
+
+use crate::{datanodes::paths::PathReports, groups::Groups, service::rpc};
+use quarry_proto::{
+    convert,
+    refusal::Refusal,
+    v1::{self, PathFault},
+};
+use quarry_wire::{ids::NodeId, limits::PATHS_PER_REPORT_MAX};
+use std::net::IpAddr;
+use tokio::time::Instant;
+
+/// Ignores the nodes and faults that this node does not know, because the client may be ahead of it.
+pub(super) fn report(
+    groups: &Groups,
+    reports: &PathReports,
+    request: &v1::ReportPathsRequest,
+    host: Option<IpAddr>,
+) -> Result<v1::ReportPathsReply, Refusal> {
+    groups.ensure_bootstrapped()?;
+    let writer = convert::writer_id(&request.writer)?;
+    if request.paths.len() > PATHS_PER_REPORT_MAX {
+        return Err(rpc::too_large("paths", PATHS_PER_REPORT_MAX, request.paths.len()));
+    }
+    let nodes = groups.data_nodes();
+    let faults = request.paths.iter().map(|path| (NodeId(path.node), path.fault()));
+    let known = faults.filter(|(node, fault)| nodes.contains(node) && *fault != PathFault::Unspecified);
+    reports.record_client(writer, host, known.collect(), Instant::now());
+    Ok(v1::ReportPathsReply {})
+}
