@@ -50,6 +50,7 @@ pub use client::host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use client::locality::Locality;
 pub use client::manage::{NamespaceChange, Unuploaded};
 pub use client::{Client, NamespaceSpec};
+pub use endpoints::probe::{PathError, PathProbe};
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};
 pub use metrics::describe_metrics;
 pub use namespace::Namespace;

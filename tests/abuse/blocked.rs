@@ -19,23 +19,23 @@ use std::{
 };
 
 /// Environment variable that is set inside the network namespace.
-const INSIDE: &str = "QUARRY_ABUSE_NETWORK";
+pub(crate) const INSIDE: &str = "QUARRY_ABUSE_NETWORK";
 const NAME: &str = "blocked::blocked_fabric_fails_only_operations_that_need_the_node";
-const BLOCKED: Member = Member::Data(103);
+pub(crate) const BLOCKED: Member = Member::Data(103);
 /// The fabric address of the blocked node. Everything else uses 127.0.0.1.
-const FABRIC: &str = "127.0.0.2";
+pub(crate) const FABRIC: &str = "127.0.0.2";
 const VALUES: usize = 120;
 const BYTES: usize = 20_000;
 /// Timeout of the whole test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs this test again in a new network namespace.
-async fn run_inside() {
+/// Runs the test `name` again in a new network namespace.
+pub(crate) async fn run_inside(name: &str) {
     let own = std::env::current_exe().unwrap();
     let mut command = tokio::process::Command::new("unshare");
     // An unprivileged user needs a user namespace to configure the network.
     let as_root: &[&str] = if rustix::process::getuid().is_root() { &[] } else { &["--user", "--map-root-user"] };
-    command.args(as_root).arg("--net").arg("--").arg(own).args([NAME, "--exact", "--nocapture"]);
+    command.args(as_root).arg("--net").arg("--").arg(own).args([name, "--exact", "--nocapture"]);
     command.env(INSIDE, "1").stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends in time");
     let output = output.unwrap_or_else(|error| panic!("unshare cannot be run ({error}): tools/setup installs it"));
@@ -48,7 +48,7 @@ async fn run_inside() {
 }
 
 /// Runs a network configuration command.
-fn network(command: &str) {
+pub(crate) fn network(command: &str) {
     let mut words = command.split(' ');
     let program = words.next().unwrap();
     let output = Command::new(program).args(words).output();
@@ -58,17 +58,22 @@ fn network(command: &str) {
 
 /// Silently drops every packet to and from the blocked node's fabric address.
 fn block() {
-    network("nft add table ip quarry");
-    network("nft add chain ip quarry input { type filter hook input priority 0 ; }");
-    network(&format!("nft add rule ip quarry input ip daddr {FABRIC} drop"));
-    network(&format!("nft add rule ip quarry input ip saddr {FABRIC} drop"));
+    drop_packets(&format!("ip daddr {FABRIC}"));
+    drop_packets(&format!("ip saddr {FABRIC}"));
 }
 
-fn unblock() {
+/// Silently drops the packets that `matching` selects, in the syntax of nftables.
+pub(crate) fn drop_packets(matching: &str) {
+    network("nft add table ip quarry");
+    network("nft add chain ip quarry input { type filter hook input priority 0 ; }");
+    network(&format!("nft add rule ip quarry input {matching} drop"));
+}
+
+pub(crate) fn unblock() {
     network("nft delete table ip quarry");
 }
 
-fn bind_fabric(cluster: &LocalCluster) {
+pub(crate) fn bind_fabric(cluster: &LocalCluster) {
     let path = cluster.member_dir(BLOCKED).join("config.toml");
     let text = std::fs::read_to_string(&path).unwrap();
     let bound = text.replace("bind = \"127.0.0.1\"", &format!("bind = \"{FABRIC}\""));
@@ -94,12 +99,12 @@ async fn read_all(blocks: &Namespace, count: usize, when: &str) {
     }
 }
 
-/// After a fabric timeout, the client avoids the node for a while and reads another copy (`client/src/endpoints/mod.rs`,
+/// After a fabric timeout, the client avoids the node for a while and reads another copy (`client/src/session/paths`,
 /// `read/plan.rs`). Writers exclude unreachable nodes from their grant requests (`client/src/write`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_fabric_fails_only_operations_that_need_the_node() {
     if std::env::var_os(INSIDE).is_none() {
-        return run_inside().await;
+        return run_inside(NAME).await;
     }
     network("ip link set lo up");
     let mut cluster = TestCluster::start_prepared(

@@ -13,6 +13,7 @@ mod kills;
 mod leaders;
 mod messages;
 mod mutants;
+mod paths;
 mod races;
 mod replies;
 mod requests;

@@ -8,6 +8,7 @@ pub(crate) mod manage;
 pub(crate) mod shared;
 
 use crate::{
+    endpoints::probe::{self, PathProbe},
     error::{CallError, CloseError, ConnectError, NamespaceError},
     namespace::{Namespace, buffers::Buffers},
     options::Options,
@@ -216,24 +217,46 @@ impl Client {
 
     /// Makes reads prefer other copies for at least `period` after a data node has failed.
     ///
-    /// By default they try the node again after 2 s, which costs another timeout if it is still stalled.
+    /// By default they try the node again after 2 s, unless it also fails a probe. They then wait until it passes one.
     pub fn avoid_failed_nodes_for(&self, period: Duration) {
-        self.shared.endpoints.set_read_avoidance(period);
+        self.session().control.paths.set_read_avoidance(period);
     }
 
-    /// Limits every wait for a frozen or dead data node to `limit`. Only the first call has an effect.
+    /// Limits every wait for a frozen, dead or unreachable data node to `limit`. Only the first call has an effect.
     ///
-    /// The client then pings a node that keeps it waiting. If the node does not answer, it is *silent* until it does:
-    /// reads of its copies fail at once, and puts go to other nodes. A put that it was committing is indeterminate.
+    /// The client then probes a node that keeps it waiting. If the probe fails, the node is *silent* until another
+    /// passes: reads of its copies fail at once, and puts go to other nodes. A put that it was committing is
+    /// indeterminate. A node whose transfers lag far behind those of the others is skipped too, for 2 s at first.
     /// This suits a cache, whose caller prefers a miss to a wait.
+    ///
+    /// While the client's own link is congested, a probe may take twice the limit.
     pub fn skip_silent_nodes(&self, limit: Duration) {
-        self.session().control.silence.enable(&self.shared.session, limit);
+        self.session().control.paths.skip_after(limit);
     }
 
     /// The data nodes that are [silent](Self::skip_silent_nodes) now, and since when.
     #[must_use]
     pub fn silent_nodes(&self) -> BTreeMap<NodeId, Instant> {
-        self.session().control.silence.nodes()
+        self.session().control.paths.silent_nodes()
+    }
+
+    /// Whether the client has found a bad path to a data node since `start`.
+    ///
+    /// Later puts avoid that node, so a put that failed meanwhile indicates no outage of the cluster.
+    #[must_use]
+    pub fn has_path_failed_since(&self, start: Instant) -> bool {
+        self.session().control.paths.has_failed_since(start)
+    }
+
+    /// Tests the path to every live data node by a call and a one-sided read of 16 KiB. Each probe gets `limit`.
+    ///
+    /// # Errors
+    /// [`CallError`] if no meta node lists the data nodes.
+    pub async fn probe_paths(&self, limit: Duration) -> Result<Vec<PathProbe>, CallError> {
+        let session = self.session();
+        let deadline = session.deadline()?;
+        session.control.describe(deadline).await?;
+        Ok(Box::pin(probe::probe_all(session, &self.shared.endpoints, limit, deadline)).await)
     }
 
     /// Chooses the TCP congestion control of the fabric, instead of `$QUARRY_CONGESTION_CONTROL` or the host's default.

@@ -5,7 +5,7 @@
 //! tasks are running.
 
 use crate::{
-    endpoints::{Endpoints, provider::LazyProvider},
+    endpoints::{Endpoints, monitor, provider::LazyProvider},
     objects::limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::Session,
@@ -47,6 +47,7 @@ impl Shared {
             [&read_window, &values].map(Arc::clone),
             &session,
         ));
+        tokio::spawn(monitor::run(Arc::clone(&session), Arc::clone(&endpoints)));
         let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
         let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));

@@ -1,4 +1,4 @@
-//! Fabric endpoints and node health. Each data node gets a write endpoint and a read endpoint per stripe, opened
+//! Fabric endpoints. Each data node gets a write endpoint and a read endpoint per stripe, opened
 //! on first use.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
@@ -6,10 +6,20 @@
 //! once. A [local fault](FabricError::is_local) never counts against a node.
 
 pub(crate) mod flow;
+pub(crate) mod monitor;
 pub(crate) mod peer_settings;
+pub(crate) mod probe;
 pub(crate) mod provider;
 
-use crate::{session::Session, stats::Counters};
+pub(crate) use crate::session::paths::Direction;
+
+use crate::{
+    session::{
+        Session,
+        paths::{Paths, Traffic},
+    },
+    stats::Counters,
+};
 use bytes::Bytes;
 use flow::Flow;
 use futures::future::Either;
@@ -22,7 +32,6 @@ use quarry_fabric::{
 };
 use quarry_proto::v1;
 use quarry_wire::{
-    backoff::Backoff,
     ids::{NodeId, RegionEpoch},
     region::RegionRecord,
 };
@@ -36,18 +45,8 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How long a failed node is avoided if an alternative exists. The period grows only for reads, which can use other
-/// copies.
-const AVOIDANCE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
-
-/// How soon a transfer to a silent node is aborted again if it has reopened its endpoint.
+/// How soon a transfer on a skipped path is aborted again if it has reopened its endpoint.
 const ABORT_PAUSE: Duration = Duration::from_millis(10);
-
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Direction {
-    Write,
-    Read,
-}
 
 #[derive(Debug)]
 pub(crate) struct Endpoints {
@@ -64,31 +63,10 @@ pub(crate) struct Endpoints {
     flows: Mutex<HashMap<(NodeId, Direction), Arc<Flow>>>,
     /// By node, direction and stripe.
     open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
-    failed: Mutex<HashMap<NodeId, NodeFailures>>,
-    /// The shortest time for which reads avoid a failed node.
-    read_avoidance: Mutex<Duration>,
     /// Counts the aborts of reads, and is locked during each.
     aborts: Mutex<u64>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
-}
-
-/// The recent failures of one node.
-#[derive(Clone, Copy, Debug)]
-struct NodeFailures {
-    last: Instant,
-    /// Consecutive failures, counted at most once per avoidance period.
-    consecutive: u32,
-}
-
-impl NodeFailures {
-    fn avoided_until(&self, direction: Direction) -> Instant {
-        let earlier = match direction {
-            Direction::Write => 0,
-            Direction::Read => self.consecutive.saturating_sub(1),
-        };
-        self.last + AVOIDANCE.delay(earlier)
-    }
 }
 
 /// The remote side of a write.
@@ -137,9 +115,7 @@ impl Endpoints {
             settings: PeerSettings::new(Arc::clone(session)),
             flows: Mutex::default(),
             open: Mutex::default(),
-            failed: Mutex::default(),
             aborts: Mutex::default(),
-            read_avoidance: Mutex::default(),
             lanes: Mutex::default(),
         }
     }
@@ -175,12 +151,12 @@ impl Endpoints {
                     (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
                     (None, None) => unreachable!("a write has bytes"),
                 });
-                self.guard(target.node, &endpoint, write).await
+                self.guard(target.node, Direction::Write, &endpoint, write).await
             }
             Err(error) => Err(error.into()),
         };
         if outcome.is_ok() {
-            self.failed.lock().remove(&target.node);
+            self.paths().record_success(target.node, Direction::Write);
             self.counters.writes.add(1);
             self.counters.written_bytes.add(bytes);
         }
@@ -246,53 +222,75 @@ impl Endpoints {
     ) -> Result<(), OperationError> {
         let remote = RemoteSpan { address: source.base + offset, key: source.key, len: bytes };
         let (endpoint, address) = &source.stripes[worker % source.stripes.len()];
+        let began = Instant::now();
         let outcome = loop {
             let aborts = *self.aborts.lock();
             let read = pin!(endpoint.read(address, local.clone(), remote, wait));
-            let outcome = self.guard(source.node, endpoint, read).await;
+            let outcome = self.guard(source.node, Direction::Read, endpoint, read).await;
             if outcome.is_ok() || *self.aborts.lock() == aborts {
                 break outcome;
             }
         };
-        if outcome.is_ok() {
-            self.failed.lock().remove(&source.node);
-            self.counters.reads.add(1);
-            self.counters.read_bytes.add(bytes);
-        } else {
-            self.counters.failures.add(1);
-            if outcome.as_ref().is_err_and(|error| error.local_cause().is_none()) {
-                self.mark_failed(source.node);
+        match &outcome {
+            Ok(()) => {
+                self.paths().record_success(source.node, Direction::Read);
+                self.counters.reads.add(1);
+                self.counters.read_bytes.add(bytes);
             }
+            Err(error) => self.record_failed_read(source.node, began, error),
         }
         outcome
     }
 
-    /// Awaits a `transfer` of `endpoint`, and ends it early if `node` is silent or would never accept the connection.
+    fn record_failed_read(&self, node: NodeId, began: Instant, error: &OperationError) {
+        self.counters.failures.add(1);
+        if error.local_cause().is_some() || self.paths().skips(node, Traffic::Transfer(Direction::Read)) {
+            return;
+        }
+        self.settings.forget(node);
+        if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
+            self.paths().record_read_timeout(node, began);
+        } else {
+            self.paths().record_refused_read(node);
+        }
+    }
+
+    /// Awaits a `transfer` of `endpoint`, and ends it early if its path is skipped or `node` would never accept the
+    /// connection. To the caller, a skip is an early timeout.
     async fn guard(
         &self,
         node: NodeId,
+        direction: Direction,
         endpoint: &ClientEndpoint,
         transfer: Pin<&mut impl Future<Output = Result<(), OperationError>>>,
     ) -> Result<(), OperationError> {
-        let silence = &self.session.control.silence;
-        if silence.is_silent(node) {
+        let traffic = Traffic::Transfer(direction);
+        if self.paths().skips(node, traffic) {
             return Err(OperationError::NotStarted);
         }
-        let abort = async { Box::pin(self.abort_when_silent(node, endpoint)).await };
-        tokio::select! {
+        let abort = async { Box::pin(self.abort_when_skipped(node, traffic, endpoint)).await };
+        let outcome = tokio::select! {
             biased;
             outcome = self.settings.guard(node, endpoint, transfer) => outcome,
-            never = abort, if silence.is_enabled() => match never {},
+            never = abort, if self.paths().limits().is_some() => match never {},
+        };
+        match outcome {
+            Err(OperationError::Closed) if self.paths().skips(node, traffic) => Err(OperationError::Deadline),
+            outcome => outcome,
         }
     }
 
     /// Dropping a transfer would not do: only closing its endpoint releases its buffer.
-    async fn abort_when_silent(&self, node: NodeId, endpoint: &ClientEndpoint) -> Infallible {
+    async fn abort_when_skipped(&self, node: NodeId, traffic: Traffic, endpoint: &ClientEndpoint) -> Infallible {
         loop {
-            self.session.control.silence.until_silent(node).await;
+            self.paths().until_skipped(node, traffic).await;
             endpoint.abort();
             sleep(ABORT_PAUSE).await;
         }
+    }
+
+    fn paths(&self) -> &Paths {
+        &self.session.control.paths
     }
 
     /// Registers a caller's pool with all current and future endpoints.
@@ -323,39 +321,24 @@ impl Endpoints {
         wanted.map(|(_, it)| Arc::clone(it)).collect()
     }
 
-    /// Starts or extends the node's avoidance period.
+    /// Backs off from a node after a failed write or Arm.
     pub(crate) fn mark_failed(&self, node: NodeId) {
         self.settings.forget(node);
-        let now = Instant::now();
-        let mut failed = self.failed.lock();
-        let entry = failed.entry(node).or_insert(NodeFailures { last: now, consecutive: 0 });
-        // Concurrent operations fail together and count as one failure.
-        if entry.consecutive == 0 || now >= entry.avoided_until(Direction::Read) {
-            entry.consecutive = entry.consecutive.saturating_add(1);
-        }
-        entry.last = now;
+        self.paths().record_failed_write(node);
     }
 
-    /// Stops avoiding a node.
+    /// Ends the backoff after failed reads, because a new read key explains them.
     pub(crate) fn clear_failures(&self, node: NodeId) {
-        self.failed.lock().remove(&node);
+        self.paths().forgive_reads(node);
     }
 
     /// Nodes to avoid now.
     pub(crate) fn avoided(&self, direction: Direction) -> BTreeSet<NodeId> {
-        let now = Instant::now();
-        let least = if direction == Direction::Read { *self.read_avoidance.lock() } else { Duration::ZERO };
-        let is_avoided = |it: &NodeFailures| now < it.avoided_until(direction) || now - it.last < least;
-        let silent = self.session.control.silence.nodes().into_keys();
-        self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).chain(silent).collect()
+        self.paths().avoided(direction)
     }
 
     pub(crate) fn set_congestion_control(&self, algorithm: CongestionControl) {
         *self.provider.congestion_control.lock() = Some(algorithm);
-    }
-
-    pub(crate) fn set_read_avoidance(&self, period: Duration) {
-        *self.read_avoidance.lock() = period;
     }
 
     /// Ends the reads in flight. Those that are still awaited start again.
@@ -423,12 +406,7 @@ impl Endpoints {
         }
         let used = open.values().map(|endpoint| endpoint.provider()).find(|used| used.name() == provider);
         let provider = used.cloned().map_or_else(|| self.provider_for(provider), Ok)?;
-        let config = EndpointConfig {
-            provider: provider.with_congestion_control(self.provider.congestion_control.lock().clone()),
-            bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
-            port: None,
-            spin: EndpointConfig::SPIN,
-        };
+        let config = self.config(provider, address);
         let endpoint = ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains);
         let endpoint = Arc::new(endpoint.reporting_to(&self.flow(node, direction).activity));
         if direction == Direction::Write {
@@ -437,6 +415,20 @@ impl Endpoints {
         readers.iter().for_each(|pool| endpoint.keep_pool(pool));
         open.insert((node, direction, stripe), Arc::clone(&endpoint));
         Ok(endpoint)
+    }
+
+    /// An endpoint that carries no transfer and belongs to the caller.
+    fn separate_endpoint(&self, address: &FabricAddress, provider: &str) -> Result<ClientEndpoint, FabricError> {
+        Ok(ClientEndpoint::new(self.config(self.provider_for(provider)?, address)).sharing(&self.domains))
+    }
+
+    fn config(&self, provider: Provider, address: &FabricAddress) -> EndpointConfig {
+        EndpointConfig {
+            provider: provider.with_congestion_control(self.provider.congestion_control.lock().clone()),
+            bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
+            port: None,
+            spin: EndpointConfig::SPIN,
+        }
     }
 
     /// Maps a peer's provider name to a local provider.

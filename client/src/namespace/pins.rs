@@ -12,7 +12,11 @@ use crate::{
         self,
         resolve::cache::{Resolved, ValueLocation},
     },
-    session::{Session, calls, request_ids::Duplicate},
+    session::{
+        Session, calls,
+        paths::{Direction, Traffic},
+        request_ids::Duplicate,
+    },
     types::{Got, Value},
 };
 use bytes::Bytes;
@@ -217,8 +221,8 @@ impl Pin {
     /// Whether the pinned value of `key` has a copy on a node that is not [silent](crate::Client::skip_silent_nodes).
     #[must_use]
     pub fn is_reachable(&self, key: &Key) -> bool {
-        let silence = &self.session().control.silence;
-        self.location(key).is_some_and(|found| found.copies.iter().any(|copy| !silence.is_silent(copy.region.node)))
+        let is_skipped = |node| self.session().control.paths.skips(node, Traffic::Transfer(Direction::Read));
+        self.location(key).is_some_and(|found| found.copies.iter().any(|copy| !is_skipped(copy.region.node)))
     }
 
     /// The time until the first part of the pin expires.

@@ -13,13 +13,14 @@ use crate::{
     options::Options,
     session::{
         contacted::ContactedNodes,
+        paths::{Paths, Traffic},
         request_ids::{self, Attempts, Duplicate, IdStep},
         retry::{self, Fault},
-        silence::Silence,
         view::View,
     },
     stats::Counters,
 };
+use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use quarry_cluster::{
     AttemptError, AttemptFailure, AttemptLimit, CallPolicy, Channels, LeaderSearch, Leaders, Link, Multiplexed,
@@ -110,7 +111,7 @@ pub(crate) struct Control {
     applied_ms: Mutex<HashMap<u32, u64>>,
     view: RwLock<View>,
     next_meta: AtomicUsize,
-    pub(crate) silence: Silence,
+    pub(crate) paths: Paths,
 }
 
 impl Control {
@@ -139,7 +140,7 @@ impl Control {
             leader_errors: Mutex::default(),
             applied_ms: Mutex::default(),
             next_meta,
-            silence: Silence::default(),
+            paths: Paths::default(),
         })
     }
 
@@ -291,11 +292,13 @@ impl Control {
     {
         let result = tokio::select! {
             biased;
-            () = self.silence.until_silent(node) => return Err(Fault::Transport(format!("{node} is silent"))),
+            () = self.paths.until_skipped(node, Traffic::Call) => {
+                return Err(Fault::Transport(format!("{node} is silent")));
+            }
             result = self.call_node(node, method, message, deadline, send) => result,
         };
-        if matches!(result, Err(Fault::Transport(_))) {
-            self.silence.suspect(node);
+        if matches!(result, Err(Fault::Transport(_))) && self.paths.limits().is_some() {
+            self.paths.suspect(node);
         }
         result
     }
@@ -326,6 +329,27 @@ impl Control {
         };
         let link = self.channel(&address, Expect::data_node(node))?;
         self.send_once(&address, method, message, deadline, |request| send(link.clone(), request)).await
+    }
+
+    /// Makes the next call to `node` open a new connection.
+    pub(crate) fn disconnect(&self, node: NodeId) {
+        if let Some(address) = self.view.read().node(node) {
+            self.channels.forget(address);
+        }
+    }
+
+    /// Sends `request` once to each meta node. Failures are only logged: a report is repeated, and older nodes lack the
+    /// call.
+    pub(crate) async fn report_paths(&self, request: &v1::ReportPathsRequest, deadline: Instant) {
+        let send = &|link: Link, request: Request<v1::ReportPathsRequest>| async move {
+            ControlClient::new(link).report_paths(request).await
+        };
+        let report = |address: String| async move {
+            if let Err(fault) = self.try_meta(&address, "ReportPaths", request.clone(), deadline, send).await {
+                tracing::debug!(address, %fault, "failed paths not reported");
+            }
+        };
+        join_all(self.metas().into_iter().map(report)).await;
     }
 
     async fn send_once<Q, R, F>(

@@ -5,9 +5,9 @@
 pub(crate) mod calls;
 pub(crate) mod contacted;
 pub(crate) mod control;
+pub(crate) mod paths;
 pub(crate) mod request_ids;
 pub(crate) mod retry;
-pub(crate) mod silence;
 pub(crate) mod view;
 
 use crate::{client::locality::Locality, error::CallError, options::Options, stats::Counters};

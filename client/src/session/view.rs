@@ -175,6 +175,10 @@ impl View {
         self.records.get(&region).map(Verified::get).filter(|record| record.incarnation == incarnation)
     }
 
+    pub(crate) fn newest_record(&self, region: RegionId) -> Option<&RegionRecord> {
+        self.records.get(&region).map(Verified::get)
+    }
+
     /// Grows whenever a revocation invalidates earlier verifications.
     pub(crate) fn revocation_epoch(&self) -> u64 {
         self.cluster.keyring().revocation_epoch()

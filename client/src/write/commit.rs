@@ -12,6 +12,7 @@ use crate::{
         Session,
         calls::Scope,
         control::Node,
+        paths::Traffic,
         retry::{self, AttemptResult, CommitStep, Fault, Outcome},
     },
     write::{
@@ -155,7 +156,7 @@ async fn send(
         };
         maybe_logged |= fault.is_ambiguous();
         tracing::debug!(%node, %fault, "commit attempt failed");
-        let is_hopeless = written.iter().all(|node| session.control.silence.is_silent(*node));
+        let is_hopeless = written.iter().all(|node| session.control.paths.skips(*node, Traffic::Call));
         let step = if is_hopeless { CommitStep::Stop } else { retry::after_commit(&fault, attempt, written.len()) };
         match step {
             CommitStep::SameSlot { after } if Instant::now() + after < deadline => {

@@ -192,6 +192,9 @@ impl Opener<'_> {
             Refusal::TooFewNodes(it) => has_failed_nodes || it.silent > 0,
             _ => return Err(refused(refusal)),
         };
+        if matches!(&refusal, Refusal::TooFewNodes(_) | Refusal::NoSpace(v1::NoSpace { terminal: true, .. })) {
+            self.session.control.paths.relax_writes();
+        }
         match (self.room.take_shortage(may_end), &refusal) {
             (Some(error @ PutError::NoSpace { retry_after: None, .. }), _) => Err(error),
             (Some(error), _) => Ok(Step::Retry(backoff, error)),

@@ -96,6 +96,14 @@ impl HolderWriter<'_> {
         until: Instant,
         alone: bool,
     ) -> Result<(), WriteFailure> {
+        tokio::select! {
+            biased;
+            written = self.write_parts(slot, frames, until, alone) => written,
+            never = self.session.control.paths.pace_write(self.holder.node, transfer_time(frames.bytes())) => match never {},
+        }
+    }
+
+    async fn write_parts(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), WriteFailure> {
         let flow =
             (frames.bytes() >= OPERATION_BYTES_MIN).then(|| self.endpoints.flow(self.holder.node, Direction::Write));
         let flow = flow.as_deref();
@@ -165,8 +173,8 @@ impl HolderWriter<'_> {
             };
             session.counters.failures.add(1);
             let has_moved = || endpoints.last_completion(holder.node, Direction::Write).is_some_and(|at| at > began);
-            if Instant::now() >= until && has_moved() {
-                // The call was too short for this path, which is slow but works.
+            if Instant::now() >= until && has_moved() && session.control.paths.limits().is_none() {
+                // The call was too short for this path, which is slow but works. A client that skips nodes backs off.
                 return Err(error);
             }
             let should_probe =

@@ -1,8 +1,8 @@
 //! Limits how long a slow or failed cluster can delay an engine.
 //!
 //! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
-//! A circuit breaker for each [`Route`] fails calls at once during an outage. A silent data node is no outage: the
-//! client skips it, so only its own blocks miss.
+//! Circuit breakers for lookups and stores fail calls at once during an outage. A bad path to a data node is no outage:
+//! the client skips it, so only that node's blocks miss. Loads need only data nodes, and so have no breaker.
 
 use super::{
     breaker::{Breaker, is_outage},
@@ -26,9 +26,9 @@ const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
 const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
-/// The client must find a node silent before a transfer to it fails by itself, because that counts as an outage.
+/// The client finds a node silent within half the budget, and within this time.
 const SILENCE_LIMIT_MAX: Duration = Duration::from_secs(3);
-const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
+const LOOKUP_PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// A probe may succeed on a healthy node while other puts still go to a slow one. The pause makes that cost rare.
 const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
@@ -47,10 +47,7 @@ pub(super) struct Guard {
     client: Client,
     namespace: Namespace,
     budget: Duration,
-    /// The time in which the client finds a node silent. The rest of the budget is for the other nodes.
-    silence_limit: Duration,
     lookups: Breaker,
-    loads: Breaker,
     stores: Breaker,
     load_window: Semaphore,
     store_window: Semaphore,
@@ -58,15 +55,12 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
-        let silence_limit = SILENCE_LIMIT_MAX.min(budget / 2);
-        client.skip_silent_nodes(silence_limit);
+        client.skip_silent_nodes(SILENCE_LIMIT_MAX.min(budget / 2));
         Self {
             client,
             namespace,
             budget,
-            silence_limit,
-            lookups: Breaker::new(budget, READ_PROBE_PAUSE),
-            loads: Breaker::new(budget, READ_PROBE_PAUSE),
+            lookups: Breaker::new(budget, LOOKUP_PROBE_PAUSE),
             // A store probe may take any time: in a full cache, a healthy put may wait seconds for eviction.
             stores: Breaker::new(Duration::MAX, STORE_PROBE_PAUSE),
             load_window: Semaphore::new(WINDOW_KIB),
@@ -74,11 +68,11 @@ impl Guard {
         }
     }
 
-    /// Fails during an outage of `route`. A lookup must not report blocks that cannot be loaded.
+    /// Fails during an outage of `route`.
     pub(super) fn check(&self, route: Route) -> Result<(), Exception> {
         match route {
-            Route::Load => self.loads.check(),
-            Route::Lookup => self.lookups.check().and_then(|()| self.check(Route::Load)),
+            Route::Load => Ok(()),
+            Route::Lookup => self.lookups.check(),
             Route::Store => self.stores.check().and_then(|()| self.check(Route::Lookup)),
         }
     }
@@ -99,31 +93,23 @@ impl Guard {
         stat.copies.iter().any(|copy| !silent.contains_key(&copy.node))
     }
 
-    /// Reports a failed read that started at `began`. The breaker stays closed if the holder is skipped or failed fast,
-    /// as a restarted one does: such a holder delays no later job.
-    pub(super) fn report_read(&self, key: &Key, began: Instant, error: GetError) -> Exception {
-        let is_fast = matches!(error, GetError::Unreachable { .. }) && began.elapsed() < self.silence_limit;
-        if is_fast || is_skipped(&self.client, &error) {
-            return error.into();
-        }
-        self.report(Route::Load, slice::from_ref(key), error)
-    }
-
-    /// Reports a failed read of a manifest. An unreachable holder counts against loads. Any other error counts against
-    /// lookups, so that pinned blocks can still be loaded.
-    pub(super) fn report_manifest(&self, head: &Key, began: Instant, error: GetError) -> Exception {
+    /// Reports a failed read of a manifest. An unreachable holder is no outage.
+    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
         match error {
-            GetError::Unreachable { .. } => self.report_read(head, began, error),
-            _ => self.report(Route::Lookup, slice::from_ref(head), error),
+            GetError::Unreachable { .. } => error.into(),
+            _ => self.report(slice::from_ref(head), error),
         }
     }
 
-    /// Reports a failed put that started at `began`. If a node has fallen silent since, later puts avoid it.
-    pub(super) fn report_put(&self, began: Instant, error: PutError) -> Exception {
-        if self.client.silent_nodes().values().any(|since| *since >= began) {
-            return error.into();
+    /// Reports a failed put that started at `began`. It is no outage if its batch was `partly` stored, or if a path has
+    /// failed since: later puts avoid that node.
+    pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> Exception {
+        let failure = put_failure(&self.client, began, error);
+        if !partly && !self.client.has_path_failed_since(began) {
+            let (client, namespace) = (self.client.clone(), self.namespace.clone());
+            self.stores.report(&failure, move || probe_store(client.clone(), namespace.clone()));
         }
-        self.report(Route::Store, &[], put_failure(&self.client, began, error))
+        failure
     }
 
     /// Deletes a damaged value in the background, so that it can be stored again. The shard would keep it while pinned.
@@ -132,24 +118,14 @@ impl Guard {
         tokio::spawn(async move { namespace.delete_with(key, version).await });
     }
 
-    /// Reports the error of a call for `keys` to the breaker of `route`, and returns it.
-    pub(super) fn report(&self, route: Route, keys: &[Key], error: impl Into<Exception>) -> Exception {
+    /// Reports the error of a call to the meta nodes for `keys`, and returns it.
+    pub(super) fn report(&self, keys: &[Key], error: impl Into<Exception>) -> Exception {
         let failure = error.into();
-        let client = self.client.clone();
         let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
-        let breaker = match route {
-            Route::Lookup => &self.lookups,
-            Route::Load => &self.loads,
-            Route::Store => &self.stores,
-        };
-        breaker.report(&failure, move || probe(route, client.clone(), namespace.clone(), keys.clone()));
+        self.lookups.report(&failure, move || probe_lookup(namespace.clone(), keys.clone()));
         failure
     }
-}
-
-fn is_skipped(client: &Client, error: &GetError) -> bool {
-    matches!(error, GetError::Unreachable { node, .. } if client.silent_nodes().contains_key(node))
 }
 
 /// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
@@ -161,23 +137,14 @@ fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
     failure
 }
 
-/// Repeats the kind of call that failed, without the engine's memory.
-async fn probe(route: Route, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
-    match route {
-        Route::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
-        Route::Load => {
-            let mut errors = namespace.fresh().get_many(&keys).await.into_iter().filter_map(Result::err);
-            if let Some(error) = errors.find(|error| !is_skipped(&client, error)) {
-                return Err(error.into());
-            }
-        }
-        Route::Store => {
-            let began = Instant::now();
-            let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;
-            put.map_err(|error| put_failure(&client, began, error))?;
-        }
-    }
-    Ok(())
+async fn probe_lookup(namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
+    Ok(namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?)
+}
+
+async fn probe_store(client: Client, namespace: Namespace) -> Result<(), Exception> {
+    let began = Instant::now();
+    let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;
+    put.map(drop).map_err(|error| put_failure(&client, began, error))
 }
 
 /// Groups `parts` into slices, in order. Returns each with its size in KiB.

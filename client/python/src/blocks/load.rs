@@ -11,7 +11,6 @@ use crate::{failure::Exception, memory::Exported, pin::RenewedPin};
 use futures::future::join_all;
 use quarry_client::{Buffer, GetError, Key};
 use std::sync::Arc;
-use tokio::time::Instant;
 
 struct Part {
     /// The index of its block in the job.
@@ -81,7 +80,6 @@ fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Exception> {
 /// Reads parts of one pin. Returns for each whether it was found.
 async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool, Exception>> {
     let batch = parts.iter().map(|part| Ok((part.key.clone(), lend(part.target.clone())?))).collect();
-    let began = Instant::now();
     let results = match batch {
         Ok(batch) => parts[0].pin.get_into_many(batch).await,
         Err(failure) => return vec![Err(failure); parts.len()],
@@ -90,7 +88,7 @@ async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool,
         if matches!(error, GetError::Corrupt { .. }) {
             guard.discard(key.clone(), pin.version(key));
         }
-        guard.report_read(key, began, error)
+        Exception::from(error)
     };
     parts.iter().zip(results).map(|(part, (_, got))| Ok(got.map_err(|error| report(part, error))?.is_some())).collect()
 }

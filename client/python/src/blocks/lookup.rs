@@ -76,7 +76,7 @@ impl Finder {
             let step = async {
                 let _turn = self.turn().await?;
                 let (pinned, ()) = tokio::join!(self.pin_blocks(heads, group, &mut found, outcome), self.merge_pins());
-                pinned.map_err(|failure| self.guard.report(Route::Lookup, heads, failure))
+                pinned.map_err(|failure| self.guard.report(heads, failure))
             };
             let result = self.guard.run(Route::Lookup, 0, Box::pin(step)).await.flatten();
             outcome.check(result);
@@ -140,9 +140,8 @@ impl Finder {
             }
         }
         let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
-        let began = Instant::now();
         for ((index, head), read) in manifests.into_iter().zip(head_pin.get_many(&keys).await) {
-            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, began, error))).flatten();
+            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, error))).flatten();
             blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
         }
         blocks

@@ -109,7 +109,7 @@ async fn inspect(
     let mut heads = vec![Head::Vacant { mode: PutMode::Create, old_parts: Vec::new() }; keys.len()];
     let found = read_heads(guard, namespace, keys, &mut heads).await?;
     let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
-    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Route::Lookup, keys, it))?;
+    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(keys, it))?;
     let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
     let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
     for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
@@ -139,7 +139,6 @@ async fn read_heads(
         }
     }
     let manifest_keys: Vec<Key> = unread.iter().map(|(index, _)| keys[*index].clone()).collect();
-    let began = Instant::now();
     for ((index, stat), read) in unread.into_iter().zip(namespace.fresh().get_many(&manifest_keys).await) {
         match read {
             Ok(None) => {}
@@ -152,7 +151,7 @@ async fn read_heads(
                 heads[index] = Head::Vacant { mode: PutMode::Replace, old_parts: Vec::new() };
             }
             Err(_) if !guard.is_reachable(&stat) => heads[index] = vacant(stat.version, Vec::new()),
-            Err(error) => return Err(guard.report_manifest(&keys[index], began, error)),
+            Err(error) => return Err(guard.report_manifest(&keys[index], error)),
         }
     }
     Ok(found)
@@ -165,7 +164,7 @@ const fn vacant(version: Version, old_parts: Vec<Key>) -> Head {
 
 async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Exception> {
     let stats = keys.iter().zip(namespace.stat_many(keys).await);
-    stats.map(|(key, stat)| stat.map_err(|error| guard.report(Route::Lookup, slice::from_ref(key), error))).collect()
+    stats.map(|(key, stat)| stat.map_err(|error| guard.report(slice::from_ref(key), error))).collect()
 }
 
 /// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
@@ -176,6 +175,7 @@ async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outco
         let put = async { (Instant::now(), namespace.put_many(slice).await) };
         let Some((began, results)) = outcome.check(guard.run(Route::Store, kib, put).await) else { break };
         let first = written.len();
+        let partly = results.iter().any(Result::is_ok);
         for result in results {
             written.push(match result {
                 Ok(_) => Written::Yes,
@@ -187,7 +187,7 @@ async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outco
                 Err(error) => {
                     let state =
                         if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
-                    let failure = guard.report_put(began, error);
+                    let failure = guard.report_put(began, partly, error);
                     outcome.error.get_or_insert(failure);
                     state
                 }

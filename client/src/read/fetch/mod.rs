@@ -119,7 +119,10 @@ impl Fetcher {
             let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
             let execution = Execution::new(&batch, &plan);
             execution.run().await;
-            late.extend(execution.into_late_nodes());
+            for node in execution.into_late_nodes() {
+                self.session.control.paths.record_lost_race(node);
+                late.push(node);
+            }
         }
     }
 }

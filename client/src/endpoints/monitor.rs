@@ -1,0 +1,133 @@
+//! The background task that probes suspect paths until they work, and reports the faulty ones to the meta nodes.
+//!
+//! A client without failures sends nothing. Reports only inform `raft-admin health` and a metric.
+
+use super::{
+    Endpoints,
+    probe::{PathError, Prober},
+};
+use crate::session::{Session, paths::Limits};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use quarry_proto::v1::{self, PathFault};
+use quarry_wire::{
+    backoff::Backoff,
+    ids::NodeId,
+    limits::{PATH_REPORT_PERIOD, PATHS_PER_REPORT_MAX},
+};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The pauses between the probes of a broken path.
+const PROBE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+/// The range of a probe's time in a client that does not skip silent nodes. Its attempt timeout selects it.
+const PATIENT_LIMIT_MIN: Duration = Duration::from_secs(1);
+const PATIENT_LIMIT_MAX: Duration = Duration::from_secs(3);
+/// How often a broken path gets a new gRPC connection, and the directory is asked whether its node is still alive.
+const REVIEW_PERIOD: Duration = Duration::from_secs(4);
+/// How soon a fault is reported after it has lasted long enough, or has expired.
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(500);
+const META_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a closing client tries to withdraw its report, which otherwise expires.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Runs until the session closes. A broken path then stays broken, so that sealing does not wait for it.
+pub(crate) async fn run(session: Arc<Session>, endpoints: Arc<Endpoints>) {
+    let prober = Prober::new(&session, &endpoints);
+    // Held while the meta nodes have a report, so that a close waits for its withdrawal.
+    let mut reported = None;
+    let report = async {
+        let mut changes = session.control.paths.changes();
+        let mut sent = (BTreeMap::new(), Instant::now());
+        loop {
+            changes.mark_unchanged();
+            let faults = session.control.paths.faults();
+            let pause = if faults.is_some() { REPORT_DELAY_MAX } else { Duration::MAX };
+            let faults = faults.unwrap_or_default();
+            if faults != sent.0 || !faults.is_empty() && sent.1.elapsed() >= PATH_REPORT_PERIOD {
+                reported = Some(session.tasks.token());
+                send_report(&session, &faults, META_TIMEOUT).await;
+                reported.take_if(|_| faults.is_empty());
+                sent = (faults, Instant::now());
+            }
+            let _ = timeout(pause, changes.changed()).await;
+        }
+    };
+    tokio::select! {
+        () = session.closing() => {}
+        () = probe_suspects(&session, &prober) => {}
+        () = report => {}
+    }
+    drop(prober);
+    if reported.is_some() {
+        send_report(&session, &BTreeMap::new(), WITHDRAW_TIMEOUT).await;
+    }
+}
+
+async fn send_report(session: &Session, faults: &BTreeMap<NodeId, PathFault>, limit: Duration) {
+    let path = |(node, fault): (&NodeId, &PathFault)| v1::FailedPath { node: node.0, fault: (*fault).into() };
+    let paths = faults.iter().take(PATHS_PER_REPORT_MAX).map(path).collect();
+    let request = v1::ReportPathsRequest { writer: session.writer_bytes.clone(), paths };
+    session.control.report_paths(&request, Instant::now() + limit).await;
+}
+
+async fn probe_suspects(session: &Session, prober: &Prober<'_>) {
+    let mut probed = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            suspects = session.control.paths.next_suspects() => {
+                probed.extend(suspects.into_iter().map(|node| probe_until_working(session, prober, node)));
+            }
+            Some(()) = probed.next() => {}
+        }
+    }
+}
+
+async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeId) {
+    let paths = &session.control.paths;
+    let patient = || Limits::new(session.options.attempt_timeout.clamp(PATIENT_LIMIT_MIN, PATIENT_LIMIT_MAX));
+    let limits = paths.limits().unwrap_or_else(patient);
+    let mut pause = Duration::ZERO;
+    let mut reviewed = Instant::now();
+    while let Some((fault, error)) = judge(session, prober, node, limits).await {
+        if paths.record_broken(node, fault) {
+            tracing::warn!(%node, %error, "the path to a data node has failed, avoiding it until a probe passes");
+        }
+        if reviewed.elapsed() >= REVIEW_PERIOD {
+            if fault == PathFault::NoReply {
+                // TCP retransmits ever more rarely, so the old connection may stay silent long after the fault.
+                session.control.disconnect(node);
+            }
+            let is_current = session.control.describe(Instant::now() + META_TIMEOUT).await.is_ok();
+            if is_current && !session.control.view().read().live_nodes().contains(&node) {
+                // The cluster has dropped its copies, and grants nothing on it.
+                break;
+            }
+            reviewed = Instant::now();
+        }
+        pause = PROBE_PAUSES.after(pause);
+        sleep(pause).await;
+    }
+    if paths.record_working(node) {
+        tracing::info!(%node, "the path to a data node is no longer avoided");
+    }
+    sleep(limits.pause).await;
+    paths.end_probes(node);
+}
+
+/// Runs one probe, and returns the fault that it proves. Slow is not dead: congestion or other progress excuses it.
+async fn judge(session: &Session, prober: &Prober<'_>, node: NodeId, limits: Limits) -> Option<(PathFault, PathError)> {
+    let paths = &session.control.paths;
+    let began = Instant::now();
+    let deadline = began + 2 * limits.limit;
+    let patience = async {
+        sleep(limits.probe()).await;
+        while Instant::now() < deadline && paths.is_congested(node, limits) {
+            sleep(limits.pause / 4).await;
+        }
+    };
+    match prober.probe(node, deadline, limits.pause, patience).await.err()? {
+        error @ PathError::NoReply { .. } => Some((PathFault::NoReply, error)),
+        error @ PathError::NoData { .. } if !paths.has_completed_since(node, began) => Some((PathFault::NoData, error)),
+        PathError::NoData { .. } | PathError::NotProbed { .. } => None,
+    }
+}

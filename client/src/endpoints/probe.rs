@@ -1,0 +1,201 @@
+//! Probes the path to a data node: a call for its region record, and then a one-sided read.
+//!
+//! Neither would do alone. A firewall may pass only gRPC, and an RDMA card serves reads for a frozen process. The read
+//! uses an endpoint of its own, so that it neither queues behind transfers nor ends them. Its bytes are discarded.
+
+use super::{Endpoints, provider::NotReady};
+use crate::session::{Session, control, retry::Fault};
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use quarry_fabric::{ClientEndpoint, FabricAddress, FabricError, LocalBuffer, Memory, OperationError, RemoteSpan};
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::{NodeId, RegionId, RegionIndex},
+    region::RegionRecord,
+};
+use std::{collections::BTreeMap, future::pending, pin::pin, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// More than a jumbo frame, so that a wrong MTU fails the probe.
+const PROBE_BYTES: u16 = 16 << 10;
+const CONCURRENT_PROBES_MAX: usize = 16;
+const NO_ANSWER: &str = "no answer in time";
+
+/// The result of probing one data node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PathProbe {
+    /// The data node.
+    pub node: NodeId,
+    /// Its gRPC address.
+    pub address: String,
+    /// How long the probe took, including new connections.
+    pub outcome: Result<Duration, PathError>,
+}
+
+/// Why the probe of a data node failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the error messages document the fields")]
+pub enum PathError {
+    /// The node does not answer gRPC calls from this host.
+    #[error("it does not answer calls: {why}")]
+    NoReply { why: String },
+    /// The node answers calls, but this host cannot read its memory.
+    #[error("it answers calls, but a read from its fabric address {fabric} failed: {why}")]
+    NoData { fabric: String, why: String },
+    /// The probe says nothing about the path: this host has a fault, or the node has no region to read now.
+    #[error("it could not be probed: {why}")]
+    NotProbed { why: String },
+}
+
+impl From<FabricError> for PathError {
+    fn from(error: FabricError) -> Self {
+        Self::NotProbed { why: error.to_string() }
+    }
+}
+
+/// Probes every live data node for `limit`, after loading libfabric until `loaded_by`.
+pub(crate) async fn probe_all(
+    session: &Session,
+    endpoints: &Endpoints,
+    limit: Duration,
+    loaded_by: Instant,
+) -> Vec<PathProbe> {
+    let ready = &endpoints.ready(loaded_by).await.map_err(|error| match error {
+        NotReady::Fabric(error) => PathError::from(error),
+        NotReady::TimedOut => PathError::NotProbed { why: format!("timed out {}", NotReady::TIMEOUT_REASON) },
+    });
+    let probe = |node: NodeId| async move {
+        let address = session.control.view().read().node(node).unwrap_or_default().to_owned();
+        let began = Instant::now();
+        let outcome = match ready {
+            Ok(()) => Prober::new(session, endpoints).probe(node, began + limit, limit / 4, pending()).await,
+            Err(error) => Err(error.clone()),
+        };
+        PathProbe { node, address, outcome: outcome.map(|()| began.elapsed()) }
+    };
+    let nodes = session.control.view().read().live_nodes();
+    stream::iter(nodes).map(probe).buffered(CONCURRENT_PROBES_MAX).collect().await
+}
+
+/// Runs probes, at most one per node at a time.
+pub(crate) struct Prober<'a> {
+    session: &'a Session,
+    endpoints: &'a Endpoints,
+    /// The endpoint and the buffer of each node whose last probe passed.
+    idle: Mutex<BTreeMap<NodeId, Connection>>,
+}
+
+struct Connection {
+    endpoint: ClientEndpoint,
+    buffer: Arc<Memory>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.endpoint.close();
+    }
+}
+
+impl<'a> Prober<'a> {
+    pub(crate) fn new(session: &'a Session, endpoints: &'a Endpoints) -> Self {
+        Self { session, endpoints, idle: Mutex::default() }
+    }
+
+    /// Probes `node` until `deadline`, or until `patience` completes.
+    ///
+    /// A rotated read key also fails a read, so the record is then fetched again, for at most `recheck`.
+    pub(crate) async fn probe(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+        recheck: Duration,
+        patience: impl Future<Output = ()>,
+    ) -> Result<(), PathError> {
+        let mut patience = pin!(patience);
+        let record = tokio::select! {
+            biased;
+            record = self.record(node, deadline) => record?,
+            () = &mut patience => return Err(PathError::NoReply { why: NO_ANSWER.to_owned() }),
+        };
+        let address = FabricAddress::from_bytes(record.address.as_bytes())?;
+        let why = tokio::select! {
+            biased;
+            read = self.read(&record, &address, deadline) => match read {
+                Ok(()) => return Ok(()),
+                Err(OperationError::Invalid(error)) => return Err(error.into()),
+                Err(error) => error.to_string(),
+            },
+            () = &mut patience => NO_ANSWER.to_owned(),
+        };
+        match self.record(node, Instant::now() + recheck).await {
+            Ok(newer) if newer != record => Err(PathError::NotProbed { why: "its read key has changed".to_owned() }),
+            Err(error @ PathError::NotProbed { .. }) => Err(error),
+            Ok(_) | Err(_) => Err(PathError::NoData { fabric: address.to_string(), why }),
+        }
+    }
+
+    /// The current record of the node's first region.
+    async fn record(&self, node: NodeId, deadline: Instant) -> Result<RegionRecord, PathError> {
+        let control = &self.session.control;
+        let not_probed = |why: String| PathError::NotProbed { why };
+        let send = |link, request| async move { control::data_node(link).region_record(request).await };
+        let call = || control.call_node(node, "RegionRecord", v1::RegionRecordRequest { region: 0 }, deadline, send);
+        let mut reply = call().await;
+        if matches!(reply, Err(Fault::Transport(_))) {
+            // One broken connection proves nothing.
+            reply = call().await;
+        }
+        match reply {
+            Ok(reply) if reply.record.is_empty() => return Err(not_probed("it has no current read key".to_owned())),
+            Ok(reply) => {
+                control.view().write().add_signed_record(&reply.record).map_err(|it| not_probed(it.to_string()))?;
+            }
+            // A refusal is a reply. An administrator gets one, and has the record from the directory.
+            Err(Fault::Refused(_)) => {}
+            Err(Fault::Untrusted(why)) => return Err(not_probed(why)),
+            Err(fault @ (Fault::Transport(_) | Fault::TimedOut)) => {
+                return Err(PathError::NoReply { why: fault.to_string() });
+            }
+        }
+        let record = control.view().read().newest_record(RegionId { node, index: RegionIndex(0) }).cloned();
+        record.ok_or_else(|| not_probed("its region record is not known".to_owned()))
+    }
+
+    /// Reads the first bytes of the region. The connection is kept only after a success.
+    async fn read(
+        &self,
+        record: &RegionRecord,
+        address: &FabricAddress,
+        deadline: Instant,
+    ) -> Result<(), OperationError> {
+        let node = record.region.node;
+        if !self.endpoints.is_ready() {
+            return Err(FabricError::Closed { what: "fabric" }.into());
+        }
+        let bytes = u16::try_from(record.length).map_or(PROBE_BYTES, |length| length.min(PROBE_BYTES));
+        let remote = RemoteSpan { address: record.base, key: record.read_key, len: bytes.into() };
+        let mut kept = self.idle.lock().remove(&node);
+        loop {
+            let is_new = kept.is_none();
+            let connection = match kept.take() {
+                Some(connection) => connection,
+                None => Connection {
+                    endpoint: self.endpoints.separate_endpoint(address, &record.provider)?,
+                    buffer: Memory::allocate(PROBE_BYTES.into())?,
+                },
+            };
+            let local = LocalBuffer::new(&connection.buffer, 0..bytes.into());
+            match connection.endpoint.read(address, local, remote, deadline).await {
+                Ok(()) => {
+                    self.idle.lock().insert(node, connection);
+                    return Ok(());
+                }
+                // A rotation or a restart may have ended the kept connection.
+                Err(OperationError::Failed { .. }) if !is_new => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
