@@ -121,6 +121,8 @@ struct State {
     reservations: u64,
     /// The most slabs that were wanted side by side since the pool was last idle.
     width: u32,
+    /// The calls that are reserving, writing or committing.
+    calls: u32,
     /// The slots of the last call.
     last_call: u32,
     /// Slots that pending puts still need.
@@ -186,6 +188,7 @@ impl Demand {
         let slots = u32::try_from(slots).unwrap_or(u32::MAX);
         let mut state = pool.state.lock();
         state.demand = state.demand.saturating_add(slots);
+        state.calls += 1;
         drop(state);
         Self { pool: Arc::clone(pool), slots, total: slots, deal: Deal { shares: 0, share: 0 } }
     }
@@ -205,6 +208,10 @@ impl Drop for Demand {
     fn drop(&mut self) {
         let mut state = self.pool.state.lock();
         state.demand = state.demand.saturating_sub(self.slots);
+        state.calls -= 1;
+        if state.width > 1 {
+            state.used = Instant::now();
+        }
     }
 }
 
@@ -215,6 +222,7 @@ impl SlabPool {
             usage: PoolUsage::default(),
             reservations: 0,
             width: 1,
+            calls: 0,
             last_call: 0,
             demand: 0,
             openings: Vec::new(),
@@ -225,8 +233,10 @@ impl SlabPool {
         Self { key, state: Mutex::new(state), arming: open::Arming::default() }
     }
 
+    /// A dealt write reserves all its slots at once, so its pool counts as used until the write ends.
     fn last_used(&self) -> Instant {
-        self.state.lock().used
+        let state = self.state.lock();
+        if state.width > 1 && state.calls > 0 { Instant::now() } else { state.used }
     }
     fn has_slabs(&self) -> bool {
         !self.state.lock().slabs.is_empty()
