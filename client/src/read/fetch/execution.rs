@@ -361,7 +361,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         }
         let Fetcher { endpoints, stripes, .. } = self.batch.fetcher;
         let Part { offset, bytes, local } = part;
-        let wait = (posting.wait)(self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(bytes))));
+        let wait = (posting.wait)(self.batch.deadline).or_stalled_for(timeout + transfer_time(length(bytes)));
         endpoints.read(source, posting.slot, run.offset + offset, bytes, local, wait).await.map_err(|error| {
             if let Some(cause) = error.local_cause() {
                 return CopyError::Local(Box::new(cause.clone()));
