@@ -19,6 +19,8 @@ const LIMIT_FIRST: usize = 4 << 20;
 const LIMIT_MAX: usize = 64 << 20;
 /// An operation takes this fraction of the limit, so it completes in time even if the path gets 40 times slower.
 const OPERATIONS_PER_LIMIT: usize = 8;
+/// The weight of the past in a [`Pace`], against one for a new operation.
+const PAST_WEIGHT: u32 = 3;
 /// Smaller transfers are neither split nor counted.
 pub(crate) const OPERATION_BYTES_MIN: usize = 256 << 10;
 
@@ -38,6 +40,16 @@ struct State {
     limit: usize,
     in_flight: usize,
     halved_at: Option<Instant>,
+    pace: Option<Pace>,
+}
+
+/// The recent speed of a path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pace {
+    /// A moving average.
+    pub(crate) per_mib: Duration,
+    /// When the last operation ended, if it took longer than [`QUEUE_TIME`].
+    pub(crate) late_at: Option<Instant>,
 }
 
 /// One operation's share of a flow, until it is dropped.
@@ -52,7 +64,7 @@ pub(crate) struct Operation<'a> {
 
 impl Default for Flow {
     fn default() -> Self {
-        let state = Mutex::new(State { limit: LIMIT_FIRST, in_flight: 0, halved_at: None });
+        let state = Mutex::new(State { limit: LIMIT_FIRST, in_flight: 0, halved_at: None, pace: None });
         Self { activity: Arc::default(), state, queue: AsyncMutex::default(), freed: Notify::new() }
     }
 }
@@ -86,6 +98,11 @@ impl Flow {
         wait.run(&self.activity, admitted).await.unwrap_or_else(|| self.begin(bytes))
     }
 
+    /// `None` until an operation has ended.
+    pub(crate) fn pace(&self) -> Option<Pace> {
+        self.state.lock().pace
+    }
+
     /// Counts an operation that does not wait for the limit.
     pub(crate) fn begin(&self, bytes: usize) -> Operation<'_> {
         let mut state = self.state.lock();
@@ -95,19 +112,32 @@ impl Flow {
 }
 
 impl Operation<'_> {
-    /// Adapts the limit to the operation's `outcome`.
-    pub(crate) fn end(self, outcome: &Result<(), OperationError>) {
+    /// Adapts the flow to an operation that has succeeded, or failed with `error`. Returns whether it was late.
+    pub(crate) fn end(self, error: Option<&OperationError>) -> bool {
         let now = Instant::now();
+        let took = now - self.began;
+        let sample = took.mul_f64(f64::from(1 << 20) / self.queued.max(1) as f64);
         let mut state = self.flow.state.lock();
-        match outcome {
-            Ok(()) => state.limit = next_limit(state.limit, self.queued, now - self.began),
-            // Operations that time out together count once.
-            Err(OperationError::Deadline) if state.halved_at.is_none_or(|at| at <= self.began) => {
-                state.limit = (state.limit / 2).max(LIMIT_MIN);
-                state.halved_at = Some(now);
+        let past = state.pace.map_or(sample, |pace| pace.per_mib);
+        let per_mib = match error {
+            None => {
+                state.limit = next_limit(state.limit, self.queued, took);
+                (past * PAST_WEIGHT + sample) / (PAST_WEIGHT + 1)
             }
-            Err(_) => {}
-        }
+            Some(OperationError::Deadline) => {
+                // Operations that time out together count once.
+                if state.halved_at.is_none_or(|at| at <= self.began) {
+                    state.limit = (state.limit / 2).max(LIMIT_MIN);
+                    state.halved_at = Some(now);
+                }
+                // It would have taken even longer.
+                past.max(sample)
+            }
+            Some(_) => return false,
+        };
+        let is_late = took > QUEUE_TIME;
+        state.pace = Some(Pace { per_mib, late_at: is_late.then_some(now) });
+        is_late
     }
 }
 
@@ -147,7 +177,7 @@ mod tests {
                 *idle_at
             };
             sleep_until(done).await;
-            operation.end(&Ok(()));
+            operation.end(None);
         };
         for _ in 0..pages {
             join_all(flow.split(0..4 * MIB).map(operation)).await;
@@ -162,6 +192,7 @@ mod tests {
         assert_eq!(flow.split(0..4 * MIB).len(), 1);
         let (limit, seconds) = send(&flow, 10, 4.0).await;
         assert!((MIB..3 * MIB).contains(&limit) && seconds < 10.1, "{limit} bytes, {seconds} s");
+        assert!((240..260).contains(&flow.pace().unwrap().per_mib.as_millis()), "{:?}", flow.pace());
         assert_eq!(flow.split(0..4 * MIB).len(), 4 * MIB / (limit / 8).max(OPERATION_BYTES_MIN));
     }
 
@@ -178,7 +209,7 @@ mod tests {
         for limit in [LIMIT_FIRST / 2, LIMIT_MIN, LIMIT_MIN] {
             let operations = [flow.begin(MIB), flow.begin(MIB)];
             advance(HOUR).await;
-            operations.into_iter().for_each(|it| it.end(&Err(OperationError::Deadline)));
+            assert_eq!(operations.map(|it| it.end(Some(&OperationError::Deadline))), [true; 2]);
             assert_eq!(flow.state.lock().limit, limit);
         }
     }

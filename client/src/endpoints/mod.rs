@@ -21,7 +21,7 @@ use crate::{
     stats::Counters,
 };
 use bytes::Bytes;
-use flow::Flow;
+use flow::{Flow, Pace};
 use futures::future::Either;
 use parking_lot::Mutex;
 use peer_settings::PeerSettings;
@@ -166,6 +166,13 @@ impl Endpoints {
     /// The transfers with `node` in one direction.
     pub(crate) fn flow(&self, node: NodeId, direction: Direction) -> Arc<Flow> {
         Arc::clone(self.flows.lock().entry((node, direction)).or_default())
+    }
+
+    /// The speed of each path that has carried large transfers in `direction`.
+    pub(crate) fn paces(&self, direction: Direction) -> Vec<(NodeId, Pace)> {
+        let flows = self.flows.lock();
+        let flows = flows.iter().filter(|((_, of), _)| *of == direction);
+        flows.filter_map(|((node, _), flow)| Some((*node, flow.pace()?))).collect()
     }
 
     /// When an operation in `direction` last succeeded at `node`.

@@ -208,7 +208,7 @@ impl StagedReader {
             let wait = Wait::until(halfway_to(read.until)).or_stalled_for(stall);
             let operation = flow.begin(bytes);
             let outcome = self.endpoints.read(&source, 0, done as u64, bytes as u64, local, wait).await;
-            operation.end(&outcome);
+            operation.end(outcome.as_ref().err());
             outcome.map_err(ReadFailure::Fabric)?;
             if read.is_expired(&*self.session.options.clock) {
                 return if done > start { Ok(done) } else { Err(ReadFailure::Expired) };

@@ -154,6 +154,11 @@ impl View {
         self.localities.get(&node).map_or(Distance::Far, |node| from.distance(node))
     }
 
+    /// The zone of a data node, or an empty string.
+    pub(crate) fn zone(&self, node: NodeId) -> &str {
+        self.localities.get(&node).map_or("", Locality::zone)
+    }
+
     /// The data nodes that are alive and trusted, in ascending order.
     pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
         let live = self.liveness.iter().filter(|(node, is_live)| **is_live && self.node(**node).is_some());

@@ -19,6 +19,7 @@ mod post;
 mod slab;
 mod slab_pool;
 mod slots;
+mod slow;
 mod versions;
 
 use crate::{

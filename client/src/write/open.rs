@@ -19,6 +19,7 @@ use crate::{
         pool_key::SlabPoolKey,
         slab::{Armed, Granted, Slab, SlabUsage, release_grant},
         slots::SlabRequest,
+        slow,
     },
 };
 use futures::future::join_all;
@@ -111,6 +112,10 @@ impl Opener<'_> {
 
     async fn try_open(&mut self) -> Result<Step, PutError> {
         let mut avoid = self.endpoints.avoided(Direction::Write);
+        if self.attempt == 0 && avoid.is_empty() {
+            // Only a preference: after a refusal, a slow node is better than none.
+            avoid.extend(slow::nodes(self.session, self.endpoints));
+        }
         let has_failed_nodes = !avoid.is_empty();
         avoid.extend(self.room.full_nodes());
         let requested_at = Instant::now();

@@ -22,6 +22,7 @@ use crate::{
         frames::Frames,
         open,
         slab::{Armed, Slab},
+        slow,
     },
 };
 use futures::{TryStreamExt as _, poll, stream::FuturesUnordered};
@@ -157,12 +158,13 @@ impl HolderWriter<'_> {
                     }
                 }
             };
-            if let Some(admitted) = admitted {
-                match &outcome {
-                    Ok(()) => admitted.end(&Ok(())),
-                    Err(WriteFailure::Operation(error)) => admitted.end(&Err(error.clone())),
-                    Err(_) => {}
-                }
+            let is_late = admitted.is_some_and(|admitted| match &outcome {
+                Ok(()) => admitted.end(None),
+                Err(WriteFailure::Operation(error)) => admitted.end(Some(error)),
+                Err(_) => false,
+            });
+            if is_late && slow::nodes(session, endpoints).contains(&holder.node) {
+                slab.retire();
             }
             let error = match outcome {
                 Ok(()) => {

@@ -227,6 +227,9 @@ impl JournalReader {
             let busy = self.busy.lock();
             located.pages.sort_by_key(|(node, _)| busy.get(node).copied().unwrap_or(0));
         }
+        let view = self.session.control.view().read();
+        located.pages.sort_by_key(|(node, _)| view.distance(*node, &self.session.locality));
+        drop(view);
         let mut failed = self.failed.lock();
         failed.retain(|_, at| at.elapsed() < SUSPECT_PERIOD);
         located.pages.sort_by_key(|(node, _)| failed.get(node).copied());
