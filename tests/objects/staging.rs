@@ -7,9 +7,16 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry::admin::scrape::Scrape;
-use quarry_client::{Client, Objects, Options};
+use quarry_client::{Client, Clock, ObjectOptions, Objects, Options, SystemClock};
 use quarry_proto::v1;
 use quarry_tests::{calls, soon};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 /// More than eight pages, so that a read is a scan.
 const PAGES: usize = 9;
@@ -78,6 +85,44 @@ async fn eight_readers_share_one_read_of_the_disk_and_get_their_bytes_by_rdma() 
     for (key, bytes) in [("key", &bytes), ("theirs", &theirs)] {
         let is_exact = async || (read_range(&client, &objects, key, bytes).await == 100_000).then_some(());
         soon("only the range moves, by RDMA", is_exact).await;
+    }
+}
+
+/// Advances by 3 s at each reading, so that a ticket lasts for one part of a page.
+#[derive(Debug, Default)]
+struct HastyClock(AtomicU64);
+
+impl Clock for HastyClock {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms()
+    }
+    fn boot(&self) -> Duration {
+        Duration::from_secs(self.0.fetch_add(3, Ordering::Relaxed))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_that_outlasts_its_ticket_is_continued_under_another() {
+    let (rig, site) = start(&[]).await;
+    site.put_manual("ours", PAGE).await;
+    site.store.put("theirs", content("theirs", PAGE)).await;
+    for (key, method) in [("ours", "ReadPage"), ("theirs", "ReadOrigin")] {
+        // A busy node lengthens its tickets, so one attempt may need no second one.
+        let is_continued = async || {
+            let clock = Arc::new(HastyClock::default());
+            let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, clock, ..Options::default() };
+            let client = rig.cluster.client_with(options).await;
+            let objects = client.objects(&site.objects.info().name).await.unwrap();
+            let object = objects.with_options(ObjectOptions::new().read_once(true)).open(key).await.unwrap().unwrap();
+            let before: f64 = lookups(&rig).await.iter().sum();
+            let buffer = client.buffers(2 * PAGE).unwrap().take(PAGE).await.unwrap();
+            let (mut buffer, filled) = object.read_into_buffer(0, buffer).await;
+            assert!(filled.unwrap() == PAGE && *buffer.bytes() == content(key, PAGE)[..], "{key}");
+            // A request for a stream is no lookup.
+            let tickets = lookups(&rig).await.iter().sum::<f64>() - before;
+            (tickets > 1.0 && tickets >= client.stats().control_calls[method] as f64).then_some(())
+        };
+        soon("the page is read under several tickets, and not streamed", is_continued).await;
     }
 }
 
