@@ -217,8 +217,8 @@ impl Writer {
         let mut outcomes = Outcomes::with_capacity(group.values.len());
         let mut regrouped: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
         loop {
-            let PutGroup { pool, values, placed, demand } = group;
-            let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline };
+            let PutGroup { pool, values, placed, demand, overtime } = group;
+            let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline, overtime };
             for value in pipeline.run(values, placed, demand, &mut outcomes).await {
                 regrouped.entry(pool.key.resharded(&value.key, session.control.shards())).or_default().push(value);
             }

@@ -60,7 +60,7 @@ impl Writer {
     }
 
     /// Makes one attempt to create the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's
-    /// number.
+    /// number. A write that advances moves the `deadline`, up to the `end` of the put.
     pub(crate) async fn put_page(
         self: &Arc<Self>,
         namespace: NamespaceId,
@@ -68,12 +68,14 @@ impl Writer {
         PageFrame { key, memory, payload }: PageFrame,
         crc: u32,
         deadline: Instant,
+        end: Instant,
     ) -> Result<(), PutError> {
         self.endpoints.ready(deadline).await?;
         let pool = self.pools.get(self.page_pool(namespace, copies, &key, payload.len()));
         let page =
             PendingPut::new(self.versions.next(), 0, key, Payload::Placed, payload.len() as u64, PutMode::Create);
         let group = PutGroup::new(pool, vec![PendingPut { crc: Some(crc), ..page }], Some(memory.into()));
+        let group = PutGroup { overtime: Some(end), ..group };
         let (_, result) = self.run_groups(vec![group], deadline).await.pop().expect("one value has one outcome");
         result.map(drop)
     }

@@ -55,13 +55,15 @@ pub(crate) struct PutGroup {
     /// The reserved memory of values that were filled in place: adjacent slots in value order.
     pub(crate) placed: Option<Span>,
     pub(crate) demand: Demand,
+    /// Set if the time of writing does not count against the deadline. Nothing outlasts this instant.
+    pub(crate) overtime: Option<Instant>,
 }
 
 impl PutGroup {
     /// Also registers the demand, so that the pool can size its next slab.
     pub(crate) fn new(pool: Arc<SlabPool>, values: Vec<PendingPut>, placed: Option<Span>) -> Self {
         let demand = Demand::new(&pool, values.len());
-        Self { pool, values, placed, demand }
+        Self { pool, values, placed, demand, overtime: None }
     }
 }
 
@@ -92,6 +94,8 @@ pub(crate) struct PutPipeline<'a> {
     pub(crate) pools: &'a Arc<SlabPools>,
     pub(crate) pool: &'a Arc<SlabPool>,
     pub(crate) deadline: Instant,
+    /// See [`PutGroup::overtime`].
+    pub(crate) overtime: Option<Instant>,
 }
 
 /// What the batches of one round share.
@@ -258,7 +262,8 @@ impl PutPipeline<'_> {
         drop(parts);
         let is_sample = bytes as u64 >= SHARE_BYTES_MIN && written.iter().all(|(_, outcome)| outcome.is_ok());
         let sent = Instant::now();
-        self.commit(reservation, values, written).await;
+        let deadline = self.overtime.map_or(self.deadline, |end| end.min(self.deadline + (sent - began)));
+        self.commit(reservation, values, written, deadline).await;
         if is_sample {
             self.pools.links.record(bytes as u64, sent - began, sent.elapsed());
         }
@@ -300,7 +305,6 @@ impl PutPipeline<'_> {
             return (values, Err(Ok(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last })));
         }
         let began = Instant::now();
-        let patience = self.session.options.attempt_timeout;
         let holders = slab.holders();
         // A slow holder must leave time for a commit without it.
         let spare = if holders.len() > slab.needed() { self.deadline - began } else { Duration::ZERO };
@@ -310,8 +314,14 @@ impl PutPipeline<'_> {
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;
         let write = async |holder: &Armed| {
             let stripe = if turn == 0 { 0 } else { turn % self.endpoints.stripes(&holder.provider) };
-            let writer =
-                HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder, stripe, patience };
+            let writer = HolderWriter {
+                session: self.session,
+                endpoints: self.endpoints,
+                slab,
+                holder,
+                stripe,
+                overtime: self.overtime,
+            };
             let outcome = writer.write(slot, &frames, until, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder.node, &holder.lane);
@@ -352,7 +362,13 @@ impl PutPipeline<'_> {
     }
 
     /// Commits the written parts, grouped by their set of holders.
-    async fn commit(&self, reservation: Reservation, values: &mut [PendingPut], written: Vec<WrittenPart>) {
+    async fn commit(
+        &self,
+        reservation: Reservation,
+        values: &mut [PendingPut],
+        written: Vec<WrittenPart>,
+        deadline: Instant,
+    ) {
         let mut by_holders: BTreeMap<Vec<NodeId>, Vec<Range<usize>>> = BTreeMap::new();
         for (part, outcome) in written {
             match outcome {
@@ -361,8 +377,8 @@ impl PutPipeline<'_> {
             }
         }
         // Leave time to resolve the key if the Commit returns no outcome.
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let until = self.deadline - left / RESOLVE_TIME_DIVISOR;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let until = deadline - left / RESOLVE_TIME_DIVISOR;
         let reservation = Arc::new(reservation);
         let commits = by_holders.into_iter().map(|(holders, mut parts)| {
             parts.sort_unstable_by_key(|part| part.start);

@@ -83,8 +83,8 @@ pub(crate) struct HolderWriter<'a> {
     pub(crate) slab: &'a Slab,
     pub(crate) holder: &'a Armed,
     pub(crate) stripe: usize,
-    /// How long the node may complete no write, excluding transfer time.
-    pub(crate) patience: Duration,
+    /// Up to when the write may outlast its deadline, as long as the node completes writes.
+    pub(crate) overtime: Option<Instant>,
 }
 
 impl HolderWriter<'_> {
@@ -126,17 +126,18 @@ impl HolderWriter<'_> {
         until: Instant,
         alone: bool,
     ) -> Result<(), WriteFailure> {
-        let Self { session, endpoints, slab, holder, stripe, patience } = self;
+        let Self { session, endpoints, slab, holder, stripe, overtime } = self;
         let mut target = slab.target(holder, slot, stripe);
         target.at += offset as u64;
         let transfer = transfer_time(frames.bytes());
-        let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
-        let wait = wait.or_stalled_for(patience.saturating_add(transfer));
         let began = Instant::now();
+        let end = overtime.unwrap_or(until);
+        let wait = if alone { Wait::spinning_until(end) } else { Wait::until(end) };
+        let wait = wait.or_stalled_for(session.options.attempt_timeout.saturating_add(transfer).min(until - began));
         let mut repeated = false;
         loop {
             let admitted = match flow {
-                Some(flow) => Some(flow.admit(frames.bytes(), until).await),
+                Some(flow) => Some(flow.admit(frames.bytes(), end).await),
                 None => None,
             };
             if admitted.is_some() && !slab.may_write() {
@@ -152,7 +153,7 @@ impl HolderWriter<'_> {
                     tokio::select! {
                         biased;
                         () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
-                        why = watch(session, slab, holder, transfer, until) => Err(why),
+                        why = watch(session, slab, holder, transfer, end) => Err(why),
                         // Poll the write last: its internal retries can exhaust the task's scheduling budget.
                         written = write => written.map_err(WriteFailure::from),
                     }
@@ -175,14 +176,14 @@ impl HolderWriter<'_> {
             };
             session.counters.failures.add(1);
             let has_moved = || endpoints.last_completion(holder.node, Direction::Write).is_some_and(|at| at > began);
-            if Instant::now() >= until && has_moved() && session.control.paths.limits().is_none() {
+            if Instant::now() >= end && has_moved() && session.control.paths.limits().is_none() {
                 // The call was too short for this path, which is slow but works. A client that skips nodes backs off.
                 return Err(error);
             }
             let should_probe =
                 matches!(error, WriteFailure::Operation(OperationError::Failed { .. } | OperationError::Closed));
             let status = if should_probe {
-                Some(probe(session, slab, holder, until.min(Instant::now() + PROBE_TIMEOUT)).await)
+                Some(probe(session, slab, holder, end.min(Instant::now() + PROBE_TIMEOUT)).await)
             } else {
                 None
             };

@@ -33,6 +33,11 @@ impl TimeLimit {
         self.after(self.step)
     }
 
+    /// The end of the whole call.
+    pub(crate) fn end(self) -> Instant {
+        self.after(TIMEOUT_MAX)
+    }
+
     /// `deadline` moved by `period`, but not beyond the end of the call.
     pub(crate) fn extend(self, deadline: Instant, period: Duration) -> Instant {
         self.end.map_or(deadline + period, |end| end.min(deadline + period))

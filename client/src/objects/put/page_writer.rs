@@ -157,7 +157,7 @@ impl PageWriter {
         let mut attempts = 0;
         loop {
             let steps = self.steps.load(Ordering::Relaxed);
-            let error = match self.attempt(number, source, &mut crc, deadline).await {
+            let error = match self.attempt(number, source, &mut crc, deadline, limit).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
@@ -189,6 +189,7 @@ impl PageWriter {
         source: &Source,
         first_crc: &mut Option<u32>,
         deadline: Instant,
+        limit: TimeLimit,
     ) -> Result<(), ObjectError> {
         let writer = &self.shared.writer;
         let PutSession { shards, key, version } = &self.session;
@@ -212,7 +213,7 @@ impl PageWriter {
         if *first_crc.get_or_insert(crc) != crc {
             return Err(source::changed().into());
         }
-        match writer.put_page(shards.namespace, self.copies, frame, crc, deadline).await {
+        match writer.put_page(shards.namespace, self.copies, frame, crc, deadline, limit.end()).await {
             Ok(()) => Ok(()),
             Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, deadline)).await,
             Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
