@@ -347,10 +347,10 @@ pub(crate) struct Connect {
     #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = quarry::span::deadline)]
     pub(crate) timeout: std::time::Duration,
     /// Host of this client, as in labels.host of the data nodes; by default $QUARRY_HOST.
-    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true, hide_short_help = true)]
+    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
     pub(crate) client_host: String,
     /// Zone of this client, as in labels.zone of the data nodes; by default $QUARRY_ZONE.
-    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true, hide_short_help = true)]
+    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
     pub(crate) client_zone: String,
 }
 
