@@ -1,6 +1,6 @@
 //! A local Redis server for comparison, if installed: one loopback connection per caller, one write per call.
 //!
-//! The client implements only SET and MGET, and checks every reply against the expected bytes.
+//! The client implements only MSET and MGET, and checks every reply against the expected bytes.
 
 use crate::bench::{
     baselines::child::{ServerProcess, free_ports},
@@ -97,19 +97,20 @@ impl Redis {
         if &pong == b"+PONG\r\n" { Ok(stream) } else { Err(io::Error::other("unexpected reply to PING")) }
     }
 
-    /// A workload of `batch` pipelined SETs per call that cycles through `batches` sets of keys.
+    /// A workload of MSETs of `batch` keys that cycles through `batches` sets of keys. A pipeline of SETs is slower.
     pub(crate) fn set(&self, source: &ValueSource, batch: usize, batches: usize) -> Result<Calls, BenchError> {
         let requests = (0..batches).map(|number| {
+            let pairs: Vec<_> = (number * batch..(number + 1) * batch).map(|at| (key(at), source.value(at))).collect();
+            let mut words: Vec<&[u8]> = vec![b"MSET"];
+            words.extend(pairs.iter().flat_map(|(key, value)| [key.as_bytes(), &value[..]]));
             let mut request = Vec::new();
-            for at in number * batch..(number + 1) * batch {
-                command(&mut request, &[b"SET", key(at).as_bytes(), &source.value(at)]);
-            }
-            (request, b"+OK\r\n".repeat(batch))
+            command(&mut request, &words);
+            (request, b"+OK\r\n".to_vec())
         });
-        self.calls("SET", requests.collect(), batch)
+        self.calls("MSET", requests.collect(), batch)
     }
 
-    /// A workload of `writers` connections that make single SETs, at most about `values_max` per round.
+    /// A workload of `writers` connections that set one key per call, at most about `values_max` per round.
     pub(crate) fn concurrent_sets(
         &self,
         source: &ValueSource,

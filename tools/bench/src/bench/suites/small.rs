@@ -128,8 +128,7 @@ impl Bench<'_> {
     }
 
     async fn puts(&self, session: &mut Session) -> Result<(), BenchError> {
-        let set =
-            |redis: &Redis| Ok((redis.set(&self.source, BATCH, WARM_BATCHES)?, "pipelined SET 100, nothing synced"));
+        let set = |redis: &Redis| Ok((redis.set(&self.source, BATCH, WARM_BATCHES)?, "MSET 100, nothing synced"));
         for (copies, case) in PUTS {
             if !session.wants(case) {
                 continue;
