@@ -74,9 +74,9 @@ async fn a_data_node_that_stops_in_order_is_dead_at_once_and_can_return() {
     soon("health names it", async || cluster.raft_admin(&["health"]).await.stdout.contains(&named).then_some(())).await;
     let began = tokio::time::Instant::now();
     assert!(hits(&values, "before").await < VALUES, "its values are misses, also through cached descriptors");
-    eprintln!("GETS {:?}", began.elapsed());
+    let reading = began.elapsed();
     put(&values, "after").await;
-    eprintln!("PUTS {:?}", began.elapsed());
+    eprintln!("after the stop, the gets took {reading:?}, and with the puts {:?}", began.elapsed());
 
     cluster.start(TIMEOUT).await.unwrap();
     let status = cluster.status(Member::Meta(1)).await.unwrap();

@@ -248,6 +248,10 @@ impl View {
         let is_newest = self.cluster.apply(&changes);
         if is_newest {
             self.liveness.extend(changes.data_nodes.iter().map(|it| (NodeId(it.node), it.alive && !it.revoked)));
+            for dead in changes.data_nodes.iter().filter(|it| !it.alive && !it.revoked) {
+                // Otherwise each cached descriptor of the node would cost a read's timeout.
+                self.records.retain(|region, _| region.node.0 != dead.node);
+            }
             let locality = |it: &v1::DataNodeInfo| (NodeId(it.node), Locality::of_node(&it.host, &it.zone));
             self.localities.extend(changes.data_nodes.iter().map(locality));
         }
@@ -403,6 +407,20 @@ mod tests {
             v1::DescribeReply { cluster: CLUSTER.0.to_vec().into(), generation: 1, shards: 1, ..Default::default() };
         view.apply_describe(reply).unwrap();
         view
+    }
+
+    #[test]
+    fn a_dead_node_has_no_record_until_it_returns() {
+        let mut view = view();
+        let data_nodes = vec![v1::DataNodeInfo { node: NODE.0, alive: false, ..Default::default() }];
+        let death = v1::Changes { data_nodes, ..changes(2, Vec::new()) };
+        view.apply_changes(changes(1, vec![record(GENERATION, 1, 1)]));
+        assert!(view.records.contains_key(&region()));
+        view.apply_changes(death.clone());
+        assert!(view.records.is_empty());
+        view.apply_changes(changes(3, vec![record(GENERATION, 3, 1)]));
+        view.apply_changes(death);
+        assert!(view.records.contains_key(&region()), "a lagging reply drops nothing");
     }
 
     #[test]
