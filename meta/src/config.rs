@@ -49,7 +49,7 @@ pub struct MetaConfig {
     pub entries_kept: u64,
     /// Interval between leadership transfers for balancing. `None` disables balancing.
     pub balance_every: Option<Duration>,
-    /// A data node that sends no heartbeat for this long is declared dead.
+    /// A data node that most meta nodes have not heard for this long is declared dead.
     pub node_silence: Duration,
     /// Eviction watermarks, in thousandths of a shard's memory on a data node. `low: 0` disables eviction.
     pub eviction: Watermarks,

@@ -161,7 +161,7 @@ impl Default for RaftSection {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetaMembershipSection {
-    /// A data node silent for this long is declared dead.
+    /// A data node that most meta nodes have not heard for this long is declared dead.
     pub node_silence_ms: u64,
 }
 
