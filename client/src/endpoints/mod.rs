@@ -151,7 +151,14 @@ impl Endpoints {
                     (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
                     (None, None) => unreachable!("a write has bytes"),
                 });
-                self.guard(target.node, Direction::Write, &endpoint, write).await
+                let outcome = self.guard(target.node, Direction::Write, &endpoint, write).await;
+                // `net` waits forever on a lane that closed during the handshake, even once a new lane has its port.
+                let is_stuck = outcome == Err(OperationError::NotStarted) && endpoint.in_flight() == 0;
+                if is_stuck && !endpoint.provider().is_card() {
+                    // Writes that still wait keep the old endpoint until they end.
+                    self.open.lock().retain(|_, open| !Arc::ptr_eq(open, &endpoint));
+                }
+                outcome
             }
             Err(error) => Err(error.into()),
         };
