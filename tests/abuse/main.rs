@@ -7,6 +7,7 @@
 
 mod blocked;
 mod deposed;
+mod doctor;
 mod floods;
 mod history;
 mod kills;

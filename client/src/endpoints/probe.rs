@@ -18,7 +18,6 @@ use tokio::time::Instant;
 
 /// More than a jumbo frame, so that a wrong MTU fails the probe.
 const PROBE_BYTES: u16 = 16 << 10;
-const CONCURRENT_PROBES_MAX: usize = 16;
 const NO_ANSWER: &str = "no answer in time";
 
 /// The result of probing one data node.
@@ -31,6 +30,11 @@ pub struct PathProbe {
     pub address: String,
     /// How long the probe took, including new connections.
     pub outcome: Result<Duration, PathError>,
+}
+
+impl PathProbe {
+    /// How many nodes [`Client::probe_paths`](crate::Client::probe_paths) probes at once.
+    pub const CONCURRENT_MAX: usize = 16;
 }
 
 /// Why the probe of a data node failed.
@@ -76,7 +80,7 @@ pub(crate) async fn probe_all(
         PathProbe { node, address, outcome: outcome.map(|()| began.elapsed()) }
     };
     let nodes = session.control.view().read().live_nodes();
-    stream::iter(nodes).map(probe).buffered(CONCURRENT_PROBES_MAX).collect().await
+    stream::iter(nodes).map(probe).buffered(PathProbe::CONCURRENT_MAX).collect().await
 }
 
 /// Runs probes, at most one per node at a time.

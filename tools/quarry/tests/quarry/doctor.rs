@@ -55,7 +55,7 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     let named = ["--cluster", cluster.to_str().unwrap()];
     let (output, report) = doctor(&named, dir.path());
     assert_eq!(code(&output), 0, "{report}");
-    for check in ["meta node", "data node", "clock skew"] {
+    for check in ["meta node", "data node", "fabric read", "clock skew"] {
         let found = of(&report, check);
         assert_eq!((found.len(), &found[0]["state"]), (1, &"ok".into()), "{check}: {report}");
     }
@@ -70,8 +70,9 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     keys.args(["keys", "client", "--role", "reader", "--name", "team", "--namespace", "absent", "--root"]);
     assert_eq!(code(&keys.arg(up.dir.join("root.key")).arg("--out").arg(&limited).output().unwrap()), 0);
     let (output, report) = doctor(&[&named[..], &["--credentials", limited.to_str().unwrap()]].concat(), dir.path());
-    let states = ["meta node", "data node", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
-    assert_eq!((code(&output), states), (0, ["ok", "ok", "warn"].map(Some)), "{report}");
+    let states =
+        ["meta node", "data node", "fabric read", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
+    assert_eq!((code(&output), states), (0, ["ok", "ok", "ok", "warn"].map(Some)), "{report}");
 
     let pid = up.pids()[1];
     let process = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();

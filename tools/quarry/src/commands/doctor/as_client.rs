@@ -1,12 +1,15 @@
 //! Checks a cluster with the credentials of a reader or writer, which may be limited to namespaces.
 
-use super::{cluster::call_remedy, finding::Finding};
+use super::{cluster::call_remedy, finding::Finding, reads};
 use futures::future::join_all;
-use quarry::admin::{self, reach};
+use quarry::admin::{
+    self, reach,
+    regions::{self, Known},
+};
 use quarry_client::Cluster;
 use quarry_proto::v1;
 use quarry_trust::Trust;
-use quarry_wire::ids::FeedNumber;
+use quarry_wire::ids::{FeedNumber, NodeId};
 use std::time::Duration;
 
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, findings: &mut Vec<Finding>) {
@@ -25,6 +28,12 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, f
     }
     let Some(changes) = newest.and_then(|reply| reply.changes.as_ref()) else { return };
     findings.extend(join_all(changes.data_nodes.iter().map(|node| data_node(trust, node, timeout))).await);
+    findings.extend(Box::pin(reads::check(cluster, trust, timeout)).await);
+    let known = Known::of(changes.clone());
+    for node in known.nodes.iter().filter(|node| node.alive) {
+        let warning = known.first_record(NodeId(node.node)).and_then(|it| regions::loopback_warning(&node.address, it));
+        findings.extend(warning.map(|found| Finding::warn("fabric.bind", found, "tell an administrator")));
+    }
     for name in trust.identity().iter().flat_map(|identity| identity.namespaces()) {
         findings.push(if changes.namespaces.iter().any(|it| it.name == name) {
             Finding::ok("namespace", name)

@@ -1,6 +1,7 @@
-//! Checks a cluster from this machine: reachability, releases, clock skew and leaders.
+//! Checks a cluster from this machine: reachability by gRPC and over the fabric, releases, clock skew and leaders.
 
-use super::{as_client, finding::Finding};
+use super::{as_client, finding::Finding, reads};
+use futures::future::join_all;
 use quarry::admin::{self, CallError, Checkup, DIRECTORY, Health, State, Support, scrape};
 use quarry_client::{Clock as _, Cluster, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
@@ -60,8 +61,10 @@ pub(super) async fn check(locator: &str, credentials: Option<&Path>, timeout: Du
             findings.extend(skew(&reply.admin_address, address, timeout).await);
         }
     }
-    for (node, address) in data {
-        findings.push(data_node(node, &address, admin::node_status(&trust, &address, timeout).await.as_ref()));
+    let statuses = join_all(data.values().map(|address| admin::node_status(&trust, address, timeout))).await;
+    findings.extend(data.iter().zip(&statuses).map(|((node, address), it)| data_node(*node, address, it.as_ref())));
+    if !data.is_empty() {
+        findings.extend(Box::pin(reads::check(&cluster, &trust, timeout)).await);
     }
     let checkup = Checkup::run(&trust, &metas, &answers, timeout).await;
     findings.extend(checkup.expiring.iter().map(|found| Finding::warn(CREDENTIALS, found, RENEW)));

@@ -13,7 +13,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 const BLOCKS: usize = 16;
 
 /// Providers that need no hardware.
-const SOFTWARE: [&str; 3] = ["net", "tcp", "sockets"];
+pub(super) const SOFTWARE: [&str; 3] = ["net", "tcp", "sockets"];
 
 const WITHOUT_CARD: &str = "load the card's driver, or leave out --provider to use TCP";
 

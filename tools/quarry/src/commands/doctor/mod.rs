@@ -10,6 +10,7 @@ mod disk;
 mod fabric;
 mod finding;
 mod machine;
+mod reads;
 
 use crate::exit::{Failure, Format};
 use clap::Args;
@@ -24,7 +25,7 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Also check every process of this cluster: a cluster file, or quarry://host:port,host:port?uuid=..&root=..
+    /// Also check every process of this cluster, and read from each data node: a cluster file, or quarry://host:port,host:port?uuid=..&root=..
     #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
     cluster: Option<String>,
     /// Credentials, instead of those that the cluster file names; an administrator's allow more checks.

@@ -1,0 +1,122 @@
+//! Reads from every data node as a client on this machine would, and names the likely cause of a failure.
+
+use super::finding::Finding;
+use futures::future::join_all;
+use quarry::{
+    admin::regions::{self, Known},
+    output::plural,
+};
+use quarry_client::{Client, Cluster, Options, PathError, PathProbe};
+use quarry_fabric::FabricAddress;
+use quarry_trust::Trust;
+use std::{io::ErrorKind, net::SocketAddr, time::Duration};
+use tokio::net::TcpStream;
+
+const CHECK: &str = "fabric read";
+/// A probe gets at least this long, even in a large cluster. A healthy one takes milliseconds.
+const PROBE_LIMIT_MIN: Duration = Duration::from_secs(1);
+
+/// What is known about a node that answers calls but moves no data.
+#[derive(Clone, Debug)]
+enum Evidence {
+    /// Its fabric has a loopback address. The text says what to set.
+    Loopback(String),
+    Card,
+    /// The result of a TCP connection to its fabric port, which needs only small packets.
+    Connection(Result<(), ErrorKind>),
+}
+
+pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Vec<Finding> {
+    let (known, probes) = match probe(cluster, trust, timeout).await {
+        Ok(found) => found,
+        Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix the other findings first")],
+    };
+    let failures = join_all(probes.iter().map(|probe| failure(&known, probe, timeout))).await;
+    let times = probes.iter().filter_map(|probe| probe.outcome.as_ref().ok());
+    let passed = times.clone().max().map(|slowest| {
+        let nodes = plural(probes.len(), "live data node");
+        Finding::ok(
+            CHECK,
+            format!("16 KiB from {} of {nodes}, each within {} ms", times.count(), slowest.as_millis() + 1),
+        )
+    });
+    passed.into_iter().chain(failures.into_iter().flatten()).collect()
+}
+
+async fn probe(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Result<(Known, Vec<PathProbe>), String> {
+    let connect = Client::connect(cluster.clone(), Options { timeout, ..Options::default() });
+    let (known, client) = tokio::join!(regions::known(trust, &cluster.metas, timeout), connect);
+    let known = known.map_err(|error| error.to_string())?;
+    let client = client.map_err(|error| error.to_string())?;
+    let limit = probe_limit(known.nodes.iter().filter(|node| node.alive).count(), timeout);
+    Ok((known, client.probe_paths(limit).await.map_err(|error| error.to_string())?))
+}
+
+/// Divides `timeout` among the probes that run one after another, because all nodes may be unreachable.
+fn probe_limit(nodes: usize, timeout: Duration) -> Duration {
+    let rounds = u32::try_from(nodes.div_ceil(PathProbe::CONCURRENT_MAX)).unwrap_or(u32::MAX);
+    (timeout / rounds.max(1)).max(PROBE_LIMIT_MIN.min(timeout))
+}
+
+async fn failure(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<Finding> {
+    let error = probe.outcome.as_ref().err()?;
+    let found = format!("data node {} at {}: {error}", probe.node.0, probe.address);
+    Some(match error {
+        PathError::NoData { .. } => Finding::fail(CHECK, found, remedy(evidence(known, probe, timeout).await)),
+        PathError::NoReply { .. } => {
+            Finding::fail(CHECK, found, "check that the node runs, and the route, firewall and MTU to that address")
+        }
+        _ => Finding::warn(CHECK, found, "fix that, or check again if the node has just started"),
+    })
+}
+
+async fn evidence(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<Evidence> {
+    let record = known.first_record(probe.node)?;
+    if let Some(warning) = regions::loopback_warning(&probe.address, record) {
+        return Some(Evidence::Loopback(warning));
+    }
+    if !super::fabric::SOFTWARE.contains(&record.provider.as_str()) {
+        return Some(Evidence::Card);
+    }
+    let address = FabricAddress::from_bytes(record.address.as_bytes()).ok()?;
+    let connect = TcpStream::connect(SocketAddr::new(address.ip()?, address.port()?));
+    let connected = tokio::time::timeout(timeout, connect).await.map_err(|_| ErrorKind::TimedOut);
+    Some(Evidence::Connection(connected.and_then(|it| it.map(drop).map_err(|error| error.kind()))))
+}
+
+fn remedy(evidence: Option<Evidence>) -> String {
+    const OPEN: &str = "set fabric.ports on the node, and open that range for TCP from this host";
+    match evidence {
+        Some(Evidence::Loopback(warning)) => warning,
+        Some(Evidence::Card) => {
+            "check that both cards are up and can reach each other (rdma link, rping), that they have the \
+             same MTU and FI_OFI_RXM_BUFFER_SIZE, and that UDP port 4791 is open for RoCE"
+                .to_owned()
+        }
+        Some(Evidence::Connection(Ok(()))) => {
+            "the port accepts connections, so large packets are probably lost: give both \
+             hosts and all switches between them the same MTU, and test it with ping -M do -s SIZE"
+                .to_owned()
+        }
+        Some(Evidence::Connection(Err(ErrorKind::TimedOut))) => {
+            format!("the port does not answer, so a firewall probably drops its packets: {OPEN}")
+        }
+        Some(Evidence::Connection(Err(kind))) => format!(
+            "connecting fails ({kind}), so a firewall rejects it, or this host has no route to the node's fabric.bind: \
+             check that address, {OPEN}"
+        ),
+        None => "check the node's fabric.bind, the firewall for its fabric.ports, and the MTU".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_probes_of_a_large_cluster_share_the_timeout() {
+        let limits = [0, 16, 17, 128].map(|nodes| probe_limit(nodes, Duration::from_secs(5)).as_millis());
+        assert_eq!(limits, [5_000, 5_000, 2_500, 1_000]);
+        assert_eq!(probe_limit(128, Duration::from_millis(300)), Duration::from_millis(300));
+    }
+}
