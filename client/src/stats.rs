@@ -162,7 +162,7 @@ impl Counter {
         self.count.fetch_add(count, Ordering::Relaxed);
         self.exported.increment(count);
     }
-    fn read(&self) -> u64 {
+    pub(crate) fn read(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 }

@@ -1,7 +1,7 @@
 //! What all object handles of one client share. The budgets bound its memory however many transfers run.
 
 use super::{TimeLimit, turns::Queues};
-use crate::error::PutError;
+use crate::{error::PutError, stats::Counters};
 use parking_lot::Mutex;
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
@@ -67,15 +67,22 @@ impl Resources {
         })
     }
 
-    /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored meanwhile.
-    pub(crate) async fn admit_page(&self, bytes: u32, limit: TimeLimit) -> Result<OwnedSemaphorePermit, PutError> {
+    /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored and
+    /// no write completes meanwhile.
+    pub(crate) async fn admit_page(
+        &self,
+        bytes: u32,
+        limit: TimeLimit,
+        counters: &Counters,
+    ) -> Result<OwnedSemaphorePermit, PutError> {
         let mut permit = pin!(Arc::clone(&self.put_bytes).acquire_many_owned(bytes));
+        let progress = || (self.stored_pages.load(Ordering::Relaxed), counters.written_bytes.read());
         loop {
-            let stored = self.stored_pages.load(Ordering::Relaxed);
+            let before = progress();
             if let Ok(permit) = timeout_at(limit.step(), &mut permit).await {
                 return Ok(permit.expect("the semaphore is never closed"));
             }
-            if self.stored_pages.load(Ordering::Relaxed) == stored {
+            if progress() == before {
                 return Err(PutError::Deadline { last: "waiting for earlier pages to be stored".to_owned() });
             }
         }

@@ -103,7 +103,8 @@ impl PageWriter {
         limit: TimeLimit,
     ) -> Result<JoinHandle<()>, ObjectError> {
         // The wait counts as busy, because the stalled pages of another put may hold all permits.
-        let admit = self.tasks.track_future(self.shared.objects.admit_page(slot_bytes(source.len()), limit));
+        let admit = self.shared.objects.admit_page(slot_bytes(source.len()), limit, &self.shared.session.counters);
+        let admit = self.tasks.track_future(admit);
         let permit = self.halt.guard(admit).await?;
         let permit = match permit {
             Ok(permit) => permit,
@@ -155,7 +156,10 @@ impl PageWriter {
         let mut deadline = limit.step();
         let mut crc = None;
         let mut attempts = 0;
+        let mut may_excuse = true;
+        let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
+            let written = written_bytes.read();
             let steps = self.steps.load(Ordering::Relaxed);
             let error = match self.attempt(number, source, &mut crc, deadline, limit).await {
                 Ok(()) => break,
@@ -166,6 +170,13 @@ impl PageWriter {
                 deadline = limit.step();
             }
             let pause = retry::pause(attempts);
+            // On full links, all pages may still be on their way. Once only, because repeated writes are no progress.
+            let is_congested =
+                matches!(error, ObjectError::Put(PutError::TooFewHolders { .. })) && written_bytes.read() > written;
+            if may_excuse && is_congested && Instant::now() + 2 * pause >= deadline {
+                may_excuse = false;
+                deadline = limit.step();
+            }
             if !error.is_retryable() || Instant::now() + 2 * pause >= deadline {
                 return Err(error);
             }
