@@ -167,7 +167,7 @@ impl DataNode {
         let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), Arc::new(ports), memories));
         let staging = Arc::new(Staging::new(staging, Arc::clone(&store)));
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
-        let peers = Channels::new(trust.clone());
+        let peers = Channels::between_data_nodes(trust.clone());
         let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
         let reporter =
             Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster), positions));

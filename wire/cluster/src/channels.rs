@@ -22,6 +22,8 @@ use tower::Service;
 /// The largest HTTP/2 frame that a server may send. Each frame of a page stream costs it a system call.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Outlasts a lost SYN and a slow TLS handshake on a link that is full of data.
+const BUSY_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bounds the cache if a faulty node keeps hinting at new addresses.
@@ -64,6 +66,11 @@ impl Channels {
     /// Channels between nodes. Keepalive pings detect a dead peer.
     pub fn new(trust: Trust) -> Self {
         Self { trust, connect_timeout: CONNECT_TIMEOUT, keepalive: true, open: Mutex::default() }
+    }
+
+    /// Like [`new`](Self::new), between data nodes. Their links carry data, so a connection may take longer.
+    pub fn between_data_nodes(trust: Trust) -> Self {
+        Self { connect_timeout: BUSY_CONNECT_TIMEOUT, ..Self::new(trust) }
     }
 
     /// Channels of a client. They send no pings, so only the application's timeouts apply.
