@@ -12,7 +12,7 @@ pub(crate) struct Tally {
     pub(crate) moved_bytes: u64,
     /// Values of the node that were evicted for lack of room.
     pub(crate) dropped: u64,
-    /// Colder values that other nodes evicted to make room.
+    /// Other values that were evicted while it was under way, for its moves or for writers.
     pub(crate) evicted: u64,
     /// The latest pass found nothing that it could do, and no grant that could add a value.
     pub(crate) is_settled: bool,
@@ -48,6 +48,13 @@ impl Drains {
             if let Some((_, tally)) = tallies.get_mut(node) {
                 change(tally);
             }
+        }
+    }
+
+    /// Counts values that were evicted outside a drain. The drains under way may have used up the room.
+    pub(crate) fn record_eviction(&self, values: u64) {
+        for (_, tally) in self.0.lock().values_mut().filter(|(_, tally)| !tally.is_settled) {
+            tally.evicted += values;
         }
     }
 

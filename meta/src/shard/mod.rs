@@ -124,7 +124,10 @@ impl HostedShard {
                 Ok(ShardOutcome::Evict(outcomes)) => {
                     for outcome in outcomes {
                         match outcome {
-                            Ok(evicted) => metrics::evicted(self.id, evicted),
+                            Ok(evicted) => {
+                                metrics::evicted(self.id, evicted);
+                                self.drains.record_eviction(evicted.values.into());
+                            }
                             // The slab changed after its selection. The next round sees the new state.
                             Err(refusal) => tracing::debug!(shard = self.id.0, %refusal, "slab not evicted"),
                         }

@@ -40,7 +40,6 @@ use quarry_proto::{refusal::Refusal, v1};
 use quarry_raft::Term;
 use quarry_wire::{
     backoff::Backoff,
-    grant::Class,
     ids::{GrantId, NodeId},
     limits::{HORIZON_AHEAD, QUARANTINE},
 };
@@ -301,22 +300,18 @@ impl DrainPlanner {
         Outcome { nodes, slab_bytes: grant.slab_bytes(), has_moved: moved > 0, took }
     }
 
-    /// Evicts `slabs` for the drain of `nodes`. Returns the number of `cache` values that they held.
-    async fn evict(&self, pass: &mut Pass, nodes: &[NodeId], slabs: &[(GrantId, Class)]) -> Result<u64, Refusal> {
+    /// Evicts `slabs` for the drain of `nodes`. Returns the number of values that they held.
+    async fn evict(&self, pass: &mut Pass, nodes: &[NodeId], slabs: &[GrantId]) -> Result<u64, Refusal> {
         let shard = self.shard();
-        let grants: Vec<GrantId> = slabs.iter().map(|(grant, _)| *grant).collect();
-        let done = shard.propose_eviction(&grants, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        let done = shard.propose_eviction(slabs, Instant::now() + PROPOSAL_TIMEOUT).await?;
         let ShardOutcome::Evict(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
         let mut values = 0;
-        for (outcome, (_, class)) in outcomes.into_iter().zip(slabs) {
-            // A slab may have been pinned since the plan.
-            let Ok(evicted) = outcome else { continue };
+        // A slab may have been pinned since the plan.
+        for evicted in outcomes.into_iter().flatten() {
             metrics::evicted(shard.id, evicted);
             pass.served.extend(nodes);
             pass.advanced_at = Instant::now();
-            if *class == Class::Cache {
-                values += u64::from(evicted.values);
-            }
+            values += u64::from(evicted.values);
         }
         Ok(values)
     }

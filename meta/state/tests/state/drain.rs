@@ -103,7 +103,7 @@ impl Drain {
                     self.run_job(job);
                 }
                 Step::Evict(slabs) | Step::Drop(slabs) => {
-                    let victims = slabs.iter().map(|it| ColdVictim { grant: it.0, leased_until: None }).collect();
+                    let victims = slabs.iter().map(|it| ColdVictim { grant: *it, leased_until: None }).collect();
                     self.bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims }));
                 }
                 Step::Wait => self.bench.wait(1_000),
@@ -160,6 +160,19 @@ fn a_full_cache_loses_only_its_coldest_values() {
     let kept: Vec<u32> = (0..slabs).filter(|index| it.holders(&format!("slab{index}")) == [2].into()).collect();
     assert_eq!(kept, Vec::from_iter(slabs / 2..slabs));
     assert_eq!((it.remaining(1), it.bench.shard.values()), (Remaining::default(), (slabs / 2 * SLOTS) as usize));
+}
+
+#[test]
+fn slivers_do_not_count_as_room_above_the_watermark() {
+    let mut it = Drain::with_copies(2, 1);
+    // Three slots fill an extent, and leave a sliver of it.
+    for index in 0..20 {
+        it.write(&format!("slab{index}"), &[1 + index % 2], 3, 17 << 10);
+    }
+    it.drain(1);
+    assert!(it.pass().iter().any(|step| matches!(step, Step::Drop(_))));
+    let kept = it.bench.shard.values();
+    assert!((37..=40).contains(&kept), "the low watermark takes 8 of the 48 slots: {kept}");
 }
 
 #[test]

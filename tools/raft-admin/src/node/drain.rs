@@ -61,7 +61,7 @@ impl fmt::Display for Totals {
             self.dropped
         )?;
         if self.evicted > 0 {
-            write!(f, ", {} colder ones evicted on other nodes", self.evicted)?;
+            write!(f, ", {} evicted elsewhere", self.evicted)?;
         }
         if self.is_partial {
             write!(f, " (at least, because a leader changed)")?;
@@ -117,7 +117,9 @@ pub(crate) async fn wait(survey: &Survey, node: u64, until: Until, limit: Durati
             }
             Verdict::Wait => print_if_new(&mut shown, format!("node {node}: {report}")),
         }
-        pause = POLL.after(pause);
+        pause = watch
+            .leases_end
+            .map_or_else(|| POLL.after(pause), |end| end.saturating_sub(began.elapsed()).max(POLL.first));
         sleep(pause.min(limit.saturating_sub(began.elapsed()))).await;
     }
 }

@@ -9,12 +9,12 @@ use crate::shard::{
     MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
     copies::moves::{Movable, most_slots, move_entry},
     eviction::victims::HEADROOM_SLOTS,
+    memory::space::{Extent, Ranges},
     plan::score,
     writes::grants::Slab,
 };
 use quarry_wire::{
-    grant::Class,
-    ids::{ExtentId, GrantId, NodeId, Ordinal, SlotIndex},
+    ids::{ExtentId, ExtentIndex, GrantId, NodeId, Ordinal, RegionId, RegionIndex, SlotIndex},
     limits::{GRANT_TTL_MAX, extent_bytes},
     units::{LogTime, SlotSize},
 };
@@ -81,9 +81,9 @@ pub enum Step {
     /// Wait for a quarantine or a job to end.
     Wait,
     /// Evict these slabs of other nodes, which are colder than the values that need their room.
-    Evict(Vec<(GrantId, Class)>),
+    Evict(Vec<GrantId>),
     /// Evict these slabs of the draining nodes, because all others are hotter.
-    Drop(Vec<(GrantId, Class)>),
+    Drop(Vec<GrantId>),
     /// Some values stay until a later scan.
     Leave(Obstacle),
 }
@@ -245,7 +245,7 @@ impl Planner<'_> {
             ranked.sort_by_cached_key(|it| (shard.shared_by(*it, holders.iter().copied()), Reverse(self.rank(*it))));
             holders.push(ranked.into_iter().find(|node| self.has_room(*node))?);
         }
-        let by_room = holders.iter().map(|node| self.spare_slots(*node, self.room(*node).free)).min()?;
+        let by_room = holders.iter().map(|node| self.spare_slots(*node, free_now)).min()?;
         let by_size = most_slots(group.slot_size, values.iter().map(|((_, found), _)| &found.key));
         let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
         let (slots, places) =
@@ -300,12 +300,7 @@ impl Planner<'_> {
     }
 
     /// Takes the coldest slabs on `targets` from `victims`, each for values that are hotter than it.
-    fn colder_slabs(
-        &self,
-        targets: &BTreeSet<NodeId>,
-        sources: &[Source],
-        victims: &mut Vec<Recency>,
-    ) -> Vec<(GrantId, Class)> {
+    fn colder_slabs(&self, targets: &BTreeSet<NodeId>, sources: &[Source], victims: &mut Vec<Recency>) -> Vec<GrantId> {
         let most = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
         let (mut chosen, mut elsewhere) = (Batch::default(), Vec::new());
         let (mut needed, mut freed) = (0, 0);
@@ -359,26 +354,21 @@ impl Planner<'_> {
     }
 
     fn has_room(&self, node: NodeId) -> bool {
-        self.spare_slots(node, self.room(node).free) > 0
-            && self
-                .shard
-                .move_places(self.at, self.group.slot_size, 1, &[node], &self.limits.draining_extents)
-                .is_some()
+        self.spare_slots(node, free_now) > 0
     }
 
     fn has_room_after_quarantine(&self, node: NodeId) -> bool {
-        let room = self.room(node);
-        let is_usable =
-            |extent: &ExtentId| extent.region.node == node && !self.limits.draining_extents.contains(extent);
-        let mut extents = self.shard.extents.iter().filter(|(extent, _)| is_usable(extent));
-        room.quarantined > 0
-            && self.spare_slots(node, room.free + room.quarantined) > 0
-            && extents.any(|(_, held)| held.free_after_quarantine().first_fit(self.slot()).is_some())
+        self.room(node).quarantined > 0 && self.spare_slots(node, Extent::free_after_quarantine) > 0
     }
 
-    /// How many slots a move may take of `free` bytes on `node`. It stays above the watermark, because the evictor would
-    /// otherwise make room for it regardless of its age.
-    fn spare_slots(&self, node: NodeId, free: u64) -> u64 {
+    /// How many slots a move may take of the `free` ranges on `node`. It stays above the watermark, because the evictor
+    /// would otherwise make room for it regardless of its age. Like the evictor, it counts only whole slots.
+    fn spare_slots(&self, node: NodeId, free: fn(&Extent) -> Ranges) -> u64 {
+        let first = ExtentId { region: RegionId { node, index: RegionIndex(0) }, index: ExtentIndex(0) };
+        let extents = self.shard.extents.range(first..).take_while(|(extent, _)| extent.region.node == node);
+        let usable = extents.filter(|(it, _)| self.shard.is_up(**it) && !self.limits.draining_extents.contains(it));
+        let slots: u64 =
+            usable.map(|(_, held)| free(held).iter().map(|(_, bytes)| bytes / self.slot()).sum::<u64>()).sum();
         let (room, Limits { configured, watermarks, .. }) = (self.room(node), self.limits);
         let keeps_headroom = self.shard.settings.shards == 1 || self.shard.is_written();
         let reserve = if self.can_borrow(node) || self.shard.is_drained(node) {
@@ -390,20 +380,24 @@ impl Planner<'_> {
         } else {
             0
         };
-        free.saturating_sub(reserve) / self.slot()
+        slots.saturating_sub(reserve.div_ceil(self.slot()))
     }
+}
+
+fn free_now(extent: &Extent) -> Ranges {
+    extent.free.clone()
 }
 
 /// The slabs of one eviction.
 #[derive(Default)]
 struct Batch {
-    slabs: Vec<(GrantId, Class)>,
+    slabs: Vec<GrantId>,
     slots: usize,
 }
 
 impl Batch {
     fn push(&mut self, slab: &Slab) {
-        self.slabs.push((slab.grant.id, slab.grant.class));
+        self.slabs.push(slab.grant.id);
         self.slots += slab.slots.iter().map(|row| row.len()).sum::<usize>();
     }
 
