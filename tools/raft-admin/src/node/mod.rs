@@ -199,8 +199,8 @@ async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str,
     if has_cache {
         let until = if yes { Until::Moved } else { Until::Unused };
         match drain::wait(survey, node, until, wait.saturating_sub(began.elapsed())).await {
-            Ok(totals) => stderr::line(&format!("node {node}: {totals}")),
-            Err(failure) if yes => stderr::line(&failure.to_string()),
+            Ok(totals) => stderr::line(format!("node {node}: {totals}")),
+            Err(failure) if yes => stderr::line(failure.to_string()),
             Err(failure) => return Err(with_effect(failure)),
         }
     }
