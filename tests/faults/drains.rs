@@ -1,7 +1,7 @@
 //! Checks that the drains of docs/operate/maintain.md lose no `cache` value, although each has only one copy.
 
 use crate::duplicates::ready;
-use quarry_client::{Namespace, PutItem};
+use quarry_client::{Namespace, NamespaceSpec, PutItem};
 use quarry_tests::{Member, Signal, TestCluster, cluster::create_namespace, seed::pattern, soon};
 use quarry_wire::key::Key;
 use serde_json::Value;
@@ -105,6 +105,24 @@ async fn retiring_one_node_of_three_loses_no_value_and_fails_no_read_or_pin() {
     cluster.kill(Member::Data(node), Signal::KILL).await.unwrap();
     values.put("later", payload(1)).await.unwrap();
     assert_all_readable(&cluster, &values).await;
+}
+
+#[tokio::test]
+async fn a_drain_warns_of_the_only_copy_of_a_durable_value_and_of_a_node_that_is_down() {
+    let mut cluster = TestCluster::start_with(|spec| (spec.metas, spec.data_nodes) = (1, 1)).await;
+    let client = cluster.patient_client().await;
+    let values = client.create_namespace(NamespaceSpec { copies: 1, ..NamespaceSpec::durable("kept") }).await.unwrap();
+    values.put("key", "value").await.unwrap();
+    client.close().await.unwrap();
+    let arguments = ["node", "drain", "101", "--wait", "90s"];
+    let up = cluster.raft_admin(&arguments).await;
+    assert!(up.code == Some(0) && up.stderr.contains("the only copy of 1 durable value"), "{up:?}");
+    assert!(!up.stderr.contains("is down"), "{up:?}");
+    cluster.kill(Member::Data(101), Signal::TERM).await.unwrap();
+    soon("the drain sees the stop", async || {
+        cluster.raft_admin(&arguments).await.stderr.contains("node 101 is down").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

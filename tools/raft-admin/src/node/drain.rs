@@ -40,6 +40,8 @@ pub(crate) struct Totals {
     pub(crate) staying: u64,
     /// A leader has changed, so its last steps may be missing.
     pub(crate) is_partial: bool,
+    /// The node has no memory, so nothing can move.
+    pub(crate) is_down: bool,
 }
 
 impl Totals {
@@ -208,6 +210,7 @@ impl Watch {
         for shard in &self.shards {
             totals.add(shard);
             totals.staying += shard.values;
+            totals.is_down |= shard.incarnation.is_none();
         }
         totals
     }
@@ -294,5 +297,6 @@ mod tests {
         observe(&mut watch, 1, Progress { values: 7, last: 7, moved: 2, term: 2, ..draining() });
         assert_eq!(watch.totals(), Totals { moved: 7, dropped: 1, staying: 7, is_partial: true, ..Totals::default() });
         assert_eq!(observe(&mut watch, 2, Progress { incarnation: None, term: 2, ..draining() }), Verdict::Lost(7));
+        assert!(watch.totals().is_down);
     }
 }

@@ -156,7 +156,18 @@ async fn wait_for_drain(
     target: &ClusterArgs,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    let totals = drain::wait(&Survey::take(target).await?, node, Until::Unused, wait).await?;
+    let survey = Survey::take(target).await?;
+    let totals = drain::wait(&survey, node, Until::Unused, wait).await?;
+    if totals.is_down {
+        stderr::line(format!("warning: node {node} is down, and the cache values that only it held are lost"));
+    }
+    // No cache value has its last copy on the node any more, so the repeated request counts only durable ones.
+    let again = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
+    let durable = set(&survey.trust, &survey.metas, again, target).await?.last_copies;
+    if durable > 0 {
+        let values = plural(durable, "durable value");
+        stderr::line(format!("warning: node {node} has the only copy of {values}, unreadable while it is stopped"));
+    }
     line(match format {
         Format::Json => {
             json!({ "node": node, "state": "draining", "copies": held.copies, "last_copies": held.last_copies,
