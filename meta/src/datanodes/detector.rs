@@ -55,6 +55,7 @@ impl Detector {
         F: Future<Output = Option<v1::SilencesReply>>,
     {
         let mut judge = Judge::new(self.liveness.timeout());
+        metrics::unheard_data_nodes(0);
         loop {
             sleep(self.liveness.timeout() / CHECKS_PER_TIMEOUT).await;
             let now = Instant::now();

@@ -368,7 +368,7 @@ fn describe(obstacle: Obstacle) -> Blocked {
     let why = match obstacle {
         Obstacle::NoTarget => "no other serving data node can hold them".to_owned(),
         Obstacle::NoRoom => "the other data nodes are full, and may not evict for them".to_owned(),
-        Obstacle::Failing(node) => format!("{node} is silent or fails to copy"),
+        Obstacle::Failing(node) => format!("{node} is silent, or cannot fetch from the draining node"),
         Obstacle::Incapable(node) => format!("the build of {node} cannot send copies"),
     };
     Blocked { why, is_transient: matches!(obstacle, Obstacle::Failing(_)) }

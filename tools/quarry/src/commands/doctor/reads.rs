@@ -85,7 +85,8 @@ async fn evidence(known: &Known, probe: &PathProbe, timeout: Duration) -> Option
 }
 
 fn remedy(evidence: Option<Evidence>) -> String {
-    const OPEN: &str = "set fabric.ports on the node, and open that range for TCP from this host";
+    const OPEN: &str =
+        "open the range fabric.ports of the node for TCP from this host, after setting one if it has none";
     match evidence {
         Some(Evidence::Loopback(warning)) => warning,
         Some(Evidence::Card) => {
