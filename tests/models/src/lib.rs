@@ -23,6 +23,8 @@ mod keys;
 #[cfg(test)]
 mod lease;
 #[cfg(test)]
+mod lookup;
+#[cfg(test)]
 mod marker;
 #[cfg(test)]
 mod multipart;
