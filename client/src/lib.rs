@@ -22,15 +22,17 @@
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `objects` | the public API; `client::shared` owns the layers below |
+//! | handles | `client`, `namespace`, `objects`, `blocks` | the public API; `client::shared` owns the layers below |
 //! | data paths | `read`, `write` | descriptors, leases and checks; slabs, frames and commits |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
 //! A durable value without a readable copy in memory is streamed from a holder's journal by RPC, with the same checks.
 //!
 //! [`Objects`] stores byte strings of up to 1 TiB as pages, which are durable values, and reads through to an origin.
+//! [`blocks`] is the KV cache of inference engines, on top of a cache namespace.
 #![warn(missing_docs)]
 
+pub mod blocks;
 mod checksum;
 mod client;
 mod endpoints;

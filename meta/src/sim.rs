@@ -163,7 +163,7 @@ impl SimMeta {
             let machine = StateMachine::with_hook(Shard::new(id, settings), hook);
             let hosted = host_group(host.start_group(group, machine).await?, &mut work);
             work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
-            shards.push(HostedShard::new(id, hosted));
+            shards.push(HostedShard::new(id, hosted, Arc::default()));
         }
         let shards: Arc<[HostedShard]> = shards.into();
         work.spawn(lending::run_lender(Arc::clone(&directory), Arc::clone(&shards)));

@@ -298,6 +298,25 @@ async fn mutated_control_requests_commit_nothing_unattested() {
     let renew =
         v1::RenewPinRequest { shard: SHARD, request: request(), owner: owner.clone(), pin: never, duration_ms: 500 };
     send_mutants(&shard, "/quarry.v1.Control/RenewPin", &renew, &mut seed).await;
+    let (pins, tally) = (Vec::from_iter(never), Some(v1::Tally { blocks: 2, hits: 1 }));
+    let lookup = v1::LookupRequest {
+        shard: SHARD,
+        namespace,
+        keys: vec![Bytes::from_static(b"absent")],
+        owner: owner.clone(),
+        pin_ms: 500,
+        lease_ms: 500,
+        manifest_bytes: Some(23),
+        following: 1,
+        release: pins.clone(),
+        tally,
+        seen,
+    };
+    send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
+    let (renew, release) = (pins.clone(), pins);
+    let keep =
+        v1::KeepPinsRequest { shard: SHARD, namespace, owner: owner.clone(), pin_ms: 500, renew, release, tally };
+    send_mutants(&shard, "/quarry.v1.Control/KeepPins", &keep, &mut seed).await;
     let release = v1::ReleasePinRequest { shard: SHARD, owner, pin: never };
     send_mutants(&shard, "/quarry.v1.Control/ReleasePin", &release, &mut seed).await;
     // The delete is conditional, so a mutant with another version deletes nothing.

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod batches;
+mod blocks;
 mod commands;
 mod commits;
 mod drops;

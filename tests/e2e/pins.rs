@@ -1,5 +1,6 @@
 //! Pinned values survive while the memory around them is reused (*Leases hold*, *Nothing leaks*).
 
+use futures::{StreamExt as _, stream};
 use quarry_client::{Key, PinError, PutError};
 use quarry_tests::{
     Signal, TestCluster,
@@ -8,9 +9,8 @@ use quarry_tests::{
     soon,
     wait::TIMEOUT,
 };
-use quarry_wire::limits::extent_bytes;
+use quarry_wire::limits::{PIN_MAX, PINS_PER_OWNER_MAX, extent_bytes};
 use std::time::Duration;
-use tokio::task::JoinSet;
 
 /// One value fills an extent of the smallest region. Each grant then has one slot and ends at its commit, so deleted
 /// memory waits only for quarantine and not for the grant's expiry.
@@ -74,20 +74,17 @@ async fn pinned_value_survives_delete_and_leader_change_until_released() {
 
 #[tokio::test]
 async fn pin_duration_and_count_are_limited() {
-    let cluster = quarry_tests::cluster::shared().await;
-    let (client, blocks) = cluster.namespace().await;
+    let cluster = TestCluster::start_small(1, REGION).await;
+    let client = cluster.patient_client().await;
+    let blocks = create_namespace(&client, 1, None).await;
     let key = Key::new("key").unwrap();
     blocks.put(&key, "value").await.unwrap();
     let names = [key];
     let long = blocks.pin(&names, Duration::from_secs(601)).await;
     assert!(matches!(long, Err(PinError::Duration { .. })), "{long:?}");
     let (mut pins, mut refused) = (Vec::new(), Vec::new());
-    let mut tasks = JoinSet::new();
-    for _ in 0..200 {
-        let (blocks, names) = (blocks.clone(), names.clone());
-        tasks.spawn(async move { blocks.pin(&names, TIMEOUT).await });
-    }
-    for result in tasks.join_all().await {
+    let calls = stream::iter(0..PINS_PER_OWNER_MAX + 10).map(|_| blocks.pin(&names, PIN_MAX));
+    for result in calls.buffer_unordered(128).collect::<Vec<_>>().await {
         match result {
             Ok(pin) => pins.push(pin),
             Err(error) => refused.push(error),
@@ -98,7 +95,7 @@ async fn pin_duration_and_count_are_limited() {
         match refused {
             PinError::TooMany { resource, limit, retry_after } => {
                 assert_eq!((&resource[..], limit), ("pins of one client in a shard", pins.len() as u64));
-                assert!(retry_after <= TIMEOUT && !retry_after.is_zero());
+                assert!(retry_after <= PIN_MAX && !retry_after.is_zero());
             }
             other => panic!("{other:?}"),
         }
@@ -109,8 +106,8 @@ async fn pin_duration_and_count_are_limited() {
     theirs.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
     pins.pop().unwrap().release().await.unwrap();
     blocks.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
-    let released: JoinSet<_> = pins.into_iter().map(quarry_client::Pin::release).collect();
-    assert!(released.join_all().await.iter().all(Result::is_ok));
+    let released = stream::iter(pins).map(quarry_client::Pin::release).buffer_unordered(128);
+    assert!(released.all(async |result| result.is_ok()).await);
     other.close().await.unwrap();
     client.close().await.unwrap();
 }

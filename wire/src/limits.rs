@@ -66,9 +66,19 @@ pub const KEYS_PER_PIN_MAX: usize = 512;
 /// Maximum total key bytes per pin. A pin must fit in one Raft command.
 pub const PIN_KEY_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
 /// Maximum pins per client in one shard.
-pub const PINS_PER_OWNER_MAX: usize = 128;
+pub const PINS_PER_OWNER_MAX: usize = 1 << 14;
 /// Maximum pins per shard.
-pub const PINS_PER_SHARD_MAX: usize = 2048;
+pub const PINS_PER_SHARD_MAX: usize = 1 << 18;
+/// [`PINS_PER_OWNER_MAX`] before state version 10.
+pub const OLD_PINS_PER_OWNER_MAX: usize = 128;
+/// [`PINS_PER_SHARD_MAX`] before state version 10.
+pub const OLD_PINS_PER_SHARD_MAX: usize = 2048;
+/// Maximum values under the pins of a shard, each counted once per pin. One costs a meta node 16 bytes.
+pub const PINNED_SLOTS_MAX: u64 = 1 << 24;
+/// Lookups pin no further slab once slabs with pins take this share of the data nodes' memory.
+pub const LOOKUP_MEMORY_PERCENT: u64 = 75;
+/// Maximum pins that one call renews, and that it releases. They must fit in one command.
+pub const PINS_PER_CALL_MAX: usize = 512;
 /// A leader rejects versions that are further ahead of its wall clock than this.
 pub const VERSION_AHEAD_MAX: Duration = Duration::from_secs(600);
 /// Maximum failed paths in one report of a client or data node.
@@ -99,6 +109,8 @@ const _: () =
     assert!(PIN_KEY_BYTES_MAX + KEYS_PER_PIN_MAX * 4 + 256 <= COMMAND_BYTES_MAX && PIN_KEY_BYTES_MAX >= KEY_BYTES_MAX);
 // One client must not be able to exhaust a shard's pins.
 const _: () = assert!(PINS_PER_OWNER_MAX < PINS_PER_SHARD_MAX);
+// Lookups take half of the pinned slots, and the rest must admit every pin that older builds did.
+const _: () = assert!((OLD_PINS_PER_SHARD_MAX * KEYS_PER_PIN_MAX) as u64 <= PINNED_SLOTS_MAX / 2);
 // The smallest extent must hold the longest header and some payload.
 const _: () =
     assert!(REGION_BYTES_MIN / EXTENTS_PER_SMALL_REGION >= 2 * (KEY_BYTES_MAX as u64 + 2 * FRAME_ALIGN as u64));

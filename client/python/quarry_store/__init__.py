@@ -6,6 +6,7 @@ adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 
 from ._cluster.client import AsyncClient, Client, connect, connect_async
 from ._cluster.local import LocalCluster, LocalGateway, up
+from ._core.stats import Stats
 from ._namespace import AsyncNamespace, Namespace, Stat
 from ._native import Value
 from ._object_stat import ObjectStat
@@ -84,6 +85,7 @@ __all__ = [
     "RefusedError",
     "Run",
     "Stat",
+    "Stats",
     "UnavailableError",
     "UntrustedError",
     "UploadError",

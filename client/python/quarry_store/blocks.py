@@ -2,6 +2,7 @@
 
 A job reports misses instead of raising an error of the cluster or waiting for a stalled node. A block is one
 buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
+Pass the blocks of a prompt in their order: eviction then takes its tail before its head.
 
 Blocks that are stored with a `group`, such as a model's name, can be cleared together. The group is no part of a key.
 """
@@ -17,12 +18,14 @@ from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack
 
 from . import _native
+from ._core import logs
 from ._core.batches import Key, key_list
 from ._core.buffers import Data, memory_at, shared
 from ._core.settings import Location, Options, resolve
+from ._core.stats import BlockStats, JobStats, Stats
 from .errors import ConfigurationError, QuarryError
 
-__all__ = ["SETTINGS", "Block", "BlockClient", "Job", "Outcome", "Queue", "memory_at"]
+__all__ = ["SETTINGS", "Block", "BlockClient", "BlockStats", "Job", "JobStats", "Outcome", "Queue", "memory_at"]
 
 Tag = TypeVar("Tag")
 Block: TypeAlias = Data | Sequence[Data]
@@ -133,6 +136,8 @@ class BlockClient:
         lock_ttl: float = 60.0,
         **options: Unpack[Options],
     ) -> None:
+        logs.start()
+        self.namespace = namespace
         self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl).wait()
         self._errors = _ErrorLog()
         self._errors.record(self.outage)
@@ -157,24 +162,38 @@ class BlockClient:
         """The number of errors that were counted as misses."""
         return self._errors.count
 
+    def stats(self) -> BlockStats:
+        """Returns the counts of the finished jobs, without a call to the cluster."""
+        fields = self._native.stats()
+        lookups, loads, stores = (JobStats(**fields[kind]) for kind in ("lookups", "loads", "stores"))
+        connection = Stats(**fields["connection"]) if fields["connection"] else None
+        return BlockStats(lookups, loads, stores, fields["limited"], connection)
+
     def register(self, memory: Data) -> None:
         """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`."""
         self._native.register(shared(memory))
 
     def lookup(self, keys: Iterable[Key], *, group: Key | None = None) -> Job:
-        """Finds and locks blocks. A locked block is pinned, so neither eviction nor a delete removes it."""
+        """Finds and locks blocks. A locked block can be loaded despite eviction and deletes.
+
+        If too much of the cache is locked, only the leading hits are reported, with a `NoSpaceError`.
+        """
         return Job(self._native.lookup(key_list(keys), group), self._errors)
 
     def unlock(self, keys: Iterable[Key]) -> None:
         """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks pinned."""
         self._native.unlock(key_list(keys))
 
+    def touch(self, keys: Iterable[Key]) -> None:
+        """Counts blocks as used that the engine has found in its own memory. It neither blocks nor fails."""
+        self._native.touch(key_list(keys))
+
     def load(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
         """Reads blocks, locked or not, into buffers of the sizes that they were stored from. It does not unlock."""
         return Job(self._native.load(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
     def store(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
-        """Writes the blocks that do not exist. An existing block counts as stored."""
+        """Writes the blocks that do not exist. An existing block counts as stored, and as used."""
         return Job(self._native.store(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
     def clear(self, group: Key) -> None:

@@ -21,6 +21,7 @@ from lmcache.v1.memory_management import MemoryObj
 
 from .blocks import BlockClient, Job, Queue, memory_at
 from .errors import ConfigurationError
+from .prometheus import export
 
 __all__ = ["QuarryL2Adapter"]
 
@@ -42,6 +43,7 @@ class QuarryL2Adapter(L2AdapterInterface):
         if l1_memory_desc is None:
             raise ConfigurationError("Quarry needs LMCache's L1 in host memory; a GDS L1 is not supported")
         self._client = BlockClient.from_config({name: value for name, value in settings.items() if name != "salt"})
+        export(self._client)
         # The lazy allocator also reserves its final size at once. LMCache closes its adapters before it frees L1.
         self._client.register(memory_at(l1_memory_desc.ptr, l1_memory_desc.size, l1_memory_desc))
         self._names = _Names(_salt(settings))
@@ -87,6 +89,9 @@ class QuarryL2Adapter(L2AdapterInterface):
 
     def submit_unlock(self, keys: list[ObjectKey]) -> None:
         self._client.unlock(map(self._names.of, keys))
+
+    def submit_touch(self, keys: list[ObjectKey]) -> None:
+        self._client.touch(map(self._names.of, keys))
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
         return self._loads.submit(self._client.load(map(self._names.of, keys, objects), map(_memory, objects)))

@@ -18,6 +18,7 @@ from ._engines.intercept import Method, intercept
 from ._engines.sglang_keys import Keys, Scope
 from .blocks import SETTINGS, BlockClient, memory_at
 from .errors import ConfigurationError
+from .prometheus import export
 
 __all__ = ["QuarryStorage"]
 
@@ -31,6 +32,7 @@ class QuarryStorage(HiCacheStorage):
     def __init__(self, config: HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         self._config = config
         self.client = BlockClient.from_config(_settings(config.extra_config))
+        export(self.client)
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
         if type(mem_pool_host) not in _POOL_TYPES:

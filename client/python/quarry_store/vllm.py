@@ -26,6 +26,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, Tra
 
 from ._engines.vllm_keys import Keys
 from .blocks import BlockClient, Job, Outcome, Queue
+from .prometheus import export
 
 __all__ = ["QuarryTier"]
 
@@ -64,6 +65,7 @@ class QuarryTier(SecondaryTierManager):
         self.locality = Locality(locality)
         self._keys = Keys(offloading_spec, self.block_size_bytes, salt)
         self.client = BlockClient.from_config(settings)
+        export(self.client)
         self._pool = primary_kv_view.cast("B")
         self.client.register(self._pool)
         self._queue: Queue[Callable[[Outcome], None]] = Queue()

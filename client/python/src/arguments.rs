@@ -6,7 +6,9 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyString},
 };
-use quarry_client::{Client, Cluster, CongestionControl, HybridClock, Key, Locality, Options, Version, WriterId};
+use quarry_client::{
+    Client, Cluster, CongestionControl, HybridClock, Key, Locality, Options, Version, WriterId, blocks::BlockOptions,
+};
 use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -77,12 +79,20 @@ pub(crate) struct Settings {
 /// Checked [`Settings`].
 pub(crate) struct Connector {
     cluster: Cluster,
-    pub(crate) options: Options,
+    options: Options,
     congestion_control: Option<CongestionControl>,
     locality: Locality,
 }
 
 impl Connector {
+    pub(crate) fn for_blocks(self, namespace: String) -> (Cluster, BlockOptions) {
+        let mut options = BlockOptions::new(namespace);
+        options.client = self.options;
+        options.locality = Some(self.locality);
+        options.congestion_control = self.congestion_control;
+        (self.cluster, options)
+    }
+
     pub(crate) async fn connect(&self) -> Result<Client, Exception> {
         let connect = Client::connect_from(self.cluster.clone(), self.options.clone(), self.locality.clone());
         let client = Box::pin(connect).await?;

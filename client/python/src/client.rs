@@ -10,6 +10,7 @@ use crate::{
     namespace_change,
     objects::{self, Objects},
     process::ProcessLocal,
+    stats,
 };
 use futures::FutureExt as _;
 use pyo3::{prelude::*, types::PyDict};
@@ -121,6 +122,10 @@ impl Client {
         registry.add(Exported::writable(buffer)?);
         registry.register(client);
         Ok(())
+    }
+
+    fn stats(&self) -> PyResult<stats::Connection> {
+        Ok(stats::Connection::of(&self.0.get()?.client))
     }
 
     /// Does nothing in a forked child.

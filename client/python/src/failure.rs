@@ -3,6 +3,7 @@
 use pyo3::{IntoPyObjectExt as _, prelude::*};
 use quarry_client::{
     CallError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError, PinError, PutError, Refusal,
+    blocks::BlockError,
 };
 
 /// An exception class. Its Python name is the variant's name followed by `Error`.
@@ -207,6 +208,27 @@ impl From<DeleteError> for Exception {
             DeleteError::Call(call) => call.into(),
             DeleteError::CompareFailed { .. } => Self::new(Kind::Conflict, error),
             DeleteError::Indeterminate { .. } => Self::new(Kind::Indeterminate, error),
+            _ => Self::invalid(error),
+        }
+    }
+}
+
+impl From<BlockError> for Exception {
+    fn from(error: BlockError) -> Self {
+        match error {
+            BlockError::Connect(connect) => connect.into(),
+            BlockError::Namespace(namespace) => namespace.into(),
+            BlockError::Call(call) => call.into(),
+            BlockError::Get(get) => get.into(),
+            BlockError::Put(put) => put.into(),
+            BlockError::Pin(pin) => pin.into(),
+            BlockError::Delete(delete) => delete.into(),
+            BlockError::NotCache { .. } => Self::new(Kind::Configuration, error),
+            BlockError::Skipped { .. } => Self::new(Kind::Unavailable, error),
+            BlockError::Queued { .. } => Self::new(Kind::Deadline, error),
+            BlockError::TooManyJobs { .. } | BlockError::Full { .. } | BlockError::Limited => {
+                Self::transient(Kind::NoSpace, error)
+            }
             _ => Self::invalid(error),
         }
     }

@@ -8,6 +8,7 @@
 //! | operations | `client`, `namespace`, `pin`, `objects`, and `blocks` for inference engines |
 //! | execution | `connection`, `call`, `queue`, `process` |
 //! | data | `memory`, `loans`, `value`, `arguments`, `failure` |
+//! | observation | `logs`, `stats` |
 #![expect(unsafe_code, reason = "the module shares memory with Python")]
 
 mod arguments;
@@ -17,6 +18,7 @@ mod client;
 mod connection;
 mod failure;
 mod loans;
+mod logs;
 mod memory;
 mod namespace;
 mod namespace_change;
@@ -24,6 +26,7 @@ mod objects;
 mod pin;
 mod process;
 mod queue;
+mod stats;
 mod value;
 
 #[pyo3::pymodule]
@@ -33,6 +36,7 @@ mod _native {
         blocks::{Blocks, open_blocks},
         call::Call,
         client::{Client, connect},
+        logs::open_log,
         memory::RawMemory,
         namespace::Namespace,
         objects::{Multipart, Objects, Reader, Run, Writer},

@@ -111,7 +111,7 @@ def test_a_full_cache_is_no_outage(memory: str, quota_bytes: int | None) -> None
         space = client.create_namespace("kv", copies=1, quota_bytes=quota_bytes)
         with BlockClient(cluster.file, budget=3) as blocks:
             store(blocks, {"first": MIB})
-            errors, keys, locked = [], [], []
+            errors, keys = [], []
 
             def stores_more() -> bool:
                 keys[:] = (uuid.uuid4().hex for _ in range(8))
@@ -120,11 +120,10 @@ def test_a_full_cache_is_no_outage(memory: str, quota_bytes: int | None) -> None
                 return not error
 
             for _ in range(2):
-                # Locked blocks fill the cache. Their memory returns after the quarantine, in the middle of a store.
-                while stores_more():
-                    blocks.lookup(keys).wait()
-                    locked += keys
-                blocks.unlock(locked)
+                # Pinned blocks fill the cache. Their memory returns after the quarantine, in the middle of a store.
+                with ExitStack() as pins:
+                    while stores_more():
+                        pins.enter_context(space.pin(space.list()))
                 space.delete_many(space.list())
                 eventually(stores_more)
     assert {type(error) for error in errors} == {qs.NoSpaceError}, errors
@@ -229,7 +228,7 @@ def test_with_one_copy_a_stalled_node_costs_only_its_own_blocks(own_cluster: Loc
 def test_a_hit_is_a_hit_despite_eviction_deletes_and_stalled_meta_nodes(own_cluster: LocalCluster) -> None:
     sizes = {"small": 4096, "split": 5 * MIB}
     with BlockClient(own_cluster.file, budget=30) as blocks, own_cluster.connect() as client:
-        store(blocks, sizes | {"unlocked": 100_000})
+        store(blocks, sizes | {"unlocked": 16 * MIB})
         assert blocks.lookup(sizes).wait() == hits(2)
         space = client.namespace("kv")
         keys = list(space.list())

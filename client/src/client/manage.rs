@@ -360,8 +360,8 @@ fn service(link: Link) -> NamespacesClient<Link> {
     NamespacesClient::new(link)
 }
 
-/// Turns the reply of a release without this service into a refusal, which ends the retries.
-fn too_old(status: Status) -> Status {
+/// Turns the reply of a release without this service or call into a refusal, which ends the retries.
+pub(crate) fn too_old(status: Status) -> Status {
     if status.code() == Code::Unimplemented { Refusal::upgrade_unfinished().into() } else { status }
 }
 

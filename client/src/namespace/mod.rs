@@ -50,6 +50,17 @@ impl Namespace {
         Self { shared, info: Arc::new(info), fresh: false, put_options: PutOptions::new() }
     }
 
+    pub(crate) const fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// Starts to open the slabs that a put of `items` would wait for.
+    pub(crate) fn prepare_puts<'a>(&self, items: impl Iterator<Item = &'a PutItem>) {
+        if let Ok(terms) = self.put_options.check(self.info.class) {
+            self.shared.writer.prepare(self.info.id, terms, items);
+        }
+    }
+
     /// The settings of this namespace.
     #[must_use]
     pub fn info(&self) -> &NamespaceInfo {

@@ -55,7 +55,7 @@ pub struct Pin {
 #[derive(Debug)]
 struct ShardPin {
     shard: ShardId,
-    /// The pin ID. `None` if no key had a value.
+    /// The pin ID. `None` if no key had a value, or for a part that was [`Described`].
     pin: Option<v1::Ordinal>,
     /// When the request was sent, on the boot clock.
     sent: Duration,
@@ -75,6 +75,16 @@ struct VerifiedReply {
     revocations: u64,
     /// One result per key.
     values: Arc<[Resolved]>,
+}
+
+/// The values that one `Lookup` has pinned for `ms`.
+pub(crate) struct Described {
+    pub(crate) shard: ShardId,
+    /// When the request was sent, on the boot clock.
+    pub(crate) sent: Duration,
+    pub(crate) ms: u32,
+    pub(crate) keys: Vec<Key>,
+    pub(crate) reply: v1::ResolveReply,
 }
 
 /// The keys of one call.
@@ -127,15 +137,13 @@ async fn pin_once(
     let session = &shared.session;
     let calls = group(session, namespace, keys);
     let sent = calls.into_iter().map(|batch| call(session, namespace, batch, ms, deadline));
-    let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
+    let mut pin = Pin::described(shared, namespace, Vec::new());
     let mut failure = None;
     for result in join_all(sent).await {
         match result {
             Ok(part) => {
-                let position = pin.parts.len();
-                pin.positions.extend(part.keys.iter().cloned().zip((0..).map(|index| (position, index))));
                 failure = part.verify(session, namespace, deadline).await.err().or(failure);
-                pin.parts.push(part);
+                pin.push(part);
             }
             Err(error) => failure = Some(error),
         }
@@ -206,6 +214,34 @@ async fn call(
 }
 
 impl Pin {
+    /// A pin whose creator renews and releases its `parts`. They are unverified.
+    pub(crate) fn described(shared: &Arc<Shared>, namespace: NamespaceId, parts: Vec<Described>) -> Self {
+        let mut pin = Self { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
+        for Described { shard, sent, ms, keys, reply } in parts {
+            let end = Mutex::new(end(sent, ms.min(reply.lease_ms)));
+            pin.push(ShardPin { shard, pin: None, sent, end, keys, reply, verified: Mutex::new(None) });
+        }
+        pin
+    }
+
+    fn push(&mut self, part: ShardPin) {
+        let position = self.parts.len();
+        self.positions.extend(part.keys.iter().cloned().zip((0..).map(|index| (position, index))));
+        self.parts.push(part);
+    }
+
+    pub(crate) async fn verify(&self, deadline: Instant) -> Result<(), CallError> {
+        for part in &self.parts {
+            part.verify(self.session(), self.namespace, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that a request that was `sent` at this time has renewed `part` for `ms`.
+    pub(crate) fn record_renewal(&self, part: usize, sent: Duration, ms: u32) {
+        self.parts[part].record_renewal(sent, ms);
+    }
+
     /// The pinned version of `key`; `None` if the key had no value or is not part of the pin.
     #[must_use]
     pub fn version(&self, key: &Key) -> Option<Version> {
@@ -317,7 +353,7 @@ impl Pin {
     }
 
     /// The pinned location of `key`.
-    fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
+    pub(crate) fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
         let (part, position) = *self.positions.get(key)?;
         match self.parts[part].verified.lock().as_ref()?.values.get(position)? {
             Ok(found) => found.clone(),
@@ -410,10 +446,13 @@ impl ShardPin {
         let send = |mut meta: crate::session::control::Meta, request| async move { meta.renew_pin(request).await };
         let reply = session.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
         session.control.record_reply(shard, reply.applied_ms, None);
-        let renewed = end(sent, ms.min(reply.duration_ms));
-        let mut end = self.end.lock();
-        *end = renewed.max(*end);
+        self.record_renewal(sent, ms.min(reply.duration_ms));
         Ok(())
+    }
+
+    fn record_renewal(&self, sent: Duration, ms: u32) {
+        let mut known = self.end.lock();
+        *known = end(sent, ms).max(*known);
     }
 
     async fn release(&self, session: &Session, deadline: Instant) -> Result<(), CallError> {

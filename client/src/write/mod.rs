@@ -84,6 +84,19 @@ impl Writer {
         self.pools.clear();
     }
 
+    /// Starts to open the slabs that a put of `items` would wait for.
+    pub(crate) fn prepare<'a>(&self, namespace: NamespaceId, terms: Terms, items: impl Iterator<Item = &'a PutItem>) {
+        let shards = self.session.control.shards();
+        let mut slots: BTreeMap<SlabPoolKey, usize> = BTreeMap::new();
+        for pool in items.flat_map(|item| SlabPoolKey::of(namespace, terms, &item.key, item.bytes.len() as u64, shards))
+        {
+            *slots.entry(pool).or_default() += 1;
+        }
+        for (pool, slots) in slots {
+            self.pools.get(pool).prepare(&self.pools, slots);
+        }
+    }
+
     /// Writes all of `items`. One result per item, in order. Boxed for the same reason as a get.
     pub(crate) fn put_many(
         self: &Arc<Self>,

@@ -281,7 +281,7 @@ async fn request_grant(
             Ok(grant)
         })
         .await?;
-    Ok(Granted { statement, signed: reply.grant })
+    Ok(Granted { statement, signed: reply.grant, is_on_demand: reply.on_demand })
 }
 
 /// Checks that the grant matches the request.

@@ -39,6 +39,8 @@ const CLOSE_LEAD: Duration = Duration::from_millis(100);
 pub(crate) struct Granted {
     pub(crate) statement: Grant,
     pub(crate) signed: bytes::Bytes,
+    /// The shard has no memory to spare for a slab of this size that no put waits for.
+    pub(crate) is_on_demand: bool,
 }
 
 /// One holder on which the grant is armed.
@@ -401,7 +403,7 @@ mod tests {
         let lane = FabricAddress::from_bytes(&[2, 0, 0, 1, 127, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
         let armed = HOLDERS.map(|node| Armed { node, lane: lane.clone(), provider: String::new(), key: 0, base: 0 });
         let until = Instant::now() + statement.ttl;
-        Slab::new(Granted { statement, signed: bytes::Bytes::new() }, armed.to_vec(), until)
+        Slab::new(Granted { statement, signed: bytes::Bytes::new(), is_on_demand: false }, armed.to_vec(), until)
     }
 
     #[test]

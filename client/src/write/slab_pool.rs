@@ -135,6 +135,14 @@ struct State {
 }
 
 impl State {
+    fn record_use(&mut self, now: Instant, idle: Duration) {
+        if now.saturating_duration_since(self.used) >= idle {
+            // A past burst does not predict the load after an idle period.
+            (self.usage, self.reservations, self.width, self.last_call) = (PoolUsage::default(), 0, 1, 0);
+        }
+        self.used = self.used.max(now);
+    }
+
     /// The index of the oldest slab that is not busy, or else of the least busy one, and whether it is busy.
     fn choose(&self, dealer: Dealer) -> Option<(usize, bool)> {
         if dealer.paths == 1 {
@@ -268,6 +276,17 @@ impl SlabPool {
         self.state.lock().slabs.retain(|(_, held)| !Arc::ptr_eq(held, slab));
     }
 
+    /// Starts to open the slabs that a call with `slots` would wait for.
+    pub(crate) fn prepare(self: &Arc<Self>, pools: &Arc<SlabPools>, slots: usize) {
+        let mut demand = Demand::new(self, slots);
+        demand.deal(pools);
+        let (dealer, now) = (pools.dealer(self.key.slot_size), Instant::now());
+        let mut state = self.state.lock();
+        state.record_use(now, pools.session.options.idle);
+        let shortfall = state.shortfall(dealer, state.supply(dealer, now), demand.deal.share);
+        self.open(pools, &mut state, shortfall, now);
+    }
+
     /// Reserves contiguous slots for as much of the next share of `demand` as fits in one slab, and reduces `demand`
     /// accordingly. Opens slabs if necessary.
     pub(crate) async fn reserve(
@@ -300,11 +319,7 @@ impl SlabPool {
             let is_patient = demand.slots >= dealer.share_min && now < began + PATIENCE && now + PATIENCE < deadline;
             let openings: Vec<Opened> = {
                 let mut state = self.state.lock();
-                if now.saturating_duration_since(state.used) >= pools.session.options.idle {
-                    // A past burst does not predict the load after an idle period.
-                    (state.usage, state.reservations, state.width, state.last_call) = (PoolUsage::default(), 0, 1, 0);
-                }
-                state.used = state.used.max(now);
+                state.record_use(now, pools.session.options.idle);
                 if let Some(reservation) = self.reserve_now(pools, &mut state, demand, dealer, false) {
                     return Ok(reservation);
                 }
@@ -380,6 +395,9 @@ impl SlabPool {
         let now = state.used;
         let supply = state.supply(dealer, now);
         let mut shortfall = state.shortfall(dealer, supply, demand.deal.share);
+        if reservation.slab.granted.is_on_demand {
+            return self.open(pools, state, shortfall, now);
+        }
         let is_dealt = dealer.deal(demand.total).shares > 1;
         if demand.slots == 0 {
             // Expect the smaller of the last two calls, so that a single large one leaves no memory unused.

@@ -600,7 +600,7 @@ impl ClusterState {
         let applied_ms = state.now_ms;
         drop(state);
         let changes = request.seen.is_some_and(|seen| seen.generation < self.generation().0).then(|| self.changes());
-        Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes })
+        Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes, on_demand: false })
     }
 
     /// Performs the steps of the coordinator, the confirming holders and the shard.

@@ -3,6 +3,7 @@
 //! Only a shard's leader reports its gauges and the other nodes report zero, so that sums over all nodes are correct.
 
 pub(crate) mod durable;
+pub(crate) mod namespaces;
 pub(crate) mod objects;
 
 use crate::members::leader_balance::Reason;
@@ -46,6 +47,7 @@ const VOTERS: &str = "quarry_meta_voters";
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     durable::describe();
+    namespaces::describe();
     objects::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(

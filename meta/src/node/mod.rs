@@ -206,13 +206,13 @@ impl MetaNode {
             config.shards = shards;
             config.check()?;
         }
-        let mut shards = Vec::new();
+        let (mut shards, namespaces) = (Vec::new(), Arc::default());
         for id in (1..=config.shards).map(ShardId) {
             let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
             let hosted = start_group(&host, GroupId(id.0), state, &mut tasks).await?;
             tasks.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
             tasks.spawn(crate::datanodes::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
-            shards.push(HostedShard::new(id, hosted));
+            shards.push(HostedShard::new(id, hosted, Arc::clone(&namespaces)));
         }
         tasks.spawn(Arc::clone(&encryption).run(host.clone()));
         let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));

@@ -114,6 +114,7 @@ impl MetaProbe {
         metrics::groups_led(leadership::count_led(&self.groups));
         let status = self.groups.directory.group.status();
         metrics::voters(status.node, &status.members);
+        self.groups.namespace_uses();
         let mut last_scan = self.last_scan.lock();
         if last_scan.is_some_and(|at| at.elapsed() < SCAN_INTERVAL) {
             return;

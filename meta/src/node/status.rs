@@ -120,6 +120,7 @@ impl StatusReporter {
                 .collect(),
             state_version_read: SNAPSHOT_VERSION.into(),
             state_version: crate::members::upgrade::entered_version(&self.groups),
+            namespace_uses: self.groups.namespace_uses(),
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }
     }

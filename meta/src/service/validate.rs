@@ -18,7 +18,7 @@ use quarry_proto::{
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     key::Key,
-    limits::{COPIES_MAX, HOLD_MAX, KEY_BYTES_MAX, KEYS_PER_CALL_MAX, VERSION_AHEAD_MAX},
+    limits::{COPIES_MAX, HOLD_MAX, KEY_BYTES_MAX, KEYS_PER_CALL_MAX, PIN_MAX, VERSION_AHEAD_MAX},
     object::PageKey,
     units::{LogTime, millis},
     version::HybridClock,
@@ -68,6 +68,12 @@ pub(crate) fn keys_of_shard(
         parsed.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
     Ok(parsed)
+}
+
+/// Parses the duration of a pin.
+pub(crate) fn pin_duration(field: &str, ms: u32) -> Result<Duration, Refusal> {
+    let duration = Some(Duration::from_millis(ms.into())).filter(|it| !it.is_zero() && *it <= PIN_MAX);
+    duration.ok_or_else(|| Refusal::malformed(field, format_args!("1 to {}", millis(PIN_MAX)), ms))
 }
 
 /// Parses the options of a durable grant.

@@ -4,7 +4,12 @@ use crate::space::recent::RecentLeases;
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Pace, Shortage};
 use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};
-use std::{collections::BTreeSet, mem, time::Duration};
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 use tokio::{sync::Notify, time::Instant};
 
 /// The time constant of the rate of grants.
@@ -16,6 +21,7 @@ pub(crate) struct Eviction {
     pub(crate) leased_values: RecentLeases,
     shortages: Mutex<Shortages>,
     granted: Mutex<Rate>,
+    unmet: AtomicU64,
     /// When a writer last timed out waiting for eviction.
     writer_waited: Mutex<Option<Instant>>,
     wake: Notify,
@@ -54,9 +60,20 @@ impl Eviction {
         self.granted.lock().add(grant.slab_bytes() * grant.holders.len() as u64, Instant::now());
     }
 
+    /// Records that a put needs `bytes` more than it was granted, so that one round frees them all.
+    pub(crate) fn report_unmet(&self, bytes: u64) {
+        self.unmet.fetch_max(bytes, Ordering::Relaxed);
+        self.request_round();
+    }
+
+    /// Like [`Self::pace`], for the round that serves the unmet needs.
+    pub(crate) fn take_pace(&self, now: LogTime) -> Pace {
+        Pace { unmet_bytes: self.unmet.swap(0, Ordering::Relaxed), ..self.pace(now) }
+    }
+
     /// The load on the shard, at the leader's log time `now`.
     pub(crate) fn pace(&self, now: LogTime) -> Pace {
-        Pace { now, bytes_per_second: self.granted.lock().per_second(Instant::now()) }
+        Pace { now, bytes_per_second: self.granted.lock().per_second(Instant::now()), unmet_bytes: 0 }
     }
 
     /// Records that eviction did not free a writer's memory in time.

@@ -18,7 +18,10 @@ use crate::{
         proposer::AppliedCommand,
         read_leases::Horizon,
     },
-    metrics,
+    metrics::{
+        self,
+        namespaces::{Meters, Namespaces},
+    },
     service::{control::tree::TreeCache, rpc},
 };
 use drains::Drains;
@@ -37,7 +40,10 @@ use quarry_meta_state::{
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_raft::Term;
-use quarry_wire::ids::{FeedNumber, GrantId, NamespaceId, ShardId};
+use quarry_wire::{
+    ids::{FeedNumber, GrantId, NamespaceId, ShardId},
+    units::LogTime,
+};
 use reclaim::ReclaimState;
 use slab_leases::SlabLeases;
 use std::{sync::Arc, time::Duration};
@@ -63,10 +69,12 @@ pub(crate) struct HostedShard {
     pub(crate) objects: ObjectWork,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     pub(crate) slab_queue: Mutex<()>,
+    /// Shared by all shards of this node.
+    pub(crate) namespaces: Arc<Namespaces>,
 }
 
 impl HostedShard {
-    pub(crate) fn new(id: ShardId, hosted: Arc<Hosted<Shard>>) -> Self {
+    pub(crate) fn new(id: ShardId, hosted: Arc<Hosted<Shard>>, namespaces: Arc<Namespaces>) -> Self {
         Self {
             id,
             hosted,
@@ -82,7 +90,36 @@ impl HostedShard {
             loads: LoadQueue::default(),
             objects: ObjectWork::default(),
             slab_queue: Mutex::default(),
+            namespaces,
         }
+    }
+
+    /// The meters of a namespace that exists.
+    pub(crate) fn meters(&self, namespace: NamespaceId) -> Option<Arc<Meters>> {
+        self.hosted.read(|state| state.namespace(namespace).map(|known| self.namespaces.of(&known.name)))
+    }
+
+    /// Counts the keys and the hits of a reply about a cache namespace.
+    pub(crate) fn count_lookup(&self, namespace: NamespaceId, reply: &v1::ResolveReply) {
+        if let Some(meters) = self.meters(namespace).filter(|_| !self.hosted.read(|it| it.is_durable(namespace))) {
+            meters.looked_up(reply.items.len() as u64, reply.items.iter().filter(|item| item.found).count() as u64);
+        }
+    }
+
+    /// Records that `copies` slots of a slab were committed, which counts as a use of it.
+    pub(crate) fn record_commit(&self, slab: GrantId, copies: u64, at: LogTime) {
+        let grant = self.hosted.read(|state| state.grant_of(slab).map(|it| (it.namespace, it.slot_size)));
+        if let Some((namespace, slot_size)) = grant.filter(|_| copies > 0) {
+            self.leases.touch(&[slab.sequence], at);
+            self.meters(namespace).inspect(|meters| meters.stored_bytes.add(copies * u64::from(slot_size.0)));
+        }
+    }
+
+    /// The meters of a slab's namespace, and the slab's last use.
+    fn last_use(&self, slab: GrantId) -> Option<(Arc<Meters>, LogTime)> {
+        let read = |state: &Shard| Some((state.grant_of(slab)?.namespace, state.first_use(slab.sequence)));
+        let (namespace, first_use) = self.hosted.read(read)?;
+        Some((self.meters(namespace)?, first_use.max(self.leases.of(slab.sequence).last_used)))
     }
 
     /// Waits until the local replica reaches the caller's feed position.
@@ -120,12 +157,14 @@ impl HostedShard {
     /// Evicts these slabs. Returns false if a proposal fails.
     pub(crate) async fn evict(&self, victims: Vec<GrantId>) -> bool {
         for victims in victims.chunks(VICTIMS_MAX) {
-            match self.propose_eviction(victims, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
-                Ok(ShardOutcome::Evict(outcomes)) => {
-                    for outcome in outcomes {
+            let uses: Vec<_> = victims.iter().map(|victim| self.last_use(*victim)).collect();
+            match self.propose_eviction(victims, Instant::now() + PROPOSAL_TIMEOUT).await {
+                Ok(AppliedCommand { at, outcome: ShardOutcome::Evict(outcomes) }) => {
+                    for (outcome, last_use) in outcomes.into_iter().zip(uses) {
                         match outcome {
                             Ok(evicted) => {
                                 metrics::evicted(self.id, evicted);
+                                last_use.inspect(|(meters, used)| meters.evicted(evicted.bytes, at.since(*used)));
                                 self.drains.record_eviction(evicted.values.into());
                             }
                             // The slab changed after its selection. The next round sees the new state.
@@ -133,7 +172,7 @@ impl HostedShard {
                         }
                     }
                 }
-                Ok(other) => tracing::warn!(shard = self.id.0, outcome = ?other, "eviction failed"),
+                Ok(other) => tracing::warn!(shard = self.id.0, outcome = ?other.outcome, "eviction failed"),
                 Err(refusal) => {
                     tracing::debug!(shard = self.id.0, %refusal, "eviction failed");
                     return false;

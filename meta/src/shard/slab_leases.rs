@@ -94,6 +94,15 @@ impl SlabLeases {
         self.ledger.lock().record(slabs, at, None);
     }
 
+    /// Records a use of a prompt that lies in `slabs`. Each counts as used a millisecond later than the next, so that the
+    /// tail is evicted before the head.
+    pub(crate) fn touch_in_order(&self, slabs: &[Ordinal], at: LogTime) {
+        let mut ledger = self.ledger.lock();
+        for (later, same) in (0..).zip(slabs.chunk_by(PartialEq::eq).rev()) {
+            ledger.record(&same[..1], at.after(Duration::from_millis(later)), None);
+        }
+    }
+
     /// Gives `slab` the use of `sources`, whose values move into it. Their readers keep their cached descriptors, so it
     /// would otherwise look unread for a whole lease.
     pub(crate) fn inherit(&self, slab: Ordinal, sources: impl IntoIterator<Item = Ordinal>) {
@@ -221,6 +230,14 @@ mod tests {
         leases.block(Term(3), &state, &victim);
         leases.unblock(Term(1), &victim);
         assert!(!is_leased());
+    }
+
+    #[test]
+    fn the_head_of_a_prompt_is_younger_than_its_tail() {
+        let leases = SlabLeases::default();
+        let [head, middle, tail] = [1, 2, 3].map(|number| grant(number).sequence);
+        leases.touch_in_order(&[head, head, middle, tail, head, tail], LogTime(100));
+        assert_eq!([head, middle, tail].map(|slab| leases.of(slab).last_used.0), [104, 103, 102]);
     }
 
     #[test]

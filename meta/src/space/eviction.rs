@@ -11,8 +11,8 @@
 //! Proactive eviction skips a shard without writes (unless it is the only shard) and quotas that were not exhausted
 //! recently.
 //!
-//! A slab counts as used when `Resolve` or `Pin` leases a descriptor of it. `Exists`, `List` and stale reads do not
-//! count.
+//! A slab counts as used when a value is committed to it, and when `Resolve`, `Pin` or `Lookup` finds one. `Exists`,
+//! `List` and stale reads do not count.
 //!
 //! Before a slab that is not cold is evicted, its recently leased values move to another slab, provided that they are
 //! at most half of its values and no writer is waiting for memory.
@@ -28,7 +28,7 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     lending::IncomingExtent,
-    shard::{Need, REACTION, Shortage, SlotRef, Victim},
+    shard::{Need, Pace, REACTION, Shortage, SlotRef, Victim},
 };
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId},
@@ -182,8 +182,9 @@ impl Evictor {
         let state: Shard = shard.hosted.frozen();
         let wanted = recent.wanted.map(|(size, _)| size);
         let at_quota = recent.at_quota.keys().copied().collect();
+        let Ok(pace) = shard.hosted.log_now().map(|now| shard.eviction.take_pace(now)) else { return Duration::ZERO };
         let select_victims = |incoming: &BTreeMap<NodeId, u64>| {
-            victims(shard, &state, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming })
+            victims(shard, &state, pace, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming })
         };
         let mut victims = select_victims(&lendable);
         if victims.is_empty() {
@@ -257,11 +258,11 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 }
 
 /// The slabs to evict, in order.
-fn victims(shard: &HostedShard, state: &Shard, need: Need<'_>) -> Vec<Victim> {
-    let Some(now) = shard.hosted.log_now().ok().filter(|_| need.watermarks.low > 0) else { return Vec::new() };
-    if state.has_version_9() {
-        let (pace, rates) = (shard.eviction.pace(now), shard.homes.rates());
-        state.cold_victims(need, pace, &rates, &shard.reclaim.draining(), |slab| shard.leases.of(slab))
+fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>) -> Vec<Victim> {
+    if need.watermarks.low == 0 {
+        Vec::new()
+    } else if state.has_version_9() {
+        state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
     } else {
         state.victims(need, |slab| shard.leases.of(slab).last_used)
     }

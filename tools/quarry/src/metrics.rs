@@ -37,6 +37,8 @@ const SECONDS: [f64; 20] = [
 ];
 /// Upper bounds of the buckets of counts.
 const COUNTS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
+/// Upper bounds of the buckets of the ages of victims, in seconds.
+const AGES: [f64; 7] = [3.0, 10.0, 60.0, 300.0, 1800.0, 7200.0, 86400.0];
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,6 +141,7 @@ impl Exporter {
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
+        .set_buckets_for_metric(Matcher::Full("quarry_meta_namespace_victim_age_seconds".to_owned()), &AGES)?
         .set_buckets_for_metric(Matcher::Suffix("_commands".to_owned()), &COUNTS)
 }
 

@@ -18,6 +18,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Control/Pin", &[Reader, Writer]),
     ("/quarry.v1.Control/RenewPin", &[Reader, Writer]),
     ("/quarry.v1.Control/ReleasePin", &[Reader, Writer]),
+    ("/quarry.v1.Control/Lookup", &[Reader, Writer]),
+    ("/quarry.v1.Control/KeepPins", &[Reader, Writer]),
     ("/quarry.v1.Control/Exists", &[Reader, Writer]),
     ("/quarry.v1.Control/List", &[Reader, Writer]),
     ("/quarry.v1.Control/ReportPaths", &[Reader, Writer]),
@@ -234,8 +236,19 @@ mod tests {
                 .filter(|path| path.starts_with("/quarry") && *path != quarry_proto::multiplex::PATH)
                 .collect()
         };
-        let reads = ["Describe", "Resolve", "Pin", "RenewPin", "ReleasePin", "Exists", "List", "ReportPaths"]
-            .map(|call| format!("/quarry.v1.Control/{call}"));
+        let reads = [
+            "Describe",
+            "Resolve",
+            "Pin",
+            "RenewPin",
+            "ReleasePin",
+            "Lookup",
+            "KeepPins",
+            "Exists",
+            "List",
+            "ReportPaths",
+        ]
+        .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
         let durable_calls = ["Durability/Locate", "Journal/ReadPage", "Journal/ReleaseTickets"]

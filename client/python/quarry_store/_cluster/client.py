@@ -5,8 +5,9 @@ from typing import Self, Unpack
 from .. import _native
 from .._core.buffers import Data, shared
 from .._core.calls import complete, complete_async, run
-from .._core.link import Link
+from .._core.link import Link, open_connection
 from .._core.settings import Location, Options, Settings, resolve
+from .._core.stats import Stats
 from .._namespace import AsyncNamespace, Namespace
 from .._objects.handles import AsyncObjects, Objects, create_objects
 from .._objects.options import NamespaceChange, ObjectsOptions, in_seconds
@@ -26,6 +27,11 @@ class _Base:
         Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a card.
         """
         self._native.register(shared(buffer))
+
+    def stats(self) -> Stats:
+        """Returns the counters of this process's connection, without a call to the cluster."""
+        native = self._link.existing()
+        return Stats(**native.stats()) if native else Stats({}, 0, 0, 0, 0, 0, 0)
 
 
 class Client(_Base):
@@ -190,10 +196,10 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         host, zone: where this process runs, to read the nearest copy; by default `$QUARRY_HOST` and `$QUARRY_ZONE`.
     """
     settings = resolve(cluster, **options)
-    return Client(_native.connect(settings).wait(), settings)
+    return Client(open_connection(settings).wait(), settings)
 
 
 async def connect_async(cluster: Location | None = None, **options: Unpack[Options]) -> AsyncClient:
     """`connect` for asyncio."""
     settings = resolve(cluster, **options)
-    return AsyncClient(await run(_native.connect(settings)), settings)
+    return AsyncClient(await run(open_connection(settings)), settings)

@@ -13,7 +13,7 @@ from shutil import rmtree, which
 from tempfile import TemporaryFile, mkdtemp
 from typing import IO, Any, Self, Unpack
 
-from .. import _native
+from .._core.link import open_connection
 from .._core.settings import Location, Options, Settings
 from ..errors import ConfigurationError, DeadlineError
 from .client import Client
@@ -55,7 +55,7 @@ class LocalCluster:
     def connect(self, **options: Unpack[Options]) -> Client:
         """Like `quarry_store.connect`, but ignores `$QUARRY_CLUSTER` and `$QUARRY_CREDENTIALS`."""
         settings = Settings(str(self.file), **options)
-        return Client(_native.connect(settings).wait(), settings)
+        return Client(open_connection(settings).wait(), settings)
 
     def close(self) -> None:
         """Stops the nodes and removes a temporary folder. Does nothing in a forked child."""

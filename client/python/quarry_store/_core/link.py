@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from .._native import Call, Client, connect
 from ..errors import ClosedError
+from . import logs
 from .settings import Settings
 
 N = TypeVar("N")
@@ -15,6 +16,11 @@ N = TypeVar("N")
 _unpickled: dict[Settings, "Link"] = {}
 # By process, because a fork may copy a lock that another thread holds.
 _locks: dict[int, threading.Lock] = {}
+
+
+def open_connection(settings: Settings) -> Call[Client]:
+    logs.start()
+    return connect(settings)
 
 
 class Link:
@@ -35,15 +41,19 @@ class Link:
                 if self._closed:
                     raise ClosedError("the client is closed")
                 if pid not in self._clients:
-                    self._clients = {pid: connect(self._settings).wait()}
+                    self._clients = {pid: open_connection(self._settings).wait()}
         return self._clients[pid]
+
+    def existing(self) -> Client | None:
+        """The connection of this process, if it has one."""
+        return self._clients.get(os.getpid())
 
     def close(self) -> Call[object] | None:
         """Starts to close the connection of this process, if it has one."""
         self._closed = True
         if _unpickled.get(self._settings) is self:
             _unpickled.pop(self._settings, None)
-        client = self._clients.get(os.getpid())
+        client = self.existing()
         return client.close() if client else None
 
     def __reduce__(self) -> tuple[Any, ...]:

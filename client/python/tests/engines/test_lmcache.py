@@ -22,6 +22,7 @@ from lmcache.v1.distributed.serde import AsyncSerdeProcessor, Deserializer, Seri
 from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
 from lmcache.v1.memory_management import MemoryObj
 from lmcache.v1.platform import current_device_spec
+from prometheus_client import REGISTRY
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store.errors import ConfigurationError
@@ -284,3 +285,18 @@ def test_a_wrong_setting_or_an_l1_without_host_memory_is_refused(start: Start, c
         start(bugdet=1)
     with pytest.raises(ConfigurationError, match="GDS"):
         QuarryL2Adapter({"cluster": str(cluster.file)})
+
+
+def test_a_touch_in_lmcache_reaches_the_cluster_and_jobs_are_exported(start: Start, namespace: Namespace) -> None:
+    server, chunks = start(), row(1)
+    assert server.store(chunks)
+    assert start().fetch(chunks) == [1]
+    labels = {"namespace": namespace.name, "kind": "load"}
+    assert REGISTRY.get_sample_value("quarry_blocks_succeeded_total", labels) == 1
+
+    def lookups() -> int:
+        return server.adapter._client.stats().connection.calls["Lookup"]
+
+    before = lookups()
+    server.manager.touch_cached_keys(chunks.keys)
+    eventually(lambda: lookups() > before)

@@ -56,9 +56,9 @@ fn part(span: &Arc<Span>, range: Range<usize>, header: usize) -> Result<Part, Fa
     Ok(Part { offset, bytes, local: Pieces::one(LocalBuffer::of_span(span, range)?) })
 }
 
-/// At least one range. The last takes the remainder, so that no operation is tiny.
+/// At least one range. The last takes the remainder, so that no operation is tiny. The largest part of a block takes one.
 fn cut(bytes: usize) -> impl Iterator<Item = Range<usize>> {
-    let count = (bytes / PART_BYTES).max(1);
+    let count = (bytes.saturating_sub(1) / PART_BYTES).max(1);
     (1..=count).map(move |number| (number - 1) * PART_BYTES..if number == count { bytes } else { number * PART_BYTES })
 }
 
@@ -68,7 +68,7 @@ mod tests {
     use quarry_fabric::Pool;
 
     #[test]
-    fn the_parts_of_a_frame_follow_each_other_and_none_reaches_two_mib() {
+    fn the_parts_of_a_frame_follow_each_other_and_none_exceeds_two_mib() {
         const MIB: u64 = 1 << 20;
         let pool = Pool::new(8 << 20).unwrap();
         let [head, body] = [128, 4 << 20].map(|bytes| Arc::new(pool.try_take(bytes).unwrap()));
@@ -77,7 +77,7 @@ mod tests {
             [first].iter().chain(&further).map(|part| (part.offset, part.bytes)).collect::<Vec<_>>()
         };
         assert_eq!(parts(0), [(0, 128)]);
-        assert_eq!(parts((2 << 20) - 1), [(0, 2 * MIB + 127)]);
+        assert_eq!(parts(2 << 20), [(0, 2 * MIB + 128)]);
         assert_eq!(parts((3 << 20) + 5), [(0, MIB + 128), (MIB + 128, MIB), (2 * MIB + 128, MIB + 5)]);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
         control::{Control, Meta},
     },
 };
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use cache::Resolved;
 use futures::future::join_all;
 use proof::{Proof, batches};
@@ -52,9 +52,20 @@ pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) 
 
 /// Resolves `keys` without a lease, so the locations must not be read. One result per key, in order.
 pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
+    all(session, namespace, keys, ResolveOptions::PROBE, deadline).await
+}
+
+/// Resolves `keys` at their shards. One result per key, in order.
+pub(crate) async fn all(
+    session: &Session,
+    namespace: NamespaceId,
+    keys: &[Key],
+    options: ResolveOptions,
+    deadline: Instant,
+) -> Vec<Resolved> {
     let query = |shard, keys: Vec<Key>| async move {
         let key_refs: Vec<&Key> = keys.iter().collect();
-        match call(session, namespace, shard, &key_refs, ResolveOptions::PROBE, deadline).await {
+        match call(session, namespace, shard, &key_refs, options, deadline).await {
             Ok(resolved) => resolved,
             Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
         }
@@ -120,6 +131,16 @@ pub(crate) async fn current_version(
     }
 }
 
+/// The keys of a request. They share one allocation, which also makes the copy for each attempt cheap.
+pub(crate) fn encode_keys<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Vec<Bytes> {
+    let mut shared = BytesMut::with_capacity(keys.clone().map(|key| key.as_bytes().len()).sum());
+    let encode = |key: &Key| {
+        shared.extend_from_slice(key.as_bytes());
+        shared.split().freeze()
+    };
+    keys.map(encode).collect()
+}
+
 async fn send_resolve(
     control: &Control,
     namespace: NamespaceId,
@@ -128,16 +149,10 @@ async fn send_resolve(
     options: ResolveOptions,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, CallError> {
-    // The keys share one allocation, which also makes the copy for each attempt cheap.
-    let mut shared = BytesMut::with_capacity(keys.iter().map(|key| key.as_bytes().len()).sum());
-    let encode = |key: &&Key| {
-        shared.extend_from_slice(key.as_bytes());
-        shared.split().freeze()
-    };
     let request = v1::ResolveRequest {
         shard: shard.0,
         namespace: namespace.0,
-        keys: keys.iter().map(encode).collect(),
+        keys: encode_keys(keys.iter().copied()),
         lease_ms: u32::try_from(millis(options.lease)).unwrap_or(0),
         stale: false,
         seen: control.view().read().seen(),

@@ -24,7 +24,7 @@ use quarry_meta_state::{
     Shard,
     directory::{Policy, Standing},
     shard::{
-        GrantRequest, ShardOutcome, Shortage,
+        Advance, GrantRequest, ShardOutcome, Shortage,
         durable::Terms,
         home::{Member, Survey, Turn},
         plan::{Bounds, Preference},
@@ -70,6 +70,15 @@ struct Order {
     request: GrantRequest,
     /// `None` if all nodes share one link, so that free memory alone decides.
     placement: Option<Placement>,
+    /// See [`Preference::needed_bytes`].
+    needed_bytes: u64,
+}
+
+impl Order {
+    fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
+        let nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.survey.order(it.turn, avoid));
+        Preference { nodes, needed_bytes: self.needed_bytes }
+    }
 }
 
 /// The input for choosing holders from a writer's home set.
@@ -77,13 +86,6 @@ struct Order {
 struct Placement {
     survey: Arc<Survey>,
     turn: Turn,
-    needed_bytes: u64,
-}
-
-impl Placement {
-    fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
-        Preference { nodes: self.survey.order(self.turn, avoid), needed_bytes: self.needed_bytes }
-    }
 }
 
 /// Plans, proposes and signs grants.
@@ -131,10 +133,14 @@ impl Allocator {
         let policy = shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))?;
         let placement = self.placement(shard, &request, terms, contents)?;
         let turn = placement.as_ref().map(|placement| placement.turn);
+        let is_full_cache = policy.is_none() && shard.hosted.read(Shard::is_evicting);
+        let needed = if placement.is_some() || is_full_cache { request.needed_slots.min(request.slots) } else { 0 };
+        let needed_bytes = u64::from(needed) * u64::from(request.slot_size);
+        let advance = if policy.is_none() { self.advance(shard, &request)? } else { None };
         let granted = match policy {
             None => {
-                let slots = self.slots_of_cache_slab(shard, &request)?;
-                let order = Order { request: GrantRequest { slots, ..grant_request.clone() }, placement };
+                let slots = advance.map_or(grant_request.slots, |advance| slots_within(advance, &request));
+                let order = Order { request: GrantRequest { slots, ..grant_request.clone() }, placement, needed_bytes };
                 self.plan_grant(shard, &order, None, &request.avoid, deadline).await
             }
             // Boxed, so that the future of a `cache` grant stays small.
@@ -143,7 +149,7 @@ impl Allocator {
                     let candidates = self.candidates(shard, &grant_request, policy, contents, deadline).await?;
                     let unreachable = request.avoid.iter().copied().map(NodeId).collect();
                     let admit = |count| candidates.best(count, grant_request.slots, &unreachable);
-                    let order = Order { request: grant_request.clone(), placement };
+                    let order = Order { request: grant_request.clone(), placement, needed_bytes };
                     self.grant_durable(shard, &order, terms, policy, admit, deadline).await
                 })
                 .await
@@ -163,6 +169,9 @@ impl Allocator {
         }
         let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
         shard.eviction.record_grant(&grant);
+        if is_full_cache && grant.slab_bytes() < needed_bytes {
+            shard.eviction.report_unmet((needed_bytes - grant.slab_bytes()) * grant.holders.len() as u64);
+        }
         if let Some(turn) = turn {
             shard.homes.record_grant(turn, &grant);
         }
@@ -173,6 +182,7 @@ impl Allocator {
             grant: signed.into(),
             applied_ms,
             changes: messages::changes_since(&self.groups, request.seen),
+            on_demand: advance.is_some_and(|advance| advance.is_on_demand),
         })
     }
 
@@ -190,8 +200,7 @@ impl Allocator {
         let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
         let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
         let turn = shard.homes.turn(request, copies, matches!(contents, Contents::Pages { .. }));
-        let needed_bytes = u64::from(request.needed_slots) * u64::from(request.slot_size);
-        Ok(Some(Placement { survey, turn, needed_bytes }))
+        Ok(Some(Placement { survey, turn }))
     }
 
     /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.
@@ -232,20 +241,13 @@ impl Allocator {
         self.config.eviction.low > 0 && shard.hosted.read(Shard::has_version_9)
     }
 
-    /// Limits the slots that a writer requests in advance, because slabs are evicted whole. A writer that does not
-    /// state its need gets what it requests. Slabs that are filled side by side share the limit.
-    fn slots_of_cache_slab(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<SlotCount, Refusal> {
-        let needed = request.needed_slots;
-        if needed == 0 || !self.evicts_cold_slabs(shard) {
-            return Ok(SlotCount(request.slots));
+    /// How far a `cache` writer may run ahead. One that does not state its need gets what it requests.
+    fn advance(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<Option<Advance>, Refusal> {
+        if request.needed_slots == 0 || !self.evicts_cold_slabs(shard) {
+            return Ok(None);
         }
         let pace = shard.eviction.pace(shard.hosted.log_now()?);
-        let bytes = shard.hosted.read(|state| state.slab_bytes_at(pace)) / u64::from(request.slabs.max(1));
-        let fitting = bytes.max(DEALT_SLAB_BYTES_MIN).div_ceil(request.slot_size.max(1).into());
-        let fitting = u32::try_from(fitting).unwrap_or(u32::MAX);
-        // A remainder would make the writer's next shares uneven.
-        let remainder = if request.slabs > 1 { fitting % needed } else { 0 };
-        Ok(SlotCount(request.slots.min((fitting - remainder).max(needed))))
+        Ok(Some(shard.hosted.read(|state| state.advance_at(pace, SlotSize(request.slot_size)))))
     }
 
     /// Prepares the shard for a durable grant and finds the journals with room for it.
@@ -308,7 +310,7 @@ impl Allocator {
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
         let request = GrantRequest { slots: admission.slots, ..order.request.clone() };
-        let order = Order { request: request.clone(), placement: order.placement.clone() };
+        let order = Order { request: request.clone(), placement: order.placement.clone(), ..*order };
         let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
         let fits = |state: &Shard| {
             let bytes = request.slot_size.0.into();
@@ -347,7 +349,7 @@ impl Allocator {
         unreachable: &[u64],
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
-        let Order { request: grant_request, placement } = order;
+        let grant_request = &order.request;
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         let quota_deadline = wait_end(QUOTA_TIMEOUT, deadline);
         let mut eviction_deadline = None;
@@ -360,7 +362,7 @@ impl Allocator {
                 meta: self.config.node,
                 request: grant_request.clone(),
                 bounds: bounds.clone(),
-                preference: placement.as_ref().map(|it| it.preference(&bounds.avoid)).unwrap_or_default(),
+                preference: order.preference(&bounds.avoid),
                 terms,
             };
             let done = match shard.hosted.plan(plan_request, deadline).await {
@@ -479,6 +481,15 @@ impl Allocator {
             cap_slab_size: true,
         }
     }
+}
+
+/// Limits the slots that a writer requests in advance. Slabs that are filled side by side share the limit.
+fn slots_within(Advance { slab_bytes, .. }: Advance, request: &v1::GrantRequest) -> SlotCount {
+    let bytes = (slab_bytes / u64::from(request.slabs.max(1))).max(DEALT_SLAB_BYTES_MIN.min(slab_bytes));
+    let fitting = u32::try_from(bytes.div_ceil(request.slot_size.max(1).into())).unwrap_or(u32::MAX);
+    // A remainder would make the writer's next shares uneven.
+    let remainder = if request.slabs > 1 { fitting % request.needed_slots } else { 0 };
+    SlotCount(request.slots.min((fitting - remainder).max(request.needed_slots)))
 }
 
 /// When a wait for room ends. It takes at most a third of the call's time, so that the writer learns of the shortage

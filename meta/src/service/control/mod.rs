@@ -1,6 +1,7 @@
 //! The `Control` service. This file handles describe, seals and deletes; the other calls have their own modules.
 
 pub(crate) mod grant;
+mod lookup;
 pub(crate) mod namespaces;
 mod paths;
 pub(crate) mod pins;
@@ -171,6 +172,29 @@ impl Control for ControlService {
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "ReleasePin")?;
                 pins::release(&self.groups, request.into_inner(), deadline).await
+            })
+            .await
+    }
+
+    async fn lookup(&self, request: Request<v1::LookupRequest>) -> Result<Response<v1::LookupReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
+        self.gate
+            .call(async {
+                caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "Lookup")?;
+                lookup::lookup(&self.groups, request.into_inner(), confirmation, deadline).await
+            })
+            .await
+    }
+
+    async fn keep_pins(&self, request: Request<v1::KeepPinsRequest>) -> Result<Response<v1::KeepPinsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate
+            .call(async {
+                caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "KeepPins")?;
+                lookup::keep_pins(&self.groups, request.into_inner(), deadline).await
             })
             .await
     }

@@ -3,15 +3,17 @@
 //! The reply describes the values as `Resolve` does. It may be built from a later state, because pinned values do not
 //! move. Request IDs make pins and renewals idempotent; a release needs none, because pin ids are never reused.
 //!
+//! A call whose keys are all absent writes no entry.
+//!
 //! Durable values are loaded first. One that still has no copy in memory is not pinned, and is found without copies.
 
 use super::resolve::{add_directory_changes, build_reply};
 use crate::{
-    groups::Groups,
+    groups::{Groups, proposer::AppliedCommand},
     service::{
         messages::millis_u32,
         rpc::{self, unexpected_outcome},
-        validate::{check_readable, key_of_shard, request_id},
+        validate::{check_readable, key_of_shard, pin_duration, request_id},
     },
     shard::{HostedShard, loads::Demand},
     space::grants::request_refused,
@@ -19,7 +21,7 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     shard::{
-        PinMiss, PinRefusal, PinRequest, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
+        PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
         durable::Availability,
     },
 };
@@ -61,13 +63,16 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
         return Err(rpc::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
     }
     shard.catch_up(request.seen, deadline).await?;
-    let duration = Duration::from_millis(request.duration_ms.into());
+    let duration = pin_duration("duration_ms", request.duration_ms)?;
     let command =
         PinRequest { request: request_id(request.request, 0)?, owner, namespace, keys: keys.clone(), duration };
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
-    let done = shard.hosted.propose(ShardCommand::Pin(command), deadline).await?;
+    let done = match confirm_miss(shard, &command, deadline).await? {
+        Some(missed) => missed,
+        None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,
+    };
     let pinned = match done.outcome {
         ShardOutcome::Pin(Ok(pinned)) => pinned,
         ShardOutcome::Pin(Err(refusal)) => return Err(pin_refused(refusal, done.at)),
@@ -92,12 +97,32 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
         Ok(reply)
     });
     let mut values: v1::ResolveReply = values?;
+    shard.count_lookup(namespace, &values);
     values.lease_ms = millis_u32(pinned.term.duration);
     values.applied_ms = done.at.0;
     add_directory_changes(groups, &mut values, request.seen);
     let pin = pinned.pin.map(Into::into);
     let until_ms = pinned.term.until.0;
     Ok(v1::PinReply { pin, values: Some(values), until_ms })
+}
+
+/// The outcome that `command` would have, if none of its keys exists and a majority confirms that.
+async fn confirm_miss(
+    shard: &HostedShard,
+    command: &PinRequest,
+    deadline: Instant,
+) -> Result<Option<AppliedCommand<ShardOutcome>>, Refusal> {
+    let PinRequest { request, namespace, ref keys, duration, .. } = *command;
+    let is_miss = |state: &Shard| !state.has_outcome(request) && !keys.iter().any(|key| state.has(namespace, key));
+    if keys.is_empty() || !shard.hosted.read(is_miss) {
+        return Ok(None);
+    }
+    let missed = |state: &Shard, now: LogTime| {
+        let term = PinTerm { duration, until: now.after(duration) };
+        let pinned = Pinned { pin: None, term, keys: vec![Err(PinMiss::NotFound); keys.len()] };
+        is_miss(state).then(|| AppliedCommand { at: state.log_time(), outcome: ShardOutcome::Pin(Ok(pinned)) })
+    };
+    shard.hosted.read_linearized(deadline, missed).await
 }
 
 /// Loads the values that have a confirmed page but no copy in memory, as far as memory allows.

@@ -17,7 +17,7 @@ use crate::{
 };
 use futures::future::{Either, join_all};
 use quarry_meta_state::shard::{
-    CommitEntry, CommitOutcome, CommitRefusal, Covers, Mode, Publish, ShardCommand, ShardOutcome,
+    CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, ShardCommand, ShardOutcome,
 };
 use quarry_proto::{
     call_id::CallId,
@@ -163,10 +163,12 @@ impl<'a> Batch<'a> {
             }
             publish.attested.push(attestations::attested(Covers::All, &statement));
         }
-        let count = publish.entries.len();
+        let (count, grant, copies) = (publish.entries.len(), publish.grant, publish.attested.len());
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
         match done.outcome {
             ShardOutcome::Publish(outcomes) if outcomes.len() == count => {
+                let stored = outcomes.iter().filter(|outcome| **outcome == Ok(Committed::Applied)).count();
+                shard.record_commit(grant, (stored * copies) as u64, done.at);
                 let outcomes: Vec<_> = outcomes.into_iter().map(message).collect();
                 metrics::committed(shard.id, &outcomes);
                 Ok(v1::PublishReply { outcomes, applied_ms: done.at.0, ..Default::default() })

@@ -73,6 +73,9 @@ pub(crate) async fn resolve(
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
         check_part_tables(shard, namespace, &keys)?;
     }
+    if !request.stale && request.lease_ms > 0 {
+        shard.count_lookup(namespace, &reply);
+    }
     add_directory_changes(groups, &mut reply, request.seen);
     Ok(reply)
 }

@@ -11,7 +11,7 @@ use crate::invariant::{Invariant, Violation};
 use quarry_wire::{
     grant::Purpose,
     ids::{ExtentId, Ordinal, SlotIndex},
-    limits::{KEYS_PER_PIN_MAX, PIN_MAX, PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX},
+    limits::{KEYS_PER_CALL_MAX, PIN_MAX},
     merkle,
     units::{LogTime, Offset},
 };
@@ -217,17 +217,19 @@ impl Shard {
     /// *Leases hold* and *Nothing leaks*: every pin expires, and only pins retain superseded values.
     fn check_pins(&self) -> Result<(), Violation> {
         let (pinned, owners) = self.pinned_of_state();
-        let same = self.pinned == pinned && self.pin_owners == owners;
-        Violation::unless(same, Invariant::IndexAgrees, || "pinned values or owners of pins".to_owned())?;
+        let same = self.pinned == pinned && self.pin_owners == owners && self.pin_totals == self.pin_totals_of_state();
+        Violation::unless(same, Invariant::IndexAgrees, || "pinned values, or owners or totals of pins".to_owned())?;
         for (id, pin) in &self.pins {
             let fits = id.0.number <= self.pin_last
                 && id.0.generation == self.generation
                 && pin.end <= self.now.after(PIN_MAX)
-                && (1..=KEYS_PER_PIN_MAX).contains(&pin.values.len());
+                && (1..=KEYS_PER_CALL_MAX).contains(&pin.values.len())
+                && pin.values.is_sorted_by(|one, next| one < next);
             Violation::unless(fits, Invariant::NothingLeaks, || format!("{id} until {} at {}", pin.end, self.now))?;
         }
-        let bounded = self.pins.len() <= PINS_PER_SHARD_MAX
-            && self.pin_owners.values().all(|count| *count as usize <= PINS_PER_OWNER_MAX);
+        let (per_owner, per_shard) = self.pin_limits();
+        let bounded =
+            self.pins.len() <= per_shard && self.pin_owners.values().all(|count| *count as usize <= per_owner);
         Violation::unless(bounded, Invariant::NothingLeaks, || format!("{} pins", self.pins.len()))?;
         for (id, slab) in &self.slabs {
             for (slot, _) in slab.slots.iter().flat_map(|slots| {

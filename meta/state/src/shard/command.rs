@@ -3,7 +3,7 @@
 use super::durable::{DurableCommand, DurableOutcome, HistoryCommand};
 use super::{
     ColdCommand, CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal,
-    PinMiss, PinRefusal, PurgeCommand, Purged, ReSignedBatch, RenewRefusal, SealRefusal,
+    KeepPins, PinMiss, PinRefusal, PinRuns, PinnedRuns, PurgeCommand, Purged, ReSignedBatch, RenewRefusal, SealRefusal,
 };
 use crate::{
     directory::FeedSlice,
@@ -130,6 +130,10 @@ pub enum ShardCommand {
     Purge(PurgeCommand),
     /// Raises the shard to state version 10, which includes version 9.
     EnableVersion10,
+    /// A command of state version 10 that pins the hits of a lookup.
+    PinRuns(PinRuns),
+    /// A command of state version 10 that renews and releases many pins.
+    KeepPins(KeepPins),
 }
 
 /// The result of a [`ShardCommand`].
@@ -182,6 +186,13 @@ pub enum ShardOutcome {
     History,
     /// Result of `Purge`.
     Purge(Result<Purged, RequestRefusal>),
+    /// Result of `PinRuns`.
+    PinRuns(PinnedRuns),
+    /// Result of `KeepPins`.
+    KeepPins {
+        /// The pins that were not renewed, because the owner no longer holds them.
+        ended: Vec<PinId>,
+    },
 }
 
 /// The effect of evicting a slab.

@@ -14,6 +14,7 @@
 //! | `read` | queries | |
 //! | `leases` | the lease horizon | *Leases hold* |
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
+//! | `pin_runs` | the pins of lookups, and their share of the memory | *Leases hold*, *Nothing leaks* |
 //! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
 //! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
 //! | `purge` | clearing and deleting namespaces | *Nothing leaks* |
@@ -30,6 +31,7 @@ pub mod home;
 mod leases;
 mod memory;
 pub mod objects;
+mod pin_runs;
 mod pins;
 pub mod plan;
 mod purge;
@@ -59,6 +61,7 @@ use durable::{Durable, History, Terms};
 pub use eviction::candidates::SlabUse;
 use eviction::cold::Cold;
 pub use eviction::cold::{ColdCommand, ColdVictim};
+pub use eviction::demand::Advance;
 pub use eviction::headroom::{Pace, REACTION};
 pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
 use memory::quarantine::Deadline;
@@ -67,7 +70,8 @@ pub use memory::space::{Space, SpaceOf};
 use memory::unused::Unused;
 use memory::warm::Warm;
 use objects::Objects;
-use pins::Pin;
+pub use pin_runs::{KeepPins, PinRuns, PinnedRuns, SlotRun};
+use pins::{Pin, PinTotals};
 use purge::Purges;
 pub use purge::{PURGE_BATCH, PurgeCommand, Purged};
 use quarry_wire::{
@@ -213,6 +217,9 @@ pub struct Shard {
     /// Pin count per owner.
     #[serde(skip)]
     pin_owners: BTreeMap<WriterId, u32>,
+    /// What all pins hold together.
+    #[serde(skip)]
+    pin_totals: PinTotals,
     /// Ranges that the planner avoids when possible.
     #[serde(skip)]
     warm: Warm,
@@ -309,6 +316,7 @@ impl Shard {
             writers: Set::default(),
             pinned: Map::new(),
             pin_owners: BTreeMap::new(),
+            pin_totals: PinTotals::default(),
             warm: Warm::default(),
             losses: Losses::default(),
             durable: Durable::default(),
@@ -359,6 +367,8 @@ impl Shard {
                 self.enter_version_10();
                 ShardOutcome::Enabled
             }
+            ShardCommand::PinRuns(command) => ShardOutcome::PinRuns(self.pin_runs(command)),
+            ShardCommand::KeepPins(command) => ShardOutcome::KeepPins { ended: self.keep_pins(command) },
         }
     }
 
@@ -444,6 +454,7 @@ impl Shard {
         state.unused = state.unused_of_state();
         state.writers = state.writers_of_state();
         (state.pinned, state.pin_owners) = state.pinned_of_state();
+        state.pin_totals = state.pin_totals_of_state();
         state.warm = state.warm_of_state();
         state.count_unuploaded();
         state.check()?;

@@ -11,7 +11,7 @@
 use super::{
     PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueRef,
     memory::quarantine::Deadline,
-    writes::grants::{Slot, SlotRelease},
+    writes::grants::{Slab, Slot, SlotRelease},
 };
 use crate::{
     cow_arc::CowArc,
@@ -21,7 +21,10 @@ use crate::{
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, PinId, WriterId},
     key::Key,
-    limits::{KEYS_PER_PIN_MAX, PIN_MAX, PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX},
+    limits::{
+        KEYS_PER_PIN_MAX, OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX, PIN_MAX, PINNED_SLOTS_MAX,
+        PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX,
+    },
     units::{LogTime, millis},
     version::Version,
 };
@@ -38,12 +41,21 @@ pub(super) struct Pin {
     pub(super) owner: WriterId,
     /// Expiry; raised by Renew and never lowered. Invariant: later than the current log time.
     pub(super) end: LogTime,
-    /// The pinned slots; never empty.
-    pub(super) values: BTreeSet<ValueRef>,
+    /// The pinned slots in ascending order; never empty.
+    pub(super) values: Vec<ValueRef>,
+}
+
+/// What all pins of a shard hold together.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct PinTotals {
+    /// Each slot counts once per pin.
+    pub(super) slots: u64,
+    /// The occupied bytes of the slabs that have a pin.
+    pub(super) slab_bytes: u64,
 }
 
 /// Whether `duration` is a whole number of milliseconds from 1 ms to [`PIN_MAX`].
-fn is_term(duration: Duration) -> bool {
+pub(super) fn is_term(duration: Duration) -> bool {
     millis(duration) > 0 && duration <= PIN_MAX && duration.subsec_nanos().is_multiple_of(1_000_000)
 }
 
@@ -58,11 +70,11 @@ impl Shard {
         }
         self.admit_pin(requested)?;
         let term = PinTerm { duration: requested.duration, until: self.now.after(requested.duration) };
-        let mut values = BTreeSet::new();
+        let mut values = Vec::new();
         let mut keys = Vec::with_capacity(requested.keys.len());
         for key in &requested.keys {
             keys.push(self.find_to_pin(requested.namespace, key).map(|(value, version)| {
-                values.insert(value);
+                values.push(value);
                 version
             }));
         }
@@ -81,16 +93,31 @@ impl Shard {
             return Err(PinRefusal::Keys { most: count(KEYS_PER_PIN_MAX), found });
         }
         let retry_after = |ends: Option<LogTime>| ends.map_or(Duration::ZERO, |end| end.since(self.now));
-        if self.pins_of(requested.owner) >= PINS_PER_OWNER_MAX {
+        let (per_owner, per_shard) = self.pin_limits();
+        if self.pins_of(requested.owner) >= per_owner {
             let own = self.pins.values().filter(|pin| pin.owner == requested.owner);
             let retry_after = retry_after(own.map(|pin| pin.end).min());
-            return Err(PinRefusal::OwnersPins { limit: count(PINS_PER_OWNER_MAX), retry_after });
+            return Err(PinRefusal::OwnersPins { limit: count(per_owner), retry_after });
         }
-        if self.pins.len() >= PINS_PER_SHARD_MAX {
+        if !self.has_room_for_pin(requested.owner) {
             let retry_after = retry_after(self.pins.values().map(|pin| pin.end).min());
-            return Err(PinRefusal::ShardsPins { limit: count(PINS_PER_SHARD_MAX), retry_after });
+            return Err(PinRefusal::ShardsPins { limit: count(per_shard.min(self.pins.len())), retry_after });
         }
         Ok(())
+    }
+
+    /// The most pins of one owner, and of the shard.
+    pub(super) const fn pin_limits(&self) -> (usize, usize) {
+        if self.has_version_10 {
+            (PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX)
+        } else {
+            (OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX)
+        }
+    }
+
+    pub(super) fn has_room_for_pin(&self, owner: WriterId) -> bool {
+        let (per_owner, per_shard) = self.pin_limits();
+        self.pins_of(owner) < per_owner && self.pins.len() < per_shard && self.pin_totals.slots < PINNED_SLOTS_MAX
     }
 
     fn find_to_pin(&self, namespace: NamespaceId, key: &Key) -> Result<(ValueRef, Version), PinMiss> {
@@ -103,7 +130,16 @@ impl Shard {
         Ok((value, current))
     }
 
-    fn hold(&mut self, owner: WriterId, end: LogTime, values: BTreeSet<ValueRef>) -> PinId {
+    pub(super) fn hold(&mut self, owner: WriterId, end: LogTime, mut values: Vec<ValueRef>) -> PinId {
+        values.sort_unstable();
+        values.dedup();
+        values.shrink_to_fit();
+        for slab in values.chunk_by(|one, next| one.grant() == next.grant()).map(|chunk| chunk[0].grant()) {
+            if !self.has_pinned_values(slab) {
+                self.pin_totals.slab_bytes += self.occupied_bytes(slab);
+            }
+        }
+        self.pin_totals.slots += values.len() as u64;
         self.pin_last += 1;
         let id = PinId(Ordinal { generation: self.generation, number: self.pin_last });
         for value in &values {
@@ -132,18 +168,23 @@ impl Shard {
         if !is_term(duration) {
             return Err(RenewRefusal::Duration { most: PIN_MAX, found: duration });
         }
+        let until = self.extend(owner, id, duration).ok_or(RenewRefusal::UnknownPin { pin: id })?;
+        let term = PinTerm { duration, until };
+        self.requests.record(request, RequestOutcome::Renew(term));
+        Ok(term)
+    }
+
+    /// Makes a pin last for at least `duration`, and returns its end. Returns `None` if `owner` holds no such pin.
+    pub(super) fn extend(&mut self, owner: WriterId, id: PinId, duration: Duration) -> Option<LogTime> {
         // A reader that renews forever must not hold the memory of a deleted namespace.
         let is_deleted =
             |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| self.is_deleted(it.grant.namespace));
         let is_over = self.pins.get(&id).is_some_and(|pin| pin.values.iter().any(is_deleted));
-        let held = self.pins.get_mut(&id).filter(|pin| pin.owner == owner && !is_over);
-        let pin = held.ok_or(RenewRefusal::UnknownPin { pin: id })?;
+        let pin = self.pins.get_mut(&id).filter(|pin| pin.owner == owner && !is_over)?;
         self.deadlines.remove(&(pin.end, Deadline::Unpin(id)));
         pin.end = pin.end.max(self.now.after(duration));
         self.deadlines.insert((pin.end, Deadline::Unpin(id)));
-        let term = PinTerm { duration, until: pin.end };
-        self.requests.record(request, RequestOutcome::Renew(term));
-        Ok(term)
+        Some(pin.end)
     }
 
     /// Ends a pin early. Returns false if `owner` holds no such pin.
@@ -162,11 +203,15 @@ impl Shard {
         if *owned == 0 {
             self.pin_owners.remove(&pin.owner);
         }
+        self.pin_totals.slots -= pin.values.len() as u64;
         for value in pin.values.iter().copied() {
             let pins = self.pinned.get_mut(&value).expect("the pins on a value were counted");
             *pins -= 1;
             if *pins == 0 {
                 self.pinned.remove(&value);
+                if !self.has_pinned_values(value.grant()) {
+                    self.pin_totals.slab_bytes -= self.occupied_bytes(value.grant());
+                }
                 self.record_unpinned(value.grant());
                 self.release_unpinned(value);
             }
@@ -193,6 +238,22 @@ impl Shard {
         }
         self.pinned.clear();
         self.pin_owners.clear();
+        self.pin_totals = PinTotals::default();
+    }
+
+    /// The memory that a pin on `slab` keeps from eviction: its slots below the fill level, at all holders.
+    pub(super) fn occupied_bytes(&self, slab: Ordinal) -> u64 {
+        let bytes = |slab: &CowArc<Slab>| {
+            u64::from(slab.fill.0) * u64::from(slab.grant.slot_size.0) * slab.grant.holders.len() as u64
+        };
+        self.slabs.get(&slab).map_or(0, bytes)
+    }
+
+    /// Records that `slab` has shrunk or gone. It occupied `before` bytes.
+    pub(super) fn record_shrunk(&mut self, slab: Ordinal, before: u64) {
+        if self.has_pinned_values(slab) {
+            self.pin_totals.slab_bytes -= before - self.occupied_bytes(slab);
+        }
     }
 
     pub(super) fn is_pinned(&self, value: ValueRef) -> bool {
@@ -201,6 +262,12 @@ impl Shard {
 
     fn pins_of(&self, owner: WriterId) -> usize {
         self.pin_owners.get(&owner).map_or(0, |count| *count as usize)
+    }
+
+    /// Whether `request` has been executed, and its outcome is still kept.
+    #[must_use]
+    pub fn has_outcome(&self, request: RequestId) -> bool {
+        matches!(self.requests.lookup(self.now, self.settings.outcome_kept, request), Ok(Some(_)))
     }
 
     /// The number of pins.
@@ -227,6 +294,15 @@ impl Shard {
             }
         }
         (pinned, owners)
+    }
+
+    /// Recomputes the totals.
+    pub(super) fn pin_totals_of_state(&self) -> PinTotals {
+        let slabs: BTreeSet<Ordinal> = self.pinned.keys().map(|value| value.grant()).collect();
+        PinTotals {
+            slots: self.pins.values().map(|pin| pin.values.len() as u64).sum(),
+            slab_bytes: slabs.into_iter().map(|slab| self.occupied_bytes(slab)).sum(),
+        }
     }
 }
 

@@ -1,9 +1,9 @@
 //! Slab placement. Planning is pure and runs outside apply: leaders may plan differently, and replicas only validate.
 //!
 //! The planner ranks the nodes of a [`Preference`] first, and the others by rendezvous hashing of the grant number,
-//! weighted by free bytes. Within a node it uses first fit and prefers ranges that are not warm (see `warm.rs`). It
-//! spreads a grant's holders across zones, then hosts, but accepts a shared failure domain if there is no alternative.
-//! It uses only integer arithmetic.
+//! weighted by free bytes. Within a node it uses first fit and prefers ranges that are not warm (see `warm.rs`), or best
+//! fit in a full cache. It spreads a grant's holders across zones, then hosts, but accepts a shared failure domain if
+//! there is no alternative. It uses only integer arithmetic.
 
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
@@ -55,7 +55,8 @@ pub struct Bounds {
 pub struct Preference {
     /// The best nodes, in order. The slab shrinks to fit on the first ones that have room for a slot.
     pub nodes: Vec<NodeId>,
-    /// The bytes that the writer fills at once. The slab cap allows them on a node that has twice as many free.
+    /// The bytes that the writer fills at once. The slab cap allows them on a node that has twice as many free, and on
+    /// any node while eviction replaces what is taken.
     pub needed_bytes: u64,
 }
 
@@ -315,7 +316,7 @@ impl Planner<'_> {
             return u64::MAX;
         }
         let largest = room.extents.iter().map(|extent| self.shard.extents[extent].bytes).max().unwrap_or(0);
-        let needed = self.preference.needed_bytes.min(room.bytes / 2);
+        let needed = self.preference.needed_bytes.min(room.bytes / if self.shard.is_evicting() { 1 } else { 2 });
         slab_bytes_max(room.bytes, room.unused).max(largest / EXTENT_PARTS).max(needed)
     }
 
@@ -404,7 +405,17 @@ impl Planner<'_> {
     }
 
     /// First fit on one node, preferring ranges that cannot have an open lane.
+    ///
+    /// A full cache soon reuses every free range anyway. It takes the smallest that fits, which leaves smaller fragments
+    /// and saves large ranges for large slots.
     fn place(&self, room: &Room, bytes: u64) -> Option<Proposed> {
+        if self.shard.is_evicting() {
+            let ranges = |extent: &ExtentId| {
+                let extent = *extent;
+                self.free(extent).iter().map(move |(base, length)| (length, Proposed { extent, base: Offset(base) }))
+            };
+            return room.extents.iter().flat_map(ranges).filter(|(length, _)| *length >= bytes).min().map(|it| it.1);
+        }
         let cold = |extent: &ExtentId| {
             let base = self.shard.warm.first_cold_fit(*extent, self.free(*extent), bytes, self.at)?;
             Some(Proposed { extent: *extent, base: Offset(base) })

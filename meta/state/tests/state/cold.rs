@@ -1,19 +1,19 @@
 //! State version 9: the quarantine of cold victims, their selection, and seals that abandon slots.
 
-use crate::bench::{Bench, GEN, SLOT, attested, entry};
+use crate::bench::{Bench, GEN, META, SLOT, SPACE, attested, entry};
 use quarry_meta_state::{
     Directory, SNAPSHOT_COLD, Shard,
     directory::DirectoryCommand,
     shard::{
-        ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, Mode, Need, Pace, Settings,
-        ShardCommand, ShardOutcome, SlabUse, Watermarks, durable::DurableCommand,
+        Advance, ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need, Pace,
+        Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Watermarks, durable::DurableCommand,
     },
 };
 use quarry_wire::{
     grant::Grant,
     ids::{GrantId, NodeId, ShardId, SlotIndex},
     limits::QUARANTINE,
-    units::{LogTime, SlotCount, millis},
+    units::{LogTime, SlotCount, SlotSize, millis},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,7 @@ fn victims(
 ) -> Vec<GrantId> {
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
     let need = Need { watermarks, shortages, wanted: None, at_quota, incoming };
-    let pace = Pace { now: LogTime(bench.at), bytes_per_second: slots_per_second * u64::from(SLOT) };
+    let pace = Pace { now: LogTime(bench.at), bytes_per_second: slots_per_second * u64::from(SLOT), unmet_bytes: 0 };
     let uses = |slab| {
         let end = leases.iter().find(|(grant, _)| grant.sequence == slab).map(|(_, end)| LogTime(*end));
         SlabUse { last_used: LogTime(0), leased_until: end }
@@ -160,7 +160,7 @@ fn cold_slabs_go_before_older_leased_ones() {
     let slabs = full(&mut bench);
     bench.tick(Some(bench.at + 10_000));
     let leases = slabs[..8].iter().map(|slab| (*slab, bench.at + 5_000)).collect();
-    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), slabs[8..16], "16 slots are the least headroom");
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), slabs[8..9], "two slots are the least headroom");
 }
 
 #[test]
@@ -168,10 +168,10 @@ fn the_default_watermarks_follow_the_rate_and_others_stay() {
     let mut bench = cold_bench();
     let slabs = full(&mut bench);
     let watermarks = |bench: &Bench, configured, slots: u64| {
-        bench.shard.watermarks_at(configured, Pace { now: LogTime(0), bytes_per_second: slots * u64::from(SLOT) })
+        bench.shard.watermarks_at(configured, Pace { bytes_per_second: slots * u64::from(SLOT), ..Pace::default() })
     };
-    assert_eq!(watermarks(&bench, Watermarks::default(), 0), Watermarks { low: 15, high: 22 });
-    assert_eq!(watermarks(&bench, Watermarks::default(), SLOTS / 2), Watermarks { low: 75, high: 112 });
+    assert_eq!(watermarks(&bench, Watermarks::default(), 0), Watermarks { low: 4, high: 6 });
+    assert_eq!(watermarks(&bench, Watermarks::default(), SLOTS), Watermarks { low: 75, high: 112 });
     assert_eq!(watermarks(&bench, Watermarks::default(), 100 * SLOTS), Watermarks::default());
     assert_eq!(watermarks(&Bench::new(1), Watermarks::default(), 0), Watermarks::default(), "before version 9");
     assert_eq!(victims(&bench, Watermarks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
@@ -186,17 +186,80 @@ fn a_busy_node_keeps_more_headroom_than_its_share_of_the_rate() {
     let need = Need { watermarks: Watermarks::default(), shortages, wanted: None, at_quota, incoming };
     let victims = |node| {
         let rates = BTreeMap::from([(NodeId(node), 100 * SLOTS * u64::from(SLOT))]);
-        let pace = Pace { now: LogTime(bench.at), bytes_per_second: 0 };
+        let pace = Pace { now: LogTime(bench.at), ..Pace::default() };
         bench.shard.cold_victims(need, pace, &rates, &BTreeSet::new(), |_| SlabUse::default()).len()
     };
-    assert_eq!((victims(1), victims(2)), (25, 8));
+    assert_eq!((victims(1), victims(2)), (25, 1));
+}
+
+#[test]
+fn a_large_slot_gets_adjacent_victims_and_the_old_slabs_between_others_stay() {
+    let mut bench = cold_bench();
+    let slabs = full(&mut bench);
+    let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
+    let wanted = Some(SlotSize(8 * SLOT));
+    let need = Need { watermarks: Watermarks::default(), shortages, wanted, at_quota, incoming };
+    let place = |slab: &GrantId| bench.shard.grant(*slab).unwrap().grant.holders[0].base.0 / u64::from(2 * SLOT);
+    let places: BTreeMap<_, _> = slabs.iter().map(|slab| (slab.sequence, place(slab))).collect();
+    // Every other slab is old, and from the 64th place on the others are nearly as old.
+    let uses = |slab| {
+        let last_used = LogTime(if places[&slab] % 2 == 0 {
+            2_000
+        } else if places[&slab] >= 64 {
+            3_000
+        } else {
+            4_000
+        });
+        SlabUse { last_used, leased_until: None }
+    };
+    let pace = Pace { now: LogTime(bench.at + 60_000), ..Pace::default() };
+    let victims = bench.shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), uses);
+    let cleared = BTreeSet::from_iter(victims.iter().map(|victim| places[&victim.grant.sequence]));
+    assert!((8..=16).contains(&cleared.len()) && cleared.iter().all(|place| *place >= 64), "{cleared:?}");
+    victims.iter().for_each(|victim| assert!(evict(&mut bench, victim.grant, None).is_ok()));
+    let request = GrantRequest { slot_size: SlotSize(8 * SLOT), ..bench.grant_request(1) };
+    assert!(bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, request).is_ok());
+}
+
+#[test]
+fn a_waiting_writer_gets_cold_slabs_despite_many_fragments_and_a_range_in_a_long_quarantine() {
+    let mut bench = cold_bench();
+    let mut slabs = full(&mut bench);
+    slabs.sort_by_key(|slab| bench.shard.grant(*slab).unwrap().grant.holders[0].base);
+    let until = bench.tick(Some(bench.at + 10_000)).0;
+    slabs[..4].iter().for_each(|slab| assert!(evict(&mut bench, *slab, Some(until)).is_ok()));
+    slabs[8..].iter().step_by(2).for_each(|slab| assert!(evict(&mut bench, *slab, None).is_ok()));
+    let slot_size = SlotSize(8 * SLOT);
+    let shortages = &BTreeSet::from([Shortage { namespace: SPACE, slot_size }]);
+    let (at_quota, incoming) = (&BTreeSet::new(), &BTreeMap::new());
+    let need = Need { watermarks: Watermarks::default(), shortages, wanted: Some(slot_size), at_quota, incoming };
+    let pace = Pace { now: LogTime(bench.at), ..Pace::default() };
+    let victims = bench.shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), |_| SlabUse::default());
+    assert!((1..=8).contains(&victims.len()), "{victims:?}");
+    victims.iter().for_each(|victim| assert!(evict(&mut bench, victim.grant, None).is_ok()));
+    let request = GrantRequest { slot_size, ..bench.grant_request(1) };
+    assert!(bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, request).is_ok());
+}
+
+#[test]
+fn many_slot_sizes_take_little_memory_in_advance() {
+    let mut bench = cold_bench();
+    let advance = |bench: &Bench| bench.shard.advance_at(Pace::default(), SlotSize(SLOT));
+    for slots in 1..=8 {
+        assert_eq!(advance(&bench).slab_bytes == 4 << 20, slots <= 5, "after {} sizes", slots - 1);
+        let request = GrantRequest { slot_size: SlotSize(slots * SLOT), ..bench.grant_request(1) };
+        let command = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, request).unwrap();
+        bench.try_grant(command).unwrap();
+    }
+    assert_eq!(advance(&bench), Advance { slab_bytes: 2_048, is_on_demand: true });
 }
 
 #[test]
 fn slabs_grow_with_the_rate_of_the_cluster() {
     let mib = |shards, mib_per_second: u64| {
         let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
-        shard.slab_bytes_at(Pace { now: LogTime(0), bytes_per_second: mib_per_second << 20 }) >> 20
+        shard.advance_at(Pace { bytes_per_second: mib_per_second << 20, ..Pace::default() }, SlotSize(SLOT)).slab_bytes
+            >> 20
     };
     assert_eq!([0, 100, 400, 1_300, 100_000].map(|rate| mib(1, rate)), [4, 4, 16, 64, 64]);
     assert_eq!(mib(8, 50), 16);
@@ -210,15 +273,15 @@ fn leased_slabs_go_in_the_order_of_their_ends_and_before_values_that_await_their
     let (read, new) = slabs.split_at(slabs.len() - 16);
     let leases = (0..).zip(read).map(|(number, slab)| (*slab, bench.at + 5_000 - number)).collect();
     let last_leased_first: Vec<GrantId> = read.iter().rev().copied().collect();
-    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), last_leased_first[..8]);
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), last_leased_first[..1]);
     assert_eq!(
-        victims(&bench, Watermarks::default(), SLOTS, &leases),
+        victims(&bench, Watermarks::default(), 2 * SLOTS, &leases),
         last_leased_first[..25],
         "up to the high watermark"
     );
     bench.wait(7_000);
     let leases = read.iter().map(|slab| (*slab, bench.at + 1_000)).collect();
-    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), new[..8], "their readers have not come");
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), new[..1], "their readers have not come");
 }
 
 #[test]
@@ -232,7 +295,7 @@ fn memory_in_a_long_quarantine_is_no_headroom_until_it_is_half_of_all() {
         }
     };
     delete(&mut bench, 0..32);
-    assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), slabs[32..40]);
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), slabs[32..33]);
     delete(&mut bench, 32..64);
     assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), []);
 }

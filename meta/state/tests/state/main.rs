@@ -15,6 +15,7 @@ mod lending;
 mod members;
 mod moves;
 mod objects;
+mod pin_runs;
 mod pins;
 mod random_cluster;
 mod random_shard;

@@ -9,9 +9,9 @@ use quarry_meta_state::{
     Entry, RequestId, Shard,
     directory::{FeedChange, Policy},
     shard::{
-        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, Mode,
-        MoveRequest, Need, PinRequest, Proposed, Publish, ReSignedBatch, ShardCommand, ShardOutcome, Shortage, SlotRef,
-        Sparse, Watermarks,
+        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, KeepPins,
+        Mode, MoveRequest, Need, PinRequest, PinRuns, Proposed, Publish, ReSignedBatch, ShardCommand, ShardOutcome,
+        Shortage, SlotRef, SlotRun, Sparse, Watermarks,
     },
 };
 use quarry_wire::{
@@ -108,6 +108,19 @@ enum Step {
         owner: u8,
         pin: u8,
     },
+    /// Pins the slots of a lookup, which may be stale or may not exist.
+    PinRuns {
+        owner: u8,
+        runs: Vec<(u8, u8, u8)>,
+        release: Vec<u8>,
+        ms: u16,
+    },
+    KeepPins {
+        owner: u8,
+        renew: Vec<u8>,
+        release: Vec<u8>,
+        ms: u16,
+    },
     /// Moves values out of the given extents or the sparsest one, attested by `nodes`.
     Move {
         keys: Vec<u8>,
@@ -177,6 +190,10 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(owner, keys, ms, stamp)| Step::Pin { owner, keys, ms, stamp }),
         2 => (0u8..2, any::<u8>(), 0u16..20_000).prop_map(|(owner, pin, ms)| Step::Renew { owner, pin, ms }),
         2 => (0u8..2, any::<u8>()).prop_map(|(owner, pin)| Step::Release { owner, pin }),
+        3 => (0u8..2, vec((any::<u8>(), 0u8..10, 0u8..10), 0..4), vec(any::<u8>(), 0..2), 0u16..20_000)
+            .prop_map(|(owner, runs, release, ms)| Step::PinRuns { owner, runs, release, ms }),
+        1 => (0u8..2, vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..2), 0u16..20_000)
+            .prop_map(|(owner, renew, release, ms)| Step::KeepPins { owner, renew, release, ms }),
         6 => (vec(0u8..6, 1..5), any::<u8>(), any::<bool>(), 0u8..16, prop_oneof![3 => Just(None), 1 => vec(0u8..6, 0..4).prop_map(Some)])
             .prop_map(|(keys, excluded, sparse, nodes, only)| Step::Move { keys, excluded, sparse, nodes, only }),
         1 => (0u8..40, 0u16..32_000, vec((0u8..5, 0u8..18, any::<u16>()), 0..4))
@@ -234,6 +251,22 @@ impl History {
             (ShardCommand::Release { pin, .. }, ShardOutcome::Release { held: true }) => {
                 self.live_pins.remove(&pin);
             }
+            (ShardCommand::PinRuns(PinRuns { owner, duration, release, .. }), ShardOutcome::PinRuns(pinned)) => {
+                self.live_pins.retain(|pin, (holder, _)| *holder != owner || !release.contains(pin));
+                self.pins.extend(pinned.pin);
+                self.live_pins
+                    .extend(pinned.pin.map(|pin| (pin, (owner, self.bench.shard.log_time().after(duration)))));
+            }
+            (
+                ShardCommand::KeepPins(KeepPins { owner, duration, renew, release }),
+                ShardOutcome::KeepPins { ended },
+            ) => {
+                self.live_pins.retain(|pin, (holder, _)| *holder != owner || !release.contains(pin));
+                for pin in renew.iter().filter(|pin| !ended.contains(pin)) {
+                    let (_, until) = self.live_pins.get_mut(pin).expect("only a live pin is renewed");
+                    *until = self.bench.shard.log_time().after(duration).max(*until);
+                }
+            }
             _ => {}
         }
         let now = self.bench.shard.log_time();
@@ -246,6 +279,9 @@ impl History {
     fn pick_pin(&self, index: u8) -> Option<PinId> {
         let index = usize::from(index).checked_rem(self.pins.len())?;
         Some(self.pins[index])
+    }
+    fn pick_pins(&self, indices: &[u8]) -> Vec<PinId> {
+        indices.iter().filter_map(|index| self.pick_pin(*index)).collect()
     }
     fn pick(&self, index: u8) -> Option<GrantId> {
         let index = usize::from(index).checked_rem(self.grants.len())?;
@@ -367,6 +403,23 @@ impl History {
             Step::Release { owner, pin } => {
                 let Some(pin) = self.pick_pin(pin) else { return };
                 self.apply(ShardCommand::Release { owner: writer(owner), pin });
+            }
+            Step::PinRuns { owner, runs, release, ms } => {
+                let run = |(grant, first, count): (u8, u8, u8)| {
+                    Some(SlotRun {
+                        slab: self.pick(grant)?.sequence,
+                        first: SlotIndex(first.into()),
+                        count: count.into(),
+                    })
+                };
+                let (runs, release) = (runs.into_iter().filter_map(run).collect(), self.pick_pins(&release));
+                let duration = Duration::from_millis(ms.into());
+                self.apply(ShardCommand::PinRuns(PinRuns { owner: writer(owner), duration, release, runs }));
+            }
+            Step::KeepPins { owner, renew, release, ms } => {
+                let (renew, release) = (self.pick_pins(&renew), self.pick_pins(&release));
+                let duration = Duration::from_millis(ms.into());
+                self.apply(ShardCommand::KeepPins(KeepPins { owner: writer(owner), duration, renew, release }));
             }
             Step::Move { keys, excluded, sparse, nodes, only } => {
                 let shard = &self.bench.shard;

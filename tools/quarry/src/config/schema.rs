@@ -172,7 +172,7 @@ impl Default for MetaMembershipSection {
 }
 
 /// Free-space watermarks, in thousandths of a shard's memory on each data node. They must match on all meta nodes.
-/// With the defaults, the watermarks follow the rate of puts, down to an eighth of these values. Any other pair is fixed.
+/// With the defaults, the watermarks follow the rate of puts, down to a 30th of these values. Any other pair is fixed.
 ///
 /// With several shards the maxima are 125 and 200. Above those, shards would withhold extents from each other and evict
 /// values while memory is free.

@@ -20,6 +20,8 @@ macro_rules! multiplexed_calls {
                 Pin pin(PinRequest) -> PinReply, false;
                 RenewPin renew_pin(RenewPinRequest) -> RenewPinReply, false;
                 ReleasePin release_pin(ReleasePinRequest) -> ReleasePinReply, false;
+                Lookup lookup(LookupRequest) -> LookupReply, true;
+                KeepPins keep_pins(KeepPinsRequest) -> KeepPinsReply, false;
                 Exists exists(ExistsRequest) -> ExistsReply, false;
                 Delete delete(DeleteRequest) -> DeleteReply, false;
                 Grant grant(GrantRequest) -> GrantReply, false;

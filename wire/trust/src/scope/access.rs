@@ -28,6 +28,8 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Control/Pin", Named),
     ("/quarry.v1.Control/RenewPin", Owned),
     ("/quarry.v1.Control/ReleasePin", Owned),
+    ("/quarry.v1.Control/Lookup", Named),
+    ("/quarry.v1.Control/KeepPins", Named),
     ("/quarry.v1.Control/Exists", Named),
     ("/quarry.v1.Control/List", Named),
     ("/quarry.v1.Control/ReportPaths", Cluster),

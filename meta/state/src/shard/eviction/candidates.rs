@@ -33,7 +33,7 @@ const NEW_FOR: Duration = LEASE_MAX.saturating_add(QUARANTINE);
 /// The leader's record of the reads of a slab.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SlabUse {
-    /// The last lease or pin.
+    /// The last lease, pin or commit. A lookup makes its leading keys a little younger than the others.
     pub last_used: LogTime,
     /// No lease ends after this time. `None` if the slab was never leased.
     pub leased_until: Option<LogTime>,

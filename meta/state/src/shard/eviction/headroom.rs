@@ -2,16 +2,21 @@
 //!
 //! Only memory that is free within the evictor's reaction counts as headroom. Cold slabs supply it at once, so a few
 //! percent suffice and the watermarks follow the rate. Slabs under a lease are evicted only if the cold ones would run
-//! out before those leases and their quarantine end. `victims.rs` handles quotas and fragmentation.
+//! out before those leases and their quarantine end. `victims.rs` handles quotas and failed allocations.
+//!
+//! Headroom counts in whole slots (`clearing.rs`): of the typical size for the rate, and two of the largest size.
 
 use super::{
     candidates::{Candidate, SlabUse},
+    clearing::Clearing,
     victims::{HEADROOM_SLOTS, part, victims_among},
 };
-use crate::shard::{Need, Shard, Victim, Watermarks};
+use crate::shard::{
+    Need, Shard, Victim, Watermarks,
+    memory::space::{Extent, Ranges},
+};
 use quarry_wire::{
     ids::{ExtentId, NodeId, Ordinal},
-    limits::EXTENT_BYTES,
     units::{LogTime, millis},
 };
 use std::{
@@ -23,16 +28,11 @@ use std::{
 pub const REACTION: Duration = Duration::from_millis(50);
 /// The low watermark covers the grants of this time: a round of the evictor on a busy host, and the slabs that writers
 /// request in advance.
-const LEAD: Duration = Duration::from_millis(150);
+const LEAD: Duration = Duration::from_millis(75);
 /// The watermarks fall to 1/N of their defaults when writes are slow.
-const FALL_DIVISOR: u16 = 8;
-/// A slab takes the cluster's grants of this time. Slabs are evicted whole, so smaller ones keep more hot values, and
-/// this bounds what their grants cost.
-const SLAB_TIME: Duration = Duration::from_millis(30);
-/// A slab may always take this many bytes, or 1/N of the shard's memory. In a larger cache, slabs have longer to go
-/// cold.
-const SLAB_BYTES_MIN: u64 = 4 << 20;
-const SLAB_DIVISOR: u64 = 512;
+const FALL_DIVISOR: u16 = 30;
+/// One slot is being granted while the next is freed.
+const HEADROOM_SLOTS_MIN: u64 = 2;
 
 /// The leader's view of the load on a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,10 +41,12 @@ pub struct Pace {
     pub now: LogTime,
     /// The recent rate of grants, all copies counted.
     pub bytes_per_second: u64,
+    /// The bytes that puts have needed and not got since the last round of eviction.
+    pub unmet_bytes: u64,
 }
 
 impl Pace {
-    fn bytes_in(self, span: Duration) -> u64 {
+    pub(super) fn bytes_in(self, span: Duration) -> u64 {
         self.bytes_per_second.saturating_mul(millis(span)) / 1000
     }
 
@@ -58,42 +60,117 @@ impl Pace {
 #[derive(Clone, Copy, Default)]
 struct Supply {
     lent: u64,
-    /// The rate of grants on this node.
+    /// The node's part of the load.
     pace: Pace,
     /// Bytes that are free within [`REACTION`].
     soon: u64,
-    /// The part of `soon` that is in whole slots.
-    usable: u64,
     /// Bytes that stay in quarantine for longer.
     later: u64,
-    /// Bytes of the cold slabs that later rounds can evict.
-    cold: u64,
 }
 
-/// The memory that each node lacks, and the slabs chosen to supply it.
-struct Plan {
+/// Room to keep on each node.
+#[derive(Clone, Copy)]
+struct Target {
+    slot: u64,
+    /// The least room, unless the configured watermark is lower.
+    bytes: u64,
+    /// Whether the room also follows the rate of grants.
+    is_paced: bool,
+}
+
+/// One round of selection.
+struct Plan<'a> {
+    shard: &'a Shard,
+    /// The configured watermarks.
+    most: Watermarks,
+    /// The end of [`REACTION`].
+    soon: LogTime,
+    /// The extents in which writers can get slabs.
+    extents: Vec<(ExtentId, &'a Extent)>,
+    /// The nodes that may lack memory.
     nodes: BTreeMap<NodeId, Supply>,
+    /// Whether a writer has found no slot.
+    is_short: bool,
     chosen: BTreeSet<Ordinal>,
 }
 
-impl Plan {
-    fn credit(&mut self, candidate: &Candidate<'_>) {
-        for (node, bytes) in candidate.on_nodes() {
+impl<'a> Plan<'a> {
+    fn choose(&mut self, victim: &Candidate<'_>) {
+        self.chosen.insert(victim.id);
+        for (node, bytes) in victim.on_nodes() {
             let Some(supply) = self.nodes.get_mut(&node) else { continue };
-            if candidate.wait <= REACTION {
-                supply.soon += bytes;
-                supply.usable += bytes;
-            } else {
-                supply.later += bytes;
-            }
+            *if victim.wait <= REACTION { &mut supply.soon } else { &mut supply.later } += bytes;
         }
     }
 
-    /// Chooses `candidate` if one of its nodes `lacks` memory.
-    fn choose_if(&mut self, candidate: &Candidate<'_>, lacks: impl Fn(NodeId, &Supply) -> bool) {
-        let helps = |(node, _)| self.nodes.get(&node).is_some_and(|supply| lacks(node, supply));
-        if candidate.on_nodes().any(helps) && self.chosen.insert(candidate.id) {
-            self.credit(candidate);
+    /// The low and the high watermark of `target` on a node, in bytes.
+    fn watermarks(&self, target: Target, supply: &Supply) -> [u64; 2] {
+        let paced = self.shard.watermarks_of(supply.lent, self.most, supply.pace);
+        [(paced.low, self.most.low), (paced.high, self.most.high)].map(|(paced, most)| {
+            let for_rate = if target.is_paced { part(supply.lent, paced) + supply.pace.unmet_bytes } else { 0 };
+            for_rate.max(target.bytes).min(part(supply.lent, most))
+        })
+    }
+
+    fn clearing(&self, target: Target, free: impl Fn(&Extent) -> Ranges) -> Clearing<'a> {
+        let extents = self.extents.iter().filter(|(id, _)| self.nodes.contains_key(&id.region.node));
+        Clearing::new(target.slot, extents.map(|(id, extent)| (*id, free(extent))))
+    }
+
+    /// Offers `slab` on those of its nodes that are below their `watermark`.
+    fn offer(
+        &mut self,
+        clearing: &mut Clearing<'a>,
+        slab: &'a Candidate<'a>,
+        watermark: impl Fn(&Self, NodeId, &Supply) -> u64,
+    ) {
+        // Deleted values do not justify emptying the cache, and fragments count as room unless a writer waits.
+        let may_evict = |supply: &Supply| {
+            let soon = if self.is_short { 0 } else { supply.soon };
+            soon < part(supply.lent, self.most.high) && soon + supply.later < part(supply.lent, self.most.high.max(500))
+        };
+        let lacks = |node: &NodeId| {
+            let supply = self.nodes.get(node).filter(|supply| may_evict(supply));
+            supply.is_some_and(|supply| clearing.usable(*node) < watermark(self, *node, supply))
+        };
+        let lacking: BTreeSet<NodeId> = slab.on_nodes().map(|(node, _)| node).filter(lacks).collect();
+        if !lacking.is_empty() && !self.chosen.contains(&slab.id) {
+            clearing.offer(slab, &lacking).into_iter().for_each(|victim| self.choose(victim));
+        }
+    }
+
+    /// Raises the nodes below their low watermark to their high one, with cold slabs.
+    fn evict_cold(&mut self, target: Target, candidates: &'a [Candidate<'a>]) {
+        let mut clearing = self.clearing(target, |extent| extent.free_by(self.soon));
+        let cold = || candidates.iter().filter(|it| it.wait <= REACTION);
+        cold().filter(|it| self.chosen.contains(&it.id)).for_each(|victim| clearing.clear(victim));
+        let high_if_short = |(node, supply): (&NodeId, &Supply)| {
+            let [low, high] = self.watermarks(target, supply);
+            (clearing.usable(*node) < low).then_some((*node, high))
+        };
+        let short: BTreeMap<NodeId, u64> = self.nodes.iter().filter_map(high_if_short).collect();
+        for slab in cold().filter(|it| !it.is_new && !short.is_empty()) {
+            self.offer(&mut clearing, slab, |_, node, _| short.get(&node).copied().unwrap_or(0));
+        }
+    }
+
+    /// Evicts leased slabs on the nodes whose cold ones are too scattered for a slot, or will run out.
+    fn evict_leased(&mut self, target: Target, candidates: &'a [Candidate<'a>]) {
+        let mut clearing = self.clearing(target, Extent::free_after_quarantine);
+        let (victims, others): (Vec<_>, Vec<_>) = candidates.iter().partition(|it| self.chosen.contains(&it.id));
+        victims.into_iter().for_each(|victim| clearing.clear(victim));
+        let mut cold: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for slab in others.into_iter().filter(|it| !it.is_new) {
+            let is_cold = slab.wait <= REACTION;
+            self.offer(&mut clearing, slab, |plan, node, supply| {
+                let [low, _] = plan.watermarks(target, supply);
+                let during_wait = if target.is_paced && !is_cold { supply.pace.bytes_in(slab.wait) } else { 0 };
+                let needed = low.saturating_add(during_wait).min(part(supply.lent, plan.most.high));
+                needed.saturating_sub(cold.get(&node).copied().unwrap_or(0)).max(low)
+            });
+            if is_cold && !self.chosen.contains(&slab.id) {
+                slab.on_nodes().for_each(|(node, bytes)| *cold.entry(node).or_default() += bytes);
+            }
         }
     }
 }
@@ -114,15 +191,13 @@ impl Shard {
         Watermarks { low, high: low * configured.high / configured.low }
     }
 
-    /// The size beyond which a `cache` slab gets only the slots that its writer needs now. It is a power of
-    /// two, so that slabs of different rates divide an extent without slivers.
-    #[must_use]
-    pub fn slab_bytes_at(&self, pace: Pace) -> u64 {
-        let of_cluster = pace.bytes_in(SLAB_TIME).saturating_mul(self.settings.shards.into());
-        of_cluster.max(self.lent_bytes() / SLAB_DIVISOR).clamp(SLAB_BYTES_MIN, EXTENT_BYTES).next_power_of_two()
+    /// This shard's even share of the live regions, lent or not.
+    pub(in crate::shard) fn share_of_memory(&self) -> u64 {
+        let memory: u64 = self.regions.values().filter(|region| region.up).map(|region| region.bytes).sum();
+        memory / u64::from(self.settings.shards)
     }
 
-    fn lent_bytes(&self) -> u64 {
+    pub(super) fn lent_bytes(&self) -> u64 {
         self.extents.values().map(|held| held.bytes).sum()
     }
 
@@ -140,77 +215,55 @@ impl Shard {
         draining: &BTreeSet<ExtentId>,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Victim> {
-        let most = self.watermarks_now(&need);
-        let newest = self.slabs.before(&self.next_grant().sequence).map(|(_, slab)| slab.grant.slot_size);
-        let slot = newest.max(need.wanted).map_or(1, |size| u64::from(size.0));
-        let mut nodes = self.supplies(pace.now.after(REACTION), slot, draining);
-        nodes.retain(|node, supply| self.needs_headroom(*node, &need) && supply.usable < part(supply.lent, most.low));
+        let demand = self.demand(need.wanted);
+        let least = |slot: u64| slot * HEADROOM_SLOTS_MIN;
+        let bytes = demand.slab.clamp(least(demand.typical), demand.typical * HEADROOM_SLOTS);
+        let typical = Target { slot: demand.typical, bytes, is_paced: true };
+        let largest = Target { slot: demand.largest, bytes: least(demand.largest), is_paced: false };
+        let mut plan = self.plan_round(&need, pace, rates, draining);
+        let now = plan.clearing(largest, |extent| extent.free_by(plan.soon));
+        plan.nodes.retain(|node, supply| now.usable(*node) < part(supply.lent, plan.most.low));
         let near_quota = self.near_quota(&need);
-        if nodes.is_empty() && need.shortages.is_empty() && near_quota.is_empty() {
+        if plan.nodes.is_empty() && need.shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
-        let lent = u128::from(self.lent_bytes().max(1));
-        for (node, supply) in &mut nodes {
-            let share = u128::from(pace.bytes_per_second) * u128::from(supply.lent) / lent;
-            let own = rates.get(node).copied().unwrap_or(0);
-            supply.pace = Pace { bytes_per_second: u64::try_from(share).unwrap_or(u64::MAX).max(own), ..pace };
-        }
         let candidates = self.candidates_by_wait(pace.now, REACTION, uses);
-        let mut plan = Plan { nodes, chosen: self.victims_for_shortages(&need, &near_quota, &candidates) };
-        for candidate in &candidates {
-            if plan.chosen.contains(&candidate.id) {
-                plan.credit(candidate);
-            }
-        }
-        let paced = |supply: &Supply| self.watermarks_of(supply.lent, most, supply.pace);
-        // Large slots need more than a few percent.
-        let watermark = |supply: &Supply, paced: u16, most: u16| {
-            part(supply.lent, paced).max(part(supply.lent, most).min(slot * HEADROOM_SLOTS))
-        };
-        // Fragments and deleted values do not justify emptying the cache.
-        let may_evict = |supply: &Supply| {
-            supply.soon < part(supply.lent, most.high)
-                && supply.soon + supply.later < part(supply.lent, most.high.max(500))
-        };
-        let is_short =
-            |(_, supply): &(&NodeId, &Supply)| supply.usable < watermark(supply, paced(supply).low, most.low);
-        let short: BTreeSet<NodeId> = plan.nodes.iter().filter(is_short).map(|(node, _)| *node).collect();
-        let (cold, leased): (Vec<_>, Vec<_>) =
-            candidates.iter().filter(|it| !it.is_new).partition(|it| it.wait <= REACTION);
-        for candidate in cold {
-            plan.choose_if(candidate, |node, supply| {
-                short.contains(&node)
-                    && supply.usable < watermark(supply, paced(supply).high, most.high)
-                    && may_evict(supply)
-            });
-            if !plan.chosen.contains(&candidate.id) {
-                for (node, bytes) in candidate.on_nodes() {
-                    plan.nodes.entry(node).and_modify(|supply| supply.cold += bytes);
-                }
-            }
-        }
-        for candidate in leased {
-            plan.choose_if(candidate, |_, supply| {
-                let during_wait = supply.pace.share_in(candidate.wait, supply.lent);
-                let needed = paced(supply).low.saturating_add(during_wait).min(most.high);
-                let needed = part(supply.lent, needed).max(watermark(supply, paced(supply).low, most.low));
-                supply.usable + supply.later + supply.cold < needed && may_evict(supply)
-            });
+        let required = self.victims_for_shortages(&need, &near_quota, &candidates);
+        candidates.iter().filter(|it| required.contains(&it.id)).for_each(|victim| plan.choose(victim));
+        for target in Some(largest).filter(|it| it.slot > typical.slot).into_iter().chain([typical]) {
+            plan.evict_cold(target, &candidates);
+            plan.evict_leased(target, &candidates);
         }
         victims_among(&candidates, &plan.chosen)
     }
 
-    /// The memory on each live node that is free by `soon`, or later.
-    fn supplies(&self, soon: LogTime, slot: u64, draining: &BTreeSet<ExtentId>) -> BTreeMap<NodeId, Supply> {
+    /// A plan without victims, for the live nodes that keep headroom.
+    fn plan_round(
+        &self,
+        need: &Need<'_>,
+        pace: Pace,
+        rates: &BTreeMap<NodeId, u64>,
+        draining: &BTreeSet<ExtentId>,
+    ) -> Plan<'_> {
+        let soon = pace.now.after(REACTION);
+        let is_usable =
+            |id: &ExtentId| self.is_up(*id) && !draining.contains(id) && self.needs_headroom(id.region.node, need);
+        let extents = Vec::from_iter(self.extents.iter().filter(|(id, _)| is_usable(id)).map(|(id, it)| (*id, it)));
         let mut nodes: BTreeMap<NodeId, Supply> = BTreeMap::new();
-        for (extent, held) in self.extents.iter().filter(|(it, _)| self.is_up(**it) && !draining.contains(it)) {
-            let supply = nodes.entry(extent.region.node).or_default();
-            let free = held.free_by(soon);
-            supply.lent += held.bytes;
-            supply.soon += free.total();
-            supply.usable += free.iter().map(|(_, bytes)| bytes / slot * slot).sum::<u64>();
-            supply.later += held.bytes - held.live_bytes() - free.total();
+        for (id, extent) in &extents {
+            let supply = nodes.entry(id.region.node).or_default();
+            let free = extent.free_by(soon).total();
+            supply.lent += extent.bytes;
+            supply.soon += free;
+            supply.later += extent.bytes - extent.live_bytes() - free;
         }
-        nodes
+        let lent = u128::from(self.lent_bytes().max(1));
+        for (node, supply) in &mut nodes {
+            let share = |of: u64| u64::try_from(u128::from(of) * u128::from(supply.lent) / lent).unwrap_or(u64::MAX);
+            let bytes_per_second = share(pace.bytes_per_second).max(rates.get(node).copied().unwrap_or(0));
+            supply.pace = Pace { now: pace.now, bytes_per_second, unmet_bytes: share(pace.unmet_bytes) };
+        }
+        let is_short = need.shortages.iter().any(|shortage| self.lacks_quota(*shortage).is_none());
+        Plan { shard: self, most: self.watermarks_now(need), soon, extents, nodes, is_short, chosen: BTreeSet::new() }
     }
 }

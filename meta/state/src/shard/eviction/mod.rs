@@ -4,10 +4,13 @@
 //! | --- | --- | --- |
 //! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
 //! | `cold` | a quarantine that counts from the slab's own last lease | *Leases hold* |
-//! | `victims`, `headroom`, `candidates` | choosing the slabs to evict | |
+//! | `victims`, `headroom`, `candidates`, `clearing` | choosing the slabs to evict | |
+//! | `demand` | the slot sizes in use, and the size of new slabs | |
 
 pub(super) mod candidates;
+mod clearing;
 pub(super) mod cold;
+pub(super) mod demand;
 pub(super) mod evict;
 pub(super) mod headroom;
 pub(super) mod victims;

@@ -358,6 +358,7 @@ impl Shard {
 
     pub(in crate::shard) fn seal(&mut self, grant: GrantId, fill: SlotCount) -> Result<SlotCount, SealRefusal> {
         let id = grant.sequence;
+        let occupied = self.occupied_bytes(id);
         let known = self.slabs.get_mut(&id).filter(|slab| slab.grant.id == grant && slab.phase != Phase::Forgotten);
         let slab = known.ok_or(SealRefusal::UnknownGrant { grant })?;
         if fill > slab.grant.slots {
@@ -366,6 +367,7 @@ impl Shard {
         if slab.phase == Phase::Open {
             slab.phase = Phase::Sealed;
             slab.fill = fill;
+            self.record_shrunk(id, occupied);
             self.close_if_done(id);
         }
         Ok(self.slabs[&id].fill)
@@ -472,7 +474,9 @@ impl Shard {
     /// Removes a forgotten slab without a copy.
     pub(in crate::shard) fn drop_if_empty(&mut self, id: Ordinal) {
         if self.slabs.get(&id).is_some_and(|slab| slab.phase == Phase::Forgotten && !slab.has_copies()) {
+            let occupied = self.occupied_bytes(id);
             self.slabs.remove(&id);
+            self.record_shrunk(id, occupied);
             self.cold.unpinned.remove(&id);
         }
     }
@@ -531,6 +535,11 @@ impl Shard {
     pub fn grant(&self, grant: GrantId) -> Option<GrantView<'_>> {
         let slab = self.slabs.get(&grant.sequence)?;
         (slab.grant.id == grant && slab.phase != Phase::Forgotten).then(|| slab.view())
+    }
+
+    /// The granted, committed and pinned bytes of each namespace that has any, all copies counted.
+    pub fn used_bytes(&self) -> impl Iterator<Item = (NamespaceId, u64)> {
+        self.used.iter().map(|(namespace, bytes)| (*namespace, *bytes))
     }
 
     /// Recomputes the granted, committed and pinned bytes per namespace.

@@ -1,14 +1,15 @@
 //! The blocks that lookups have reported and that the engine has not unlocked yet.
 
-use crate::pin::RenewedPin;
-use quarry_client::Key;
+use super::{keeper::Kept, layout::Manifest};
+use crate::Key;
 use std::{collections::HashMap, sync::Arc};
 use tokio::time::Instant;
 
 /// A complete block, and the pin that keeps its parts.
 #[derive(Clone)]
 pub(super) struct Pinned {
-    pub(super) pin: Arc<RenewedPin>,
+    pub(super) pin: Arc<Kept>,
+    pub(super) manifest: Option<Manifest>,
     pub(super) parts: Arc<[Key]>,
 }
 
@@ -62,7 +63,7 @@ impl Locks {
     }
 
     /// Moves a block to `pin` if `pin` holds all its parts, in the same versions as the block's current pin.
-    pub(super) fn move_to(&mut self, pin: &Arc<RenewedPin>) {
+    pub(super) fn move_to(&mut self, pin: &Arc<Kept>) {
         for Lock { block, .. } in self.0.values_mut() {
             if block.parts.iter().all(|part| pin.version(part).is_some_and(|it| block.pin.version(part) == Some(it))) {
                 block.pin = Arc::clone(pin);

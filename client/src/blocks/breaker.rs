@@ -1,6 +1,6 @@
 //! A circuit breaker. After an outage has cost one job its budget, later jobs fail at once until a probe succeeds.
 
-use crate::failure::{Exception, Kind};
+use super::BlockError;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -11,7 +11,7 @@ pub(super) struct Breaker {
     /// The wait before each probe.
     pause: Duration,
     /// Why the breaker is open, if it is.
-    cause: Arc<Mutex<Option<Exception>>>,
+    cause: Arc<Mutex<Option<String>>>,
     prober: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -21,21 +21,20 @@ impl Breaker {
     }
 
     /// Fails while the breaker is open.
-    pub(super) fn check(&self) -> Result<(), Exception> {
-        let Some(Exception { message, .. }) = &*self.cause.lock() else { return Ok(()) };
-        Err(Exception::new(Kind::Unavailable, format!("skipped until the cluster responds: {message}")))
+    pub(super) fn check(&self) -> Result<(), BlockError> {
+        self.cause.lock().clone().map_or(Ok(()), |cause| Err(BlockError::Skipped { cause }))
     }
 
     /// Opens the breaker if `failure` indicates an outage. It closes when `probe` gets an answer within the budget.
-    pub(super) fn report<F>(&self, failure: &Exception, probe: impl Fn() -> F + Send + 'static)
+    pub(super) fn report<F>(&self, failure: &BlockError, probe: impl Fn() -> F + Send + 'static)
     where
-        F: Future<Output = Result<(), Exception>> + Send,
+        F: Future<Output = Result<(), BlockError>> + Send,
     {
         let mut open = self.cause.lock();
-        if !is_outage(failure) || open.is_some() {
+        if !failure.is_outage() || open.is_some() {
             return;
         }
-        *open = Some(failure.clone());
+        *open = Some(failure.to_string());
         let budget = self.budget;
         let pause = self.pause;
         let cause = Arc::clone(&self.cause);
@@ -44,15 +43,11 @@ impl Breaker {
                 sleep(pause).await;
                 // The probe gets the client's full timeout, because a failover can take longer than the budget.
                 let began = Instant::now();
-                if !probe().await.is_err_and(|failure| is_outage(&failure)) && began.elapsed() <= budget {
+                if !probe().await.is_err_and(|failure| failure.is_outage()) && began.elapsed() <= budget {
                     break;
                 }
             }
             *cause.lock() = None;
         })));
     }
-}
-
-pub(super) fn is_outage(failure: &Exception) -> bool {
-    matches!(failure.kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable)
 }

@@ -3,14 +3,16 @@
 //! Deleting the parts makes the blocks miss. Their manifests remain until a store replaces them or they are evicted.
 //! A block that was stored without its group cannot be listed, so the group's marker hides it instead.
 
-use super::layout::{Group, Manifest};
-use crate::failure::Exception;
-use quarry_client::{GetError, Key, Namespace, PutMode};
+use super::{
+    BlockError,
+    layout::{Group, Manifest},
+};
+use crate::{GetError, Key, Namespace, PutMode};
 
 const PAGE_KEYS: usize = 1024;
 
 /// Clears the blocks that were stored before this call. Each step has the client's timeout.
-pub(super) async fn clear(namespace: &Namespace, group: Group) -> Result<(), Exception> {
+pub(super) async fn clear(namespace: &Namespace, group: Group) -> Result<(), BlockError> {
     let mut after = None;
     loop {
         let page = namespace.list(group.part_prefix(), after.as_ref(), PAGE_KEYS).await?;

@@ -4,12 +4,13 @@
 //! Circuit breakers for lookups and stores fail calls at once during an outage. A bad path to a data node is no outage:
 //! the client skips it, so only that node's blocks miss. Loads need only data nodes, and so have no breaker.
 
-use super::{
-    breaker::{Breaker, is_outage},
-    layout::head_key,
+use super::{BlockError, BlockKey, breaker::Breaker};
+use crate::{
+    Client, GetError, Key, Namespace, PutError, PutMode, Version,
+    read::resolve::cache::ValueLocation,
+    session::paths::{Direction, Traffic},
+    with_deadline,
 };
-use crate::failure::{Exception, Kind};
-use quarry_client::{Client, GetError, Key, Namespace, PutError, PutMode, Stat, Version, with_deadline};
 use std::{slice, time::Duration};
 use tokio::{
     sync::Semaphore,
@@ -46,7 +47,7 @@ pub(super) enum Route {
 pub(super) struct Guard {
     client: Client,
     namespace: Namespace,
-    budget: Duration,
+    pub(super) budget: Duration,
     lookups: Breaker,
     stores: Breaker,
     load_window: Semaphore,
@@ -69,7 +70,7 @@ impl Guard {
     }
 
     /// Fails during an outage of `route`.
-    pub(super) fn check(&self, route: Route) -> Result<(), Exception> {
+    pub(super) fn check(&self, route: Route) -> Result<(), BlockError> {
         match route {
             Route::Load => Ok(()),
             Route::Lookup => self.lookups.check(),
@@ -78,23 +79,29 @@ impl Guard {
     }
 
     /// Runs `step` within the budget, once the window has room for `kib`.
-    pub(super) async fn run<T>(&self, route: Route, kib: u32, step: impl Future<Output = T>) -> Result<T, Exception> {
+    pub(super) async fn run<T>(&self, route: Route, kib: u32, step: impl Future<Output = T>) -> Result<T, BlockError> {
         self.check(route)?;
         let window = if matches!(route, Route::Store) { &self.store_window } else { &self.load_window };
         let room = timeout(QUEUE_BUDGETS * self.budget, window.acquire_many(kib)).await;
-        let _room = room.map_err(|_| Exception::new(Kind::Deadline, "too many transfers are waiting"))?;
+        let _room = room.map_err(|_| BlockError::Queued { what: "transfers" })?;
         self.check(route)?;
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
     /// Whether a value has a copy on a node that is not silent.
-    pub(super) fn is_reachable(&self, stat: &Stat) -> bool {
+    pub(super) fn is_reachable(&self, value: &ValueLocation) -> bool {
         let silent = self.client.silent_nodes();
-        stat.copies.iter().any(|copy| !silent.contains_key(&copy.node))
+        value.copies.iter().any(|copy| !silent.contains_key(&copy.region.node))
+    }
+
+    /// Whether a value has a copy on a node that reads do not skip.
+    pub(super) fn is_readable(&self, value: &ValueLocation) -> bool {
+        let paths = &self.client.shared().session.control.paths;
+        value.copies.iter().any(|copy| !paths.skips(copy.region.node, Traffic::Transfer(Direction::Read)))
     }
 
     /// Reports a failed read of a manifest. An unreachable holder is no outage.
-    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
+    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> BlockError {
         match error {
             GetError::Unreachable { .. } => error.into(),
             _ => self.report(slice::from_ref(head), error),
@@ -103,7 +110,7 @@ impl Guard {
 
     /// Reports a failed put that started at `began`. It is no outage if its batch was `partly` stored, or if a path has
     /// failed since: later puts avoid that node.
-    pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> Exception {
+    pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> BlockError {
         let failure = put_failure(&self.client, began, error);
         if !partly && !self.client.has_path_failed_since(began) {
             let (client, namespace) = (self.client.clone(), self.namespace.clone());
@@ -119,7 +126,7 @@ impl Guard {
     }
 
     /// Reports the error of a call to the meta nodes for `keys`, and returns it.
-    pub(super) fn report(&self, keys: &[Key], error: impl Into<Exception>) -> Exception {
+    pub(super) fn report(&self, keys: &[Key], error: impl Into<BlockError>) -> BlockError {
         let failure = error.into();
         let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
@@ -129,21 +136,21 @@ impl Guard {
 }
 
 /// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
-fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
-    let failure = Exception::from(error);
-    if is_outage(&failure) && client.has_waited_for_space_since(began) {
-        return Exception::transient(Kind::NoSpace, format!("the cache is full: {}", failure.message));
+fn put_failure(client: &Client, began: Instant, error: PutError) -> BlockError {
+    let failure = BlockError::from(error);
+    if failure.is_outage() && client.has_waited_for_space_since(began) {
+        return BlockError::Full { cause: failure.to_string() };
     }
     failure
 }
 
-async fn probe_lookup(namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
+async fn probe_lookup(namespace: Namespace, keys: Vec<Key>) -> Result<(), BlockError> {
     Ok(namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?)
 }
 
-async fn probe_store(client: Client, namespace: Namespace) -> Result<(), Exception> {
+async fn probe_store(client: Client, namespace: Namespace) -> Result<(), BlockError> {
     let began = Instant::now();
-    let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;
+    let put = namespace.put_with(BlockKey::new(b"\0probe").0, "probe", PutMode::Replace).await;
     put.map(drop).map_err(|error| put_failure(&client, began, error))
 }
 
@@ -161,4 +168,15 @@ pub(super) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<(u32,
         }
     }
     slices
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slice_has_at_most_32_mib_or_1024_parts() {
+        let lengths = |parts, bytes| Vec::from_iter(slices(vec![(); parts], |()| bytes).iter().map(|it| it.1.len()));
+        assert_eq!((lengths(40, 2 << 20), lengths(1_025, 1)), (vec![16, 16, 8], vec![1_024, 1]));
+    }
 }

@@ -1,0 +1,54 @@
+"""The counters of clients."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Stats:
+    """The counters of a connection since it was opened."""
+
+    calls: Mapping[str, int]
+    """Attempts to call meta and data nodes, by method."""
+    retries: int
+    """Retries of calls, puts and reads."""
+    written_bytes: int
+    """Bytes written to data nodes, all copies counted."""
+    read_bytes: int
+    """Bytes read from data nodes."""
+    fabric_failures: int
+    """Reads and writes that failed."""
+    hedged_reads: int
+    """Late reads that were also sent to another copy."""
+    damaged_copies: int
+    """Copies that failed verification."""
+
+
+@dataclass(frozen=True)
+class JobStats:
+    """The finished jobs of one kind."""
+
+    jobs: int
+    errors: int
+    """The jobs with an error."""
+    blocks: int
+    """The blocks that the jobs named."""
+    succeeded: int
+    """The blocks that were found, loaded or stored."""
+    bytes: int
+    """The bytes of those blocks; 0 for lookups."""
+    seconds: float
+    """The sum of the jobs' durations."""
+
+
+@dataclass(frozen=True)
+class BlockStats:
+    """The counters of a block client. Its hit rate is `lookups.succeeded / lookups.blocks`."""
+
+    lookups: JobStats
+    loads: JobStats
+    stores: JobStats
+    limited: int
+    """Jobs that were cut short because too much of the cache was locked."""
+    connection: Stats | None
+    """`None` while the client is not connected."""

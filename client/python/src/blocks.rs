@@ -1,0 +1,185 @@
+//! The block client behind all engine adapters: lends Python's memory to the jobs of [`BlockClient`].
+
+use crate::{
+    arguments::{Settings, seconds, with_key_bytes},
+    call::Call,
+    failure::Exception,
+    loans::{Loans, Registry, check_disjoint},
+    memory::Exported,
+    process::ProcessLocal,
+    stats,
+};
+use pyo3::prelude::*;
+use quarry_client::{
+    Buffer,
+    blocks::{self, BlockClient, BlockKey, Group, PART_BYTES, check_block},
+};
+use std::sync::Arc;
+
+#[pyfunction]
+pub(crate) fn open_blocks(settings: Settings, namespace: String, budget: f64, lock_ttl: f64) -> PyResult<Call> {
+    let (cluster, mut options) = settings.load()?.for_blocks(namespace);
+    options.budget = seconds("budget", budget)?;
+    options.lock_ttl = seconds("lock_ttl", lock_ttl)?;
+    Call::new(None, async move {
+        let client = BlockClient::connect(cluster, options).await?;
+        Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default() })))
+    })
+}
+
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Blocks(ProcessLocal<Shared>);
+
+#[derive(Clone)]
+struct Shared {
+    client: BlockClient,
+    registry: Arc<Registry>,
+}
+
+impl Shared {
+    fn lend(&self, loans: &Loans, blocks: &[Vec<Exported>]) -> Result<Vec<Vec<Buffer>>, Exception> {
+        let client = self.client.client()?;
+        // A card then registers memory outside the engine's pool one part at a time, as it reads.
+        let lend = |buffers: &Vec<Exported>| {
+            let parts = buffers.iter().flat_map(|buffer| buffer.chunks(PART_BYTES));
+            parts.map(|part| loans.target(&client, &self.registry, part)).collect()
+        };
+        blocks.iter().map(lend).collect()
+    }
+}
+
+/// The fields of `quarry_store.blocks.Outcome`, as a dictionary.
+#[derive(IntoPyObject)]
+struct Outcome {
+    ok: Vec<bool>,
+    error: Option<Exception>,
+}
+
+impl From<blocks::Outcome> for Outcome {
+    fn from(outcome: blocks::Outcome) -> Self {
+        Self { ok: outcome.ok, error: outcome.error.map(Into::into) }
+    }
+}
+
+#[pymethods]
+impl Blocks {
+    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.0.get()?.registry.add(Exported::writable(buffer)?);
+        Ok(())
+    }
+
+    fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<GroupName>) -> PyResult<Call> {
+        let (client, keys) = (self.0.get()?.client.clone(), block_keys(&keys)?);
+        Call::new(None, async move { Ok(Outcome::from(client.lookup(&keys, group.map(|it| it.0)).await)) })
+    }
+
+    fn unlock(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
+        self.0.get()?.client.unlock(&block_keys(&keys)?);
+        Ok(())
+    }
+
+    fn touch(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
+        self.0.get()?.client.touch(&block_keys(&keys)?);
+        Ok(())
+    }
+
+    fn load(
+        &self,
+        keys: Vec<Bound<'_, PyAny>>,
+        buffers: Vec<Vec<Bound<'_, PyAny>>>,
+        group: Option<GroupName>,
+    ) -> PyResult<Call> {
+        let shared = self.0.get()?.clone();
+        let (keys, blocks) = blocks(&keys, &buffers, Exported::writable)?;
+        check_disjoint(blocks.iter().flatten())?;
+        let load = shared.client.load(&keys, group.map(|it| it.0));
+        let loans = Loans::default();
+        Call::lending(loans.clone(), None, async move {
+            let (buffers, refusal) = shared.lend(&loans, &blocks).map_or_else(|it| (vec![], Some(it)), |it| (it, None));
+            // Without buffers the load misses at once, and still counts as a job.
+            let Outcome { ok, error } = load.read_into(buffers).await.1.into();
+            Ok(Outcome { ok, error: refusal.or(error) })
+        })
+    }
+
+    fn store(
+        &self,
+        keys: Vec<Bound<'_, PyAny>>,
+        buffers: Vec<Vec<Bound<'_, PyAny>>>,
+        group: Option<GroupName>,
+    ) -> PyResult<Call> {
+        let Shared { client, registry } = self.0.get()?.clone();
+        let (keys, blocks) = blocks(&keys, &buffers, Exported::readable)?;
+        let loans = Loans::default();
+        Call::lending(loans.clone(), None, async move {
+            if let Ok(connection) = client.client() {
+                registry.register(&connection);
+            }
+            let lend = |block: Vec<Exported>| block.into_iter().map(|buffer| loans.source(buffer)).collect();
+            let blocks = keys.into_iter().zip(blocks.into_iter().map(lend)).collect();
+            Ok(Outcome::from(client.store(blocks, group.map(|it| it.0)).await))
+        })
+    }
+
+    fn clear(&self, group: GroupName) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        Call::new(None, async move { Ok(client.clear(group.0).await?) })
+    }
+
+    #[getter]
+    fn locked(&self) -> PyResult<usize> {
+        Ok(self.0.get()?.client.locked())
+    }
+
+    #[getter]
+    fn outage(&self) -> PyResult<Option<Exception>> {
+        Ok(self.0.get()?.client.outage().map(Into::into))
+    }
+
+    fn stats(&self) -> PyResult<stats::Blocks> {
+        Ok(stats::Blocks::of(&self.0.get()?.client))
+    }
+
+    /// Waits for running jobs, so that none accesses the engine's memory afterwards. Does nothing in a forked child.
+    fn close(&self) -> PyResult<Call> {
+        let shared = self.0.get().ok().cloned();
+        Call::new(None, async move {
+            if let Some(Shared { client, registry }) = shared {
+                client.close().await;
+                registry.clear();
+            }
+            Ok(())
+        })
+    }
+}
+
+struct GroupName(Group);
+
+impl FromPyObject<'_, '_> for GroupName {
+    type Error = PyErr;
+
+    fn extract(name: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        with_key_bytes(&name, |bytes| Self(Group::new(bytes)))
+    }
+}
+
+fn block_keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<BlockKey>> {
+    keys.iter().map(|key| with_key_bytes(key, |bytes| BlockKey::new(bytes))).collect()
+}
+
+/// Checks the arguments of a load or store, so that a caller's mistake raises an error instead of missing.
+fn blocks(
+    keys: &[Bound<'_, PyAny>],
+    buffers: &[Vec<Bound<'_, PyAny>>],
+    export: fn(&Bound<'_, PyAny>) -> PyResult<Exported>,
+) -> PyResult<(Vec<BlockKey>, Vec<Vec<Exported>>)> {
+    if keys.len() != buffers.len() {
+        return Err(Exception::invalid(format!("{} keys, but {} blocks", keys.len(), buffers.len())).into());
+    }
+    let block = |buffers: &Vec<Bound<'_, PyAny>>| {
+        let exported = buffers.iter().map(export).collect::<PyResult<Vec<_>>>()?;
+        check_block(exported.iter().map(Exported::len)).map_err(Exception::from)?;
+        Ok(exported)
+    };
+    Ok((block_keys(keys)?, buffers.iter().map(block).collect::<PyResult<_>>()?))
+}

@@ -1,0 +1,119 @@
+"""Logs, statistics and metrics of the client."""
+
+from pathlib import Path
+
+import pytest
+from prometheus_client import CollectorRegistry, multiprocess
+
+import quarry_store as qs
+from quarry_store import LocalCluster, Namespace
+from quarry_store.blocks import BlockClient
+from quarry_store.prometheus import Collector
+from support import run_python
+
+PUT = "quarry_store.connect({cluster!r}).namespace({name!r}).put({key}, b'x')"
+HITS = {"kind": "lookup"}
+
+
+def put(cluster: LocalCluster, namespace: Namespace, key: str = "'key'") -> str:
+    return PUT.format(cluster=str(cluster.file), name=namespace.name, key=key)
+
+
+@pytest.mark.parametrize(
+    ("variable", "expected"),
+    [("", ""), ("debug", "DEBUG"), (" DEBUG\r", "DEBUG"), ("quarry_client=debug", "DEBUG"), ("a=b", "is ignored")],
+)
+def test_quarry_log_prints_without_any_setup(
+    variable: str, expected: str, cluster: LocalCluster, namespace: Namespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_LOG", variable)
+    output = run_python(f"import sys, quarry_store; sys.stderr = sys.stdout; {put(cluster, namespace)}")
+    assert expected in output
+    assert bool(output) == bool(expected)
+    assert ("quarry_client" in output) == (expected == "DEBUG")
+
+
+def test_events_follow_the_level_of_the_logger_also_in_a_forked_child(
+    cluster: LocalCluster, namespace: Namespace
+) -> None:
+    output = run_python(f"""
+import logging, os, sys, quarry_store
+logging.basicConfig(stream=sys.stdout, format="%(name)s %(process)d")
+logging.getLogger("quarry_store").setLevel(logging.DEBUG)
+{put(cluster, namespace)}
+if os.fork() == 0:
+    {put(cluster, namespace, "'child'")}
+    sys.exit()
+os.wait()
+""")
+    assert {line.split()[0] for line in output.splitlines()} == {"quarry_store"}
+    assert len(set(output.splitlines())) == 2
+
+
+def test_a_stuck_handler_costs_messages_and_no_puts(cluster: LocalCluster, namespace: Namespace) -> None:
+    output = run_python(f"""
+import logging, sys, threading, quarry_store
+released, reported = threading.Event(), threading.Event()
+class Stuck(logging.Handler):
+    def emit(self, record):
+        released.wait()
+        if "were dropped" in record.getMessage():
+            reported.set()
+logging.basicConfig(level=logging.DEBUG, handlers=[Stuck()])
+space = quarry_store.connect({str(cluster.file)!r}).namespace({namespace.name!r})
+for number in range(500):
+    space.put(str(number), b"x")
+released.set()
+while not reported.wait(0.01):
+    space.put("last", b"x", replace=True)
+print("end")
+""")
+    assert output == "end\n"
+
+
+def test_statistics_count_jobs_blocks_and_bytes(cluster: LocalCluster, namespace: Namespace) -> None:
+    with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
+        blocks.store(["a", "b"], [b"12345", b"678"]).wait()
+        blocks.lookup(["a", "b", "c"]).wait()
+        blocks.load(["a", "b"], [bytearray(5), bytearray(4)]).wait()
+        stats = blocks.stats()
+    assert (stats.lookups.jobs, stats.lookups.blocks, stats.lookups.succeeded) == (1, 3, 2)
+    assert (stats.stores.bytes, stats.loads.bytes, stats.loads.errors, stats.limited) == (8, 5, 1, 0)
+    assert stats.connection
+    assert stats.connection.calls["Lookup"] >= 2
+    assert stats.connection.written_bytes >= 8
+
+
+def test_a_collector_sums_its_clients_and_keeps_closed_ones(cluster: LocalCluster, namespace: Namespace) -> None:
+    registry = CollectorRegistry()
+    with qs.connect(cluster.file) as client, BlockClient(cluster.file, namespace.name, budget=60) as blocks:
+        registry.register(Collector(client, blocks))
+        client.namespace(namespace.name).put("plain", bytes(1000))
+        blocks.store(["a"], [bytes(1000)]).wait()
+        blocks.lookup(["a", "b"]).wait()
+        connection = blocks.stats().connection
+        assert connection
+        written = registry.get_sample_value("quarry_client_fabric_written_bytes_total")
+        assert written == client.stats().written_bytes + connection.written_bytes >= 2000
+    labels = {"namespace": namespace.name, **HITS}
+    assert registry.get_sample_value("quarry_client_fabric_written_bytes_total") == written
+    assert registry.get_sample_value("quarry_blocks_requested_total", labels) == 2
+    assert registry.get_sample_value("quarry_blocks_succeeded_total", labels) == 1
+
+
+def test_export_reaches_the_process_that_serves_the_scrapes(
+    cluster: LocalCluster, namespace: Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    labels = {"namespace": namespace.name, **HITS}
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    for _ in range(2):
+        run_python(f"""
+from quarry_store.blocks import BlockClient
+from quarry_store.prometheus import export
+blocks = BlockClient({str(cluster.file)!r}, {namespace.name!r}, budget=60)
+export(blocks)
+blocks.lookup(["a", "b", "c"]).wait()
+""")
+    registry = CollectorRegistry()
+    multiprocess.MultiProcessCollector(registry, str(tmp_path))
+    assert registry.get_sample_value("quarry_blocks_requested_total", labels) == 6

@@ -1,0 +1,54 @@
+//! Interprets the values under head keys, and reads those that are manifests.
+
+use super::layout::{MANIFEST_BYTES, Manifest};
+use crate::{
+    GetError, Key, Namespace, Version,
+    read::resolve::cache::{Resolved, ValueLocation},
+};
+use std::sync::Arc;
+
+/// What a head key holds.
+pub(super) enum Head {
+    Absent,
+    /// A whole block, or the manifest of one whose parts may be gone.
+    Block(Version, Option<Manifest>),
+    /// A value that is out of reach, or neither a block nor a manifest.
+    Unusable(Version),
+    /// The descriptor is invalid, or the manifest at this location was not read.
+    Failed(Option<Arc<ValueLocation>>, GetError),
+}
+
+/// Returns one entry per key. `values` must be leased or pinned.
+pub(super) async fn read(
+    namespace: &Namespace,
+    keys: &[Key],
+    values: Vec<Resolved>,
+    is_reachable: impl Fn(&ValueLocation) -> bool,
+) -> Vec<Head> {
+    let (mut heads, mut unread) = (Vec::with_capacity(keys.len()), Vec::new());
+    for (index, value) in values.into_iter().enumerate() {
+        heads.push(match value {
+            Err(error) => Head::Failed(None, error),
+            Ok(None) => Head::Absent,
+            Ok(Some(found)) if !is_reachable(&found) => Head::Unusable(found.version),
+            Ok(Some(found)) if found.payload_bytes != MANIFEST_BYTES => Head::Block(found.version, None),
+            Ok(Some(found)) => {
+                unread.push((index, found));
+                Head::Absent
+            }
+        });
+    }
+    if unread.is_empty() {
+        return heads;
+    }
+    let items = unread.iter().map(|(index, found)| (keys[*index].clone(), Ok(Some(Arc::clone(found))))).collect();
+    let reads = namespace.shared().reader.get_pinned(namespace.info().id, items).await;
+    for ((index, found), read) in unread.into_iter().zip(reads) {
+        heads[index] = match read.map(|value| Manifest::decode(&value?.bytes)) {
+            Ok(None) => Head::Unusable(found.version),
+            Ok(manifest) => Head::Block(found.version, manifest),
+            Err(error) => Head::Failed(Some(found), error),
+        };
+    }
+    heads
+}

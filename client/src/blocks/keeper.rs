@@ -1,0 +1,225 @@
+//! Renews and releases the pins of lookups, many by one log entry.
+//!
+//! A release waits a moment for the next lookup, whose entry then carries it. The counts of hits travel the same way.
+//! A renewal lists its pins, so one that this client never learned of expires (*Nothing leaks*).
+
+use crate::{
+    CallError, Pin,
+    session::{Session, control::Meta},
+};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::{NamespaceId, PinId, ShardId},
+    limits::PINS_PER_CALL_MAX,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    ops::Deref,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+/// How long the pins of a crashed engine keep their memory.
+pub(super) const PIN_MS: u32 = 30_000;
+pub(super) const PIN_TTL: Duration = Duration::from_millis(PIN_MS as u64);
+/// A pin survives two failed renewals.
+const RENEWAL_PERIOD: Duration = Duration::from_millis(PIN_MS as u64 / 4);
+/// How long a release waits for a lookup.
+const RELEASE_DELAY: Duration = Duration::from_millis(200);
+
+/// The pins of one block client.
+pub(super) struct Keeper {
+    session: Arc<Session>,
+    namespace: NamespaceId,
+    live: Mutex<Vec<Weak<Kept>>>,
+    unsent: Mutex<Unsent>,
+    has_unsent: Notify,
+}
+
+#[derive(Default)]
+struct Unsent {
+    releases: BTreeMap<ShardId, Vec<PinId>>,
+    tally: Option<v1::Tally>,
+}
+
+/// A pin that is renewed until it is dropped.
+pub(super) struct Kept {
+    pin: Pin,
+    /// The IDs behind each part of `pin`. Empty if it came from `Pin` calls, and so renews and releases itself.
+    ids: Vec<(ShardId, Vec<PinId>)>,
+    keeper: Arc<Keeper>,
+}
+
+/// The releases and counts that one call carries. Those that are left when it is dropped wait for another.
+pub(super) struct Cargo<'a> {
+    keeper: &'a Keeper,
+    shard: ShardId,
+    pub(super) releases: Vec<PinId>,
+    pub(super) tally: Option<v1::Tally>,
+}
+
+impl Keeper {
+    /// Its task ends with the session, after a last release.
+    pub(super) fn start(session: &Arc<Session>, namespace: NamespaceId) -> Arc<Self> {
+        let (live, unsent, has_unsent) = Default::default();
+        let keeper = Arc::new(Self { session: Arc::clone(session), namespace, live, unsent, has_unsent });
+        session.tasks.spawn(Arc::clone(&keeper).run());
+        keeper
+    }
+
+    pub(super) fn keep(self: &Arc<Self>, pin: Pin, ids: Vec<(ShardId, Vec<PinId>)>) -> Arc<Kept> {
+        let is_held = !ids.is_empty() || !pin.remaining().is_zero();
+        let kept = Arc::new(Kept { pin, ids, keeper: Arc::clone(self) });
+        if is_held {
+            self.live.lock().push(Arc::downgrade(&kept));
+        }
+        kept
+    }
+
+    /// Adds a lookup's result to the next report.
+    pub(super) fn count(&self, blocks: usize, hits: usize) {
+        let [blocks, hits] = [blocks, hits].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        self.postpone(ShardId(1), &[], Some(v1::Tally { blocks, hits }));
+    }
+
+    /// Takes the counts, and up to `releases` of those that wait for `shard`.
+    pub(super) fn cargo(&self, shard: ShardId, releases: usize) -> Cargo<'_> {
+        let mut unsent = self.unsent.lock();
+        let take = |waiting: &mut Vec<PinId>| waiting.split_off(waiting.len().saturating_sub(releases));
+        let releases = unsent.releases.get_mut(&shard).map(take).unwrap_or_default();
+        Cargo { keeper: self, shard, releases, tally: unsent.tally.take() }
+    }
+
+    fn postpone(&self, shard: ShardId, releases: &[PinId], tally: Option<v1::Tally>) {
+        if releases.is_empty() && tally.is_none() {
+            return;
+        }
+        let mut unsent = self.unsent.lock();
+        unsent.releases.entry(shard).or_default().extend(releases);
+        if let Some(v1::Tally { blocks, hits }) = tally {
+            let sum = unsent.tally.get_or_insert_default();
+            (sum.blocks, sum.hits) = (sum.blocks.saturating_add(blocks), sum.hits.saturating_add(hits));
+        }
+        self.has_unsent.notify_one();
+    }
+
+    async fn run(self: Arc<Self>) {
+        let releases = async {
+            while !self.session.is_closing() {
+                let due = async {
+                    self.has_unsent.notified().await;
+                    sleep(RELEASE_DELAY).await;
+                };
+                tokio::select! {
+                    () = due => {}
+                    () = self.session.closing() => {}
+                }
+                self.flush().await;
+            }
+            self.flush().await;
+        };
+        let renewals = async {
+            loop {
+                sleep(RENEWAL_PERIOD).await;
+                self.renew().await;
+            }
+        };
+        tokio::select! {
+            () = releases => {}
+            () = renewals => {}
+        }
+    }
+
+    /// Sends what no lookup has carried. A pin whose release fails expires.
+    async fn flush(&self) {
+        let Unsent { releases, mut tally } = mem::take(&mut *self.unsent.lock());
+        let mut calls = Vec::new();
+        for (shard, pins) in &releases {
+            calls.extend(pins.chunks(PINS_PER_CALL_MAX).map(|pins| self.call(*shard, &[], pins, tally.take())));
+        }
+        calls.extend(tally.map(|tally| self.call(ShardId(1), &[], &[], Some(tally))));
+        for error in join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "pins not released, they will expire");
+        }
+    }
+
+    /// Renews all pins. A read reports one that has expired.
+    async fn renew(&self) {
+        let mut live = Vec::new();
+        self.live.lock().retain(|kept| kept.upgrade().map(|kept| live.push(kept)).is_some());
+        let mut by_shard: BTreeMap<ShardId, Vec<PinId>> = BTreeMap::new();
+        for (shard, pins) in live.iter().flat_map(|kept| &kept.ids) {
+            by_shard.entry(*shard).or_default().extend(pins);
+        }
+        let sent = self.session.options.clock.boot();
+        let mut calls = Vec::new();
+        for (shard, pins) in &by_shard {
+            calls.extend(pins.chunks(PINS_PER_CALL_MAX).map(|pins| self.renew_in(*shard, pins)));
+        }
+        let own = Vec::from_iter(live.iter().filter(|kept| kept.ids.is_empty()).map(|kept| kept.pin.renew(PIN_TTL)));
+        let (renewed, _) = tokio::join!(join_all(calls), join_all(own));
+        let renewed: BTreeSet<(ShardId, PinId)> = renewed.into_iter().flatten().collect();
+        for kept in &live {
+            for (part, (shard, pins)) in kept.ids.iter().enumerate() {
+                if pins.iter().all(|pin| renewed.contains(&(*shard, *pin))) {
+                    kept.pin.record_renewal(part, sent, PIN_MS);
+                }
+            }
+        }
+    }
+
+    /// Returns the pins that were renewed.
+    async fn renew_in(&self, shard: ShardId, pins: &[PinId]) -> Vec<(ShardId, PinId)> {
+        let ended = match self.call(shard, pins, &[], None).await {
+            Ok(reply) => BTreeSet::from_iter(reply.ended.into_iter().map(PinId::from)),
+            Err(error) => {
+                tracing::debug!(%error, "pins not renewed");
+                return Vec::new();
+            }
+        };
+        pins.iter().filter(|pin| !ended.contains(pin)).map(|pin| (shard, *pin)).collect()
+    }
+
+    async fn call(
+        &self,
+        shard: ShardId,
+        renew: &[PinId],
+        release: &[PinId],
+        tally: Option<v1::Tally>,
+    ) -> Result<v1::KeepPinsReply, CallError> {
+        let [renew, release] = [renew, release].map(|pins| pins.iter().map(|pin| (*pin).into()).collect());
+        let (owner, namespace) = (self.session.writer_bytes.clone(), self.namespace.0);
+        let request = v1::KeepPinsRequest { shard: shard.0, namespace, owner, pin_ms: PIN_MS, renew, release, tally };
+        let send = |mut meta: Meta, request| async move { meta.keep_pins(request).await };
+        self.session.control.call_leader(shard.0, "KeepPins", &request, Instant::now() + RENEWAL_PERIOD, send).await
+    }
+}
+
+impl Deref for Kept {
+    type Target = Pin;
+
+    fn deref(&self) -> &Pin {
+        &self.pin
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        for (shard, pins) in &self.ids {
+            self.keeper.postpone(*shard, pins, None);
+        }
+    }
+}
+
+impl Drop for Cargo<'_> {
+    fn drop(&mut self) {
+        self.keeper.postpone(self.shard, &self.releases, self.tally);
+    }
+}

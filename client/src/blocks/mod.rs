@@ -1,0 +1,53 @@
+//! KV-cache blocks for inference engines and routers. Jobs never fail: an error counts as a miss.
+//!
+//! A block is a list of buffers under a key of any length, and the first store of a key wins. A lookup *locks* its hits,
+//! so that they can be loaded despite eviction and deletes.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use quarry_client::Cluster;
+//! use quarry_client::blocks::{BlockClient, BlockKey, BlockOptions};
+//!
+//! let blocks = BlockClient::connect(Cluster::from_file("cluster.toml")?, BlockOptions::new("kv")).await?;
+//! let prompt = [BlockKey::new("hash of tokens 0..256"), BlockKey::new("hash of tokens 0..512")];
+//! blocks.store(vec![(prompt[0].clone(), vec![vec![7; 4096].into()])], None).await;
+//!
+//! let found = blocks.lookup(&prompt, None).await;
+//! assert_eq!(found.ok, [true, false]);
+//! let memory = blocks.client()?.buffers(1 << 20)?;
+//! let load = blocks.load(&prompt[..1], None);
+//! blocks.unlock(&prompt[..1]);
+//! let (mut buffers, loaded) = load.read_into(vec![vec![memory.take(4096).await?]]).await;
+//! assert!(loaded.ok[0] && buffers[0][0].bytes() == [7; 4096]);
+//! blocks.close().await;
+//! # Ok(())
+//! # }
+//! ```
+
+// `layout` maps blocks to values, and `index` finds them. `lookup`, `load`, `store` and `clear` run the jobs, and `guard`
+// limits their time. `locks` and `keeper` hold pins, and `uses` tells eviction the order of a prompt.
+mod breaker;
+mod clear;
+mod client;
+mod error;
+mod guard;
+mod heads;
+mod index;
+mod keeper;
+mod layout;
+mod link;
+mod load;
+mod locks;
+mod lookup;
+mod options;
+mod outcome;
+mod stats;
+mod store;
+mod uses;
+
+pub use client::{BlockClient, Load};
+pub use error::BlockError;
+pub use layout::{BlockKey, Group, PART_BYTES, check_block};
+pub use options::BlockOptions;
+pub use outcome::Outcome;
+pub use stats::{BlockStats, JobStats};

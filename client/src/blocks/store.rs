@@ -1,0 +1,183 @@
+//! Writes the blocks that the cluster does not have yet, and frees the parts that no manifest names.
+
+use super::{
+    BlockError, BlockKey, Outcome,
+    clear::accepts,
+    guard::{Guard, Route, slices},
+    heads::{self, Head},
+    index::{Access, Index},
+    layout::{Group, Manifest, Values},
+    uses::{Known, Uses},
+};
+use crate::{GetError, Key, Namespace, PutError, PutItem, PutMode, Version, read::resolve::cache::Resolved};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+/// A job of up to this size opens its slabs while it checks its heads. They stay unused if its blocks exist.
+const EAGER_BYTES_MAX: usize = 8 << 20;
+
+/// Whether a block needs to be written.
+enum Need {
+    Complete(Option<Manifest>),
+    /// The head is absent, or its block is unusable. Of several writers, `mode` lets one succeed.
+    Vacant {
+        mode: PutMode,
+        /// The manifest of the unusable block.
+        old: Option<Manifest>,
+    },
+}
+
+/// The result of writing one value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Written {
+    Yes,
+    No,
+    /// Another engine has stored the block meanwhile.
+    Preceded,
+    /// The put was indeterminate.
+    Maybe,
+}
+
+/// A block to write.
+struct Plan {
+    /// Its index in the job.
+    index: usize,
+    /// The value of its head key.
+    head: PutItem,
+    manifest: Option<Manifest>,
+    parts: usize,
+    /// The manifest of the block that it replaces.
+    old: Option<Manifest>,
+}
+
+/// Stores `blocks`: first their parts, then the heads of the complete ones.
+pub(super) async fn store(
+    guard: &Guard,
+    index: &Index,
+    uses: &Uses,
+    blocks: Vec<(BlockKey, Vec<Bytes>)>,
+    group: Option<Group>,
+) -> Outcome {
+    let namespace = &index.namespace;
+    let mut outcome = Outcome::misses(blocks.len());
+    let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.0.clone()).collect();
+    let blocks: Vec<Option<Values>> =
+        blocks.into_iter().map(|(key, buffers)| outcome.check(Values::new(key, &buffers, group))).collect();
+    let values = || blocks.iter().flatten().flat_map(|block| block.parts.iter().chain([&block.head]));
+    if guard.check(Route::Store).is_ok() && values().map(|it| it.bytes.len()).sum::<usize>() <= EAGER_BYTES_MAX {
+        namespace.prepare_puts(values());
+    }
+    let needs = guard.run(Route::Store, 0, Box::pin(inspect(guard, index, &keys, group))).await.flatten();
+    let Some(needs) = outcome.check(needs) else { return outcome };
+
+    let (mut plans, mut parts, mut known) = (Vec::new(), Vec::new(), vec![None; keys.len()]);
+    for (index, (block, need)) in blocks.into_iter().zip(needs).enumerate() {
+        match (block, need) {
+            (None, _) => {}
+            (Some(_), Need::Complete(manifest)) => (outcome.ok[index], known[index]) = (true, Some(manifest)),
+            (Some(Values { head, manifest, parts: own }), Need::Vacant { mode, old }) => {
+                plans.push(Plan { index, head: PutItem { mode, ..head }, manifest, parts: own.len(), old });
+                parts.extend(own);
+            }
+        }
+    }
+    namespace.prepare_puts(plans.iter().filter(|plan| plan.manifest.is_some()).map(|plan| &plan.head));
+    let mut results = write(guard, namespace, parts, &mut outcome).await.into_iter();
+    // `count` consumes all results of a plan, whereas `all` would stop early and misalign the next plan.
+    let (complete, incomplete): (Vec<Plan>, Vec<Plan>) = plans
+        .into_iter()
+        .partition(|plan| results.by_ref().take(plan.parts).filter(|it| *it != Written::Yes).count() == 0);
+    let mut unused: Vec<Manifest> = incomplete.into_iter().filter_map(|plan| plan.manifest).collect();
+    let results = write(guard, namespace, complete.iter().map(|plan| plan.head.clone()).collect(), &mut outcome).await;
+    for (plan, written) in complete.into_iter().zip(results) {
+        outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
+        known[plan.index] = (written == Written::Yes).then_some(plan.manifest);
+        unused.extend(match written {
+            Written::Yes => plan.old,
+            Written::No | Written::Preceded => plan.manifest,
+            Written::Maybe => None,
+        });
+    }
+    let stored = keys.iter().zip(known).filter_map(|(head, it)| Some(Known { head: head.clone(), manifest: it? }));
+    uses.stored(&keys, stored.collect());
+    if !unused.is_empty() {
+        let unused: Vec<Key> = unused.into_iter().flat_map(Manifest::part_keys).collect();
+        // Eviction removes the parts that this fails to delete.
+        drop(guard.run(Route::Store, 0, Box::pin(namespace.delete_many(&unused))).await);
+    }
+    outcome
+}
+
+/// Finds the blocks that need to be written, and counts the others as used. A block is unusable if it has lost a part or
+/// needs a silent node, or if its group was cleared.
+async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group>) -> Result<Vec<Need>, BlockError> {
+    let values = index.find(keys, Access::Lease).await.map_err(|error| guard.report(keys, error))?.values;
+    let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
+    let (mut needs, mut found, mut manifests) = (Vec::with_capacity(keys.len()), Vec::new(), Vec::new());
+    for (key, head) in keys.iter().zip(heads) {
+        let need = match head {
+            Head::Absent => Need::Vacant { mode: PutMode::Create, old: None },
+            Head::Block(version, manifest) => {
+                found.push((needs.len(), version));
+                manifests.push(manifest);
+                Need::Complete(manifest)
+            }
+            Head::Unusable(version) => vacant(version, None),
+            // The shard may drop the damaged value at any time, so its version is no condition.
+            Head::Failed(_, GetError::Corrupt { .. }) => Need::Vacant { mode: PutMode::Replace, old: None },
+            Head::Failed(Some(location), _) if !guard.is_reachable(&location) => vacant(location.version, None),
+            Head::Failed(_, error) => return Err(guard.report_manifest(key, error)),
+        };
+        needs.push(need);
+    }
+    let accepted = accepts(&index.namespace, group, &manifests).await.map_err(|error| guard.report(keys, error))?;
+    let parts: Vec<Key> = manifests.iter().copied().flatten().flat_map(Manifest::part_keys).collect();
+    let parts = index.find(&parts, Access::Lease).await.map_err(|error| guard.report(keys, error))?.values;
+    let mut parts = parts.iter();
+    let is_missing = |part: &&Resolved| !matches!(part, Ok(Some(it)) if guard.is_reachable(it));
+    for (((at, version), manifest), is_accepted) in found.into_iter().zip(manifests).zip(accepted) {
+        let missing = parts.by_ref().take(manifest.map_or(0, Manifest::parts)).filter(is_missing).count();
+        if !is_accepted || missing > 0 {
+            needs[at] = vacant(version, manifest);
+        }
+    }
+    Ok(needs)
+}
+
+/// An unusable block, which only a writer that has seen `version` replaces.
+const fn vacant(version: Version, old: Option<Manifest>) -> Need {
+    Need::Vacant { mode: PutMode::Compare(Some(version)), old }
+}
+
+/// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
+async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outcome: &mut Outcome) -> Vec<Written> {
+    let count = values.len();
+    let mut written = Vec::new();
+    for (kib, slice) in slices(values, |item| item.bytes.len()) {
+        let put = async { (Instant::now(), namespace.put_many(slice).await) };
+        let Some((began, results)) = outcome.check(guard.run(Route::Store, kib, put).await) else { break };
+        let first = written.len();
+        let partly = results.iter().any(Result::is_ok);
+        for result in results {
+            written.push(match result {
+                Ok(_) => Written::Yes,
+                Err(
+                    PutError::Exists { .. }
+                    | PutError::StaleVersion { .. }
+                    | PutError::CompareFailed { current: Some(_) },
+                ) => Written::Preceded,
+                Err(error) => {
+                    let state =
+                        if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
+                    outcome.fail(guard.report_put(began, partly, error));
+                    state
+                }
+            });
+        }
+        if written[first..].iter().any(|it| matches!(it, Written::No | Written::Maybe)) {
+            break;
+        }
+    }
+    written.resize(count, Written::No);
+    written
+}

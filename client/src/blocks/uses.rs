@@ -1,0 +1,168 @@
+//! Tells eviction which blocks were used, and in which order.
+//!
+//! A block is useless without those before it, but the tail of a prompt is stored after its head was read. So the client
+//! remembers each lookup that ended in a miss. When the missing blocks are stored, it touches the whole prompt in order.
+
+use super::{
+    BlockError,
+    guard::{Guard, Route},
+    heads::{self, Head},
+    index::{Access, Index},
+    layout::Manifest,
+};
+use crate::Key;
+use parking_lot::Mutex;
+use std::{collections::HashMap, iter, mem, sync::Arc, time::Duration};
+use tokio::{sync::Semaphore, time::sleep};
+
+/// The client remembers prompts of between one and two times this many blocks.
+const REMEMBERED_BLOCKS: usize = 1 << 15;
+/// A prompt that is stored in many jobs is touched whenever it has grown by 1/N, which keeps the work linear.
+const GROWTH_DIVISOR: usize = 8;
+/// Unfinished touches. Further ones are skipped.
+const TOUCHES_MAX: usize = 256;
+/// A touch is in no hurry, and the engine's next job often is.
+const TOUCH_DELAY: Duration = Duration::from_millis(20);
+
+/// A block that exists.
+#[derive(Clone)]
+pub(super) struct Known {
+    pub(super) head: Key,
+    pub(super) manifest: Option<Manifest>,
+}
+
+struct Prompt {
+    /// The leading blocks.
+    known: Vec<Known>,
+    /// The heads of the others.
+    missing: Vec<Key>,
+    /// The length of `known` at the last touch.
+    touched: usize,
+}
+
+/// Recent prompts by their first missing block.
+#[derive(Default)]
+struct Prompts {
+    new: HashMap<Key, Prompt>,
+    new_blocks: usize,
+    old: HashMap<Key, Prompt>,
+}
+
+impl Prompts {
+    fn insert(&mut self, prompt: Prompt) {
+        let Some(next) = prompt.missing.first().cloned() else { return };
+        if self.new_blocks > REMEMBERED_BLOCKS {
+            (self.old, self.new_blocks) = (mem::take(&mut self.new), 0);
+        }
+        self.new_blocks += prompt.known.len() + prompt.missing.len();
+        self.new.insert(next, prompt);
+    }
+
+    /// Records that a job for `heads` has `stored` some of them. Returns the blocks to touch.
+    fn extend(&mut self, heads: &[Key], stored: Vec<Known>) -> Vec<Known> {
+        let continued = heads.iter().find_map(|head| self.new.remove(head).or_else(|| self.old.remove(head)));
+        let Some(mut prompt) = continued else { return stored };
+        prompt.known.extend(stored);
+        let last = prompt.missing.iter().position(|head| Some(head) == heads.last());
+        prompt.missing.drain(..last.map_or(prompt.missing.len(), |last| last + 1));
+        let mut due = Vec::new();
+        if prompt.missing.is_empty() || prompt.known.len() > prompt.touched + prompt.touched / GROWTH_DIVISOR {
+            (due, prompt.touched) = (prompt.known.clone(), prompt.known.len());
+        }
+        self.insert(prompt);
+        due
+    }
+}
+
+pub(super) struct Uses {
+    guard: Arc<Guard>,
+    index: Arc<Index>,
+    prompts: Mutex<Prompts>,
+    room: Arc<Semaphore>,
+}
+
+impl Uses {
+    pub(super) fn new(guard: Arc<Guard>, index: Arc<Index>) -> Self {
+        Self { guard, index, prompts: Mutex::default(), room: Arc::new(Semaphore::new(TOUCHES_MAX)) }
+    }
+
+    /// Records a lookup of `heads`, whose leading hits are `known`.
+    pub(super) fn looked_up(&self, heads: &[Key], known: Vec<Known>) {
+        self.prompts.lock().insert(Prompt { missing: heads[known.len()..].to_vec(), known, touched: 0 });
+    }
+
+    /// Records a store of `heads`, of which the `stored` ones exist now.
+    pub(super) fn stored(&self, heads: &[Key], stored: Vec<Known>) {
+        let prompt = self.prompts.lock().extend(heads, stored);
+        // An older cluster knows no order.
+        if prompt.len() > 1 && !self.index.is_old_cluster() {
+            let index = Arc::clone(&self.index);
+            self.spawn(async move { touch_known(&index, prompt).await });
+        }
+    }
+
+    pub(super) fn touch(&self, heads: Vec<Key>) {
+        let (guard, index) = (Arc::clone(&self.guard), Arc::clone(&self.index));
+        self.spawn(async move {
+            let values = index.find(&heads, Access::Lease).await?.values;
+            let found = heads::read(&index.namespace, &heads, values, |it| guard.is_readable(it)).await;
+            let with_parts = |(head, found)| match found {
+                Head::Block(_, manifest @ Some(_)) => Some(Known { head, manifest }),
+                _ => None,
+            };
+            touch_known(&index, heads.into_iter().zip(found).filter_map(with_parts).collect()).await
+        });
+    }
+
+    fn spawn(&self, touch: impl Future<Output = Result<(), BlockError>> + Send + 'static) {
+        let Ok(room) = Arc::clone(&self.room).try_acquire_owned() else { return };
+        let guard = Arc::clone(&self.guard);
+        self.index.namespace.shared().runtime.spawn(async move {
+            sleep(TOUCH_DELAY).await;
+            if let Err(error) = guard.run(Route::Lookup, 0, touch).await.flatten() {
+                tracing::debug!(%error, "blocks not touched");
+            }
+            drop(room);
+        });
+    }
+}
+
+async fn touch_known(index: &Index, blocks: Vec<Known>) -> Result<(), BlockError> {
+    let values = |block: Known| iter::once(block.head).chain(block.manifest.into_iter().flat_map(Manifest::part_keys));
+    let keys: Vec<Key> = blocks.into_iter().flat_map(values).collect();
+    index.find(&keys, Access::Touch).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn heads(numbers: std::ops::Range<usize>) -> Vec<Key> {
+        numbers.map(|number| Key::new(number.to_string()).unwrap()).collect()
+    }
+
+    fn known(numbers: std::ops::Range<usize>) -> Vec<Known> {
+        heads(numbers).into_iter().map(|head| Known { head, manifest: None }).collect()
+    }
+
+    #[test]
+    fn storing_a_tail_touches_its_head_too_and_the_work_stays_linear() {
+        let mut prompts = Prompts::default();
+        prompts.insert(Prompt { known: known(0..10), missing: heads(10..1_000), touched: 0 });
+        let store = |at: usize| prompts.extend(&heads(at..at + 1), known(at..at + 1));
+        let touches: Vec<Vec<Known>> = (10..1_000).map(store).collect();
+        let touched = |index: usize| Vec::from_iter(touches[index].iter().map(|block| block.head.clone()));
+        assert_eq!((touched(0), touched(989)), (heads(0..11), heads(0..1_000)));
+        assert!(touches.iter().map(Vec::len).sum::<usize>() < 11 * 1_000);
+        assert!(prompts.new.is_empty() && prompts.old.is_empty());
+    }
+
+    #[test]
+    fn prompts_that_are_never_stored_are_forgotten() {
+        let mut prompts = Prompts::default();
+        for first in (0..4 * REMEMBERED_BLOCKS).step_by(1_024) {
+            prompts.insert(Prompt { known: Vec::new(), missing: heads(first..first + 1_024), touched: 0 });
+        }
+        assert!(prompts.new.len() + prompts.old.len() <= 2 * (REMEMBERED_BLOCKS / 1_024 + 1));
+    }
+}

@@ -1,0 +1,81 @@
+//! Chooses victims so that whole slots become free, and not only bytes.
+//!
+//! Slabs are offered oldest first. One that is smaller than a slot waits until its neighbours are free or offered too,
+//! and then all of them are chosen. With slots of one size, every offered slab is chosen at once.
+
+use super::candidates::Candidate;
+use crate::shard::memory::space::Ranges;
+use quarry_wire::ids::{ExtentId, NodeId, Ordinal};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+/// The free ranges of some extents, as they will be after the evictions chosen so far.
+pub(super) struct Clearing<'a> {
+    slot: u64,
+    extents: BTreeMap<ExtentId, Extent<'a>>,
+    /// The bytes in whole slots on each node.
+    usable: BTreeMap<NodeId, u64>,
+}
+
+struct Extent<'a> {
+    /// Free or chosen.
+    clear: Ranges,
+    /// Free, chosen or offered.
+    reach: Ranges,
+    /// The offered slabs that are not chosen, by the offsets of their spans.
+    waiting: BTreeMap<u64, &'a Candidate<'a>>,
+}
+
+/// Adds a span. Returns the number of slots that this gains, and the range that now contains it.
+fn put(ranges: &mut Ranges, start: u64, bytes: u64, slot: u64) -> (u64, Range<u64>) {
+    ranges.put(start, bytes);
+    let (from, length) = ranges.run(start).expect("the span was just added");
+    let (before, after) = (start - from, from + length - start - bytes);
+    (length / slot - before / slot - after / slot, from..from + length)
+}
+
+impl<'a> Clearing<'a> {
+    pub(super) fn new(slot: u64, free: impl IntoIterator<Item = (ExtentId, Ranges)>) -> Self {
+        let mut clearing = Self { slot, extents: BTreeMap::new(), usable: BTreeMap::new() };
+        for (id, clear) in free {
+            let usable: u64 = clear.iter().map(|(_, bytes)| bytes / slot * slot).sum();
+            *clearing.usable.entry(id.region.node).or_default() += usable;
+            clearing.extents.insert(id, Extent { reach: clear.clone(), clear, waiting: BTreeMap::new() });
+        }
+        clearing
+    }
+
+    pub(super) fn usable(&self, node: NodeId) -> u64 {
+        self.usable.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Counts the memory of a slab that is chosen. Each slab may be cleared once.
+    pub(super) fn clear(&mut self, victim: &Candidate<'_>) {
+        for (id, start, bytes) in victim.slab.spans_of_copies() {
+            let Some(extent) = self.extents.get_mut(&id) else { continue };
+            if extent.waiting.remove(&start).is_none() {
+                extent.reach.put(start, bytes);
+            }
+            let (gained, _) = put(&mut extent.clear, start, bytes, self.slot);
+            *self.usable.entry(id.region.node).or_default() += gained * self.slot;
+        }
+    }
+
+    /// Offers a slab that is not chosen. Clears and returns the offered slabs that now make room for a slot on a node that
+    /// `lacks` one.
+    pub(super) fn offer(&mut self, slab: &'a Candidate<'a>, lacks: &BTreeSet<NodeId>) -> Vec<&'a Candidate<'a>> {
+        let mut victims: BTreeMap<Ordinal, &Candidate<'_>> = BTreeMap::new();
+        for (id, start, bytes) in slab.slab.spans_of_copies() {
+            let Some(extent) = self.extents.get_mut(&id).filter(|_| lacks.contains(&id.region.node)) else { continue };
+            extent.waiting.insert(start, slab);
+            let (gained, range) = put(&mut extent.reach, start, bytes, self.slot);
+            if gained > 0 {
+                victims.extend(extent.waiting.range(range).map(|(_, victim)| (victim.id, *victim)));
+            }
+        }
+        victims.values().for_each(|victim| self.clear(victim));
+        victims.into_values().collect()
+    }
+}

@@ -1,0 +1,88 @@
+//! What writers have asked for lately, and the size of the next `cache` slab.
+//!
+//! A slab is evicted whole, and its unused slots hold no value. In a full cache, slabs are therefore as small as the
+//! rate of grants allows, and the more slot sizes are in use, the smaller they are.
+
+use super::headroom::Pace;
+use crate::shard::Shard;
+use quarry_wire::{
+    grant::{Grant, Purpose},
+    limits::EXTENT_BYTES,
+    units::SlotSize,
+};
+use std::{collections::BTreeSet, iter, time::Duration};
+
+/// The number of slabs that stand for the present demand.
+const RECENT_SLABS: usize = 32;
+/// A slab takes the grants of this time, which bounds what they cost.
+const SLAB_TIME: Duration = Duration::from_millis(30);
+/// A slab may always take this many bytes, or 1/N of the shard's memory.
+const SLAB_BYTES_MIN: u64 = 4 << 20;
+const SLAB_DIVISOR: u64 = 512;
+/// With many slot sizes, one slab of each takes at most about 1/N of the memory, because open slabs cannot be evicted.
+const MIXED_DIVISOR: u64 = 64;
+/// In a full cache, all slot sizes together may always take this many bytes, or 1/N of the shard's memory.
+const FULL_BYTES_MIN: u64 = 1 << 20;
+const FULL_DIVISOR: u64 = 1024;
+/// With up to this many slot sizes, each may keep a slab in advance however large its slots are.
+const FEW_SIZES: u64 = 4;
+
+/// The memory that a writer may take ahead of its need.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Advance {
+    /// The size beyond which a slab gets only the slots that its writer needs now.
+    pub slab_bytes: u64,
+    /// Whether the writer should open slabs of this slot size only for puts that wait.
+    pub is_on_demand: bool,
+}
+
+/// The slot sizes that eviction makes room for, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Demand {
+    /// The median by granted bytes.
+    pub(super) typical: u64,
+    pub(super) largest: u64,
+    /// The bytes of the largest slab.
+    pub(super) slab: u64,
+}
+
+impl Shard {
+    /// How far a writer of `slot_size` may run ahead.
+    #[must_use]
+    pub fn advance_at(&self, pace: Pace, slot_size: SlotSize) -> Advance {
+        let of_cluster = pace.bytes_in(SLAB_TIME).saturating_mul(self.settings.shards.into());
+        let written = || self.recent_grants().filter(|grant| grant.purpose == Purpose::Write);
+        let sizes = BTreeSet::from_iter(written().map(|grant| grant.slot_size).chain([slot_size])).len() as u64;
+        let slab_bytes = if self.is_evicting() {
+            let writers = BTreeSet::from_iter(written().map(|grant| grant.writer)).len().max(1) as u64;
+            let of_writer = (of_cluster / writers).max(self.lent_bytes() / FULL_DIVISOR).max(FULL_BYTES_MIN);
+            (of_writer / sizes).min(EXTENT_BYTES)
+        } else {
+            let bytes = of_cluster.max(self.lent_bytes() / SLAB_DIVISOR).clamp(SLAB_BYTES_MIN, EXTENT_BYTES);
+            let most = if sizes > FEW_SIZES { self.share_of_memory() / MIXED_DIVISOR / sizes } else { EXTENT_BYTES };
+            // A power of two, so that slabs of different rates divide an extent without slivers.
+            bytes.min(most).next_power_of_two()
+        };
+        Advance { slab_bytes, is_on_demand: sizes > FEW_SIZES && slab_bytes < slot_size.0.into() }
+    }
+
+    /// `wanted` is a slot size that has failed to allocate.
+    pub(super) fn demand(&self, wanted: Option<SlotSize>) -> Demand {
+        let mut slabs = Vec::from_iter(self.recent_grants().map(|it| (u64::from(it.slot_size.0), it.slab_bytes())));
+        slabs.sort_unstable();
+        let mut left = slabs.iter().map(|(_, bytes)| bytes).sum::<u64>().div_ceil(2);
+        let median = slabs.iter().find(|(_, bytes)| {
+            left = left.saturating_sub(*bytes);
+            left == 0
+        });
+        let largest = slabs.last().map(|(slot, _)| *slot).max(wanted.map(|size| size.0.into())).unwrap_or(1);
+        let slab = slabs.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        Demand { typical: median.map_or(largest, |(slot, _)| *slot), largest, slab }
+    }
+
+    /// Newest first.
+    fn recent_grants(&self) -> impl Iterator<Item = &Grant> {
+        let newest = self.slabs.before(&self.next_grant().sequence);
+        iter::successors(newest, |(id, _)| self.slabs.before(id)).take(RECENT_SLABS).map(|(_, slab)| &slab.grant)
+    }
+}

@@ -1,0 +1,146 @@
+//! State version 10: the pins of lookups, which name slots instead of keys.
+//!
+//! The leader finds the slots, and neighbouring keys form one *run*. A slot holds one version for good, so apply only
+//! checks that it is still current; the leader plans the others again (`tests/models/src/lookup.rs`).
+//!
+//! These commands have no request ID. A duplicate makes a pin that no client knows, and it expires, because a renewal
+//! lists its pins (*Nothing leaks*).
+//!
+//! A pin keeps its whole slab from eviction. Lookups therefore get only a share of the memory, and the leading runs
+//! that fit are pinned.
+
+use super::{Resolved, Shard, SlotRef, ValueRef, pins::is_term};
+use quarry_wire::{
+    ids::{NamespaceId, Ordinal, PinId, SlotIndex, WriterId},
+    key::Key,
+    limits::{KEYS_PER_CALL_MAX, LOOKUP_MEMORY_PERCENT, PINNED_SLOTS_MAX, SLOTS_PER_SLAB_MAX},
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, time::Duration};
+
+/// Adjacent slots of one slab.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SlotRun {
+    /// The slab's grant.
+    pub slab: Ordinal,
+    /// The first slot.
+    pub first: SlotIndex,
+    /// The number of slots.
+    pub count: u32,
+}
+
+/// Pins the slots that still hold current values.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PinRuns {
+    /// The reading client.
+    pub owner: WriterId,
+    /// Duration from the command's log time; at most [`quarry_wire::limits::PIN_MAX`].
+    pub duration: Duration,
+    /// Earlier pins of the owner, which end first.
+    pub release: Vec<PinId>,
+    /// The slots in the order of their keys, at most [`KEYS_PER_CALL_MAX`].
+    pub runs: Vec<SlotRun>,
+}
+
+/// The result of [`PinRuns`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PinnedRuns {
+    /// The pin; `None` if it would be empty.
+    pub pin: Option<PinId>,
+    /// How many leading runs were within the limits.
+    pub runs: u32,
+}
+
+/// Renews and releases pins of one owner.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct KeepPins {
+    /// The pins' owner.
+    pub owner: WriterId,
+    /// New duration from the command's log time. Never shortens a pin.
+    pub duration: Duration,
+    /// The pins to extend.
+    pub renew: Vec<PinId>,
+    /// The pins to end.
+    pub release: Vec<PinId>,
+}
+
+impl SlotRun {
+    /// Joins `places` into runs, and keeps their order.
+    #[must_use]
+    pub fn join(places: impl IntoIterator<Item = SlotRef>) -> Vec<Self> {
+        let mut runs: Vec<Self> = Vec::new();
+        for SlotRef { grant, slot } in places {
+            match runs.last_mut().filter(|run| run.slab == grant.sequence && run.first.0 + run.count == slot.0) {
+                Some(run) => run.count += 1,
+                None => runs.push(Self { slab: grant.sequence, first: slot, count: 1 }),
+            }
+        }
+        runs
+    }
+
+    fn values(self) -> impl Iterator<Item = ValueRef> {
+        let end = self.first.0.saturating_add(self.count).min(SLOTS_PER_SLAB_MAX);
+        (self.first.0..end).map(move |slot| ValueRef::new(self.slab, SlotIndex(slot)))
+    }
+}
+
+impl Shard {
+    pub(super) fn pin_runs(&mut self, PinRuns { owner, duration, release, runs }: PinRuns) -> PinnedRuns {
+        self.enter_version_10();
+        for pin in release {
+            self.release(owner, pin);
+        }
+        let taken = if is_term(duration) { self.runs_within_limits(owner, &runs) } else { 0 };
+        let is_current = |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| it.copies(value.slot) > 0);
+        let values: Vec<ValueRef> = runs[..taken].iter().flat_map(|run| run.values()).filter(is_current).collect();
+        let pin = (!values.is_empty()).then(|| self.hold(owner, self.now.after(duration), values));
+        PinnedRuns { pin, runs: u32::try_from(taken).expect("a command has few runs") }
+    }
+
+    /// Returns the pins to renew that have ended.
+    pub(super) fn keep_pins(&mut self, KeepPins { owner, duration, mut renew, release }: KeepPins) -> Vec<PinId> {
+        self.enter_version_10();
+        for pin in release {
+            self.release(owner, pin);
+        }
+        renew.retain(|pin| !is_term(duration) || self.extend(owner, *pin, duration).is_none());
+        renew
+    }
+
+    /// How many leading `runs` a lookup may pin now.
+    #[must_use]
+    pub fn runs_within_limits(&self, owner: WriterId, runs: &[SlotRun]) -> usize {
+        if !self.has_room_for_pin(owner) {
+            return 0;
+        }
+        let share = self.share_of_memory() / 100 * LOOKUP_MEMORY_PERCENT;
+        let mut bytes_left = share.saturating_sub(self.pin_totals.slab_bytes);
+        // The other half remains for the pins that cannot be cut short.
+        let mut slots_left = (PINNED_SLOTS_MAX / 2).saturating_sub(self.pin_totals.slots).min(KEYS_PER_CALL_MAX as u64);
+        let mut counted = BTreeSet::new();
+        let admit = |run: &SlotRun| {
+            slots_left = slots_left.checked_sub(run.count.into())?;
+            if counted.insert(run.slab) && !self.has_pinned_values(run.slab) {
+                bytes_left = bytes_left.checked_sub(self.occupied_bytes(run.slab))?;
+            }
+            Some(())
+        };
+        runs.iter().map_while(admit).count()
+    }
+
+    /// The slot and the payload length of the current value of `key`.
+    #[must_use]
+    pub fn sized_place_of(&self, namespace: NamespaceId, key: &Key) -> Option<(SlotRef, u64)> {
+        let value = self.values.get(&(namespace, key.clone()))?;
+        let slab = self.slabs.get(&value.grant())?;
+        Some((SlotRef { grant: slab.grant.id, slot: value.slot }, slab.records.get(&value.slot)?.payload_bytes))
+    }
+
+    /// The value at `place`, if `pin` holds it and it has a copy.
+    #[must_use]
+    pub fn pinned_at(&self, pin: PinId, place: SlotRef) -> Option<Resolved> {
+        let value = ValueRef::new(place.grant.sequence, place.slot);
+        self.pins.get(&pin)?.values.binary_search(&value).ok()?;
+        self.resolved(value).filter(|found| !found.copies.is_empty())
+    }
+}
