@@ -91,7 +91,8 @@ impl Browser {
 
     /// The value of an expression in the page.
     fn value(&mut self, expression: &str) -> Value {
-        let result = self.call("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }));
+        let request = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
+        let result = self.call("Runtime.evaluate", &request);
         assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");
         result["result"]["value"].clone()
     }
@@ -154,6 +155,9 @@ async fn load(cluster: Cluster, worker: usize) {
             PutItem::create(key, vec![7; 1_000 * (1 + (round + part) % 60)])
         };
         let _ = blocks.put_many((0..16).map(item).collect()).await;
+        // One lookup in four misses.
+        let name = if round % 4 == 0 { "absent".to_owned() } else { format!("block-{round}-1") };
+        let _ = blocks.get(name).await;
         if round % 3 == 0 {
             let _ = blocks.delete(format!("block-{}-0", round / 2)).await;
         }
@@ -212,9 +216,28 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
         (seen && browser.value(commits).as_f64() > Some(0.0)).then_some(())
     })
     .await;
+    eventually("the page to show the hit rate and the namespaces", || {
+        let rate = browser.value("parseFloat(byId('hit-rate').textContent)").as_f64();
+        let rows = browser.value("document.querySelectorAll('#namespaces tr').length - 1");
+        (rate.is_some_and(|rate| 0.0 < rate && rate < 100.0) && rows == 4).then_some(())
+    })
+    .await;
+    let headings = browser.value("[...document.querySelectorAll('h2')].map((it) => it.textContent)");
+    let headings = headings.as_array().unwrap();
+    assert_eq!(headings[..4], ["Health", "Hit rate", "Memory in use", "Oldest upload that is due"]);
+    assert_eq!(headings.last().unwrap(), "Raft groups");
     if let Some(file) = screenshot {
         browser.screenshot(Path::new(&file));
     }
+
+    // A fleet fits on a screen, and a click shows a node's regions.
+    let fleet = "fetch('cluster.json').then((it) => it.json()).then((cluster) => { \
+        const node = (_, at) => ({ ...cluster.data_nodes[0], node: 101 + at, alive: at !== 70 }); \
+        draw({ ...cluster, data_nodes: Array.from({ length: 128 }, node) }, performance.now()); \
+        const isCompact = byId('h-memory').parentElement.offsetHeight < 500; \
+        document.querySelector('.tile.bad').click(); \
+        return [byId('tiles').children.length, isCompact, document.querySelector('#memory h3').firstChild.data]; })";
+    assert_eq!(browser.value(fleet), json!([128, true, "data node 171"]));
 
     // The page fits a phone screen; wide tables scroll on their own.
     browser.size(390, 800);
@@ -224,11 +247,13 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     let poisoned = "const bad = '<img src=x onerror=alert(1)><script>alert(2)</scr' + 'ipt>'; \
         draw({ node: 1, cluster: bad, generation: 1, build: bad, shards: [], \
                durable: [{ shard: 1, values: 1, under_replicated: 0, waiting: 0, lost: 0, orphans: 0, expired: 0, \
-                           recovering: [bad] }], durable_problems: [bad], journal_warnings: [bad], \
+                           recovering: [bad] }], journal_warnings: [bad], \
+               health: { state: 'unavailable', problems: [bad] }, \
                objects: [{ shard: bad, states: new Proxy({}, { get: () => ({ objects: 1 }) }), backlog_bytes: 1, \
                            staged_bytes: 1, oldest_due_ms: 1, sessions: 1, tombstones: 1 }], object_problems: [bad], \
                groups: [{ group: 1, leader: null, term: 1, committed: 1, members: [{ node: 1, role: bad, lag: 0, applied: 1 }] }], \
-               metas: [{ node: 1, address: bad, build: bad, error: bad, counters: null, counters_error: bad }], \
+               metas: [{ node: 1, address: bad, build: bad, error: bad, counters: null, counters_error: bad, \
+                         namespaces: [{ name: bad, used_bytes: 1, lookups: 1, hits: 1 }] }], \
                data_nodes: [{ node: 101, address: bad, alive: false, silent_ms: 1, labels: { [bad]: bad }, \
                               journal: { state: bad, summary: bad }, \
                               regions: [{ index: 0, incarnation: bad, bytes: 1, space: {} }] }] }, performance.now())";

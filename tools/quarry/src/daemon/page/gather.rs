@@ -5,7 +5,7 @@
 
 use super::view::{self, MetaReport};
 use quarry::admin::{
-    self, ObjectCounts,
+    self, Health, ObjectCounts,
     scrape::{Scrape, get},
 };
 use quarry_meta::MetaProbe;
@@ -58,8 +58,11 @@ async fn gather(
     let metas = probe.metas();
     let others = metas.iter().filter(|(node, _)| node.0 != own.node).map(|(_, address)| address.clone());
     let others: Vec<String> = others.collect();
-    let mut answers: BTreeMap<String, _> =
-        others.iter().cloned().zip(admin::status_all(trust, &others, CALL_TIMEOUT).await).collect();
+    let mut answers = admin::status_all(trust, &others, CALL_TIMEOUT).await;
+    answers.push(Ok(own.clone()));
+    let own_address = metas.iter().find(|(node, _)| node.0 == own.node).map(|(_, address)| address.clone());
+    let health = Health::judge(&[&others[..], &[own_address.unwrap_or_default()]].concat(), &answers);
+    let mut answers: BTreeMap<String, _> = others.into_iter().zip(answers).collect();
     let mut statuses = Vec::new();
     let mut scrapes = Vec::new();
     for (node, address) in metas {
@@ -89,6 +92,7 @@ async fn gather(
     }
     let mut page = view::cluster(&own, &all, &maps);
     view::add_objects(&mut page, objects);
+    page["health"] = serde_json::json!(health);
     page
 }
 

@@ -13,6 +13,7 @@ const STATES = [
   ["transit", "in transit"], ["unlent", "not lent"],
 ];
 const MAP_COLUMNS = 128;
+const REGIONS_SHOWN_MAX = 12;
 const RATES = [
   ["calls", "calls", "/s", count], ["commits", "commits", "/s", count], ["grants", "grants", "/s", count],
   ["refusals", "refusals", "/s", count], ["evicted_values", "evictions", "values/s", count], ["evicted_bytes", "evicted", "/s", bytes],
@@ -22,6 +23,7 @@ const byId = (id) => document.getElementById(id);
 const trends = new Map(RATES.map(([key]) => [key, []]));
 let before = null;
 let lastAnswer = null;
+let chosenNode = null;
 
 function element(name, text, className) {
   const made = document.createElement(name);
@@ -103,19 +105,19 @@ function rates(cluster, at) {
   for (const [key] of RATES) {
     found[key] = null;
     if (!before) continue;
-    let sum = 0;
+    let gained = 0;
     for (const [node, counters] of now) {
       const earlier = before.counters.get(node);
-      if (earlier && earlier.started_seconds === counters.started_seconds) sum += Math.max(0, counters[key] - earlier[key]);
+      if (earlier && earlier.started_seconds === counters.started_seconds) gained += Math.max(0, counters[key] - earlier[key]);
     }
-    found[key] = sum / ((at - before.at) / 1000);
+    found[key] = gained / ((at - before.at) / 1000);
   }
   before = { at, counters: now };
   return found;
 }
 
 function flat(counters) {
-  const refusals = Object.values(counters.refusals).reduce((sum, value) => sum + value, 0);
+  const refusals = sum(Object.values(counters.refusals), Number);
   return { ...counters, refusals };
 }
 
@@ -142,42 +144,67 @@ function drawRates(found) {
   byId("rates").replaceChildren(...cards);
 }
 
-function drawMemory(cluster) {
-  const nodes = cluster.data_nodes.map((node) => {
-    const box = element("div", null, node.alive ? "node" : "node dead");
-    const head = element("h3", "data node " + node.node);
-    head.append(element("span", node.alive ? "alive" : "dead", node.alive ? "good" : "bad"));
-    head.append(element("span", "silent for " + (node.silent_ms / 1000).toFixed(1) + " s", node.silent_ms > SILENT_MS ? "warn" : "dim"));
-    if (node.standing && node.standing !== "serving") head.append(element("span", node.standing, "warn"));
-    if (node.revoked) head.append(element("span", "revoked", "bad"));
-    head.append(element("span", node.address, "dim"));
-    for (const [name, value] of Object.entries(node.labels || {})) head.append(element("span", name + " " + value, "dim"));
-    if (node.journal && cluster.durable.length) {
-      const tone = node.journal.state === "failed" ? "bad" : node.journal.state === "slow" || node.journal.damaged ? "warn" : "dim";
-      head.append(element("span", "journal " + node.journal.summary, tone));
+function ofNode(cluster, node) {
+  const box = element("div", null, node.alive ? "node" : "node dead");
+  const head = element("h3", "data node " + node.node);
+  head.append(element("span", node.alive ? "alive" : "dead", node.alive ? "good" : "bad"));
+  head.append(element("span", "silent for " + (node.silent_ms / 1000).toFixed(1) + " s", node.silent_ms > SILENT_MS ? "warn" : "dim"));
+  if (node.standing && node.standing !== "serving") head.append(element("span", node.standing, "warn"));
+  if (node.revoked) head.append(element("span", "revoked", "bad"));
+  head.append(element("span", node.address, "dim"));
+  for (const [name, value] of Object.entries(node.labels || {})) head.append(element("span", name + " " + value, "dim"));
+  if (node.journal && cluster.durable.length) {
+    const tone = node.journal.state === "failed" ? "bad" : node.journal.state === "slow" || node.journal.damaged ? "warn" : "dim";
+    head.append(element("span", "journal " + node.journal.summary, tone));
+  }
+  box.append(head);
+  for (const region of node.regions) {
+    const row = element("div", null, "region");
+    const name = element("span", "r" + region.index + " · " + region.incarnation, "dim");
+    name.title = "region " + region.index + ", incarnation " + region.incarnation;
+    row.append(name, bar(region.space, region.bytes, false), element("span", bytes(region.bytes), "size"));
+    box.append(row);
+    if (region.map) {
+      const below = element("div", null, "region");
+      below.append(element("span"), map(region.map), element("span", bytes(region.map.cell_bytes) + " each", "size"));
+      box.append(below);
     }
-    box.append(head);
-    for (const region of node.regions) {
-      const row = element("div", null, "region");
-      const name = element("span", "r" + region.index + " · " + region.incarnation, "dim");
-      name.title = "region " + region.index + ", incarnation " + region.incarnation;
-      row.append(name, bar(region.space, region.bytes, false), element("span", bytes(region.bytes), "size"));
-      box.append(row);
-      if (region.map) {
-        const below = element("div", null, "region");
-        below.append(element("span"), map(region.map), element("span", bytes(region.map.cell_bytes) + " each", "size"));
-        box.append(below);
-      }
-    }
-    return box;
+  }
+  return box;
+}
+
+function tile(cluster, node) {
+  const isAmiss = node.silent_ms > SILENT_MS || node.standing !== "serving" || node.journal?.state === "failed";
+  const tone = node.standing === "decommissioned" ? "dead" : !node.alive || node.revoked ? "bad dead" : isAmiss ? "warn" : "";
+  const drawn = element("button", node.node, "tile " + tone);
+  const space = Object.fromEntries(STATES.map(([state]) => [state, sum(node.regions, (it) => it.space[state] || 0)]));
+  drawn.append(bar(space, sum(node.regions, (it) => it.bytes), false));
+  drawn.id = "tile-" + node.node;
+  drawn.title = node.address + (node.alive ? "" : ", dead") + (node.standing === "serving" ? "" : ", " + node.standing);
+  drawn.setAttribute("aria-pressed", String(node.node === chosenNode));
+  drawn.addEventListener("click", () => {
+    chosenNode = node.node === chosenNode ? null : node.node;
+    drawMemory(cluster);
   });
-  byId("memory").replaceChildren(...(nodes.length ? nodes : [element("p", "No data node has registered yet.", "dim")]));
+  return drawn;
+}
+
+// A large cluster gets a tile per node, and the regions of the chosen one.
+function drawMemory(cluster) {
+  const all = cluster.data_nodes;
+  const isLarge = sum(all, (node) => node.regions.length) > REGIONS_SHOWN_MAX && all.length > 1;
+  const focused = document.activeElement.id;
+  byId("tiles").replaceChildren(...(isLarge ? all.map((node) => tile(cluster, node)) : []));
+  if (focused.startsWith("tile-")) byId(focused)?.focus({ preventScroll: true });
+  const nodes = all.filter((node) => !isLarge || node.node === chosenNode).map((node) => ofNode(cluster, node));
+  const hint = isLarge ? "Select a node to see its regions." : "No data node has registered yet.";
+  byId("memory").replaceChildren(...(nodes.length ? nodes : [element("span", hint, "dim")]));
 }
 
 function drawShards(cluster) {
   const heads = [["shard"], ["source"], ["keys", "number"], ["grants", "number"], ["pins", "number"], ["committed", "number"], ["free", "number"], ["memory"]];
   table("shards", heads, cluster.shards.map((shard) => {
-    const total = Object.values(shard.space).reduce((sum, value) => sum + value, 0);
+    const total = sum(Object.values(shard.space), Number);
     const source = element("span", "meta " + shard.told_by + (shard.leads ? "" : ", no leader"), shard.leads ? "plain" : "warn");
     return [shard.shard, source, count(shard.keys), count(shard.grants), count(shard.pins), bytes(shard.space.committed), bytes(shard.space.free), bar(shard.space, total, true)];
   }));
@@ -196,7 +223,7 @@ function drawObjects(cluster) {
   const heads = [["shard"], ...numbers.map((name) => [name, "number"])];
   table("objects", heads, cluster.objects.map((shard) => [
     shard.shard, ...states.map((state) => count(shard.states[state].objects)), bytes(shard.backlog_bytes),
-    bytes(shard.staged_bytes), Math.floor(shard.oldest_due_ms / 1000) + " s",
+    bytes(shard.staged_bytes), duration(shard.oldest_due_ms),
     count(shard.sessions), count(shard.tombstones),
   ]));
   byId("objects-section").hidden = cluster.objects.length === 0;
@@ -236,30 +263,19 @@ function drawMetas(cluster) {
   }));
 }
 
+// The verdict of the rules of `raft-admin health`, and what else the page knows.
 function problems(cluster) {
   if (!cluster.cluster) return { state: "bad", word: "no cluster yet", found: ["This node belongs to no cluster yet: bootstrap it."] };
-  const found = [];
-  const leaderless = cluster.groups.filter((group) => group.leader === null).map((group) => group.group);
-  if (leaderless.length) found.push("No leader: group " + leaderless.join(", ") + ". Nothing can be written there.");
-  for (const meta of cluster.metas) if (meta.error) found.push("Meta node " + meta.node + " does not answer: " + meta.error);
-  for (const node of cluster.data_nodes) if (!node.alive) found.push("Data node " + node.node + " is dead: its copies in memory are gone.");
-  for (const node of cluster.data_nodes) if (node.revoked) found.push("Data node " + node.node + " signs with a key that was revoked.");
-  const voters = Math.min(...cluster.groups.map((group) => group.members.filter((it) => it.role !== "learner").length));
-  if (voters < 3) found.push("With fewer than 3 voters the cluster tolerates no meta node failure.");
-  if (!cluster.data_nodes.length) found.push("There is no data node, so no value can be stored.");
-  const change = cluster.change;
-  if (change) found.push("A membership change is in progress (" + change.what + "): " + change.done + " of " + change.groups + " groups done" + (change.next ? ", " + change.next : "") + ".");
+  const further = [...cluster.object_problems];
   for (const group of cluster.groups) {
-    for (const member of group.members) {
-      if (member.role === "stopped") found.push("Meta node " + member.node + " has stopped taking part in group " + group.group + ".");
-      if (member.lag > LAG_ENTRIES) found.push("Meta node " + member.node + " is " + member.lag + " entries behind in group " + group.group + ".");
+    for (const member of group.members.filter((it) => it.lag > LAG_ENTRIES)) {
+      further.push("meta node " + member.node + " is " + member.lag + " entries behind in group " + group.group);
     }
   }
+  const word = cluster.health.state === "healthy" && further.length ? "degraded" : cluster.health.state;
   const sentence = (text) => text[0].toUpperCase() + text.slice(1) + ".";
-  found.push(...cluster.durable_problems.map(sentence), ...cluster.object_problems.map(sentence));
-  const state = leaderless.length ? "bad" : found.length ? "warn" : "good";
-  found.push(...cluster.journal_warnings.map(sentence));
-  return { state, word: state === "good" ? "healthy" : state === "warn" ? "degraded" : "unavailable", found };
+  const found = [...cluster.health.problems, ...further, ...cluster.journal_warnings].map(sentence);
+  return { state: { healthy: "good", degraded: "warn", unavailable: "bad" }[word], word, found };
 }
 
 function showState(state, word, found) {
@@ -273,6 +289,7 @@ function draw(cluster, at) {
   const generation = cluster.cluster ? ", generation " + cluster.generation : "";
   byId("identity").textContent = "as seen by meta node " + cluster.node + " · " + (cluster.cluster || "no cluster") + generation;
   document.title = "Quarry: meta " + cluster.node;
+  drawUsage(cluster, at);
   drawRates(rates(cluster, at));
   drawMemory(cluster);
   drawShards(cluster);

@@ -140,6 +140,22 @@ fn of_meta(report: &MetaReport) -> Value {
         "error": status.err(),
         "counters": report.counters.as_ref().ok().map(counters),
         "counters_error": report.counters.as_ref().err(),
+        "namespaces": status.ok().map(|it| it.namespace_uses.iter().map(of_namespace).collect::<Value>()),
+    })
+}
+
+/// One meta node's counts since its start.
+fn of_namespace(counts: &v1::NamespaceUse) -> Value {
+    json!({
+        "name": counts.name,
+        "used_bytes": counts.used_bytes,
+        "lookups": counts.lookups,
+        "hits": counts.hits,
+        "limited_lookups": counts.limited_lookups,
+        "stored_bytes": counts.stored_bytes,
+        "evicted_bytes": counts.evicted_bytes,
+        "victims": counts.victims,
+        "victim_age_ms": counts.victim_age_ms,
     })
 }
 

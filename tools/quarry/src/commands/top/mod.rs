@@ -1,7 +1,9 @@
-//! `quarry top`: all processes of a cluster in one table, refreshed every second.
+//! `quarry top`: the namespaces and processes of a cluster, refreshed every second.
 //!
 //! The meta nodes' status replies name the data nodes, and each node reports the admin port to scrape. Rates are
 //! computed from consecutive readings. A process that cannot be scraped gets a row with the error.
+
+mod namespaces;
 
 use crate::{
     cli::TopArgs,
@@ -41,14 +43,16 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
         sleep_until(before.at + REFRESH_INTERVAL).await;
         let now = read(&trust, &cluster.metas).await?;
         let rows = rows(&before, &now);
+        let namespaces = namespaces::rows(&before.namespaces, &now.namespaces, (now.at - before.at).as_secs_f64());
         match format {
             Format::Json => {
                 let objects = now.objects.as_ref().ok().map(ObjectCounts::json);
                 let durable: Value = now.durable.iter().map(durable::shard_json).collect();
-                line(json!({ "processes": rows, "durable": durable, "objects": objects }))?;
+                line(json!({ "namespaces": namespaces, "processes": rows, "durable": durable, "objects": objects }))?;
             }
             Format::Text => {
-                line(format_args!("{}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
+                let above = if namespaces.is_empty() { String::new() } else { namespaces::text(&namespaces) + "\n\n" };
+                line(format_args!("{}{above}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
                 if !now.durable.is_empty() {
                     line(durable_text(&now.durable))?;
                 }
@@ -74,6 +78,7 @@ struct Reading {
     processes: BTreeMap<String, (&'static str, u64, Result<Scrape, String>)>,
     /// The journals of the data nodes, by gRPC address.
     journals: BTreeMap<String, v1::JournalStatus>,
+    namespaces: namespaces::Counts,
     durable: Vec<v1::DurableStatus>,
     objects: Result<ObjectCounts, admin::CallError>,
     unconfirmed_groups: Vec<u32>,
@@ -88,6 +93,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
     let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();
+    let namespaces = answers.iter().flatten().map(|it| (it.node, it.namespace_uses.clone())).collect();
     let unconfirmed_groups = admin::lag::unconfirmed_groups(&Vec::from_iter(answers.iter().flatten()));
     let replies = metas.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
     let objects = ObjectCounts::fetch(trust, replies, CALL_TIMEOUT).await;
@@ -112,7 +118,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         };
         processes.insert(address, ("datanode", node, scraped));
     }
-    Ok(Reading { at: Instant::now(), processes, journals, durable, objects, unconfirmed_groups })
+    Ok(Reading { at: Instant::now(), processes, journals, namespaces, durable, objects, unconfirmed_groups })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
@@ -348,6 +354,7 @@ mod tests {
     fn an_unreachable_process_gets_an_error_row() {
         let reading = |process| Reading {
             unconfirmed_groups: Vec::new(),
+            namespaces: BTreeMap::new(),
             at: Instant::now(),
             processes: BTreeMap::from([("m:1".to_owned(), process)]),
             journals: BTreeMap::new(),
