@@ -94,8 +94,10 @@ class Mooncake:
         return sum(it == 0 for it in self.store.batch_put_from(keys, buffers, [size] * len(keys)))
 
     def count(self, keys: list[str]) -> int:
-        batches = (keys[at : at + 1000] for at in range(0, len(keys), 1000))
-        return sum(it == 1 for batch in batches for it in self.store.batch_is_exist(batch))
+        return sum(self.exist(keys[at : at + 1000]) for at in range(0, len(keys), 1000))
+
+    def exist(self, keys: list[str]) -> int:
+        return int(self.store.batch_is_exist(keys).count(1))
 
     def delete(self, keys: list[str]) -> None:
         self.store.remove_all(True)
@@ -151,6 +153,9 @@ class Redis:
 
     def count(self, keys: list[str]) -> int:
         return int(self.server.dbsize())
+
+    def exist(self, keys: list[str]) -> int:
+        return int(self.server.exists(*keys))
 
     def delete(self, keys: list[str]) -> None:
         self.server.delete(*keys)

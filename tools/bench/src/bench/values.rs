@@ -9,10 +9,11 @@ const STEP: usize = 64;
 /// The number of distinct values.
 const STEPS: usize = 1 << 16;
 
-/// Generates values of one size.
+/// Generates values of one size, or of sizes between two bounds.
 #[derive(Clone, Debug)]
 pub(crate) struct ValueSource {
     common: Bytes,
+    least: usize,
     size: usize,
 }
 
@@ -25,10 +26,26 @@ impl ValueSource {
             // No two of the 64-byte windows are alike.
             common.extend(xorshift(&mut state).to_le_bytes());
         }
-        Self { common: common.into(), size }
+        Self { common: common.into(), least: size, size }
     }
 
-    /// Bytes of each value.
+    /// Values from `least` to `most` bytes. Every doubling of the size is as frequent as the others.
+    pub(crate) fn mixed(least: usize, most: usize) -> Self {
+        Self { least, ..Self::new(most) }
+    }
+
+    /// Bytes of the value with index `at`.
+    #[expect(clippy::cast_possible_truncation, reason = "the result lies between two sizes")]
+    pub(crate) fn size_of(&self, at: usize) -> usize {
+        if self.least == self.size {
+            return self.size;
+        }
+        // Multiples of the golden ratio spread evenly.
+        let share = (at as f64 * 0.618_033_988_749_895).fract();
+        ((self.least as f64 * (self.size as f64 / self.least as f64).powf(share)) as usize).min(self.size)
+    }
+
+    /// Bytes of the largest value.
     pub(crate) const fn size(&self) -> usize {
         self.size
     }
@@ -36,7 +53,7 @@ impl ValueSource {
     /// The value with index `at`.
     pub(crate) fn value(&self, at: usize) -> Bytes {
         let start = at % STEPS * STEP;
-        self.common.slice(start..start + self.size)
+        self.common.slice(start..start + self.size_of(at))
     }
 
     /// Put items that create the keys with these indices.
@@ -72,7 +89,7 @@ impl ValueSource {
         let name = || key(prefix, at).to_string();
         let value = got.map_err(|source| BenchError::Get { case: case.to_owned(), source })?;
         let value = value.ok_or_else(|| BenchError::Lost { case: case.to_owned(), key: name() })?;
-        if value.bytes.len() == self.size {
+        if value.bytes.len() == self.size_of(at) {
             return Ok(value);
         }
         Err(BenchError::Different { case: case.to_owned(), key: name() })

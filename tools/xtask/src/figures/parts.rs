@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The suites of `quarry bench`, each with the filter of its cases.
-const BENCHES: [(&str, &str); 19] = [
+const BENCHES: [(&str, &str); 20] = [
     ("small", "4KiB"),
     ("full", "full/1MiB"),
     ("full", "full/quota"),
@@ -27,6 +27,7 @@ const BENCHES: [(&str, &str); 19] = [
     ("full", "full/8shards"),
     ("full", "full/zipf"),
     ("full", "full/chats"),
+    ("full", "full/mixed"),
     ("full", "full/read-after-write"),
     ("fabric", "best"),
     ("durable", "1MiB/copies1/best"),
@@ -76,10 +77,10 @@ impl fmt::Display for Part {
 
 /// The parts in the order of a run. The first identifies the machine and the profile, and the README's figures follow.
 pub(super) fn all(scale: Scale<'_>) -> Vec<Part> {
-    let (bench, full, calls) = if scale.is_tiny {
-        (" --tiny", "--memory-mib 512 --seconds 1 --runs 1", "--memory-gib 2 --rounds 1")
+    let (bench, full, calls, prefix) = if scale.is_tiny {
+        (" --tiny", "--memory-mib 512 --seconds 1 --runs 1", "--memory-gib 2 --rounds 1", 1)
     } else {
-        ("", "--memory-mib 2048 --seconds 15 --runs 3", "--memory-gib 4 --rounds 7")
+        ("", "--memory-mib 2048 --seconds 15 --runs 3", "--memory-gib 4 --rounds 7", 15)
     };
     let timeout_seconds = TIMEOUT_SECONDS * scale.seconds.parse().unwrap_or(1.0_f64).max(1.0);
     let part = |kind, arguments| Part { kind, arguments, timeout_seconds };
@@ -88,6 +89,7 @@ pub(super) fn all(scale: Scale<'_>) -> Vec<Part> {
             part(Kind::Bench, format!("bench {suite} --filter {filter} --seconds {}{bench}", scale.seconds))
         });
     let mut parts = Vec::from_iter(benches.next());
+    parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/prefix.py --rounds {prefix}")));
     parts.extend(Store::ALL.map(|it| part(Kind::PythonFull(it), format!("{SCRIPTS}/full.py {} {full}", it.id()))));
     parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/compare.py --no-rust {calls}")));
     parts.extend(benches);
@@ -102,7 +104,7 @@ pub(super) fn matching(scale: Scale<'_>, text: &str) -> Option<Vec<Part>> {
     parts.iter().any(is_match).then_some(parts)
 }
 
-/// The output of `quarry bench` and of `compare.py`.
+/// The output of `quarry bench`, `compare.py` and `prefix.py`.
 #[derive(Deserialize)]
 struct Report {
     machine: Option<Machine>,

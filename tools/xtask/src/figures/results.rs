@@ -134,6 +134,11 @@ impl Results {
         Some(100.0 * self.value(case)? / self.reference(case)?)
     }
 
+    /// Microseconds of one step for a prompt of `shape`, both as `prefix.py` names them.
+    pub(super) fn prompt_us(&self, store: Store, step: &str, shape: &str) -> Option<f64> {
+        self.value(&format!("prefix/{}/{step}/{shape}", store.id()))
+    }
+
     /// Microseconds per call from Python. A get is the faster of the store's two forms.
     pub(super) fn call_us(&self, store: Store, call: Call) -> Option<f64> {
         // `compare.py` names Quarry's clients by their language.

@@ -12,6 +12,7 @@ pub(super) const NOT_MEASURED: &str = "No run has been recorded.";
 pub(super) fn performance(results: &Results) -> Vec<Block> {
     vec![
         ("run", run(results)),
+        ("prompts", prompts(results)),
         ("full-stores", full_stores(results)),
         ("full-shapes", full_shapes(results)),
         ("full-traces", full_traces(results)),
@@ -29,7 +30,13 @@ pub(super) fn readme(results: &Results) -> Vec<Block> {
     let full = |store: Store| {
         format!("{} ({})", rate(results.value(&store.full("put"))), percent(results.value(&store.full("hits"))))
     };
-    let mut rows = vec![line("puts of 1 MiB into a full cache, GiB/s (hit rate)", Store::ALL.map(full))];
+    let prompt = |label, step, shape| line(label, Store::ALL.map(|store| whole(results.prompt_us(store, step, shape))));
+    let mut rows = vec![
+        prompt("an engine looks up a prompt of 4 × 256 KiB and misses, µs", "miss", "4x256KiB"),
+        prompt("it finds and loads that prompt, µs", "hit", "4x256KiB"),
+        prompt("it finds and loads a prompt of 48 × 2 MiB, µs", "hit", "48x2MiB"),
+        line("puts of 1 MiB into a full cache, GiB/s (hit rate)", Store::ALL.map(full)),
+    ];
     for (batch, kib) in [(100, 1024), (100, 4), (1, 4)] {
         for call in [false, true].map(|is_put| Call { is_put, batch, kib }) {
             let times = Store::ALL.map(|store| results.call_us(store, call));
@@ -85,13 +92,39 @@ fn run(results: &Results) -> String {
 /// The commands of a run's parts, without folders and sizes.
 fn parts(run: &Results) -> String {
     let short = |command: &str| {
-        let end = ["--memory", "--seconds", "--no-rust"].iter().filter_map(|option| command.find(option)).min();
+        let end =
+            ["--memory", "--seconds", "--no-rust", "--rounds"].iter().filter_map(|option| command.find(option)).min();
         format!(
             "`{}`",
             command[..end.unwrap_or(command.len())].trim().trim_start_matches(&format!("python {SCRIPTS}/"))
         )
     };
     Vec::from_iter(run.parts.iter().map(|part| short(&part.command))).join(", ")
+}
+
+fn prompts(results: &Results) -> String {
+    let shapes = [
+        ("4x256KiB", "4 × 256 KiB"),
+        ("8x2x128KiB", "8 × 2 × 128 KiB, grouped"),
+        ("512x70KB", "512 × 70 KB, grouped"),
+        ("48x2MiB", "48 × 2 MiB"),
+        ("32x2x1.25MiB", "32 × 2 × 1.25 MiB, grouped"),
+    ];
+    let steps = [
+        ("miss", "lookup that misses"),
+        ("lookup", "lookup that hits"),
+        ("hit", "lookup and load"),
+        ("store", "store"),
+    ];
+    let mut rows = Vec::new();
+    for (step, what) in steps {
+        for (shape, prompt) in shapes {
+            let times = Store::ALL.map(|store| results.prompt_us(store, step, shape));
+            let ratio = times[0].zip(times[1]).map(|(ours, theirs)| ours / theirs);
+            rows.push(line(&format!("{what}: {prompt}"), times.map(whole).into_iter().chain([rate(ratio)])));
+        }
+    }
+    table("µs per prompt | Quarry | Mooncake | Redis | Quarry ÷ Mooncake", rows)
 }
 
 const FULL_HEADER: &str = "empty, GiB/s | full, GiB/s | hit rate | slowest call, ms | memory with values";
@@ -127,6 +160,8 @@ fn full_traces(results: &Results) -> String {
     let loads = [
         ("zipf", "Zipf (0.99) over eight times the memory"),
         ("chats", "multi-turn chats"),
+        ("mixed/narrow", "Zipf, values of 1 to 2 MiB in 1 GiB"),
+        ("mixed/wide", "Zipf, values of 64 KiB to 8 MiB in 1 GiB"),
         ("read-after-write", "every value read right after its put"),
     ];
     let row = |(load, label)| {

@@ -13,7 +13,7 @@ use traces::Trace;
 
 pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let (memory, value_bytes) = if session.tiny { (64 << 20, 64 << 10) } else { (2 << 30, 1 << 20) };
-    let plain = Shape { memory, value_bytes, copies: 1, shards: 1, is_quota: false };
+    let plain = Shape { memory, value_bytes, mix: None, copies: 1, shards: 1, is_quota: false };
     let floods = [
         ("full/1MiB", plain),
         ("full/quota", Shape { is_quota: true, ..plain }),
@@ -29,6 +29,14 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
     for (case, trace) in [("full/zipf", Trace::zipf(plain.values())), ("full/chats", Trace::chats(plain.values()))] {
         if session.wants(case) {
             paced::replay(session, case, plain, trace).await?;
+        }
+    }
+    let mixes =
+        [("full/mixed/narrow", value_bytes, 2 * value_bytes), ("full/mixed/wide", value_bytes / 16, 8 * value_bytes)];
+    for (case, least, most) in mixes {
+        if session.wants(case) {
+            let shape = Shape { memory: plain.memory / 2, ..plain }.mixed(least, most);
+            paced::replay(session, case, shape, Trace::zipf(shape.values())).await?;
         }
     }
     if session.wants("full/read-after-write") {

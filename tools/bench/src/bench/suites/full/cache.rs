@@ -18,7 +18,10 @@ const SLOWEST_US_MAX: f64 = 100_000.0;
 pub(super) struct Shape {
     /// Bytes for one copy of the values.
     pub(super) memory: usize,
+    /// The mean, if the sizes are mixed.
     pub(super) value_bytes: usize,
+    /// The smallest and the largest value, if the sizes are mixed.
+    pub(super) mix: Option<(usize, usize)>,
     /// Each copy has a data node of its own.
     pub(super) copies: u8,
     pub(super) shards: u32,
@@ -27,6 +30,14 @@ pub(super) struct Shape {
 }
 
 impl Shape {
+    /// This shape with values from `least` to `most` bytes.
+    pub(super) fn mixed(self, least: usize, most: usize) -> Self {
+        const SAMPLES: usize = 4096;
+        let source = ValueSource::mixed(least, most);
+        let value_bytes = (0..SAMPLES).map(|at| source.size_of(at)).sum::<usize>() / SAMPLES;
+        Self { value_bytes, mix: Some((least, most)), ..self }
+    }
+
     /// How many values an ideal cache of this size holds.
     pub(super) const fn values(self) -> usize {
         self.memory / self.value_bytes
@@ -63,7 +74,7 @@ pub(super) struct Cache {
     clients: [Client; 2],
     writer: Namespace,
     reader: Namespace,
-    source: ValueSource,
+    pub(super) source: ValueSource,
     pub(super) tally: Tally,
 }
 
@@ -77,7 +88,8 @@ impl Cache {
         let spec = NamespaceSpec { copies: shape.copies, quota_bytes, ..NamespaceSpec::cache(NAME) };
         let writer = clients[0].create_namespace(spec).await?;
         let reader = clients[1].namespace(NAME).await?;
-        let source = ValueSource::new(shape.value_bytes);
+        let (least, most) = shape.mix.unwrap_or((shape.value_bytes, shape.value_bytes));
+        let source = ValueSource::mixed(least, most);
         Ok(Self { case, shape, cluster, clients, writer, reader, source, tally: Tally::default() })
     }
 
@@ -109,11 +121,23 @@ impl Cache {
         self.put(&misses.iter().map(|(number, _)| *number).collect::<Vec<_>>()).await
     }
 
-    /// The share of the memory that holds values, in percent.
-    pub(super) async fn held(&self) -> f64 {
+    /// The share of the memory that holds values, in percent. Mixed sizes leave part of a slot empty, which does not count.
+    pub(super) async fn held(&self) -> Result<f64, BenchError> {
+        if self.shape.mix.is_some() {
+            let (mut bytes, mut after) = (0, None);
+            loop {
+                let page = self.reader.list("", after.as_ref(), usize::MAX).await;
+                let page = page.map_err(|source| BenchError::Get { case: self.case.to_owned(), source })?;
+                bytes += page.entries.iter().map(|it| it.payload_bytes).sum::<u64>();
+                after = page.after;
+                if after.is_none() {
+                    return Ok(100.0 * bytes as f64 / self.shape.memory as f64);
+                }
+            }
+        }
         let statuses = self.cluster.handle().meta_statuses().await;
         let bytes: u64 = statuses.iter().take(1).flat_map(|it| &it.space).map(|it| it.committed_bytes).sum();
-        100.0 * bytes as f64 / (self.shape.memory as f64 * f64::from(self.shape.copies))
+        Ok(100.0 * bytes as f64 / (self.shape.memory as f64 * f64::from(self.shape.copies)))
     }
 
     /// The writer's grant calls so far.

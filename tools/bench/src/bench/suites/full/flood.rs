@@ -73,7 +73,7 @@ pub(super) async fn run(session: &mut Session, case: &'static str, shape: Shape)
     let grants = flood.cache.grants();
     let full = flood.run_while(|_| Instant::now() < until).await?;
     let tally = flood.cache.tally;
-    let held = flood.cache.held().await;
+    let held = flood.cache.held().await?;
     let slab_bytes = (tally.stored * shape.value_bytes) as f64 / (flood.cache.grants() - grants).max(1) as f64;
     flood.cache.stop().await?;
     for _ in 0..if session.tiny { 0 } else { 2 } {

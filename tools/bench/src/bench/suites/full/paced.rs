@@ -12,9 +12,9 @@ use crate::bench::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// The time in which a trace stores as much as the cache holds: 100 MiB/s into 2 GiB.
-const TRACE_TURNOVER: Duration = Duration::from_millis(20_480);
-/// The same where every value is read at once.
+/// The bytes per second that a trace stores.
+const TRACE_RATE: f64 = 100.0 * 1024.0 * 1024.0;
+/// The time in which a load stores as much as the cache holds, where every value is read at once.
 const READ_TURNOVER: Duration = Duration::from_secs(8);
 const TINY_TURNOVER: Duration = Duration::from_millis(100);
 /// Turnovers before and during the measurement.
@@ -24,6 +24,7 @@ const SAMPLES: usize = 16;
 const READ_BATCH: usize = 8;
 const POINTS_BELOW_LRU_MAX: f64 = 3.0;
 const HELD_PERCENT_MIN: f64 = 93.0;
+const MIXED_HELD_PERCENT_MIN: f64 = 90.0;
 
 /// A load that keeps to its rate of stores, and catches up after a delay.
 struct Paced {
@@ -66,7 +67,7 @@ impl Paced {
             step(&mut self.cache).await?;
             let stored = self.cache.tally.stored;
             if held.len() <= stored * SAMPLES / self.values {
-                held.push(self.cache.held().await);
+                held.push(self.cache.held().await?);
             }
             sleep_until(began + self.turnover.mul_f64(stored as f64 / self.values as f64)).await;
         }
@@ -88,13 +89,15 @@ pub(super) async fn replay(
     shape: Shape,
     mut trace: Trace,
 ) -> Result<(), BenchError> {
-    let mut paced = Paced::start(session, case, shape, TRACE_TURNOVER).await?;
-    let mut ideal = Lru::new(shape.values());
+    let turnover = Duration::from_secs_f64(shape.memory as f64 / TRACE_RATE);
+    let mut paced = Paced::start(session, case, shape, turnover).await?;
+    let mut ideal = Lru::new(shape.memory);
     let mut run = async || {
         let mut ideal_hits = 0;
         let step = async |cache: &mut Cache| {
             let request = trace.request();
-            ideal_hits += request.iter().filter(|number| ideal.access(**number)).count();
+            ideal_hits +=
+                request.iter().filter(|number| ideal.access(**number, cache.source.size_of(**number))).count();
             cache.get_or_put(&request).await
         };
         paced.phase(step).await.map(|phase| (phase, ideal_hits))
@@ -106,7 +109,8 @@ pub(super) async fn replay(
     session.push(slowest_row(case, phase.tally.slowest.max(warm_up.tally.slowest)));
     let hits = phase.tally.hits_row(case).against("ideal LRU", ideal);
     session.push(hits.aiming(Aim::ValueAtLeast(ideal - POINTS_BELOW_LRU_MAX)));
-    session.push(Row::cost(case, "memory", Unit::Percent, phase.held).aiming(Aim::ValueAtLeast(HELD_PERCENT_MIN)));
+    let least = if shape.mix.is_some() { MIXED_HELD_PERCENT_MIN } else { HELD_PERCENT_MIN };
+    session.push(Row::cost(case, "memory", Unit::Percent, phase.held).aiming(Aim::ValueAtLeast(least)));
     paced.cache.stop().await
 }
 

@@ -69,25 +69,29 @@ impl Trace {
 /// A cache that uses all its memory and evicts exactly the least recently used value.
 pub(super) struct Lru {
     capacity: usize,
+    held: usize,
     clock: u64,
     used: HashMap<usize, u64>,
-    by_use: BTreeMap<u64, usize>,
+    /// Values and their sizes.
+    by_use: BTreeMap<u64, (usize, usize)>,
 }
 
 impl Lru {
     pub(super) fn new(capacity: usize) -> Self {
-        Self { capacity, clock: 0, used: HashMap::new(), by_use: BTreeMap::new() }
+        Self { capacity, held: 0, clock: 0, used: HashMap::new(), by_use: BTreeMap::new() }
     }
 
     /// Returns whether the cache has `value`. It has it afterwards.
-    pub(super) fn access(&mut self, value: usize) -> bool {
+    pub(super) fn access(&mut self, value: usize, size: usize) -> bool {
         self.clock += 1;
         let is_hit = self.used.insert(value, self.clock).and_then(|last| self.by_use.remove(&last)).is_some();
-        self.by_use.insert(self.clock, value);
-        if self.by_use.len() > self.capacity
-            && let Some((_, oldest)) = self.by_use.pop_first()
+        self.by_use.insert(self.clock, (value, size));
+        self.held += if is_hit { 0 } else { size };
+        while self.held > self.capacity
+            && let Some((_, (oldest, size))) = self.by_use.pop_first()
         {
             self.used.remove(&oldest);
+            self.held -= size;
         }
         is_hit
     }
@@ -100,7 +104,8 @@ mod tests {
     #[test]
     fn the_ideal_cache_evicts_the_least_recently_used_value() {
         let mut cache = Lru::new(2);
-        assert_eq!([1, 2, 1, 3, 1, 2].map(|value| cache.access(value)), [false, false, true, false, true, false]);
+        assert_eq!([1, 2, 1, 3, 1, 2].map(|value| cache.access(value, 1)), [false, false, true, false, true, false]);
+        assert_eq!([(4, 2), (4, 2), (2, 1)].map(|(value, size)| cache.access(value, size)), [false, true, false]);
     }
 
     #[test]
@@ -111,7 +116,7 @@ mod tests {
                 let request = trace.request();
                 assert_eq!(request.iter().collect::<BTreeSet<_>>().len(), request.len());
                 gets += request.len();
-                hits += request.into_iter().filter(|value| cache.access(*value)).count();
+                hits += request.into_iter().filter(|value| cache.access(*value, 1)).count();
             }
             assert!((40..80).contains(&(100 * hits / gets)), "{hits} of {gets}");
         }
