@@ -151,7 +151,7 @@ async fn values_survive_restarts_with_more_and_fewer_regions() {
 }
 
 #[tokio::test]
-async fn metrics_do_not_grow_with_the_number_of_namespaces() {
+async fn metrics_stop_growing_after_64_namespaces() {
     let cluster = Setup::default().start().await;
     let series = async || {
         let mut count = 0;
@@ -170,8 +170,8 @@ async fn metrics_do_not_grow_with_the_number_of_namespaces() {
                 .await;
         }
     };
-    create(0..20).await;
+    create(0..66).await;
     let before = series().await;
-    create(20..80).await;
+    create(66..86).await;
     assert!(series().await < before + 60);
 }

@@ -117,6 +117,7 @@ async fn meta_and_data_nodes_refuse_every_call_that_names_another_namespace() {
 async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     let cluster = shared().await;
     let authority = Authority::of(&cluster);
+    let elsewhere = create_namespace(&cluster.client().await, 1, None).await.info().clone();
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
     let owner = raw_writer_as(&cluster, &authority, &writer(&authority, &[&blocks.info().name])).await;
     let ttl = Duration::from_secs(20);
@@ -124,7 +125,7 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     let granted = owner.grant(&params).await.unwrap();
     let (grant, id) = (Some(granted.grant.id.into()), calls::id_bytes(owner.id.0));
 
-    let trust = authority.trust(&writer(&authority, &["elsewhere"]));
+    let (trust, namespace) = (authority.trust(&writer(&authority, &[&elsewhere.name])), elsewhere.id.0);
     let holder = owner.address(granted.grant.holders[0].region.node);
     let mut data = v1::data_node_client::DataNodeClient::new(calls::connect_as(&trust, holder).await.unwrap());
     let mut meta = v1::control_client::ControlClient::new(calls::connect_as(&trust, &owner.metas()[0]).await.unwrap());
@@ -133,8 +134,8 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     let close = v1::CloseRequest { grant, writer: id.clone(), drained: false };
     let seal = v1::SealRequest { grant, writer: id.clone(), ..Default::default() };
     let renew = v1::RenewPinRequest { shard: SHARD, owner: id.clone(), ..Default::default() };
-    let lookup = v1::LookupRequest { shard: SHARD, owner: id.clone(), ..Default::default() };
-    let keep = v1::KeepPinsRequest { shard: SHARD, owner: id.clone(), ..Default::default() };
+    let lookup = v1::LookupRequest { shard: SHARD, namespace, owner: id.clone(), ..Default::default() };
+    let keep = v1::KeepPinsRequest { shard: SHARD, namespace, owner: id.clone(), ..Default::default() };
     let release = v1::ReleasePinRequest { shard: SHARD, owner: id, pin: None };
     let refusals = [
         forbidden(calls::reply(data.arm(arm)).await),

@@ -1,6 +1,5 @@
 //! Pinned values survive while the memory around them is reused (*Leases hold*, *Nothing leaks*).
 
-use futures::{StreamExt as _, stream};
 use quarry_client::{Key, PinError, PutError};
 use quarry_tests::{
     Signal, TestCluster,
@@ -9,7 +8,7 @@ use quarry_tests::{
     soon,
     wait::TIMEOUT,
 };
-use quarry_wire::limits::{PIN_MAX, PINS_PER_OWNER_MAX, extent_bytes};
+use quarry_wire::limits::{PIN_MAX, extent_bytes};
 use std::time::Duration;
 
 /// One value fills an extent of the smallest region. Each grant then has one slot and ends at its commit, so deleted
@@ -73,41 +72,13 @@ async fn pinned_value_survives_delete_and_leader_change_until_released() {
 }
 
 #[tokio::test]
-async fn pin_duration_and_count_are_limited() {
-    let cluster = TestCluster::start_small(1, REGION).await;
-    let client = cluster.patient_client().await;
-    let blocks = create_namespace(&client, 1, None).await;
-    let key = Key::new("key").unwrap();
-    blocks.put(&key, "value").await.unwrap();
-    let names = [key];
-    let long = blocks.pin(&names, Duration::from_secs(601)).await;
+async fn the_duration_of_a_pin_is_limited() {
+    let cluster = quarry_tests::cluster::shared().await;
+    let (client, blocks) = cluster.namespace().await;
+    let names = [Key::new("key").unwrap()];
+    blocks.put(&names[0], "value").await.unwrap();
+    let long = blocks.pin(&names, PIN_MAX + Duration::from_secs(1)).await;
     assert!(matches!(long, Err(PinError::Duration { .. })), "{long:?}");
-    let (mut pins, mut refused) = (Vec::new(), Vec::new());
-    let calls = stream::iter(0..PINS_PER_OWNER_MAX + 10).map(|_| blocks.pin(&names, PIN_MAX));
-    for result in calls.buffer_unordered(128).collect::<Vec<_>>().await {
-        match result {
-            Ok(pin) => pins.push(pin),
-            Err(error) => refused.push(error),
-        }
-    }
-    assert!(!refused.is_empty(), "there is a limit");
-    for refused in refused {
-        match refused {
-            PinError::TooMany { resource, limit, retry_after } => {
-                assert_eq!((&resource[..], limit), ("pins of one client in a shard", pins.len() as u64));
-                assert!(retry_after <= PIN_MAX && !retry_after.is_zero());
-            }
-            other => panic!("{other:?}"),
-        }
-    }
-    // The limit does not affect other clients.
-    let other = cluster.client().await;
-    let theirs = other.namespace(&blocks.info().name).await.unwrap();
-    theirs.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
-    pins.pop().unwrap().release().await.unwrap();
-    blocks.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
-    let released = stream::iter(pins).map(quarry_client::Pin::release).buffer_unordered(128);
-    assert!(released.all(async |result| result.is_ok()).await);
-    other.close().await.unwrap();
+    blocks.pin(&names, PIN_MAX).await.unwrap().release().await.unwrap();
     client.close().await.unwrap();
 }

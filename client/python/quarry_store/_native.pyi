@@ -22,6 +22,7 @@ __all__ = [
     "Writer",
     "connect",
     "open_blocks",
+    "open_log",
 ]
 
 _T = TypeVar("_T")

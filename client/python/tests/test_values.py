@@ -1,6 +1,6 @@
 """The blocking API on a healthy cluster."""
 
-import contextlib
+import asyncio
 import pickle
 import time
 import tomllib
@@ -194,14 +194,20 @@ def test_collected_pins_do_not_count_against_the_limit_of_128(namespace: Namespa
         assert namespace.pin("key", ttl=600).get("key") == b"1"
 
 
-def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(namespace: Namespace) -> None:
-    namespace.put("key", b"1")
-    with contextlib.ExitStack() as pins:
-        for _ in range(128):
-            pins.enter_context(namespace.pin("key"))
-        with pytest.raises(qs.NoSpaceError, match=r"128: release some$") as refused:
-            namespace.pin("key")
-    assert not refused.value.retryable
+def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(own_cluster: LocalCluster) -> None:
+    async def exceed() -> None:
+        async with await qs.connect_async(own_cluster.file, timeout=60) as client:
+            space, pins = await client.namespace("kv"), []
+            await space.put("key", b"1")
+            while len(pins) < 16384:
+                pins += await asyncio.gather(*(space.pin("key", ttl=600) for _ in range(256)))
+            with pytest.raises(qs.NoSpaceError, match=r"one client in a shard .* 16384: release some$") as refused:
+                await space.pin("key")
+            assert not refused.value.retryable
+            await pins.pop().release()
+            await space.pin("key")
+
+    asyncio.run(exceed())
 
 
 def test_the_host_comes_from_the_option_or_else_the_environment(

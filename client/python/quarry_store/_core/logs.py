@@ -12,6 +12,7 @@ from ..errors import InvalidArgumentError
 
 _LEVELS = {logging.DEBUG: "debug", logging.INFO: "info"}
 _DATAGRAM_BYTES_MAX = 16 << 10
+_FINISH_TIMEOUT = 1.0
 
 _logger = logging.getLogger("quarry_store")
 # By process, because a forked child has none of its parent's threads.
@@ -26,8 +27,9 @@ def start() -> None:
     events = socket.socket(fileno=_open())
     # `socket.setdefaulttimeout` applies to it.
     events.setblocking(True)
-    threading.Thread(target=_forward, args=(events,), name="quarry-log", daemon=True).start()
-    atexit.register(_flush, events, os.getpid())
+    thread = threading.Thread(target=_forward, args=(events,), name="quarry-log", daemon=True)
+    thread.start()
+    atexit.register(_finish, events, thread, os.getpid())
 
 
 def _open() -> int:
@@ -46,16 +48,19 @@ def _open() -> int:
     return open_log(next((name for level, name in _LEVELS.items() if _logger.isEnabledFor(level)), "warn"))[0]
 
 
-def _forward(events: socket.socket, flags: int = 0) -> None:
-    # An error means that no event is left, or that the program has closed all its descriptors.
+def _forward(events: socket.socket) -> None:
+    # The program may close all its descriptors.
     with suppress(OSError):
-        while True:
-            level, dropped, text = events.recv(_DATAGRAM_BYTES_MAX, flags).decode(errors="replace").split(" ", 2)
+        while datagram := events.recv(_DATAGRAM_BYTES_MAX):
+            level, dropped, text = datagram.decode(errors="replace").split(" ", 2)
             if int(dropped):
                 _logger.warning("%s log messages of the Quarry client were dropped", dropped)
             _logger.log(int(level), "%s", text.strip())
 
 
-def _flush(events: socket.socket, owner: int) -> None:
+def _finish(events: socket.socket, thread: threading.Thread, owner: int) -> None:
+    """Lets the thread log the events that are left."""
     if os.getpid() == owner:
-        _forward(events, socket.MSG_DONTWAIT)
+        with suppress(OSError):
+            events.shutdown(socket.SHUT_RD)
+        thread.join(_FINISH_TIMEOUT)
