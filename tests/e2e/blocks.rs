@@ -27,11 +27,11 @@ async fn engine(cluster: &TestCluster) -> (BlockClient, String) {
     (connect(cluster, &name).await.unwrap(), name)
 }
 
-/// One data node that evicts.
-async fn cache(region_bytes: u64) -> TestCluster {
+/// A cluster that evicts.
+async fn cache(data_nodes: u32, region_bytes: u64) -> TestCluster {
     TestCluster::start_with(|spec| {
         let eviction = spec.eviction.clone();
-        small(spec, 1, region_bytes);
+        small(spec, data_nodes, region_bytes);
         spec.eviction = eviction;
     })
     .await
@@ -205,7 +205,7 @@ async fn await_lookups(cluster: &TestCluster, calls: f64) {
 
 #[tokio::test]
 async fn eviction_takes_the_tail_of_a_prompt_before_its_head() {
-    let cluster = cache(128 << 20).await;
+    let cluster = cache(1, 128 << 20).await;
     let (blocks, name) = engine(&cluster).await;
     store(&blocks, 0..64, &[BLOCK], None).await;
     // One call finds the blocks missing, and the next orders them.
@@ -219,7 +219,7 @@ async fn eviction_takes_the_tail_of_a_prompt_before_its_head() {
 
 #[tokio::test]
 async fn a_second_store_and_a_touch_count_as_use() {
-    let cluster = cache(128 << 20).await;
+    let cluster = cache(1, 128 << 20).await;
     let (blocks, name) = engine(&cluster).await;
     for number in 0..64 {
         store(&blocks, number..number + 1, &[BLOCK], None).await;
@@ -229,4 +229,14 @@ async fn a_second_store_and_a_touch_count_as_use() {
     await_lookups(&cluster, 66.0).await;
     let left = evict_some(&blocks, &name, 0..24).await;
     assert!(left[0] && left[8], "{left:?}");
+}
+
+#[tokio::test]
+async fn two_full_nodes_on_one_address_evict_at_the_same_age() {
+    let cluster = cache(2, 64 << 20).await;
+    let (blocks, _) = engine(&cluster).await;
+    for first in (0..320).step_by(16) {
+        store(&blocks, first..first + 16, &[BLOCK], None).await;
+    }
+    assert_eq!(hits(&blocks.lookup(&keys(0..96), None).await), 0, "a node has kept blocks for twice its turnover");
 }

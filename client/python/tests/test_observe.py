@@ -7,6 +7,7 @@ from prometheus_client import CollectorRegistry, multiprocess
 
 import quarry_store as qs
 from quarry_store import LocalCluster, Namespace
+from quarry_store._core.logs import _directives
 from quarry_store.blocks import BlockClient
 from quarry_store.prometheus import Collector
 from support import run_python
@@ -21,7 +22,7 @@ def put(cluster: LocalCluster, namespace: Namespace, key: str = "'key'") -> str:
 
 @pytest.mark.parametrize(
     ("variable", "expected"),
-    [("", ""), ("debug", "DEBUG"), (" DEBUG\r", "DEBUG"), ("quarry_client=debug", "DEBUG"), ("a=b", "is ignored")],
+    [("", ""), ("warning", ""), (" DEBUG\r", "DEBUG"), ("quarry_store=debug", "DEBUG"), ("verbose", "is ignored")],
 )
 def test_quarry_log_prints_without_any_setup(
     variable: str, expected: str, cluster: LocalCluster, namespace: Namespace, monkeypatch: pytest.MonkeyPatch
@@ -31,6 +32,11 @@ def test_quarry_log_prints_without_any_setup(
     assert expected in output
     assert bool(output) == bool(expected)
     assert ("quarry_client" in output) == (expected == "DEBUG")
+
+
+def test_a_filter_keeps_the_warnings_of_other_targets() -> None:
+    filters = ["WARNING", "h2=debug", "error, quarry_client::read=trace", "=,["]
+    assert list(map(_directives, filters)) == ["warn", "warn,h2=debug", "error,quarry_client::read=trace", None]
 
 
 def test_events_follow_the_level_of_the_logger_also_in_a_forked_child(

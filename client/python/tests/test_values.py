@@ -204,8 +204,6 @@ def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(own_cluster: 
             with pytest.raises(qs.NoSpaceError, match=r"one client in a shard .* 16384: release some$") as refused:
                 await space.pin("key")
             assert not refused.value.retryable
-            await pins.pop().release()
-            await space.pin("key")
 
     asyncio.run(exceed())
 

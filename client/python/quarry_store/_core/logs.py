@@ -3,14 +3,15 @@
 import atexit
 import logging
 import os
+import re
 import socket
 import threading
 from contextlib import suppress
 
 from .._native import open_log
-from ..errors import InvalidArgumentError
 
 _LEVELS = {logging.DEBUG: "debug", logging.INFO: "info"}
+_DIRECTIVE = re.compile(r"(\w+(::\w+)*=)?(off|error|warn|info|debug|trace)|quarry\w*(::\w+)*", re.ASCII)
 _DATAGRAM_BYTES_MAX = 16 << 10
 _FINISH_TIMEOUT = 1.0
 
@@ -33,19 +34,29 @@ def start() -> None:
 
 
 def _open() -> int:
-    if wanted := os.environ.get("QUARRY_LOG", "").strip():
-        try:
-            events, level = open_log(wanted)
-        except InvalidArgumentError as error:
-            _logger.warning("QUARRY_LOG=%r is ignored: %s", wanted, error)
-        else:
-            _logger.setLevel(min(level, logging.WARNING))
-            if not _logger.hasHandlers():
-                handler = logging.StreamHandler()
-                handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-                _logger.addHandler(handler)
-            return events
-    return open_log(next((name for level, name in _LEVELS.items() if _logger.isEnabledFor(level)), "warn"))[0]
+    wanted = os.environ.get("QUARRY_LOG", "").strip()
+    directives = _directives(wanted)
+    if not directives:
+        if wanted:
+            _logger.warning("QUARRY_LOG=%r is ignored: expected a level such as debug, or TARGET=LEVEL", wanted)
+        return open_log(next((name for level, name in _LEVELS.items() if _logger.isEnabledFor(level)), "warn"))[0]
+    events, level = open_log(directives)
+    _logger.setLevel(min(level, logging.WARNING))
+    if not _logger.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        _logger.addHandler(handler)
+    return events
+
+
+def _directives(text: str) -> str | None:
+    """Translates Python's names for the level and the logger. Targets that `text` does not name keep their warnings."""
+    text = "".join(text.lower().split()).replace("warning", "warn").replace("quarry_store", "quarry")
+    directives = [it for it in text.split(",") if it]
+    if not directives or not all(map(_DIRECTIVE.fullmatch, directives)):
+        return None
+    has_default = any("=" not in it and not it.startswith("quarry") for it in directives)
+    return ",".join(directives if has_default else ["warn", *directives])
 
 
 def _forward(events: socket.socket) -> None:

@@ -68,7 +68,7 @@ pub(crate) enum Contents {
 /// A slab to allocate.
 struct Order {
     request: GrantRequest,
-    /// `None` if all nodes share one link, so that free memory alone decides.
+    /// `None` if free memory alone decides.
     placement: Option<Placement>,
     /// See [`Preference::needed_bytes`].
     needed_bytes: u64,
@@ -131,9 +131,9 @@ impl Allocator {
             ttl,
         };
         let policy = shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))?;
-        let placement = self.placement(shard, &request, terms, contents)?;
-        let turn = placement.as_ref().map(|placement| placement.turn);
         let is_full_cache = policy.is_none() && shard.hosted.read(Shard::is_evicting);
+        let placement = self.placement(shard, &request, terms, contents, is_full_cache)?;
+        let turn = placement.as_ref().map(|placement| placement.turn);
         let needed = if placement.is_some() || is_full_cache { request.needed_slots.min(request.slots) } else { 0 };
         let needed_bytes = u64::from(needed) * u64::from(request.slot_size);
         let advance = if policy.is_none() { self.advance(shard, &request)? } else { None };
@@ -192,9 +192,12 @@ impl Allocator {
         request: &v1::GrantRequest,
         terms: Terms,
         contents: Contents,
+        is_full_cache: bool,
     ) -> Result<Option<Placement>, Refusal> {
         let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(shard));
-        if !survey.has_several_links() {
+        // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
+        let takes_turns = survey.has_several_links() || is_full_cache && survey.nodes.len() > 1;
+        if !takes_turns {
             return Ok(None);
         }
         let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));

@@ -148,7 +148,7 @@ function ofNode(cluster, node) {
   const box = element("div", null, node.alive ? "node" : "node dead");
   const head = element("h3", "data node " + node.node);
   head.append(element("span", node.alive ? "alive" : "dead", node.alive ? "good" : "bad"));
-  head.append(element("span", "silent for " + (node.silent_ms / 1000).toFixed(1) + " s", node.silent_ms > SILENT_MS ? "warn" : "dim"));
+  head.append(element("span", "heard " + (node.silent_ms / 1000).toFixed(1) + " s ago", node.silent_ms > SILENT_MS ? "warn" : "dim"));
   if (node.standing && node.standing !== "serving") head.append(element("span", node.standing, "warn"));
   if (node.revoked) head.append(element("span", "revoked", "bad"));
   head.append(element("span", node.address, "dim"));

@@ -52,14 +52,15 @@ function usage(cluster, at) {
 }
 
 function drawNamespaces({ namespaces, ms }, memory) {
-  const numbers = ["memory", "lookups/s", "hits", "hits since start", "limited", "stored/s", "evicted/s", "victims' age"];
+  const numbers = ["memory", "lookups/s", "hits", "hits since start", "limited since start", "stored/s", "evicted/s", "victims' age"];
   const rate = (value, show) => ms > 0 ? show(value * 1000 / ms) : null;
+  const age = (counts) => counts.victims ? duration(counts.victim_age_ms / counts.victims) : null;
   table("namespaces", [["namespace"], ["share of all memory"], ...numbers.map((name) => [name, "number"])], namespaces.map(({ name, total, recent }) => [
     name, bar({ committed: total.used_bytes }, memory, true), bytes(total.used_bytes), rate(recent.lookups, count),
     percent(recent.hits, recent.lookups), percent(total.hits, total.lookups),
-    element("span", count(recent.limited_lookups), recent.limited_lookups ? "warn" : ""),
+    element("span", count(total.limited_lookups), total.limited_lookups ? "warn" : ""),
     rate(recent.stored_bytes, bytes), rate(recent.evicted_bytes, bytes),
-    recent.victims ? duration(recent.victim_age_ms / recent.victims) : null,
+    age(recent.victims ? recent : total),
   ]));
   byId("namespaces-section").hidden = namespaces.length === 0;
 }
