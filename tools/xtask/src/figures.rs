@@ -164,7 +164,8 @@ fn measure_again(repository: &Path, file: &Path, text: &str, args: &FiguresArgs)
     let parts = parts::matching(scale, text).ok_or_else(|| FiguresError::NoPart(text.to_owned()))?;
     let testbed = testbed(repository, args, &["quarry"])?;
     let mut run = testbed.describe(scale)?;
-    run.command = format!("{} --only {text}", run.command);
+    let quote = if text.contains(' ') { "'" } else { "" };
+    run.command = format!("{} --only {quote}{text}{quote}", run.command);
     for part in parts {
         eprintln!("==> {part}");
         let (machine, measured) = testbed.measure(&part)?;
