@@ -18,7 +18,9 @@ def test_the_first_commands_print_a_stored_value() -> None:
     assert run_python(*code_blocks("README.md", "python")) == "b'hello'\n"
 
 
-@pytest.mark.parametrize("page", ["docs/start/tutorial.md", "docs/use/python.md", "docs/use/engines/README.md"])
+@pytest.mark.parametrize(
+    "page", ["docs/start/tutorial.md", "docs/use/python.md", "docs/use/python-metrics.md", "docs/use/engines/README.md"]
+)
 def test_the_examples_of_a_page_run_in_order(
     page: str, own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
