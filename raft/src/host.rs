@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
 use quarry_encryption::{DataKeyId, KeyStore};
@@ -15,10 +15,10 @@ use tokio::time::sleep;
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::mark::{FolderId, MarkStatus, Roster};
-use crate::group::Group;
 use crate::group::handler::{GroupHandler, LeaderContact};
 use crate::group::lease;
 use crate::group::replica::{Cell, Replica, blocking};
+use crate::group::{Group, Node};
 use crate::ids::{GroupId, RaftNodeId};
 use crate::machine::{MAX_COMMAND_BYTES, Machine};
 use crate::store::Store;
@@ -36,6 +36,9 @@ const _: () =
     assert!(APPEND_ENTRIES_MAX as usize * (MAX_COMMAND_BYTES + 1024) + MESSAGE_BYTES_TARGET <= MESSAGE_BYTES_MAX);
 /// How long a snapshot may take to send and install.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
+
+/// A running group, and the state that its handle shares with its peer handler.
+type Started = (Node, (LeaderContact, Arc<AtomicBool>));
 
 /// Runs this node's replicas of all groups. Cheap to clone.
 #[derive(Clone)]
@@ -182,6 +185,17 @@ impl Host {
     /// [`RaftError::AlreadyStarted`], [`RaftError::Storage`], [`RaftError::ShuttingDown`], [`RaftError::Failed`] when
     /// the data on disk is inconsistent.
     pub async fn start_group<M: Machine>(&self, id: GroupId, machine: M) -> Result<Group<M>, RaftError> {
+        let cell = Cell::new(machine);
+        let (raft, contact) = self.start_boxed(id, &cell).await?;
+        Ok(Group::new(id, &self.inner.config, raft, cell, Arc::clone(&self.inner.store), contact))
+    }
+
+    /// Boxed, because an `async fn` and all that it spawns would be compiled again in each crate that awaits it.
+    fn start_boxed<'a>(&'a self, id: GroupId, cell: &'a Arc<Cell>) -> BoxFuture<'a, Result<Started, RaftError>> {
+        Box::pin(self.start(id, cell))
+    }
+
+    async fn start(&self, id: GroupId, cell: &Arc<Cell>) -> Result<Started, RaftError> {
         let inner = &self.inner;
         let _guard = inner.starting.lock().await;
         if inner.closed.load(Ordering::SeqCst) {
@@ -201,14 +215,13 @@ impl Host {
         snapshots
             .check_covers(purged.as_ref(), last.as_ref())
             .context(|| format!("find the snapshot of group {id}"))?;
-        let cell = Cell::new(machine);
         let network = Network {
             group: id,
             links: Arc::clone(&inner.links),
             append_limit: inner.config.timing.election_max,
             snapshot_slots: Arc::clone(&inner.snapshot_slots),
         };
-        let replica = Replica::new(Arc::clone(&cell), Arc::clone(&snapshots));
+        let replica = Replica::new(Arc::clone(cell), Arc::clone(&snapshots));
         let raft = Raft::new(inner.config.node.0, Arc::new(self.settings(id)?), network, log, replica)
             .await
             .map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
@@ -219,7 +232,7 @@ impl Host {
         let had_leader = raft.metrics().borrow_watched().vote.is_committed();
         let handler = GroupHandler {
             raft: raft.clone(),
-            cell: Arc::clone(&cell),
+            cell: Arc::clone(cell),
             snapshots,
             leader_contact: leader_contact.clone(),
             group: id,
@@ -235,8 +248,7 @@ impl Host {
             stop(inner.registry.close()).await;
             return Err(fault);
         }
-        let store = Arc::clone(&inner.store);
-        Ok(Group::new(id, &inner.config, raft, cell, store, (leader_contact, may_campaign)))
+        Ok((raft, (leader_contact, may_campaign)))
     }
 
     /// The data keys; `None` without encryption.
@@ -279,6 +291,7 @@ impl Host {
             cluster_name: format!("quarry-{id}"),
             heartbeat_interval: millis(config.timing.heartbeat),
             // `run_ticker` sends the heartbeats of all groups together.
+            enable_tick: false,
             enable_heartbeat: false,
             election_timeout_min: millis(config.timing.election_min),
             election_timeout_max: millis(config.timing.election_max),
@@ -351,9 +364,6 @@ impl Host {
 }
 
 /// Ticks all groups together until the host closes, so that links can batch the heartbeats to each peer.
-///
-/// Followers poll their election timer only after half a timeout without leader contact. With many groups, constant
-/// polling would cost more than the heartbeats.
 async fn run_ticker(every: Duration, registry: Arc<GroupRegistry>) {
     let mut closed = registry.closed();
     loop {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
@@ -19,9 +19,9 @@ use crate::group::election_order::{campaign_delay, election_rank};
 use crate::group::fault::{Fault, FaultCause};
 use crate::group::replica::Cell;
 use crate::ids::GroupId;
-use crate::machine::Machine;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::transport::{Boxed, PeerHandler, decode, encode, pb, poll_once};
+use crate::transport::messages::{AppendReply, VoteCall, decode, encode};
+use crate::transport::{Boxed, PeerHandler, pb, poll_once};
 use crate::types::{LogId, Metrics, Snapshot, Types, Vote, term_of};
 
 /// Tracks when a leader last contacted this node.
@@ -52,9 +52,9 @@ impl LeaderContact {
 }
 
 /// The [`PeerHandler`] of a running group.
-pub(crate) struct GroupHandler<M: Machine> {
-    pub(crate) raft: Node<M>,
-    pub(crate) cell: Arc<Cell<M>>,
+pub(crate) struct GroupHandler {
+    pub(crate) raft: Node,
+    pub(crate) cell: Arc<Cell>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) group: GroupId,
@@ -67,7 +67,7 @@ pub(crate) struct GroupHandler<M: Machine> {
     pub(crate) first_vote: Instant,
 }
 
-impl<M: Machine> GroupHandler<M> {
+impl GroupHandler {
     /// Starts an election if the leader has been silent for this node's campaign delay.
     fn campaign_if_due(&self, metrics: &Metrics, silence: Duration) {
         if silence <= self.timing.election_max || !self.may_campaign.load(Ordering::SeqCst) {
@@ -91,18 +91,17 @@ impl<M: Machine> GroupHandler<M> {
 
 /// Removes a commit position that is from a later term than the request's vote.
 ///
-/// openraft 0.10.0-alpha.37 checks a replication stream's vote before it reads the commit position, so a deposed and
-/// re-elected leader can send its old vote with its new position. The follower would then commit all its entries of the
-/// old term, including those that the later term has replaced.
+/// A peer with openraft 0.10.0-alpha.37 that was deposed and re-elected can send its old vote with its new position. The
+/// follower would then commit all its entries of the old term, including those that the later term has replaced.
 fn without_foreign_commit(mut request: AppendEntriesRequest<Types>) -> AppendEntriesRequest<Types> {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
     request
 }
 
 /// Fails the group if `entries` of the leader with `vote` contradict its committed log, before openraft sees them.
-fn check_history<M: Machine>(
-    raft: &Node<M>,
-    cell: &Cell<M>,
+fn check_history(
+    raft: &Node,
+    cell: &Cell,
     vote: &Vote,
     entries: impl IntoIterator<Item = LogId>,
 ) -> Result<(), pb::Reason> {
@@ -119,7 +118,7 @@ fn check_history<M: Machine>(
     Err(pb::Reason::Stopped)
 }
 
-impl<M: Machine> PeerHandler for GroupHandler<M> {
+impl PeerHandler for GroupHandler {
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>> {
         fn answer<T: Serialize, E>(answer: Result<T, E>) -> Result<Bytes, pb::Reason> {
             encode(&answer.map_err(|_| pb::Reason::Stopped)?).map_err(|_| pb::Reason::Malformed)
@@ -142,15 +141,12 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
                     let entries = request.entries.iter().map(|entry| entry.log_id);
                     let known = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
                     check_history(&raft, &cell, &request.vote, known)?;
-                    answer(raft.append_entries(request).await)
+                    answer(raft.append_entries(request).await.map(AppendReply::from))
                 }
-                pb::Kind::Vote => {
-                    let request: VoteRequest<Types> = decode(&body).map_err(malformed)?;
-                    answer(raft.vote(request).await)
-                }
-                pb::Kind::PreVote => {
-                    let request: VoteRequest<Types> = decode(&body).map_err(malformed)?;
-                    answer(raft.pre_vote(request).await)
+                pb::Kind::Vote | pb::Kind::PreVote => {
+                    let call: VoteCall = decode(&body).map_err(malformed)?;
+                    let request = call.into_request(raft.metrics().borrow_watched().vote);
+                    answer(if kind == pb::Kind::Vote { raft.vote(request).await } else { raft.pre_vote(request).await })
                 }
                 pb::Kind::TransferLeader => {
                     let request: TransferLeaderRequest<Types> = decode(&body).map_err(malformed)?;
@@ -165,15 +161,11 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
         let metrics = self.raft.metrics();
         let leads = metrics.borrow_watched().state == openraft::ServerState::Leader;
         if !leads {
-            let silence = self.leader_contact.last();
-            // A follower with recent leader contact need not poll its election timer.
-            self.raft.runtime_config().tick(silence.is_none_or(|silence| silence >= self.timing.election_min / 2));
-            if let Some(silence) = silence {
+            if let Some(silence) = self.leader_contact.last() {
                 self.campaign_if_due(&metrics.borrow_watched(), silence);
             }
             return;
         }
-        self.raft.runtime_config().tick(false);
         // A core too busy to accept the trigger is sending entries, which also act as heartbeats.
         if let Some(Err(fatal)) = poll_once(self.raft.trigger().heartbeat()) {
             tracing::debug!(%fatal, "cannot trigger a heartbeat");
@@ -224,7 +216,7 @@ mod tests {
     use crate::group::Group;
     use crate::host::Host;
     use crate::ids::{LogIndex, RaftNodeId};
-    use crate::machine::SnapshotWriter;
+    use crate::machine::{Machine, SnapshotWriter};
     use crate::types::{Command, Entry, StoredMembership, log_id};
 
     const GROUP: GroupId = GroupId(1);

@@ -1,107 +1,103 @@
-//! Batches read-index requests into rounds, of which one runs at a time.
-//!
-//! Invariant *A round is younger than its callers*: a caller never joins a running round, which could miss a write
-//! acknowledged since that round started.
+//! Reading a group's state: linearizably, under the leader lease, or as a frozen copy.
 
-use std::sync::Arc;
-
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
-
+use super::{Group, hint};
 use crate::error::ReadError;
+use crate::ids::{LogIndex, Term};
+use crate::machine::{Machine, SnapshotWriter};
+use crate::types::term_of;
+use openraft::errors::LinearizableReadError;
+use openraft::raft::ReadPolicy;
+use openraft::raft::linearizable_read::LinearizerOption;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
-type RoundResult = Result<u64, ReadError>;
-
-#[derive(Default)]
-struct State {
-    waiting: Vec<oneshot::Sender<RoundResult>>,
-    running: bool,
+/// A frozen state of a machine.
+pub struct Frozen {
+    /// The term of the last entry in it.
+    pub term: Term,
+    /// The last entry in it; 0 if there is none.
+    pub last: LogIndex,
+    /// Its bytes, to be written once.
+    pub state: Box<dyn SnapshotWriter>,
 }
 
-/// The callers waiting for one group's next round.
-#[derive(Clone, Default)]
-pub(crate) struct Rounds(Arc<Mutex<State>>);
-
-impl Rounds {
-    /// Joins the next round. `round` queries the quorum once and must terminate on its own.
-    pub(crate) async fn join<F, R>(&self, round: F) -> RoundResult
-    where
-        F: Fn() -> R + Send + 'static,
-        R: Future<Output = RoundResult> + Send,
-    {
-        let (answer, waiting) = oneshot::channel();
-        let start = {
-            let mut state = self.0.lock();
-            state.waiting.push(answer);
-            !std::mem::replace(&mut state.running, true)
-        };
-        if start {
-            let state = Arc::clone(&self.0);
-            // Use a separate task, so that cancelling one caller does not cancel the round.
-            tokio::spawn(async move {
-                loop {
-                    let callers = {
-                        let mut state = state.lock();
-                        state.waiting.retain(|caller| !caller.is_closed());
-                        if state.waiting.is_empty() {
-                            state.running = false;
-                            return;
-                        }
-                        std::mem::take(&mut state.waiting)
-                    };
-                    let answer = round().await;
-                    for caller in callers {
-                        // The caller may have been cancelled.
-                        drop(caller.send(answer.clone()));
-                    }
-                }
-            });
-        }
-        waiting.await.unwrap_or(Err(ReadError::ShuttingDown))
+impl std::fmt::Debug for Frozen {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Frozen").field("term", &self.term).field("last", &self.last).finish_non_exhaustive()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use tokio::sync::Semaphore;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn callers_that_arrive_during_a_round_share_the_next_one() {
-        let rounds = Rounds::default();
-        let begun = Arc::new(AtomicU64::new(0));
-        let gate = Arc::new(Semaphore::new(0));
-        let round = {
-            let (begun, gate) = (Arc::clone(&begun), Arc::clone(&gate));
-            move || {
-                let number = begun.fetch_add(1, Ordering::SeqCst) + 1;
-                let gate = Arc::clone(&gate);
-                async move {
-                    gate.acquire().await.unwrap().forget();
-                    Ok(number)
+impl<M: Machine> Group<M> {
+    /// Confirms leadership with a quorum and waits until all previously committed entries are applied. A read after
+    /// that sees every write acknowledged before this call. Concurrent callers share one quorum round.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn read_index(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        let raft = self.inner.raft.clone();
+        let round = move || {
+            let raft = raft.clone();
+            async move {
+                match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+                    Ok(linearizer) => Ok(linearizer.read_log_id().log_id().index()),
+                    Err(openraft::errors::RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                        Err(ReadError::NotLeader { leader: hint(forward) })
+                    }
+                    Err(openraft::errors::RaftError::APIError(LinearizableReadError::QuorumNotEnough(quorum))) => {
+                        Err(ReadError::NoQuorum { why: quorum.to_string() })
+                    }
+                    Err(openraft::errors::RaftError::Fatal(_)) => Err(ReadError::ShuttingDown),
                 }
             }
         };
-        let request = || {
-            let (rounds, round) = (rounds.clone(), round.clone());
-            tokio::spawn(async move { rounds.join(round).await })
+        let read = async { self.wait_until_applied(self.inner.rounds.join(round).await?).await };
+        timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
+    }
+
+    /// Like [`Group::read_index`], but sends no message during the [leader lease](crate::Timing::leader_lease).
+    ///
+    /// The read is linearizable if this node's monotonic clock runs at least half as fast as every other member's. That
+    /// clock stops while the host is suspended, so callers must use `read_index` for one lease after a resume. A paused
+    /// virtual machine may stop all its clocks; callers that allow for this must always use `read_index`.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn lease_read(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        let lease = LinearizerOption::new(Some(self.inner.leader_lease), false).with_wait_timeout(Duration::ZERO);
+        let read = async {
+            match self.inner.raft.get_read_linearizer(lease).await {
+                Ok(linearizer) => self.wait_until_applied(linearizer.read_log_id().log_id().index()).await,
+                Err(_) => self.read_index(deadline).await,
+            }
         };
-        let first = request();
-        while begun.load(Ordering::SeqCst) == 0 {
-            tokio::task::yield_now().await;
+        timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
+    }
+
+    async fn wait_until_applied(&self, index: u64) -> Result<LogIndex, ReadError> {
+        // The sender lives in the cell that this handle holds.
+        let mut applied = self.inner.cell.watch_applied();
+        applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::ShuttingDown)?;
+        Ok(LogIndex(index))
+    }
+
+    /// Reads the state machine together with its applied index. `read` blocks the apply loop, so it should be short and
+    /// must not nest. For a linearizable read, call [`Group::read_index`] first.
+    pub fn with<R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
+        self.inner.cell.with(read)
+    }
+
+    /// Returns a copy of the state right after the entry at `index` is applied. If the group is already past `index`,
+    /// or does not reach it by the deadline, returns the current state; check [`Frozen::last`].
+    pub async fn frozen_at(&self, index: LogIndex, deadline: Instant) -> Frozen {
+        let frozen = match timeout_at(deadline, self.inner.cell.freeze_at(index.0)).await {
+            Ok(Ok(frozen)) => frozen,
+            Ok(Err(_)) | Err(_) => self.inner.cell.freeze(),
+        };
+        let last = frozen.last.as_ref();
+        Frozen {
+            term: Term(last.map_or(0, term_of)),
+            last: LogIndex(last.map_or(0, |id| id.index())),
+            state: frozen.state,
         }
-        let rest: Vec<_> = (0..20).map(|_| request()).collect();
-        while rounds.0.lock().waiting.len() < 20 {
-            tokio::task::yield_now().await;
-        }
-        gate.add_permits(2);
-        assert_eq!(first.await.unwrap(), Ok(1));
-        for caller in rest {
-            assert_eq!(caller.await.unwrap(), Ok(2));
-        }
-        assert_eq!(begun.load(Ordering::SeqCst), 2);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant *State and index together*: one lock guards both the machine and its applied index.
 
+use std::any::Any;
 use std::io;
 use std::sync::Arc;
 
@@ -17,17 +18,43 @@ use crate::machine::{Machine, SnapshotWriter};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::types::{LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, Types, term_of};
 
+/// A [`Machine`] of any type, so that openraft is compiled once, in this crate.
+trait AnyMachine: Any + Send + Sync {
+    fn apply(&mut self, index: LogIndex, command: &[u8]) -> Reply;
+    fn snapshot(&self) -> Box<dyn SnapshotWriter>;
+    fn restore(&mut self, input: &mut dyn io::Read) -> io::Result<()>;
+    fn boxed_clone(&self) -> Box<dyn AnyMachine>;
+}
+
+impl<M: Machine> AnyMachine for M {
+    fn apply(&mut self, index: LogIndex, command: &[u8]) -> Reply {
+        Reply::new(Machine::apply(self, index, command))
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotWriter> {
+        Machine::snapshot(self)
+    }
+
+    fn restore(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
+        Machine::restore(self, input)
+    }
+
+    fn boxed_clone(&self) -> Box<dyn AnyMachine> {
+        Box::new(self.clone())
+    }
+}
+
 /// A machine that readers share with the replica that drives it.
-pub(crate) struct Cell<M> {
-    state: RwLock<State<M>>,
+pub(crate) struct Cell {
+    state: RwLock<State>,
     /// Publishes the last applied index.
     applied: watch::Sender<u64>,
     /// The state machine fault that stopped the group, if any.
     faults: Arc<Faults>,
 }
 
-struct State<M> {
-    machine: M,
+struct State {
+    machine: Box<dyn AnyMachine>,
     applied: Option<LogId>,
     members: StoredMembership,
     /// The first applied entry of the newest term: its leader's blank entry.
@@ -42,10 +69,10 @@ pub(crate) struct FrozenState {
     pub(crate) state: Box<dyn SnapshotWriter>,
 }
 
-impl<M: Machine> Cell<M> {
-    pub(crate) fn new(machine: M) -> Arc<Self> {
+impl Cell {
+    pub(crate) fn new(machine: impl Machine) -> Arc<Self> {
         let state = State {
-            machine,
+            machine: Box::new(machine),
             applied: None,
             members: StoredMembership::default(),
             term_began: None,
@@ -54,9 +81,13 @@ impl<M: Machine> Cell<M> {
         Arc::new(Self { state: RwLock::new(state), applied: watch::Sender::new(0), faults: Arc::default() })
     }
 
-    pub(crate) fn with<R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
+    pub(crate) fn with<M: Machine, R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
         let state = self.state.read();
-        read(&state.machine, LogIndex(state.applied.as_ref().map_or(0, LogId::index)))
+        let machine: &dyn Any = &*state.machine;
+        read(
+            machine.downcast_ref().expect("a group keeps the type of its machine"),
+            LogIndex(state.applied.as_ref().map_or(0, LogId::index)),
+        )
     }
 
     /// The first index of `term`, once that entry is applied.
@@ -89,7 +120,7 @@ impl<M: Machine> Cell<M> {
     }
 }
 
-impl<M: Machine> State<M> {
+impl State {
     fn advance(&mut self, to: LogId) {
         if self.term_began.as_ref().map(term_of) != Some(term_of(&to)) {
             self.term_began = Some(to);
@@ -116,18 +147,18 @@ impl<M: Machine> State<M> {
 }
 
 /// The side of a [`Cell`] that openraft drives.
-pub(crate) struct Replica<M> {
-    cell: Arc<Cell<M>>,
+pub(crate) struct Replica {
+    cell: Arc<Cell>,
     snapshots: Arc<Snapshots>,
 }
 
-impl<M: Machine> Replica<M> {
-    pub(crate) fn new(cell: Arc<Cell<M>>, snapshots: Arc<Snapshots>) -> Self {
+impl Replica {
+    pub(crate) fn new(cell: Arc<Cell>, snapshots: Arc<Snapshots>) -> Self {
         Self { cell, snapshots }
     }
 }
 
-impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
+impl RaftStateMachine<Types> for Replica {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Builder;
 
@@ -148,7 +179,7 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
                     EntryPayload::Normal(command) => {
                         let index = LogIndex(entry.log_id.index());
                         let operation = || format!("apply entry {index}");
-                        Reply::new(self.cell.faults.record_panics(operation, || state.machine.apply(index, &command.0)))
+                        self.cell.faults.record_panics(operation, || state.machine.apply(index, &command.0))
                     }
                     EntryPayload::Membership(members) => {
                         state.members = StoredMembership::new(Some(entry.log_id), members.clone());
@@ -186,7 +217,7 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
             // Persist the snapshot first: once the machine is restored, the log may be purged.
             let snapshot = snapshots.adopt(snapshot)?;
             // Restore into a clone, so that the old state stays readable. No entry is applied meanwhile.
-            let mut machine = cell.state.read().machine.clone();
+            let mut machine = cell.state.read().machine.boxed_clone();
             let mut state = snapshot.state();
             let operation = || "restore a snapshot".to_owned();
             let restored = cell.faults.record_panics(operation, || machine.restore(&mut state));

@@ -8,7 +8,6 @@ use crate::error::LeaderHint;
 use crate::group::fault::Fault;
 use crate::group::replica::Cell;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
-use crate::machine::Machine;
 use crate::types::{LogId, Metrics};
 
 /// A node's role in a group.
@@ -73,7 +72,7 @@ pub struct GroupStatus {
 
 impl GroupStatus {
     /// `fault` is the host's disk failure, which stops all groups.
-    pub(crate) fn new<M: Machine>(group: GroupId, metrics: &Metrics, cell: &Cell<M>, fault: Option<&str>) -> Self {
+    pub(crate) fn new(group: GroupId, metrics: &Metrics, cell: &Cell, fault: Option<&str>) -> Self {
         let members = metrics.membership_config.membership();
         let voters: Vec<u64> = members.voter_ids().collect();
         let addr = |id: u64| members.get_node(&id).map(|node| node.addr.clone());

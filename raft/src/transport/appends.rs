@@ -2,10 +2,6 @@
 //!
 //! openraft follows each commit with a *commit notice*: an append without entries. The stream delays a notice briefly
 //! and drops it if another append follows, which saves every second round trip during consecutive writes.
-//!
-//! Invariant *An acknowledgement confirms no later request*. openraft credits an acknowledgement to every request up to
-//! its log position, and takes the newest of their send times as proof of leadership for reads. A notice has the
-//! position of the append before it, so the stream withholds that append's acknowledgement until a later one arrives.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,7 +11,7 @@ use futures::future::OptionFuture;
 use futures::stream::{Fuse, FuturesOrdered};
 use futures::{Stream, StreamExt, stream};
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::time::{Sleep, sleep};
 
 use crate::types::{LogId, Types};
@@ -26,18 +22,22 @@ const PIPELINE: usize = 16;
 const NOTICE_DELAY: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Types>;
-type Reply = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
-type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Reply = Result<AppendResult<Types>, RPCError<Types>>;
+
+/// The position that a follower has reached when it accepts all of `request`.
+pub(super) fn last_of(request: &Request) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
 
 /// Pipelines `requests` through `send`. The stream ends after the first reply that is not a full success.
-pub(super) fn pipeline<S, F>(requests: S, send: impl Fn(&Request) -> F) -> impl Stream<Item = Item>
+pub(super) fn pipeline<S, F>(requests: S, send: impl Fn(&Request) -> F) -> impl Stream<Item = Reply>
 where
     S: Stream<Item = Request> + Unpin,
     F: Future<Output = Reply>,
 {
     let requests = requests.fuse();
     let replies = FuturesOrdered::new();
-    let appends = Appends { requests, send, replies, in_flight: VecDeque::new(), notice: None, withheld: None };
+    let appends = Appends { requests, send, replies, in_flight: VecDeque::new(), notice: None };
     stream::unfold(Some(appends), |appends| async move {
         let mut appends = appends?;
         let (item, continues) = appends.next().await?;
@@ -49,19 +49,10 @@ struct Appends<S, C, F: Future> {
     requests: Fuse<S>,
     send: C,
     replies: FuturesOrdered<F>,
-    /// One element per future in `replies`.
-    in_flight: VecDeque<Sent>,
+    /// The position that each future in `replies` should acknowledge.
+    in_flight: VecDeque<Option<LogId>>,
     /// The delayed notice, and its timer.
     notice: Option<(Request, Pin<Box<Sleep>>)>,
-    /// The position of an acknowledgement that openraft has not seen yet.
-    withheld: Option<LogId>,
-}
-
-struct Sent {
-    prev: Option<LogId>,
-    last: Option<LogId>,
-    /// Whether openraft has issued a later request with the same `last`.
-    has_notice: bool,
 }
 
 impl<S, C, F> Appends<S, C, F>
@@ -71,16 +62,16 @@ where
     F: Future<Output = Reply>,
 {
     /// Returns the next item for openraft, and whether the stream continues.
-    async fn next(&mut self) -> Option<(Item, bool)> {
+    async fn next(&mut self) -> Option<(Reply, bool)> {
         loop {
             let has_room = !self.requests.is_done() && self.in_flight.len() < PIPELINE;
             let timer = self.notice.as_mut().map(|(_, timer)| timer);
             tokio::select! {
                 biased;
                 Some(reply) = self.replies.next() => {
-                    if let Some(item) = self.receive(reply) {
-                        return Some(item);
-                    }
+                    let last = self.in_flight.pop_front().expect("each reply has a request");
+                    let continues = matches!(reply, Ok(Ok(matched)) if matched == last);
+                    return Some((reply, continues));
                 }
                 request = self.requests.next(), if has_room => match request {
                     Some(request) => self.submit(request),
@@ -94,45 +85,23 @@ where
     }
 
     fn submit(&mut self, request: Request) {
-        if request.entries.is_empty()
-            && let Some(before) = self.in_flight.back_mut()
-        {
-            before.has_notice = true;
-        }
         // The new request has the delayed notice's commit index, or a later one.
         let timer = self.notice.take().map(|(_, timer)| timer);
-        // While entries are uncommitted, their withheld acknowledgement waits for the reply to the notice.
-        if request.entries.is_empty() && request.leader_commit >= request.prev_log_id {
+        if request.entries.is_empty() {
             self.notice = Some((request, timer.unwrap_or_else(|| Box::pin(sleep(NOTICE_DELAY)))));
         } else {
             self.send(&request);
         }
     }
 
-    fn send_notice(&mut self) {
-        if let Some((request, _)) = self.notice.take() {
-            self.send(&request);
-        }
-    }
-
     fn send(&mut self, request: &Request) {
-        let prev = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        self.in_flight.push_back(Sent { prev, last, has_notice: false });
+        self.in_flight.push_back(last_of(request));
         self.replies.push_back((self.send)(request));
     }
 
-    fn receive(&mut self, reply: Reply) -> Option<(Item, bool)> {
-        let Sent { prev, last, has_notice } = self.in_flight.pop_front().expect("each reply has a request");
-        let withheld = self.withheld.take();
-        match reply.map(|reply| reply.into_stream_result(prev, last)) {
-            Ok(Ok(matched)) if matched == last && has_notice => {
-                self.withheld = last;
-                // This request is younger than every notice at an earlier position.
-                withheld.filter(|earlier| Some(*earlier) < last).map(|earlier| (Ok(Ok(Some(earlier))), true))
-            }
-            Ok(Ok(matched)) => Some((Ok(Ok(matched)), matched == last)),
-            failure => Some((failure, false)),
+    fn send_notice(&mut self) {
+        if let Some((request, _)) = self.notice.take() {
+            self.send(&request);
         }
     }
 }
@@ -145,6 +114,7 @@ mod tests {
     use futures::channel::mpsc::{UnboundedSender, unbounded};
     use futures::stream::LocalBoxStream;
     use openraft::EntryPayload;
+    use openraft::raft::AppendError;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -153,8 +123,8 @@ mod tests {
     /// Both ends of a stream: openraft's and the follower's.
     struct Ends {
         requests: UnboundedSender<Request>,
-        items: LocalBoxStream<'static, Item>,
-        sent: Receiver<(usize, oneshot::Sender<Reply>)>,
+        items: LocalBoxStream<'static, Reply>,
+        sent: Receiver<(usize, Option<LogId>, oneshot::Sender<Reply>)>,
     }
 
     impl Ends {
@@ -162,7 +132,7 @@ mod tests {
             let ((requests, input), (calls, sent)) = (unbounded(), channel());
             let send = move |request: &Request| {
                 let (reply, waiting) = oneshot::channel();
-                calls.send((request.entries.len(), reply)).unwrap();
+                calls.send((request.entries.len(), last_of(request), reply)).unwrap();
                 waiting.map(Result::unwrap)
             };
             Self { requests, items: pipeline(input, send).boxed_local(), sent }
@@ -180,9 +150,9 @@ mod tests {
 
         /// Accepts the oldest request, which must have this many entries.
         fn accept(&mut self, entries: usize) -> Option<u64> {
-            let (found, reply) = self.sent.try_recv().unwrap();
+            let (found, last, reply) = self.sent.try_recv().unwrap();
             assert_eq!(found, entries);
-            reply.send(Ok(AppendEntriesResponse::Success)).unwrap();
+            reply.send(Ok(Ok(last))).unwrap();
             self.acknowledged()
         }
 
@@ -205,22 +175,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_acknowledgement_waits_for_the_reply_to_a_later_notice() {
-        let mut ends = Ends::new();
-        ends.issue(0, 3, 0);
-        ends.issue(3, 3, 1);
-        ends.issue(3, 3, 2);
-        assert_eq!([ends.accept(3), ends.accept(0), ends.accept(0)], [None, None, Some(3)]);
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn a_follower_that_always_lags_the_commit_still_makes_progress() {
         let mut ends = Ends::new();
         for index in 1..=3 {
             ends.issue(index - 1, index, index - 1);
             ends.issue(index, index, index);
         }
-        assert_eq!([ends.accept(1), ends.accept(1), ends.accept(1)], [None, Some(1), Some(2)]);
+        assert_eq!([ends.accept(1), ends.accept(1), ends.accept(1)], [Some(1), Some(2), Some(3)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -237,7 +198,8 @@ mod tests {
         let mut ends = Ends::new();
         ends.issue(1, 2, 1);
         ends.issue(2, 3, 1);
-        ends.sent.try_recv().unwrap().1.send(Ok(AppendEntriesResponse::Conflict)).unwrap();
+        let conflict = AppendError::Conflict { log_id: log_id(1, 1), hint: None };
+        ends.sent.try_recv().unwrap().2.send(Ok(Err(conflict))).unwrap();
         assert!(matches!(ends.items.next().await, Some(Ok(Err(_)))));
         assert!(ends.items.next().await.is_none());
     }

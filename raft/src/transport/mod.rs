@@ -3,18 +3,16 @@
 
 mod appends;
 pub(crate) mod link;
+pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod service;
 pub(crate) mod snapshots;
 
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::folder::mark::{FolderId, Roster};
 use crate::ids::RaftNodeId;
@@ -72,14 +70,6 @@ pub(crate) trait PeerHandler: Send + Sync {
     fn is_blank(&self) -> bool;
     /// Stops the group on this node.
     fn stop(&self) -> Boxed<()>;
-}
-
-pub(crate) fn encode<T: Serialize>(message: &T) -> io::Result<Bytes> {
-    postcard::to_stdvec(message).map(Bytes::from).map_err(io::Error::other)
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))
 }
 
 impl pb::Refusal {
@@ -200,76 +190,5 @@ impl From<pb::Span> for Span {
 impl From<Span> for pb::Span {
     fn from(Span { since, until }: Span) -> Self {
         Self { since, until }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::fmt::Debug;
-
-    use openraft::raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
-    };
-    use openraft::{BasicNode, EntryPayload, Membership};
-
-    use super::*;
-    use crate::types::{Command, Entry, Types, log_id};
-
-    /// Checks that a message round-trips, and returns its encoding in hex.
-    fn encoded_hex<T: Serialize + DeserializeOwned + Debug>(message: &T) -> String {
-        let bytes = encode(message).unwrap();
-        let read: T = decode(&bytes).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{message:?}"));
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    /// Different builds exchange these messages during a rolling upgrade.
-    #[test]
-    fn messages_between_nodes_keep_their_bytes() {
-        let vote = Vote::new_committed(7, 2);
-        let nodes = BTreeMap::from([1, 2, 300].map(|id| (id, BasicNode::new(format!("host-{id}:7001")))));
-        let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 300])];
-        let members = Membership::new(joint, nodes).unwrap();
-        let payloads = [
-            EntryPayload::Blank,
-            EntryPayload::Normal(Command(Bytes::from_static(b"\x00command"))),
-            EntryPayload::Membership(members),
-        ];
-        let entries = (1000..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(7, index), payload });
-        let last = Some(log_id(6, 999));
-        let append = AppendEntriesRequest::<Types> {
-            vote,
-            prev_log_id: last,
-            entries: entries.collect(),
-            leader_commit: Some(log_id(6, 998)),
-        };
-        assert_eq!(
-            encoded_hex(&append),
-            "070102010106e7070307e8070007e907010800636f6d6d616e6407ea0702020201020202ac0203010b686f73742d313a37303031\
-             020b686f73742d323a37303031ac020d686f73742d3330303a373030310106e607"
-        );
-        let answers = [
-            (AppendEntriesResponse::<Types>::Success, "00"),
-            (AppendEntriesResponse::PartialSuccess(last), "010106e707"),
-            (AppendEntriesResponse::Conflict, "02"),
-            (AppendEntriesResponse::HigherVote(vote), "0307010201"),
-        ];
-        for (answer, bytes) in answers {
-            assert_eq!(encoded_hex(&answer), bytes);
-        }
-        let mut request = VoteRequest::<Types>::new(Vote::new(8, 1), last);
-        assert_eq!(encoded_hex(&request), "080101000106e70700");
-        request.leadership_transfer = true;
-        assert_eq!(encoded_hex(&request), "080101000106e70701");
-        assert_eq!(encoded_hex(&VoteResponse::<Types>::new(vote, last, false)), "07010201000106e707");
-        assert_eq!(encoded_hex(&TransferLeaderRequest::<Types>::new(vote, 300, last)), "07010201ac020106e707");
-        let refused = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new(8, 1) };
-        let late = TransferLeaderError::LogNotFlushed { expected: last, actual: None };
-        for (answer, bytes) in [(Ok(()), "00"), (Err(refused), "01000701020108010100"), (Err(late), "01010106e70700")] {
-            assert_eq!(encoded_hex::<TransferLeaderResponse<Types>>(&answer), bytes);
-        }
-        assert_eq!(encoded_hex(&SnapshotResponse::<Types> { vote }), "07010201");
     }
 }

@@ -9,8 +9,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use serde::Serialize;
@@ -18,7 +18,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use super::link::{Link, LinkError, Links};
-use super::{appends, decode, encode, pb, snapshots};
+use super::messages::{AppendReply, VoteCall, decode, encode};
+use super::{appends, pb, snapshots};
 use crate::ids::{GroupId, RaftNodeId};
 use crate::store::snapshot::SnapshotFile;
 use crate::types::{Snapshot, Types, Vote};
@@ -62,6 +63,17 @@ pub(crate) struct PeerNetwork {
 }
 
 impl PeerNetwork {
+    /// Queues an append immediately and returns a future for its result.
+    fn append(
+        &self,
+        request: &AppendEntriesRequest<Types>,
+        option: &RPCOption,
+    ) -> impl Future<Output = Result<AppendResult<Types>, RPCError<Types>>> + Send + use<> {
+        let (prev, last) = (request.prev_log_id, appends::last_of(request));
+        let reply = self.call::<_, AppendReply>(pb::Kind::Append, request, option.soft_ttl().max(self.append_limit));
+        async move { reply.await?.into_result(prev, last).map_err(|error| RPCError::Network(NetworkError::new(&error))) }
+    }
+
     /// Queues a call immediately and returns a future for its reply.
     fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -103,21 +115,20 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.call(pb::Kind::Append, &request, option.soft_ttl().max(self.append_limit)).await
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        self.append(&request, &option).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let limit = option.soft_ttl().max(self.append_limit);
         let this = &*self;
-        let replies = appends::pipeline(input, move |request| this.call(pb::Kind::Append, request, limit));
+        let replies = appends::pipeline(input, move |request| this.append(request, &option));
         Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) })
     }
 
@@ -126,7 +137,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(pb::Kind::Vote, &request, option.soft_ttl()).await
+        self.call(pb::Kind::Vote, &VoteCall::from(&request), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -134,7 +145,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(pb::Kind::PreVote, &request, option.soft_ttl()).await
+        self.call(pb::Kind::PreVote, &VoteCall::from(&request), option.soft_ttl()).await
     }
 
     async fn full_snapshot(

@@ -14,8 +14,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::link::root_cause;
+use super::messages::{decode, encode};
 use super::network::PeerNetwork;
-use super::{PeerHandler, decode, encode, pb};
+use super::{PeerHandler, pb};
 use crate::group::replica::blocking;
 use crate::ids::GroupId;
 use crate::metrics;

@@ -158,8 +158,8 @@ impl RaftLogStorage<Types> for Reopened {
 
 struct Builder(Arc<AtomicUsize>);
 
-impl StoreBuilder<Types, Reopened, Replica<Counter>, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, Reopened, Replica<Counter>), StorageError<Types>> {
+impl StoreBuilder<Types, Reopened, Replica, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, Reopened, Replica), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let config = HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join("node")) };
         let snapshots = Snapshots::open(dir.path().join("snapshots"), GROUP, None).unwrap();

@@ -1,0 +1,127 @@
+//! Publishes a group's status whenever openraft's metrics change in a way that matters.
+
+use super::Node;
+use super::fault::Fault;
+use super::replica::Cell;
+use super::status::GroupStatus;
+use crate::ids::GroupId;
+use crate::metrics::GroupMeters;
+use crate::store::Store;
+use crate::types::Metrics;
+use openraft::async_runtime::watch::WatchReceiver;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// How long log progress may take to appear in the watched status. Elections and faults appear immediately.
+const STATUS_DEBOUNCE: Duration = Duration::from_millis(1);
+
+/// Starts the task that publishes the status, until the group stops or nobody watches it.
+pub(super) fn watch_status(
+    id: GroupId,
+    raft: &Node,
+    cell: &Arc<Cell>,
+    store: &Store,
+    meters: &Arc<GroupMeters>,
+) -> watch::Receiver<GroupStatus> {
+    let mut metrics = raft.metrics();
+    let fault = store.committer().watch_failed();
+    let first = GroupStatus::new(id, &metrics.borrow_watched(), cell, fault.borrow().as_deref());
+    let (publish, status) = watch::channel(first);
+    let watched = Arc::clone(cell);
+    let counting = Arc::clone(meters);
+    let core = raft.clone();
+    tokio::spawn(async move {
+        let mut recorded = watched.faults().watch();
+        let mut role_state = RoleState::of(&metrics.borrow_watched());
+        let mut progress = None;
+        let mut running = true;
+        while running && !publish.is_closed() {
+            tokio::select! {
+                changed = metrics.changed() => running = changed.is_ok(),
+                // Cannot fail: the cell owns the sender.
+                _ = recorded.changed() => {}
+            }
+            if !running && let Some(fault) = core_fault(&core).await {
+                // openraft's metrics do not report a core panic.
+                watched.faults().record(fault);
+            }
+            let (found, new_progress) = {
+                let metrics = metrics.borrow_watched();
+                (RoleState::of(&metrics), Progress::of(&metrics))
+            };
+            let healthy = fault.borrow().is_none() && !watched.faults().any();
+            let same = std::mem::replace(&mut role_state, found) == role_state && healthy;
+            let idle = progress.as_ref() == Some(&new_progress);
+            progress = Some(new_progress);
+            if same && idle {
+                continue;
+            }
+            if same {
+                // One entry causes several updates. Coalesce them, so that the proposer's reply goes first.
+                sleep(STATUS_DEBOUNCE).await;
+            }
+            let now = GroupStatus::new(id, &metrics.borrow_watched(), &watched, fault.borrow().as_deref());
+            publish.send_if_modified(|before| {
+                let changed = *before != now;
+                if now.leader.is_some() && (now.leader != before.leader || now.term != before.term) {
+                    counting.leader_changes.increment(1);
+                }
+                *before = now;
+                changed
+            });
+        }
+    });
+    status
+}
+
+/// The openraft metrics that describe log progress, without those that change on every heartbeat.
+#[derive(PartialEq)]
+struct Progress {
+    log: [Option<u64>; 5],
+    matched: Vec<(u64, Option<u64>)>,
+}
+
+impl Progress {
+    fn of(metrics: &Metrics) -> Self {
+        let index = |id: &Option<crate::types::LogId>| id.as_ref().map(|id| id.index());
+        let log = [
+            metrics.last_log_index,
+            index(&metrics.local_committed),
+            index(&metrics.last_applied),
+            index(&metrics.snapshot),
+            index(&metrics.purged),
+        ];
+        let matched = metrics.replication.iter().flatten().map(|(id, matched)| (*id, index(matched))).collect();
+        Self { log, matched }
+    }
+}
+
+/// The openraft metrics that describe leadership, membership and liveness.
+#[derive(PartialEq)]
+struct RoleState {
+    state: openraft::ServerState,
+    term: u64,
+    leader: Option<u64>,
+    members: Option<crate::types::LogId>,
+    running: bool,
+}
+
+impl RoleState {
+    fn of(metrics: &Metrics) -> Self {
+        Self {
+            state: metrics.state,
+            term: metrics.current_term,
+            leader: metrics.current_leader,
+            members: *metrics.membership_config.log_id(),
+            running: metrics.running_state.is_ok(),
+        }
+    }
+}
+
+/// Why the core has ended, unless it was shut down.
+async fn core_fault(core: &Node) -> Option<Fault> {
+    // A stopped core fails every request with the reason.
+    Fault::from_fatal(&core.is_initialized().await.err()?)
+}
