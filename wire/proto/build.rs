@@ -1,8 +1,8 @@
 //! Compiles the services without a `protoc` binary, and generates the traits of `src/services.rs` and `src/fakes.rs`,
-//! and the table of `src/calls.rs`.
+//! the table of `src/calls.rs` and the functions of `src/rpc.rs`.
 
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
-use std::{env, error::Error, fs, path::Path};
+use std::{collections::BTreeSet, env, error::Error, fs, path::Path};
 use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(Path::new(&env::var("OUT_DIR")?).join("services.rs"), services(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("calls.rs"), calls(&pool))?;
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("rpc.rs"), unary_calls(&pool))?;
     let secrets = [".quarry.v1.NewBackupKeyReply"];
     tonic_prost_build::configure().bytes(".").btree_map(".").skip_debug(secrets).compile_fds(descriptors)?;
     Ok(())
@@ -53,6 +54,29 @@ fn calls(pool: &DescriptorPool) -> String {
         }
     }
     code + "]"
+}
+
+/// One function per unary method, and one `Reply` per message that they return.
+fn unary_calls(pool: &DescriptorPool) -> String {
+    let mut code = String::new();
+    let mut replies = BTreeSet::new();
+    for service in pool.services() {
+        for method in service.methods().filter(|it| !it.is_server_streaming() && !it.is_client_streaming()) {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            let name = snake_case(method.name());
+            let (request, reply) = (method.input().name().to_owned(), method.output().name().to_owned());
+            code += &format!("/// The call `{path}`.\n");
+            code += &format!(
+                "pub fn {name}(request: &v1::{request}) -> Rpc<v1::{reply}> {{ Rpc::new({path:?}, request) }}\n"
+            );
+            replies.insert(reply);
+        }
+    }
+    for reply in replies {
+        let decode = "fn from_bytes(body: Bytes) -> Result<Self, Status> { multiplex::decode(body) }";
+        code += &format!("impl Reply for v1::{reply} {{ {decode} }}\n");
+    }
+    code
 }
 
 /// One `Field` per field that concerns namespaces. `message` lies in the fields `numbers` of the messages `outer`.

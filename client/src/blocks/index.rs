@@ -9,14 +9,13 @@ use super::{
 };
 use crate::{
     CallError, GetError, Key, Namespace, Pin, Refusal,
-    client::manage::too_old,
     namespace::pins::Described,
     read::resolve::{self, ResolveOptions, cache::Resolved},
-    session::{Session, calls, control::Meta},
+    session::{Session, calls},
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_proto::{confirmation::Confirmation, v1};
+use quarry_proto::{cause::Cause, confirmation::Confirmation, rpc, v1};
 use quarry_wire::{
     ids::{PinId, ShardId},
     limits::{KEYS_PER_CALL_MAX, PINS_PER_CALL_MAX},
@@ -24,7 +23,6 @@ use quarry_wire::{
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
-use tonic::Request;
 
 /// How long a client assumes that the cluster still lacks `Lookup`.
 const OLD_CLUSTER_FOR: Duration = Duration::from_secs(30);
@@ -92,7 +90,7 @@ impl Index {
         while !self.is_old_cluster() {
             let shards = session.control.shards();
             match calls::call(session, "lookup", Box::pin(self.look_up(keys, access, deadline))).await {
-                Err(CallError::Refused(refusal)) if *refusal == Refusal::upgrade_unfinished() => {
+                Err(CallError::Refused(refusal)) if Cause::of(&refusal) == Cause::StateVersion => {
                     *self.refused_at.lock() = Some(Instant::now());
                 }
                 found if session.control.shards() == shards => return Ok(found?),
@@ -170,13 +168,10 @@ impl Index {
             tally: cargo.tally,
             seen: session.control.view().read().seen(),
         };
-        let send = |mut meta: Meta, mut request: Request<_>| async move {
-            Confirmation::LeaderLease.attach(request.metadata_mut());
-            meta.lookup(request).await.map_err(too_old)
-        };
+        let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease).if_unknown(Refusal::upgrade_unfinished);
         // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
         let sent = session.options.clock.boot();
-        let mut reply = session.control.call_leader(shard.0, "Lookup", &request, deadline, send).await?;
+        let mut reply = session.control.call_leader(shard.0, call, deadline).await?;
         cargo.tally = None;
         cargo.releases.retain(|_| !reply.released);
         if let Some(leased) = &mut reply.leased {

@@ -3,13 +3,10 @@
 //! A release waits a moment for the next lookup, whose entry then carries it. The counts of hits travel the same way.
 //! A renewal lists its pins, so one that this client never learned of expires (*Nothing leaks*).
 
-use crate::{
-    CallError, Pin,
-    session::{Session, control::Meta},
-};
+use crate::{CallError, Pin, session::Session};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, PinId, ShardId},
     limits::PINS_PER_CALL_MAX,
@@ -197,8 +194,7 @@ impl Keeper {
         let [renew, release] = [renew, release].map(|pins| pins.iter().map(|pin| (*pin).into()).collect());
         let (owner, namespace) = (self.session.writer_bytes.clone(), self.namespace.0);
         let request = v1::KeepPinsRequest { shard: shard.0, namespace, owner, pin_ms: PIN_MS, renew, release, tally };
-        let send = |mut meta: Meta, request| async move { meta.keep_pins(request).await };
-        self.session.control.call_leader(shard.0, "KeepPins", &request, Instant::now() + RENEWAL_PERIOD, send).await
+        self.session.control.call_leader(shard.0, rpc::keep_pins(&request), Instant::now() + RENEWAL_PERIOD).await
     }
 }
 

@@ -8,15 +8,15 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
-use quarry_cluster::Link;
 use quarry_proto::{
+    cause::Cause,
     refusal::Refusal,
-    v1::{self, delete_progress_reply::Phase, namespaces_client::NamespacesClient},
+    rpc,
+    v1::{self, delete_progress_reply::Phase},
 };
 use quarry_wire::{ids::NamespaceId, object::UploadMode, units::millis};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 
 /// The settings that [`Client::set_namespace`] changes. All but the quota need a namespace of objects.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -127,9 +127,12 @@ impl Client {
             let deadline = session.deadline()?;
             let namespace = confirmed(session, name, deadline).await?.id.0;
             let make = |request| v1::SetNamespaceRequest { request: Some(request), namespace, ..message };
-            let send = |link, request| async move { service(link).set_namespace(request).await.map_err(too_old) };
-            let sent =
-                session.control.command_over(DIRECTORY, "SetNamespace", Duplicate::Harmful, make, deadline, send);
+            let sent = session.control.command(
+                DIRECTORY,
+                Duplicate::Harmful,
+                |id| rpc::set_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
+                deadline,
+            );
             session.control.record_reply(DIRECTORY, sent.await.map_err(refused)?.applied_ms, None);
             confirmed(session, name, deadline).await
         };
@@ -285,8 +288,12 @@ async fn begin_delete(
         drop_unuploaded,
         abandon_origin,
     };
-    let send = |link, request| async move { service(link).delete_namespace(request).await.map_err(too_old) };
-    let sent = session.control.command_over(DIRECTORY, "DeleteNamespace", Duplicate::Harmful, make, deadline, send);
+    let sent = session.control.command(
+        DIRECTORY,
+        Duplicate::Harmful,
+        |id| rpc::delete_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
+        deadline,
+    );
     let reply = sent.await.map_err(refused)?;
     session.control.record_reply(DIRECTORY, reply.applied_ms, None);
     Ok(NamespaceId(reply.namespace))
@@ -298,8 +305,7 @@ async fn delete_progress(
     deadline: Instant,
 ) -> Result<v1::DeleteProgressReply, NamespaceError> {
     let request = v1::DeleteProgressRequest { namespace: namespace.0 };
-    let send = |link, request| async move { service(link).delete_progress(request).await };
-    Ok(session.control.call_leader_over(DIRECTORY, "DeleteProgress", &request, deadline, send).await?)
+    Ok(session.control.call_leader(DIRECTORY, rpc::delete_progress(&request), deadline).await?)
 }
 
 /// The leftovers of all shards.
@@ -311,8 +317,10 @@ async fn clear_progress(
     let seen = session.control.view().read().seen();
     let of_shard = |shard| async move {
         let request = v1::ClearProgressRequest { shard, namespace: namespace.0, seen };
-        let send = |link, request| async move { service(link).clear_progress(request).await.map_err(too_old) };
-        session.control.call_leader_over(shard, "ClearProgress", &request, deadline, send).await
+        session
+            .control
+            .call_leader(shard, rpc::clear_progress(&request).if_unknown(Refusal::upgrade_unfinished), deadline)
+            .await
     };
     let mut total = v1::Leftovers::default();
     for shard in try_join_all((1..=session.control.shards()).map(of_shard)).await.map_err(refused)? {
@@ -340,9 +348,13 @@ async fn clear_shard(
             after: after.clone(),
             drop_unuploaded,
         };
-        let send = |link, request| async move { service(link).clear_namespace(request).await.map_err(too_old) };
         let deadline = session.deadline()?;
-        let sent = session.control.command_over(shard, "ClearNamespace", Duplicate::Harmless, make, deadline, send);
+        let sent = session.control.command(
+            shard,
+            Duplicate::Harmless,
+            |id| rpc::clear_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
+            deadline,
+        );
         let reply = sent.await.map_err(refused)?;
         session.control.record_reply(shard, reply.applied_ms, None);
         (dropped, kept) = (dropped + reply.dropped, kept + reply.kept);
@@ -356,19 +368,10 @@ async fn clear_shard(
     }
 }
 
-fn service(link: Link) -> NamespacesClient<Link> {
-    NamespacesClient::new(link)
-}
-
-/// Turns the reply of a release without this service or call into a refusal, which ends the retries.
-pub(crate) fn too_old(status: Status) -> Status {
-    if status.code() == Code::Unimplemented { Refusal::upgrade_unfinished().into() } else { status }
-}
-
 fn refused(error: CallError) -> NamespaceError {
     let CallError::Refused(refusal) = error else { return error.into() };
     match *refusal {
-        _ if *refusal == Refusal::upgrade_unfinished() => NamespaceError::UpgradeUnfinished,
+        _ if Cause::of(&refusal) == Cause::StateVersion => NamespaceError::UpgradeUnfinished,
         Refusal::Malformed(it) => NamespaceError::Invalid { field: it.field, expected: it.expected, found: it.found },
         other => CallError::Refused(Box::new(other)).into(),
     }

@@ -14,7 +14,7 @@ use crate::{
     options::Options,
     session::{
         Session, calls,
-        control::{Control, DIRECTORY, Meta},
+        control::{Control, DIRECTORY},
         request_ids::Duplicate,
         view::NamespaceInfo,
     },
@@ -23,7 +23,7 @@ use crate::{
 use cluster::Cluster;
 use locality::Locality;
 use quarry_fabric::{CongestionControl, FabricError, Pool};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     grant::Class,
     ids::{NodeId, WriterId},
@@ -142,8 +142,8 @@ impl Client {
         let create = async {
             let deadline = session.deadline()?;
             let make = |request| spec.request(request);
-            let send = |mut meta: Meta, request| async move { meta.create_namespace(request).await };
-            let sent = session.control.command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, send);
+            let sent =
+                session.control.command(DIRECTORY, Duplicate::Harmful, |id| rpc::create_namespace(&make(id)), deadline);
             self.adopt_namespace(sent.await, deadline).await
         };
         let info = calls::call(session, "create_namespace", Box::pin(create)).await?;

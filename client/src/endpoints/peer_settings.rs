@@ -3,10 +3,10 @@
 //! On an RDMA card, a node silently rejects the connections of a client whose settings differ. The client therefore
 //! asks for the node's settings when its first transfer stalls. A transfer that starts at once costs no call.
 
-use crate::session::{Session, control};
+use crate::session::Session;
 use parking_lot::Mutex;
 use quarry_fabric::{ClientEndpoint, FabricError, OperationError};
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -55,10 +55,8 @@ impl PeerSettings {
     /// Returns `None` if the settings agree, or if the node is of an older release that does not report them.
     async fn difference(&self, node: NodeId, endpoint: &ClientEndpoint) -> Option<FabricError> {
         sleep(STALL).await;
-        let send = |link, request| async move { control::fabric(link).describe_fabric(request).await };
         let until = Instant::now() + self.session.options.attempt_timeout;
-        let call =
-            self.session.control.try_node_over(node, "DescribeFabric", v1::DescribeFabricRequest {}, until, send);
+        let call = self.session.control.try_node(node, rpc::describe_fabric(&v1::DescribeFabricRequest {}), until);
         let settings = call.await.ok()?.settings;
         let difference = endpoint.provider().shared_settings().into_iter().find_map(|(variable, ours)| {
             let theirs = settings.iter().find(|it| it.variable == variable && it.value != ours)?.value.clone();

@@ -4,11 +4,14 @@
 //! uses an endpoint of its own, so that it neither queues behind transfers nor ends them. Its bytes are discarded.
 
 use super::{Endpoints, provider::NotReady};
-use crate::session::{Session, control, retry::Fault};
+use crate::session::{Session, retry::Fault};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use quarry_fabric::{ClientEndpoint, FabricAddress, FabricError, LocalBuffer, Memory, OperationError, RemoteSpan};
-use quarry_proto::v1;
+use quarry_proto::{
+    rpc::{self, Reply as _},
+    v1,
+};
 use quarry_wire::{
     ids::{NodeId, RegionId, RegionIndex},
     region::RegionRecord,
@@ -144,14 +147,14 @@ impl<'a> Prober<'a> {
     async fn record(&self, node: NodeId, deadline: Instant) -> Result<RegionRecord, PathError> {
         let control = &self.session.control;
         let not_probed = |why: String| PathError::NotProbed { why };
-        let send = |link, request| async move { control::data_node(link).region_record(request).await };
-        let call = || control.call_node(node, "RegionRecord", v1::RegionRecordRequest { region: 0 }, deadline, send);
+        let request = rpc::region_record(&v1::RegionRecordRequest { region: 0 }).into_encoded();
+        let call = || control.send_to_node(node, &request, deadline, false);
         let mut reply = call().await;
         if matches!(reply, Err(Fault::Transport(_))) {
             // One broken connection proves nothing.
             reply = call().await;
         }
-        match reply {
+        match reply.and_then(|body| v1::RegionRecordReply::from_bytes(body).map_err(|status| Fault::of(&status))) {
             Ok(reply) if reply.record.is_empty() => return Err(not_probed("it has no current read key".to_owned())),
             Ok(reply) => {
                 control.view().write().add_signed_record(&reply.record).map_err(|it| not_probed(it.to_string()))?;

@@ -22,7 +22,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
@@ -199,12 +199,7 @@ async fn call(
     };
     // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
     let sent = session.options.clock.boot();
-    let reply = session
-        .control
-        .command(shard.0, "Pin", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
-            meta.pin(request).await
-        })
-        .await?;
+    let reply = session.control.command(shard.0, Duplicate::Harmful, |id| rpc::pin(&make(id)), deadline).await?;
     let pin = reply.pin;
     let mut reply = reply.values.unwrap_or_default();
     session.control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
@@ -443,8 +438,8 @@ impl ShardPin {
             duration_ms: ms,
         };
         let sent = session.options.clock.boot();
-        let send = |mut meta: crate::session::control::Meta, request| async move { meta.renew_pin(request).await };
-        let reply = session.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
+        let reply =
+            session.control.command(shard, Duplicate::Harmful, |id| rpc::renew_pin(&make(id)), deadline).await?;
         session.control.record_reply(shard, reply.applied_ms, None);
         self.record_renewal(sent, ms.min(reply.duration_ms));
         Ok(())
@@ -461,8 +456,7 @@ impl ShardPin {
         }
         let shard = self.shard.0;
         let request = v1::ReleasePinRequest { shard, owner: session.writer_bytes.clone(), pin: self.pin };
-        let send = |mut meta: crate::session::control::Meta, request| async move { meta.release_pin(request).await };
-        let reply = session.control.call_leader(shard, "ReleasePin", &request, deadline, send).await?;
+        let reply = session.control.call_leader(shard, rpc::release_pin(&request), deadline).await?;
         session.control.record_reply(shard, reply.applied_ms, None);
         Ok(())
     }

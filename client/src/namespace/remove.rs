@@ -8,7 +8,10 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_proto::v1::{self, delete_outcome::Code};
+use quarry_proto::{
+    rpc,
+    v1::{self, delete_outcome::Code},
+};
 use quarry_wire::{
     ids::NamespaceId,
     key::Key,
@@ -110,12 +113,7 @@ impl Call {
         let Self { shard, indexes, items, .. } = self;
         let make =
             |request| v1::DeleteRequest { shard, request: Some(request), namespace: namespace.0, items: items.clone() };
-        let reply = session
-            .control
-            .command(shard, "Delete", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
-                meta.delete(request).await
-            })
-            .await;
+        let reply = session.control.command(shard, Duplicate::Harmful, |id| rpc::delete(&make(id)), deadline).await;
         let outcomes = match reply {
             Ok(reply) => {
                 session.control.record_reply(shard, reply.applied_ms, None);

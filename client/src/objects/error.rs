@@ -2,19 +2,16 @@
 
 use super::types::ObjectStat;
 use crate::error::{CallError, GetError, NamespaceError, PutError, node_list};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
     object::{ObjectKey, ObjectKeyError, UploadState},
     version::Version,
 };
 use std::{fmt, io, sync::Arc, time::Duration};
-use tonic::{Code, Status};
 
 const OVERWRITE_RULE: &str =
     "a put replaces only Quarry's objects, with the namespace option overwrite and no condition";
-const UNKNOWN_METHOD: &str = "the method";
-
 /// Why a call on objects failed.
 ///
 /// A failed put stored nothing, unless the error is [`Stored`](Self::Stored) or [`Indeterminate`](Self::Indeterminate).
@@ -280,20 +277,12 @@ impl ObjectError {
     }
 }
 
-/// Turns an older node's reply to an unknown method into a refusal, which ends the retries.
-pub(crate) fn refuse_unimplemented(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    unimplemented().into()
-}
-
 pub(crate) fn unimplemented() -> Refusal {
-    Refusal::malformed(UNKNOWN_METHOD, "one that the node's release has", "a method for objects")
+    Cause::UnknownMethod.refusal("one that the node's release has", "a method for objects")
 }
 
 pub(crate) fn is_unimplemented(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::Malformed(it) if it.field == UNKNOWN_METHOD)
+    Cause::of(refusal) == Cause::UnknownMethod
 }
 
 pub(crate) fn is_transient(error: &CallError) -> bool {

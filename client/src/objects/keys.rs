@@ -2,7 +2,7 @@
 
 use super::{Objects, error::ObjectError, options::ObjectOptions};
 use crate::error::CallError;
-use quarry_proto::refusal::Refusal;
+use quarry_proto::cause::Cause;
 use quarry_wire::object::{ObjectKey, ObjectKeyError};
 
 impl Objects {
@@ -68,5 +68,5 @@ impl Objects {
 
 /// Whether a shard has refused a valid key, because its build or its state version has only portable ones.
 pub(super) fn is_key_refused(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if matches!(&**refusal, Refusal::Malformed(it) if it.field == "key"))
+    matches!(error, CallError::Refused(refusal) if Cause::of(refusal) == Cause::Key)
 }

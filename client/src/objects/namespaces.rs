@@ -2,7 +2,7 @@
 
 use super::{
     Objects,
-    error::{ObjectError, OriginFailure, refuse_unimplemented},
+    error::{ObjectError, OriginFailure, unimplemented},
     options::ObjectsSpec,
     requests::origin::failover::{Miss, ask, no_live_node},
     types::{OriginCheck, OriginStep},
@@ -10,16 +10,10 @@ use super::{
 use crate::{
     client::{Client, shared::Shared},
     error::{CallError, NamespaceError, untrusted},
-    session::{
-        calls,
-        control::{self, DIRECTORY},
-        request_ids::Duplicate,
-        retry::Fault,
-        view::NamespaceInfo,
-    },
+    session::{calls, control::DIRECTORY, request_ids::Duplicate, retry::Fault, view::NamespaceInfo},
 };
 use futures::future::join_all;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     grant::Class,
     ids::{NamespaceId, NodeId},
@@ -69,10 +63,12 @@ impl Client {
             policy: Some((&policy).into()),
             overwrite: spec.overwrite,
         };
-        let send = |link, request| async move {
-            control::objects(link).create_object_namespace(request).await.map_err(refuse_unimplemented)
-        };
-        let sent = control.command_over(DIRECTORY, "CreateObjectNamespace", Duplicate::Harmful, make, deadline, send);
+        let sent = control.command(
+            DIRECTORY,
+            Duplicate::Harmful,
+            |id| rpc::create_object_namespace(&make(id)).if_unknown(unimplemented),
+            deadline,
+        );
         let result = sent.await;
         if matches!(result.clone().map_err(ObjectError::from), Err(ObjectError::ClusterTooOld)) {
             return Err(ObjectError::ClusterTooOld);
@@ -161,11 +157,9 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
             view.namespaces().map(|namespace| (namespace.id, view.revision(namespace.id))).collect::<Vec<_>>(),
         )
     };
-    let send = |link, request| async move {
-        control::objects(link).describe_objects(request).await.map_err(refuse_unimplemented)
-    };
     let request = v1::DescribeObjectsRequest { seen };
-    let mut reply = control.call_leader_over(DIRECTORY, "DescribeObjects", &request, deadline, send).await?;
+    let mut reply =
+        control.call_leader(DIRECTORY, rpc::describe_objects(&request).if_unknown(unimplemented), deadline).await?;
     for id in reply.deleted_namespaces {
         control.view().write().remove_namespace(NamespaceId(id));
     }
@@ -191,9 +185,12 @@ async fn check(
     deadline: Instant,
 ) -> Result<Vec<v1::check_origin_reply::Step>, Fault> {
     let request = v1::CheckOriginRequest { origin: origin.to_string(), read_only };
-    let send =
-        |link, request| async move { control::origins(link).check_origin(request).await.map_err(refuse_unimplemented) };
-    Ok(shared.session.control.try_node_over(node, "CheckOrigin", request, deadline, send).await?.steps)
+    Ok(shared
+        .session
+        .control
+        .try_node(node, rpc::check_origin(&request).if_unknown(unimplemented), deadline)
+        .await?
+        .steps)
 }
 
 fn decode_step(step: v1::check_origin_reply::Step) -> OriginStep {

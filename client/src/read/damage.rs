@@ -5,10 +5,10 @@
 
 use crate::{
     read::resolve::cache::{Cache, ValueLocation},
-    session::{Session, control::Node},
+    session::Session,
 };
 use parking_lot::Mutex;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, NodeId, RegionId},
     key::Key,
@@ -56,8 +56,7 @@ impl DamageReporter {
         let in_flight = Arc::clone(&self.in_flight);
         self.session.tasks.spawn(async move {
             let until = Instant::now() + session.options.attempt_timeout;
-            let send = |mut node: Node, request| async move { node.report_damage(request).await };
-            match session.control.try_node(node, "ReportDamage", request, until, send).await {
+            match session.control.try_node(node, rpc::report_damage(&request), until).await {
                 Ok(reply) if reply.dropped => session.counters.dropped.add(1),
                 Ok(_) => tracing::debug!(%node, "holder reports the copy as intact"),
                 Err(error) => tracing::debug!(%node, ?error, "damage report failed"),

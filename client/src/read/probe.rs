@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     grant::Class,
     ids::{NamespaceId, ShardId},
@@ -89,12 +89,7 @@ async fn present(
         keys: indexes.iter().map(|index| Bytes::copy_from_slice(keys[*index].as_bytes())).collect(),
         seen: control.view().read().seen(),
     };
-    let reply =
-        control
-            .call_leader(shard.0, "Exists", &request, deadline, |mut meta, request| async move {
-                meta.exists(request).await
-            })
-            .await?;
+    let reply = control.call_leader(shard.0, rpc::exists(&request), deadline).await?;
     control.record_reply(shard.0, reply.applied_ms, None);
     let expected = indexes.len().div_ceil(8);
     if reply.present.len() != expected {
@@ -279,9 +274,7 @@ async fn part(
         seen: control.view().read().seen(),
         ..Default::default()
     };
-    let reply = control
-        .call_leader(shard.0, "List", &request, deadline, |mut meta, request| async move { meta.list(request).await })
-        .await?;
+    let reply = control.call_leader(shard.0, rpc::list(&request), deadline).await?;
     control.record_reply(shard.0, reply.applied_ms, None);
     let mut entries: Vec<Listed> = Vec::with_capacity(reply.entries.len());
     let mut last = after.cloned();

@@ -11,12 +11,12 @@ use crate::{
     metrics,
     namespace::buffers::Buffer,
     read::value_pools::ValuePools,
-    session::{Session, control},
+    session::Session,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{FabricError, LocalBuffer, OperationError, Pieces, Pool, Span, Wait};
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{ids::NodeId, limits::STREAMED_BYTES_MAX};
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -229,10 +229,9 @@ impl StagedReader {
     async fn release_soon(self: Arc<Self>, node: NodeId) {
         let _ = timeout(RELEASE_DELAY, self.session.closing()).await;
         let Some(tickets) = self.finished.lock().remove(&node).filter(|tickets| !tickets.is_empty()) else { return };
-        let send = |link, request| async move { control::journal(link).release_tickets(request).await };
         let request = v1::ReleaseTicketsRequest { tickets };
         let until = Instant::now() + RELEASE_TIMEOUT;
-        if let Err(fault) = self.session.control.try_node_over(node, "ReleaseTickets", request, until, send).await {
+        if let Err(fault) = self.session.control.try_node(node, rpc::release_tickets(&request), until).await {
             tracing::debug!(%node, ?fault, "tickets not released");
         }
     }

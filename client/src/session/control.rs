@@ -20,20 +20,14 @@ use crate::{
     },
     stats::Counters,
 };
-use futures::future::join_all;
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
-use quarry_cluster::{
-    AttemptError, AttemptFailure, AttemptLimit, CallPolicy, Channels, LeaderSearch, Leaders, Link, Multiplexed,
-    with_timeout,
-};
+use quarry_cluster::{AttemptError, AttemptFailure, AttemptLimit, CallPolicy, Channels, LeaderSearch, Leaders, Link};
 use quarry_proto::{
-    confirmation::demand_majority,
     refusal::Refusal,
-    v1::{
-        self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
-        fabric_client::FabricClient, journal_client::JournalClient, objects_client::ObjectsClient,
-        origins_client::OriginsClient, stripes_client::StripesClient,
-    },
+    rpc::{self, Encoded, Pending, Reply, Rpc},
+    v1::{self, journal_client::JournalClient, origins_client::OriginsClient},
 };
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{backoff::with_jitter, ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
@@ -48,49 +42,20 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Request, Response, Status};
+use tonic::{Response, Status};
 
 pub(crate) use quarry_cluster::DIRECTORY;
 
 /// Timeout of the first `Describe` attempt. It doubles with each retry.
 const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
 
-pub(crate) type Meta = Multiplexed<ControlClient<Link>>;
-pub(crate) type Node = Multiplexed<DataNodeClient<Link>>;
-
-// `Control::send_once` enforces the deadline of every call.
-fn meta(link: Link) -> Meta {
-    Multiplexed::new(link, |link| ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)).without_timer()
-}
-
-pub(crate) fn data_node(link: Link) -> Node {
-    Multiplexed::new(link, |link| DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .without_timer()
-}
-
-pub(crate) fn durability(link: Link) -> Multiplexed<DurabilityClient<Link>> {
-    Multiplexed::new(link, |link| DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        .without_timer()
-}
-
+// Clients of the streaming calls.
 pub(crate) fn journal(link: Link) -> JournalClient<Link> {
     JournalClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-pub(crate) fn objects(link: Link) -> Multiplexed<ObjectsClient<Link>> {
-    Multiplexed::new(link, |link| ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)).without_timer()
-}
-
 pub(crate) fn origins(link: Link) -> OriginsClient<Link> {
     OriginsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-pub(crate) fn fabric(link: Link) -> FabricClient<Link> {
-    FabricClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-pub(crate) fn stripes(link: Link) -> StripesClient<Link> {
-    StripesClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// The control-plane client: channels, cached leaders and the cluster view.
@@ -159,76 +124,50 @@ impl Control {
     }
 
     /// Calls the leader of `group` and retries transient failures until `deadline`.
-    pub(crate) fn call_leader<Q, R, F>(
+    pub(crate) async fn call_leader<R: Reply>(
         &self,
         group: u32,
-        method: &'static str,
-        request: &Q,
+        call: Rpc<R>,
         deadline: Instant,
-        send: impl Fn(Meta, Request<Q>) -> F,
-    ) -> impl Future<Output = Result<R, CallError>>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.call_leader_over(group, method, request, deadline, move |link, request| send(meta(link), request))
-    }
-
-    /// Like [`Control::call_leader`], for any service of the node.
-    pub(crate) async fn call_leader_over<Q, R, F>(
-        &self,
-        group: u32,
-        method: &'static str,
-        request: &Q,
-        deadline: Instant,
-        send: impl Fn(Link, Request<Q>) -> F,
-    ) -> Result<R, CallError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.call_with_search(group, method, request, deadline, send, &mut LeaderSearch::default()).await
+    ) -> Result<R, CallError> {
+        let reply = self.search_leader(group, &call.into_encoded(), deadline, &mut LeaderSearch::default()).await;
+        decode(reply?)
     }
 
     /// Like [`Control::call_leader`], but `search` records whether a failed attempt may have taken effect.
-    async fn call_with_search<Q, R, F>(
-        &self,
+    ///
+    /// This and the other retry loops are boxed, which keeps them out of the futures and the crates of their callers.
+    fn search_leader<'a>(
+        &'a self,
         group: u32,
-        method: &'static str,
-        request: &Q,
+        call: &'a Encoded,
         deadline: Instant,
-        send: impl Fn(Link, Request<Q>) -> F,
-        search: &mut LeaderSearch,
-    ) -> Result<R, CallError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let mut call = MetaCall::new(self, group);
-        let send = &send;
-        let attempt =
-            |address: String, until| async move { self.try_meta(&address, method, request.clone(), until, send).await };
-        match self.leaders.call(group, deadline, search, &mut call, attempt).await {
-            Ok(reply) => {
-                self.leader_errors.lock().remove(&group);
-                Ok(reply)
-            }
-            Err(failed) => {
-                let what = format!("the leader of group {group}");
-                if failed.is_final {
-                    if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
-                        // The caller regroups its keys if this reveals another shard count.
-                        self.describe(deadline).await?;
-                    }
-                    let error = failed.last.into_error(&what);
-                    if let CallError::NamespaceDeleted { id, .. } = &error {
-                        self.view.write().remove_namespace(*id);
-                    }
-                    return Err(error);
+        search: &'a mut LeaderSearch,
+    ) -> Pending<'a, CallError> {
+        Box::pin(async move {
+            let mut policy = MetaCall::new(self, group);
+            let attempt = |address: String, until| async move { self.try_meta(&address, call, until).await };
+            let failed = match self.leaders.call(group, deadline, search, &mut policy, attempt).await {
+                Ok(reply) => {
+                    self.leader_errors.lock().remove(&group);
+                    return Ok(reply);
                 }
-                Err(timeout_error(failed.last, &what, call.contacted.summary(group, &self.metas())))
+                Err(failed) => failed,
+            };
+            let what = format!("the leader of group {group}");
+            if !failed.is_final {
+                return Err(timeout_error(failed.last, &what, policy.contacted.summary(group, &self.metas())));
             }
-        }
+            if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
+                // The caller regroups its keys if this reveals another shard count.
+                self.describe(deadline).await?;
+            }
+            let error = failed.last.into_error(&what);
+            if let CallError::NamespaceDeleted { id, .. } = &error {
+                self.view.write().remove_namespace(*id);
+            }
+            Err(error)
+        })
     }
 
     /// Describes the leader state of `group` for a put that times out while its grant request is still in flight.
@@ -247,55 +186,60 @@ impl Control {
     }
 
     /// One attempt at one meta node.
-    async fn try_meta<Q, R, F>(
-        &self,
-        address: &str,
-        method: &'static str,
-        message: Q,
-        deadline: Instant,
-        send: &impl Fn(Link, Request<Q>) -> F,
-    ) -> Result<R, Fault>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
+    async fn try_meta(&self, address: &str, call: &Encoded, deadline: Instant) -> Result<Bytes, Fault> {
         let link = self.channel(address, Expect::META)?;
         let until = deadline.min(Instant::now() + self.attempt);
-        self.send_once(address, method, message, until, |request| send(link.clone(), request)).await
+        self.send_once(address, call.method(), until, link.send(call, until, false)).await
     }
 
     /// One attempt at one data node, until `deadline`.
-    pub(crate) fn try_node<Q, R, F>(
-        &self,
-        node: NodeId,
-        method: &'static str,
-        message: Q,
-        deadline: Instant,
-        send: impl Fn(Node, Request<Q>) -> F,
-    ) -> impl Future<Output = Result<R, Fault>>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.try_node_over(node, method, message, deadline, move |link, request| send(data_node(link), request))
+    pub(crate) async fn try_node<R: Reply>(&self, node: NodeId, call: Rpc<R>, deadline: Instant) -> Result<R, Fault> {
+        let call = call.into_encoded();
+        let reply = self.send_to_node(node, &call, deadline, true).await?;
+        R::from_bytes(reply).map_err(|status| Fault::of(&status))
     }
 
-    /// Like [`Control::try_node`], for any service of the node.
-    pub(crate) async fn try_node_over<Q, R, F>(
+    /// Like [`Control::try_node`], but calls a silent node too unless `skips_silent` is set.
+    pub(crate) fn send_to_node<'a>(
+        &'a self,
+        node: NodeId,
+        call: &'a Encoded,
+        deadline: Instant,
+        skips_silent: bool,
+    ) -> Pending<'a, Fault> {
+        let attempt = async move {
+            let (address, link) = self.node_link(node, deadline).await?;
+            self.send_once(&address, call.method(), deadline, link.send(call, deadline, false)).await
+        };
+        if skips_silent { Box::pin(self.unless_silent(node, attempt)) } else { Box::pin(attempt) }
+    }
+
+    /// Like [`Control::try_node`], for a streaming call that `open` starts.
+    pub(crate) async fn open_stream<R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
         node: NodeId,
         method: &'static str,
-        message: Q,
         deadline: Instant,
-        send: impl Fn(Link, Request<Q>) -> F,
-    ) -> Result<R, Fault>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
+        open: impl FnOnce(Link) -> F,
+    ) -> Result<R, Fault> {
+        let attempt = async {
+            let (address, link) = self.node_link(node, deadline).await?;
+            self.send_once(&address, method, deadline, open(link)).await
+        };
+        self.unless_silent(node, attempt).await.map(Response::into_inner)
+    }
+
+    async fn unless_silent<R>(
+        &self,
+        node: NodeId,
+        attempt: impl Future<Output = Result<R, Fault>>,
+    ) -> Result<R, Fault> {
         let result = tokio::select! {
             biased;
             () = self.paths.until_skipped(node, Traffic::Call) => {
                 return Err(Fault::Transport(format!("{node} is silent")));
             }
-            result = self.call_node(node, method, message, deadline, send) => result,
+            result = attempt => result,
         };
         if matches!(result, Err(Fault::Transport(_))) && self.paths.limits().is_some() {
             self.paths.suspect(node);
@@ -303,18 +247,8 @@ impl Control {
         result
     }
 
-    /// Like [`Control::try_node_over`], even if the node is silent.
-    pub(crate) async fn call_node<Q, R, F>(
-        &self,
-        node: NodeId,
-        method: &'static str,
-        message: Q,
-        deadline: Instant,
-        send: impl Fn(Link, Request<Q>) -> F,
-    ) -> Result<R, Fault>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
+    /// The address of `node`, and the link to it.
+    async fn node_link(&self, node: NodeId, deadline: Instant) -> Result<(String, Link), Fault> {
         let known = self.view.read().node(node).map(str::to_owned);
         let address = match known {
             Some(address) => address,
@@ -328,7 +262,7 @@ impl Control {
             }
         };
         let link = self.channel(&address, Expect::data_node(node))?;
-        self.send_once(&address, method, message, deadline, |request| send(link.clone(), request)).await
+        Ok((address, link))
     }
 
     /// Makes the next call to `node` open a new connection.
@@ -341,72 +275,58 @@ impl Control {
     /// Sends `request` once to each meta node. Failures are only logged: a report is repeated, and older nodes lack the
     /// call.
     pub(crate) async fn report_paths(&self, request: &v1::ReportPathsRequest, deadline: Instant) {
-        let send = &|link: Link, request: Request<v1::ReportPathsRequest>| async move {
-            ControlClient::new(link).report_paths(request).await
-        };
+        let call = &rpc::report_paths(request).into_encoded();
         let report = |address: String| async move {
-            if let Err(fault) = self.try_meta(&address, "ReportPaths", request.clone(), deadline, send).await {
+            if let Err(fault) = self.try_meta(&address, call, deadline).await {
                 tracing::debug!(address, %fault, "failed paths not reported");
             }
         };
         join_all(self.metas().into_iter().map(report)).await;
     }
 
-    async fn send_once<Q, R, F>(
+    async fn send_once<R>(
         &self,
         address: &str,
         method: &'static str,
-        message: Q,
         until: Instant,
-        send: impl Fn(Request<Q>) -> F,
-    ) -> Result<R, Fault>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let request = with_timeout(message, until);
+        attempt: impl Future<Output = Result<R, Status>>,
+    ) -> Result<R, Fault> {
         self.counters.record_call(method);
-        match timeout_at(until, send(request)).await {
-            Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(match self.trust.trust_failure(address, &status) {
-                Some(why) => Fault::Untrusted(why),
-                None => Fault::of(&status),
-            }),
-            Err(_) => Err(Fault::TimedOut),
-        }
+        timeout_at(until, attempt).await.map_err(|_| Fault::TimedOut)?.map_err(|status| {
+            self.trust.trust_failure(address, &status).map_or_else(|| Fault::of(&status), Fault::Untrusted)
+        })
     }
 
     /// Refreshes the view from the directory leader, or from any meta node if no leader is known.
-    pub(crate) async fn describe(&self, deadline: Instant) -> Result<(), CallError> {
-        // Any node may reply, so this call must not update the shared leader cache.
-        let leaders = Leaders::default();
-        if let Some(leader) = self.leaders.get(DIRECTORY) {
-            leaders.set(DIRECTORY, leader);
-        }
-        let attempt = |address: String, until| async move {
-            let request = v1::DescribeRequest { seen: self.view.read().seen() };
-            let send = |link, request| async move { meta(link).describe(request).await };
-            let reply = self.try_meta(&address, "Describe", request, until, &send).await;
-            self.apply_describe(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
-        };
-        let mut search = LeaderSearch::default();
-        let mut call = MetaCall::new(self, DIRECTORY);
-        // Boxed to keep this rare path out of the futures of reads and writes.
-        let result = Box::pin(leaders.call(DIRECTORY, deadline, &mut search, &mut call, attempt)).await;
-        result.map_err(|failed| match failed.last {
-            DescribeError::Call(fault) => fault.into_error(&call.contacted.unreachable()),
-            DescribeError::Rejected(error) => error,
+    pub(crate) fn describe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(async move {
+            // Any node may reply, so this call must not update the shared leader cache.
+            let leaders = Leaders::default();
+            if let Some(leader) = self.leaders.get(DIRECTORY) {
+                leaders.set(DIRECTORY, leader);
+            }
+            let attempt = |address: String, until| async move {
+                let call = self.describe_call().into_encoded();
+                let reply = self.try_meta(&address, &call, until).await.map_err(DescribeError::Call)?;
+                decode(reply).and_then(|reply| self.apply_describe(reply)).map_err(DescribeError::Rejected)
+            };
+            let mut policy = MetaCall::new(self, DIRECTORY);
+            let result = leaders.call(DIRECTORY, deadline, &mut LeaderSearch::default(), &mut policy, attempt).await;
+            result.map_err(|failed| match failed.last {
+                DescribeError::Call(fault) => fault.into_error(&policy.contacted.unreachable()),
+                DescribeError::Rejected(error) => error,
+            })
         })
     }
 
     /// Like [`Control::describe`], but the view then has every change that was acknowledged before the call.
     pub(crate) async fn describe_confirmed(&self, deadline: Instant) -> Result<(), CallError> {
-        let request = v1::DescribeRequest { seen: self.view.read().seen() };
-        let send = |link, mut request: Request<v1::DescribeRequest>| async move {
-            demand_majority(request.metadata_mut());
-            meta(link).describe(request).await
-        };
-        let reply = Box::pin(self.call_leader_over(DIRECTORY, "Describe", &request, deadline, send)).await?;
+        let reply = self.call_leader(DIRECTORY, self.describe_call().demanding_majority(), deadline).await?;
         self.apply_describe(reply)
+    }
+
+    fn describe_call(&self) -> Rpc<v1::DescribeReply> {
+        rpc::describe(&v1::DescribeRequest { seen: self.view.read().seen() })
     }
 
     fn apply_describe(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
@@ -479,84 +399,75 @@ impl Control {
     ///
     /// After an idle period the cached log time is stale and the group refuses the ID. The command is then retried
     /// under a new ID until the deadline, unless it may already have executed and a duplicate is harmful.
-    pub(crate) fn command<Q, R, F>(
+    pub(crate) async fn command<R: Reply>(
         &self,
         group: u32,
-        method: &'static str,
         duplicate: Duplicate,
-        make: impl Fn(v1::RequestId) -> Q,
+        make: impl Fn(v1::RequestId) -> Rpc<R> + Sync,
         deadline: Instant,
-        send: impl Fn(Meta, Request<Q>) -> F,
-    ) -> impl Future<Output = Result<R, CallError>>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.command_over(group, method, duplicate, make, deadline, move |link, request| send(meta(link), request))
+    ) -> Result<R, CallError> {
+        let reply = self.run_command(group, duplicate, &|id| make(id).into_encoded(), deadline).await;
+        decode(reply?)
     }
 
-    /// Like [`Control::command`], for any service of the node.
-    pub(crate) async fn command_over<Q, R, F>(
-        &self,
+    fn run_command<'a>(
+        &'a self,
         group: u32,
-        method: &'static str,
         duplicate: Duplicate,
-        make: impl Fn(v1::RequestId) -> Q,
+        make: &'a (dyn Fn(v1::RequestId) -> Encoded + Sync),
         deadline: Instant,
-        send: impl Fn(Link, Request<Q>) -> F,
-    ) -> Result<R, CallError>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let mut refused = 0;
-        let mut restamps = 0;
-        loop {
-            let request = make(self.request_id(group));
-            let mut search = LeaderSearch::default();
-            let sent = self.clock.boot();
-            let error = match self.call_with_search(group, method, &request, deadline, &send, &mut search).await {
-                Ok(reply) => return Ok(reply),
-                Err(error) => error,
-            };
-            let is_ambiguous = search.is_ambiguous();
-            let refusal = match error {
-                CallError::Refused(refusal) => refusal,
-                CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
-                    return Err(CallError::Indeterminate { why: last });
+    ) -> Pending<'a, CallError> {
+        Box::pin(async move {
+            let mut refused = 0;
+            let mut restamps = 0;
+            loop {
+                let call = make(self.request_id(group));
+                let mut search = LeaderSearch::default();
+                let sent = self.clock.boot();
+                let error = match self.search_leader(group, &call, deadline, &mut search).await {
+                    Ok(reply) => return Ok(reply),
+                    Err(error) => error,
+                };
+                let is_ambiguous = search.is_ambiguous();
+                let refusal = match error {
+                    CallError::Refused(refusal) => refusal,
+                    CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
+                        return Err(CallError::Indeterminate { why: last });
+                    }
+                    other => return Err(other),
+                };
+                let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
+                let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
+                // Retry immediately the first time: after an idle period, one new ID is enough.
+                let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
+                match request_ids::after_refusal(&refusal, attempts, restamps) {
+                    IdStep::Unknown => {
+                        let cause = request_ids::explain(&refusal);
+                        let why = format!(
+                            "an attempt may have been executed, and its outcome is no longer recorded ({cause})"
+                        );
+                        return Err(CallError::Indeterminate { why });
+                    }
+                    IdStep::Relearn if Instant::now() + after >= deadline => {
+                        return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
+                    }
+                    IdStep::Restamp(_) if Instant::now() + after >= deadline => {
+                        return Err(CallError::Refused(refusal));
+                    }
+                    IdStep::Restamp(stamp) => {
+                        restamps += 1;
+                        self.record_log_time(group, stamp);
+                    }
+                    IdStep::Relearn => {
+                        self.applied_ms.lock().remove(&group);
+                        self.describe(deadline).await?;
+                    }
+                    IdStep::Report => return Err(CallError::Refused(refusal)),
                 }
-                other => return Err(other),
-            };
-            let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
-            let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
-            // Retry immediately the first time: after an idle period, one new ID is enough.
-            let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
-            match request_ids::after_refusal(&refusal, attempts, restamps) {
-                IdStep::Unknown => {
-                    let cause = request_ids::explain(&refusal);
-                    let why =
-                        format!("an attempt may have been executed, and its outcome is no longer recorded ({cause})");
-                    return Err(CallError::Indeterminate { why });
-                }
-                IdStep::Relearn if Instant::now() + after >= deadline => {
-                    return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
-                }
-                IdStep::Restamp(_) if Instant::now() + after >= deadline => {
-                    return Err(CallError::Refused(refusal));
-                }
-                IdStep::Restamp(stamp) => {
-                    restamps += 1;
-                    self.record_log_time(group, stamp);
-                }
-                IdStep::Relearn => {
-                    self.applied_ms.lock().remove(&group);
-                    self.describe(deadline).await?;
-                }
-                IdStep::Report => return Err(CallError::Refused(refusal)),
+                self.pause(after).await;
+                refused += 1;
             }
-            self.pause(after).await;
-            refused += 1;
-        }
+        })
     }
 
     /// Sleeps for `after` plus jitter, so that clients do not retry in lockstep.
@@ -578,6 +489,10 @@ impl Control {
     fn channel(&self, address: &str, expect: Expect) -> Result<Link, Fault> {
         self.channels.to(address, expect).map_err(|status| Fault::Transport(status.message().to_owned()))
     }
+}
+
+fn decode<R: Reply>(reply: Bytes) -> Result<R, CallError> {
+    R::from_bytes(reply).map_err(|status| CallError::Untrusted { why: status.message().to_owned() })
 }
 
 /// The client's side of one call to the meta nodes.
@@ -701,10 +616,9 @@ mod tests {
             control.leaders.set(group, unresponsive.clone());
         }
         control.leaders.set(3, "one:1".to_owned());
-        let send = |mut meta: Meta, request| async move { meta.describe(request).await };
         // Time for one attempt and no pause after it.
         let deadline = Instant::now() + Duration::from_millis(52);
-        let result = control.call_leader(1, "Describe", &v1::DescribeRequest::default(), deadline, send).await;
+        let result = control.call_leader(1, control.describe_call(), deadline).await;
         assert!(matches!(result, Err(CallError::Unreachable { .. })), "{result:?}");
         assert_eq!([0, 1, 2, 3].map(|group| control.leaders.get(group)), [None, None, None, Some("one:1".to_owned())]);
         let summary = control.leader_summary(1);

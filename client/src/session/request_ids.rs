@@ -3,7 +3,7 @@
 //! A command gets a new ID only if no attempt under the old one executed, or if a duplicate is harmless (*Idempotent
 //! commits*). `control.rs` sends the requests.
 
-use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{limits::OUTCOME_KEPT, units::millis};
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub(crate) enum IdStep {
 
 /// Chooses the next step after `refusal`. `restamps` counts the earlier IDs of this command that were stale.
 pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32) -> IdStep {
-    let is_invalid_id = InvalidRequestId::of(refusal).is_some();
+    let is_invalid_id = matches!(Cause::of(refusal), Cause::StampAhead | Cause::UnusableId);
     match refusal {
         Refusal::StaleRequest(it) if attempts.is_ambiguous && !was_stale_when_sent(it, attempts) => IdStep::Unknown,
         Refusal::StaleRequest(it) if restamps.is_multiple_of(2) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
@@ -56,11 +56,9 @@ pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32
 
 /// Why an ID was refused, for the user, who never sees request IDs.
 pub(crate) fn explain(refusal: &Refusal) -> String {
-    match InvalidRequestId::of(refusal) {
-        Some(InvalidRequestId::StampAhead) => {
-            "the cluster was restored or recovered to an earlier state; try again".to_owned()
-        }
-        Some(InvalidRequestId::Unusable) | None => refusal.to_string(),
+    match Cause::of(refusal) {
+        Cause::StampAhead => "the cluster was restored or recovered to an earlier state; try again".to_owned(),
+        _ => refusal.to_string(),
     }
 }
 

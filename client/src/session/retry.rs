@@ -8,7 +8,7 @@
 
 use crate::error::{CallError, PutError};
 use quarry_cluster::{AttemptError, AttemptFailure, BACKOFF};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, version::Version};
 use std::{fmt, time::Duration};
 
@@ -103,7 +103,7 @@ impl Fault {
 
 /// Whether a request was refused because it assumes another shard count.
 pub(crate) fn is_misrouted(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::WrongShard(_)) || matches!(refusal, Refusal::Malformed(it) if it.field == "shard")
+    matches!(refusal, Refusal::WrongShard(_)) || Cause::of(refusal) == Cause::Shard
 }
 
 /// What to do after a Commit call failed as a whole. The entries stay in their slots in any case.

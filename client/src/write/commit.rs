@@ -11,7 +11,6 @@ use crate::{
     session::{
         Session,
         calls::Scope,
-        control::Node,
         paths::Traffic,
         retry::{self, AttemptResult, CommitStep, Fault, Outcome},
     },
@@ -23,7 +22,7 @@ use crate::{
 };
 use bytes::BytesMut;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{grant::Class, ids::NodeId};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
@@ -212,8 +211,7 @@ async fn send_to(
     deadline: Instant,
 ) -> Result<v1::CommitReply, Fault> {
     let until = deadline.min(Instant::now() + limit);
-    let send = |mut node: Node, request| async move { node.commit(request).await };
-    let reply = session.control.try_node(node, "Commit", request.clone(), until, send).await?;
+    let reply = session.control.try_node(node, rpc::commit(&request), until).await?;
     let expected = request.entries.len();
     let found = reply.outcomes.len();
     if found != expected {

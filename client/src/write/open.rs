@@ -9,7 +9,6 @@ use crate::{
     namespace::put_options::Terms,
     session::{
         Session,
-        control::{self, Meta, Node},
         request_ids::Duplicate,
         retry::{self, Fault},
         view::VerifyError,
@@ -25,7 +24,7 @@ use crate::{
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::NodeId,
@@ -253,20 +252,12 @@ async fn request_grant(
         turn,
     };
     let reply = if pool_key.terms == Terms::default() {
-        let send = |mut meta: Meta, request| async move { meta.grant(request).await };
-        session.control.command(shard, "Grant", Duplicate::Harmless, make, deadline, send).await?
+        session.control.command(shard, Duplicate::Harmless, |id| rpc::grant(&make(id)), deadline).await?
     } else {
         let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
         let make = |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk };
-        let send = |link, request| async move {
-            if pages {
-                control::objects(link).grant_pages(request).await
-            } else {
-                control::durability(link).grant_with(request).await
-            }
-        };
-        let method = if pages { "GrantPages" } else { "GrantWith" };
-        session.control.command_over(shard, method, Duplicate::Harmless, make, deadline, send).await?
+        let call = if pages { rpc::grant_pages } else { rpc::grant_with };
+        session.control.command(shard, Duplicate::Harmless, |id| call(&make(id)), deadline).await?
     };
     session.control.record_reply(shard, reply.applied_ms, reply.changes);
     // A grant request names no keys, so the shard cannot refuse one that assumes an old shard count.
@@ -300,9 +291,8 @@ fn check(session: &Session, pool_key: SlabPoolKey, slots: u32, grant: &Grant) ->
 /// Arms the grant on one holder. A repeated call returns the same reply while the grant is armed, and fails afterwards.
 pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until: Instant) -> Result<Armed, Fault> {
     let request = v1::ArmRequest { grant: grant.signed.clone(), writer: session.writer_bytes.clone() };
-    let send = |mut node: Node, request| async move { node.arm(request).await };
     let reply = loop {
-        let fault = match session.control.try_node(node, "Arm", request.clone(), until, send).await {
+        let fault = match session.control.try_node(node, rpc::arm(&request), until).await {
             Ok(reply) => break reply,
             Err(fault) => fault,
         };

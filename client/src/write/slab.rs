@@ -15,7 +15,7 @@ use crate::{
 use futures::{FutureExt as _, future::join_all};
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{grant::Grant, ids::NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -347,9 +347,7 @@ pub(crate) async fn release_grant(
     let closes = armed.map(|node| {
         let request = v1::CloseRequest { grant: Some(id), writer: writer.clone(), drained: !undrained.contains(&node) };
         async move {
-            let closed = session.control.try_node(node, "Close", request, deadline, |mut node, request| async move {
-                node.close(request).await
-            });
+            let closed = session.control.try_node(node, rpc::close(&request), deadline);
             if let Err(fault) = closed.await {
                 tracing::debug!(%node, %fault, "claim not closed, it expires with the grant");
             }
@@ -363,10 +361,7 @@ pub(crate) async fn release_grant(
         let _ = timeout(CLOSE_LEAD, closes.clone()).await;
         let request = v1::SealRequest { grant: Some(id), fill, writer: writer.clone(), abandoned };
         let shard = grant.id.shard.0;
-        let sealed = session
-            .control
-            .call_leader(shard, "Seal", &request, deadline, |mut meta, request| async move { meta.seal(request).await })
-            .await;
+        let sealed = session.control.call_leader(shard, rpc::seal(&request), deadline).await;
         match sealed {
             Ok(reply) => session.control.record_reply(shard, reply.applied_ms, None),
             Err(error) => tracing::debug!(%error, "slab not sealed, its grant will expire"),

@@ -3,7 +3,7 @@
 //! falling silent.
 
 use crate::{
-    cluster::{meta_client::with_timeout, peers::Peers, sync::ClusterSync},
+    cluster::{peers::Peers, sync::ClusterSync},
     durable::{reporter::Reporter, upkeep},
     journal::Journal,
     memory::store::Store,
@@ -11,6 +11,7 @@ use crate::{
 use quarry_cluster::DIRECTORY;
 use quarry_proto::{
     refusal::Refusal,
+    rpc,
     v1::{self, node_refused::Reason},
 };
 use quarry_wire::ids::{FeedNumber, Generation, Incarnation, NodeId, RegionId};
@@ -79,11 +80,11 @@ impl Heartbeats {
             return;
         }
         let metas = self.cluster.metas();
-        let call = metas.call_leader(DIRECTORY, Instant::now() + DEREGISTER_TIMEOUT, move |address, deadline| {
+        let call = metas.try_leader(DIRECTORY, Instant::now() + DEREGISTER_TIMEOUT, move |address, deadline| {
             let metas = Arc::clone(metas);
-            let request = with_timeout(request.clone(), deadline);
+            let call = rpc::deregister(&request);
             Box::pin(async move {
-                match metas.registry(&address)?.deregister(request).await {
+                match metas.call_at(&address, call, deadline).await {
                     // An older build waits for the silence instead.
                     Err(status) if status.code() == Code::Unimplemented => Ok(()),
                     reply => reply.map(drop),
@@ -137,7 +138,7 @@ impl Heartbeats {
             unreachable: self.peers.unreachable(),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
-        let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };
+        let call = self.cluster.metas().call_at(address, rpc::heartbeat(&request), deadline);
         let reply = timeout_at(deadline, call).await;
         let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no reply in time")));
         if let Err(error) = &reply {
@@ -150,7 +151,7 @@ impl Heartbeats {
             }
             self.record_reply(address, report);
         }
-        let reply = reply?.into_inner();
+        let reply = reply?;
         if !self.cluster.see_generation(Generation(reply.generation)) {
             // This meta node missed a restore, so its reply describes memory that was voided.
             self.record_reply(address, None);
@@ -181,11 +182,11 @@ impl Heartbeats {
     /// do not list them.
     async fn learn_members(&self, address: &str) {
         let deadline = Instant::now() + REPLY_TIMEOUT;
-        let request = with_timeout(v1::DescribeRequest { seen: self.cluster.view().seen().map(Into::into) }, deadline);
-        let call = async { self.cluster.metas().control(address)?.describe(request).await };
+        let request = v1::DescribeRequest { seen: self.cluster.view().seen().map(Into::into) };
+        let call = self.cluster.metas().call_at(address, rpc::describe(&request), deadline);
         // After a failure the next heartbeat tries again.
         if let Ok(Ok(reply)) = timeout_at(deadline, call).await {
-            self.cluster.apply_description(reply.into_inner());
+            self.cluster.apply_description(reply);
         }
     }
 

@@ -5,14 +5,12 @@
 use crate::commit::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
 use quarry_cluster::{
-    AttemptError, AttemptFailure, AttemptLimit, CallPolicy, LeaderSearch, Leaders, Link, MetaMembers, Multiplexed,
+    AttemptError, AttemptFailure, AttemptLimit, CallPolicy, LeaderSearch, Leaders, Link, MetaMembers,
 };
 use quarry_proto::{
     refusal::Refusal,
-    v1::{
-        self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
-        journal_client::JournalClient, objects_client::ObjectsClient, registry_client::RegistryClient,
-    },
+    rpc::{self, Encoded, Pending, Reply, Rpc},
+    v1::{self, journal_client::JournalClient},
 };
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
@@ -164,27 +162,14 @@ impl MetaClient {
         });
     }
 
-    pub(crate) fn control(&self, address: &str) -> Result<Multiplexed<ControlClient<Link>>, Status> {
-        Ok(Multiplexed::new(self.channels.to(address, Expect::META)?, |link| {
-            ControlClient::new(link)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX)
-        }))
+    /// Sends `call` once to the meta node at `address`.
+    pub(crate) async fn call_at<R: Reply>(&self, address: &str, call: Rpc<R>, deadline: Instant) -> Result<R, Status> {
+        self.link(address)?.call(call, deadline).await
     }
 
-    pub(crate) fn registry(&self, address: &str) -> Result<RegistryClient<Link>, Status> {
-        let client = RegistryClient::new(self.channels.to(address, Expect::META)?);
-        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    pub(crate) fn durability(&self, address: &str) -> Result<DurabilityClient<Link>, Status> {
-        let client = DurabilityClient::new(self.channels.to(address, Expect::META)?);
-        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    pub(crate) fn objects(&self, address: &str) -> Result<ObjectsClient<Link>, Status> {
-        let client = ObjectsClient::new(self.channels.to(address, Expect::META)?);
-        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
+    /// The link to the meta node at `address`.
+    pub(crate) fn link(&self, address: &str) -> Result<Link, Status> {
+        self.channels.to(address, Expect::META)
     }
 
     pub(crate) fn learn_leaders(&self, groups: &[v1::GroupInfo]) {
@@ -195,10 +180,7 @@ impl MetaClient {
     pub(crate) async fn describe(&self, deadline: Instant) -> Result<v1::DescribeReply, Status> {
         let mut errors = AttemptErrors::default();
         for address in &self.addresses() {
-            let attempt = async {
-                let request = with_timeout(v1::DescribeRequest { seen: None }, deadline);
-                Ok::<_, Status>(self.control(address)?.describe(request).await?.into_inner())
-            };
+            let attempt = self.call_at(address, rpc::describe(&v1::DescribeRequest { seen: None }), deadline);
             match timeout_at(deadline.min(Instant::now() + ATTEMPT_MAX), attempt).await {
                 Ok(Ok(reply)) => return Ok(reply),
                 Ok(Err(status)) => errors.record(address, status.message()),
@@ -209,7 +191,25 @@ impl MetaClient {
     }
 
     /// Calls the leader of `group` until it replies, a refusal is final or the deadline passes.
-    pub(crate) async fn call_leader<T>(
+    pub(crate) async fn call_leader<R: Reply>(
+        &self,
+        group: u32,
+        call: Rpc<R>,
+        deadline: Instant,
+    ) -> Result<R, LeaderCallError> {
+        let reply = self.send_to_leader(group, call.into_encoded(), deadline).await?;
+        R::from_bytes(reply).map_err(|status| LeaderCallError::Deadline { last: status.message().to_owned() })
+    }
+
+    fn send_to_leader(&self, group: u32, call: Encoded, deadline: Instant) -> Pending<'_, LeaderCallError> {
+        Box::pin(self.try_leader(group, deadline, move |address, until| {
+            let (link, call) = (self.link(&address), call.clone());
+            Box::pin(async move { link?.send(&call, until, false).await })
+        }))
+    }
+
+    /// Like [`MetaClient::call_leader`], for a caller that makes each attempt itself.
+    pub(crate) async fn try_leader<T>(
         &self,
         group: u32,
         deadline: Instant,
@@ -244,23 +244,9 @@ impl PublishTransport for MetaClient {
         until: Instant,
     ) -> Result<Vec<PublishResult>, Status> {
         let count = publishes.len();
-        let request = with_timeout(publish_batcher::batch_request(publishes), until);
-        let reply = self.control(address)?.publish(request).await?.into_inner();
+        let reply = self.call_at(address, rpc::publish(&publish_batcher::batch_request(publishes)), until).await?;
         Ok(publish_batcher::split_reply(reply, count))
     }
-}
-
-/// A client of another data node.
-pub(crate) fn data_node(
-    channels: &Channels,
-    node: NodeId,
-    address: &str,
-) -> Result<Multiplexed<DataNodeClient<Link>>, Status> {
-    Ok(Multiplexed::new(channels.to(address, Expect::data_node(node))?, |link| {
-        DataNodeClient::new(link)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-    }))
 }
 
 /// A client of another data node's journal.
@@ -297,7 +283,7 @@ mod tests {
         let call = |_, _| -> BoxFuture<'static, Result<(), Status>> {
             Box::pin(async { Err(Status::unavailable("connection refused")) })
         };
-        let error = metas.call_leader(7, Instant::now() + Duration::from_secs(1), call).await.unwrap_err();
+        let error = metas.try_leader(7, Instant::now() + Duration::from_secs(1), call).await.unwrap_err();
         let expected = "deadline exceeded; last errors: h:1: connection refused; h:2: connection refused";
         assert_eq!(error.to_string(), expected);
     }
@@ -320,7 +306,7 @@ mod tests {
                             async move { if leads { Ok(()) } else { Err(Status::unavailable("it does not lead")) } },
                         )
                     };
-                    metas.call_leader(7, started + Duration::from_secs(30), call).await.unwrap();
+                    metas.try_leader(7, started + Duration::from_secs(30), call).await.unwrap();
                     Instant::now()
                 })
             })

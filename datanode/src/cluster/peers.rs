@@ -3,14 +3,12 @@
 //! An unanswered Confirm proves nothing, because its writer may have left it no time. It starts pings, and the peer is
 //! unreachable from a missed ping until an answered one.
 
-use crate::cluster::{
-    meta_client::{self, Channels, with_timeout},
-    sync::ClusterSync,
-};
+use crate::cluster::{meta_client::Channels, sync::ClusterSync};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, rpc, v1};
+use quarry_trust::Expect;
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
@@ -93,9 +91,9 @@ impl Peers {
         let deadline = Instant::now() + PING_TIMEOUT;
         // One broken connection proves nothing.
         for _ in 0..2 {
-            let Ok(mut client) = meta_client::data_node(&self.channels, peer, address) else { return false };
+            let Ok(link) = self.channels.to(address, Expect::data_node(peer)) else { return false };
             let request = v1::ConfirmRequest { writer: Bytes::from_static(&PADDING), ..Default::default() };
-            match timeout_at(deadline, client.confirm(with_timeout(request, deadline))).await {
+            match timeout_at(deadline, link.call(rpc::confirm(&request), deadline)).await {
                 Ok(Err(status)) if Refusal::from_status(&status).is_none() => {}
                 reply => return reply.is_ok(),
             }

@@ -17,16 +17,21 @@
 
 use crate::{
     cluster::{
-        meta_client::{LeaderCallError, MetaClient, with_timeout},
+        meta_client::{LeaderCallError, MetaClient},
         view::NodeView,
     },
     config::{self, KeySource},
     memory::store::Store,
     service::refusals,
 };
-use futures::{future::BoxFuture, future::try_join_all};
+use futures::future::try_join_all;
 use quarry_cluster::DIRECTORY;
-use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_proto::{
+    convert,
+    refusal::Refusal,
+    rpc::{self, Reply, Rpc},
+    v1,
+};
 use quarry_wire::{
     attestation::AttestationBatch,
     ids::{CertificateSerial, NodeId},
@@ -36,7 +41,6 @@ use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout_at},
 };
-use tonic::Status;
 
 /// How often a shard is polled while it still expects batches signed with the old key.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -99,10 +103,7 @@ impl KeyRotator {
             )));
         }
         let request = v1::AdmitCertificateRequest { certificate: certificate.encode().into() };
-        let call = self.call_leader(DIRECTORY, deadline, move |metas, address, until| {
-            let request = with_timeout(request.clone(), until);
-            Box::pin(async move { Ok(metas.registry(&address)?.admit_certificate(request).await?.into_inner()) })
-        });
+        let call = self.call_leader(DIRECTORY, rpc::admit_certificate(&request), deadline);
         call.await?;
         self.view.sign_with(key, certificate).map_err(|error| untrusted(error.to_string()))?;
         if change.serial != Some(serial) {
@@ -124,10 +125,7 @@ impl KeyRotator {
     /// Fetches the directory's revocations, so that batches of a revoked key are not re-signed. Returns the shard
     /// count.
     async fn learn_revocations(&self, deadline: Instant) -> Result<u32, Refusal> {
-        let call = self.call_leader(DIRECTORY, deadline, |metas, address, until| {
-            let request = with_timeout(v1::DescribeRequest { seen: None }, until);
-            Box::pin(async move { Ok(metas.control(&address)?.describe(request).await?.into_inner()) })
-        });
+        let call = self.call_leader(DIRECTORY, rpc::describe(&v1::DescribeRequest { seen: None }), deadline);
         let reply = call.await?;
         if let Some(changes) = reply.changes {
             self.view.apply(changes);
@@ -152,10 +150,7 @@ impl KeyRotator {
             let mut skipped = 0;
             loop {
                 let request = v1::BatchesRequest { shard, node: self.node.0, serial: serial.0, after, last: *last };
-                let reply = self.call_leader(shard, deadline, move |metas, address, until| {
-                    let request = with_timeout(request, until);
-                    Box::pin(async move { Ok(metas.registry(&address)?.batches(request).await?.into_inner()) })
-                });
+                let reply = self.call_leader(shard, rpc::batches(&request), deadline);
                 let reply = reply.await?;
                 *last = last.or(reply.last);
                 awaiting.get_or_insert(reply.awaiting);
@@ -167,10 +162,7 @@ impl KeyRotator {
                     continue;
                 }
                 let request = v1::ResignRequest { shard, node: self.node.0, batches };
-                let reply = self.call_leader(shard, deadline, move |metas, address, until| {
-                    let request = with_timeout(request.clone(), until);
-                    Box::pin(async move { Ok(metas.registry(&address)?.resign(request).await?.into_inner()) })
-                });
+                let reply = self.call_leader(shard, rpc::resign(&request), deadline);
                 resigned += u64::from(reply.await?.taken);
             }
             if awaiting == Some(0) {
@@ -196,16 +188,8 @@ impl KeyRotator {
             .then(|| v1::NamedBatch { batch: named.batch, signed: self.view.sign(batch).encode().into() })
     }
 
-    async fn call_leader<T>(
-        &self,
-        group: u32,
-        deadline: Instant,
-        call: impl Fn(Arc<MetaClient>, String, Instant) -> BoxFuture<'static, Result<T, Status>>,
-    ) -> Result<T, Refusal> {
-        let result = self
-            .metas
-            .call_leader(group, deadline, |address, until| call(Arc::clone(&self.metas), address, until))
-            .await;
+    async fn call_leader<R: Reply>(&self, group: u32, call: Rpc<R>, deadline: Instant) -> Result<R, Refusal> {
+        let result = self.metas.call_leader(group, call, deadline).await;
         result.map_err(|error| match error {
             LeaderCallError::Refused { refusal, .. } => refusal,
             LeaderCallError::Deadline { last } => unfinished(&last),

@@ -18,7 +18,7 @@ pub(crate) mod slot_ledger;
 
 use crate::{
     cluster::{
-        meta_client::{self, LeaderCallError, MetaClient, with_timeout},
+        meta_client::{LeaderCallError, MetaClient},
         peers::Peers,
         sync::ClusterSync,
     },
@@ -33,8 +33,10 @@ use publish_batcher::{ENTRY_BYTES, PublishBatcher};
 use quarry_proto::{
     convert,
     refusal::Refusal,
+    rpc,
     v1::{self, commit_outcome::Code},
 };
+use quarry_trust::Expect;
 use quarry_wire::{
     attestation::AttestationBatch,
     ids::{GrantId, NodeId, WriterId},
@@ -399,12 +401,12 @@ impl Commit {
             writer: Bytes::copy_from_slice(&self.writer.0),
             entries: entries.to_vec(),
         };
-        let reply = match meta_client::data_node(&peers.channels, holder, &address) {
-            Ok(mut client) => client.confirm(with_timeout(request, deadline)).await,
+        let reply = match peers.channels.to(&address, Expect::data_node(holder)) {
+            Ok(link) => link.call(rpc::confirm(&request), deadline).await,
             Err(status) => Err(status),
         };
         let reply = match reply {
-            Ok(reply) => reply.into_inner(),
+            Ok(reply) => reply,
             Err(status) => return failed_confirm(&status),
         };
         let refused: BTreeMap<usize, Option<EntryRefusal>> =
@@ -447,7 +449,7 @@ impl Commit {
             ..Default::default()
         };
         let Coordinator { cluster, batcher, .. } = &*self.coordinator;
-        let call = cluster.metas().call_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
+        let call = cluster.metas().try_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
             Box::pin(Arc::clone(batcher).publish(address, request.clone(), deadline))
         });
         let indeterminate = |why: String| Refusal::Indeterminate(v1::Indeterminate { why });
@@ -502,6 +504,7 @@ fn final_local_refusal(confirmations: &BTreeMap<NodeId, ConfirmResult>, own: Nod
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use quarry_wire::limits::{COMMIT_ENTRIES_MAX, KEY_BYTES_MAX};
 
     fn entry(key: usize) -> v1::CommitEntry {

@@ -354,12 +354,11 @@ pub(crate) fn split_reply(reply: v1::PublishReply, count: usize) -> Vec<PublishR
     if count == 1 {
         return vec![Ok(reply)];
     }
+    let empty = || Status::internal("empty result in a batched publish reply");
     let answer = |one: v1::PublishAnswer| match one.answer {
         Some(publish_answer::Answer::Reply(reply)) => Ok(reply),
-        Some(publish_answer::Answer::Refusal(v1::Refusal { kind: Some(refusal) })) => Err(refusal.into_status()),
-        Some(publish_answer::Answer::Refusal(v1::Refusal { kind: None })) | None => {
-            Err(Status::internal("empty result in a batched publish reply"))
-        }
+        Some(publish_answer::Answer::Refusal(refusal)) => Err(refusal.into_kind().map_or_else(empty, Status::from)),
+        None => Err(empty()),
     };
     reply.together.into_iter().map(answer).collect()
 }

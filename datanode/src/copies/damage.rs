@@ -4,16 +4,15 @@
 //! if it differs from the committed value. A false report costs one frame read and one call. Checks run one at a time.
 
 use crate::{
-    cluster::meta_client::{LeaderCallError, MetaClient, with_timeout},
+    cluster::meta_client::{LeaderCallError, MetaClient},
     memory::store::Store,
     metrics::Meters,
     service::refusals,
 };
-use futures::future::BoxFuture;
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
-    v1,
+    rpc, v1,
 };
 use quarry_wire::{
     frame::{FrameHeader, HEADER_BYTES_MAX, header_bytes},
@@ -28,7 +27,6 @@ use tokio::{
     task::yield_now,
     time::{Instant, timeout_at},
 };
-use tonic::Status;
 
 /// Bytes read per lock acquisition.
 const PIECE_BYTES: usize = 256 << 10;
@@ -82,17 +80,13 @@ impl DamageChecker {
             offset: report.offset,
             found,
         };
-        let call = |address: String, until: Instant| {
-            let metas = Arc::clone(&self.metas);
-            let request = with_timeout(request.clone(), until);
-            let call = async move { Ok(metas.registry(&address)?.check_copy(request).await?.into_inner()) };
-            Box::pin(call) as BoxFuture<'static, Result<v1::CheckCopyReply, Status>>
-        };
-        let reply = self.metas.call_leader(report.shard, deadline, call).await.map_err(|error| match error {
-            LeaderCallError::Refused { refusal, .. } => refusal,
-            // The shard may have dropped the copy anyway.
-            LeaderCallError::Deadline { last } => Refusal::Indeterminate(v1::Indeterminate { why: last }),
-        })?;
+        let reply = self.metas.call_leader(report.shard, rpc::check_copy(&request), deadline).await.map_err(
+            |error| match error {
+                LeaderCallError::Refused { refusal, .. } => refusal,
+                // The shard may have dropped the copy anyway.
+                LeaderCallError::Deadline { last } => Refusal::Indeterminate(v1::Indeterminate { why: last }),
+            },
+        )?;
         if reply.dropped {
             tracing::error!(region = %handle.id, offset = report.offset, %key, "damaged copy dropped; check this node's memory");
         } else {

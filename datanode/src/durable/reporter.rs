@@ -4,7 +4,7 @@
 //! two sessions are discarded, because the next session begins with an inventory.
 
 use crate::{
-    cluster::{meta_client::with_timeout, sync::ClusterSync},
+    cluster::sync::ClusterSync,
     durable::{
         offer::{Dialogue, PageIndex, Reply, Report, Step},
         positions::Positions,
@@ -15,7 +15,7 @@ use crate::{
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{FeedNumber, Incarnation, NodeId, ShardId},
     page::{Content, Page, PageName},
@@ -202,7 +202,7 @@ impl Reporter {
     /// Sends a report to the shard's leader. Each attempt has a new sequence number.
     async fn send(&self, session: &Session, shard: ShardId, report: &Report) -> Result<Reply, String> {
         let metas = self.cluster.metas();
-        let call = metas.call_leader(shard.0, Instant::now() + REPORT_TIMEOUT, |address, deadline| {
+        let call = metas.try_leader(shard.0, Instant::now() + REPORT_TIMEOUT, |address, deadline| {
             let request = v1::ReportPagesRequest {
                 shard: shard.0,
                 node: self.node.0,
@@ -215,9 +215,9 @@ impl Reporter {
                 dropped: report.dropped.iter().map(Into::into).collect(),
                 position: self.positions.get(shard),
             };
-            let client = metas.durability(&address);
+            let link = metas.link(&address);
             Box::pin(async move {
-                match client?.report_pages(with_timeout(request, deadline)).await {
+                match link?.call(rpc::report_pages(&request), deadline).await {
                     // An older meta node must not count as unreachable, because it still serves cache commits.
                     Err(status) if status.code() == Code::Unimplemented => {
                         Err(refusals::not_ready("the meta node does not support durable values", 1_000).into())
@@ -226,7 +226,7 @@ impl Reporter {
                 }
             })
         });
-        let mut reply = call.await.map_err(|error| error.to_string())?.into_inner();
+        let mut reply = call.await.map_err(|error| error.to_string())?;
         if let Some(position) = reply.position.take() {
             self.positions.replace(position);
         }

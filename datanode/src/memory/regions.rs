@@ -12,10 +12,7 @@
 //! continue meanwhile. After a crash the region gets a new incarnation.
 
 use crate::{
-    cluster::{
-        meta_client::{LeaderCallError, with_timeout},
-        sync::ClusterSync,
-    },
+    cluster::{meta_client::LeaderCallError, sync::ClusterSync},
     journal::Journal,
     memory::{
         rotations::{self, Cause, Rotated},
@@ -26,7 +23,7 @@ use crate::{
 };
 use bytes::Bytes;
 use quarry_cluster::DIRECTORY;
-use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_proto::{convert, refusal::Refusal, rpc, v1};
 use quarry_wire::{
     backoff::Backoff,
     ids::{FeedNumber, Generation, Incarnation},
@@ -166,11 +163,7 @@ impl Registrar {
             blank_journal: self.journal.status().is_blank,
         };
         let metas = self.cluster.metas();
-        let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
-            let metas = Arc::clone(metas);
-            let request = with_timeout(request.clone(), deadline);
-            Box::pin(async move { Ok(metas.registry(&address)?.register_region(request).await?.into_inner()) })
-        });
+        let call = metas.call_leader(DIRECTORY, rpc::register_region(&request), Instant::now() + CALL_TIMEOUT);
         let reply = call.await.map_err(|error| error.to_string())?;
         let cluster = self.cluster.view().cluster();
         if reply.cluster != cluster.0.as_slice() {
@@ -190,11 +183,7 @@ impl Registrar {
     async fn announce(&self, region: &RegionHandle, record: &Signed<RegionRecord>) -> Result<RecordResult, String> {
         let request = v1::RecordRegionRequest { record: record.encode().into() };
         let metas = self.cluster.metas();
-        let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
-            let metas = Arc::clone(metas);
-            let request = with_timeout(request.clone(), deadline);
-            Box::pin(async move { Ok(metas.registry(&address)?.record_region(request).await?.into_inner()) })
-        });
+        let call = metas.call_leader(DIRECTORY, rpc::record_region(&request), Instant::now() + CALL_TIMEOUT);
         let incarnation = record.statement.incarnation;
         match call.await {
             Ok(reply) => {

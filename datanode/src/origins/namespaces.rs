@@ -10,15 +10,11 @@ use super::{
     read_through::flights::Flights,
     upload::rate_limiter::RateLimiter,
 };
-use crate::{
-    cluster::{meta_client::with_timeout, sync::ClusterSync},
-    durable::budget::ByteBudget,
-    service::refusals,
-};
+use crate::{cluster::sync::ClusterSync, durable::budget::ByteBudget, service::refusals};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_origin::{Origin, OriginError, Settings};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     ids::{Generation, NamespaceId},
     object::{ObjectPolicy, OriginKind, OriginUrl},
@@ -256,12 +252,9 @@ impl Namespaces {
 
     async fn describe(&self, address: &str, deadline: Instant) -> Result<v1::DescribeObjectsReply, String> {
         let request = v1::DescribeObjectsRequest { seen: self.cluster.view().seen().map(Into::into) };
-        let call = async {
-            let mut client = self.cluster.metas().objects(address)?;
-            client.describe_objects(with_timeout(request, deadline)).await
-        };
+        let call = self.cluster.metas().call_at(address, rpc::describe_objects(&request), deadline);
         let reply = timeout_at(deadline, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
-        reply.map(tonic::Response::into_inner).map_err(|status| format!("{address}: {}", status.message()))
+        reply.map_err(|status| format!("{address}: {}", status.message()))
     }
 
     fn learn(&self, generation: Generation, reply: v1::DescribeObjectsReply) -> Result<(), String> {

@@ -267,7 +267,7 @@ impl FakeMetaState {
         let together = request.together.into_iter().map(|publish| v1::PublishAnswer {
             answer: Some(match self.apply_publish(publish) {
                 Ok(reply) => v1::publish_answer::Answer::Reply(reply),
-                Err(refusal) => v1::publish_answer::Answer::Refusal(v1::Refusal { kind: Some(refusal) }),
+                Err(refusal) => v1::publish_answer::Answer::Refusal(refusal.into()),
             }),
         });
         Ok(v1::PublishReply { together: together.collect(), ..Default::default() })

@@ -5,7 +5,7 @@
 use crate::{
     config::MetaConfig,
     datanodes::holders::{self, CallError, Holders},
-    service::rpc::unexpected_outcome,
+    service::refusals::unexpected_outcome,
     shard::HostedShard,
     space::grants::{is_stale_plan, sign},
 };

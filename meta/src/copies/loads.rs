@@ -30,6 +30,7 @@ use quarry_meta_state::{
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, journal_client::JournalClient},
 };
 use quarry_wire::{
@@ -181,9 +182,7 @@ impl LoadPlanner {
         shard.eviction.record_grant(grant);
         let call_holder = |signed, reply_deadline| {
             let message = v1::LoadPagesRequest { grant: signed, pages: pages.iter().map(Into::into).collect() };
-            let call = self.holders.call(node, message, reply_deadline, |channel, request| async move {
-                JournalClient::with_interceptor(channel, Announce).load_pages(request).await
-            });
+            let call = self.holders.call(node, rpc::load_pages(&message), reply_deadline);
             async move { vec![call.await.map_err(|why| (node, why))] }
         };
         let finished = job.run(&self.config, &self.holders, shard, entries, deadline, call_holder).await;

@@ -13,7 +13,7 @@ use crate::{
     datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
     space::grants::REPLANS_MAX,
 };
@@ -26,6 +26,7 @@ use quarry_meta_state::{
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, data_node_client::DataNodeClient, replenish_client::ReplenishClient},
 };
 use quarry_wire::{
@@ -83,7 +84,7 @@ impl MovePlanner {
         deadline: Instant,
     ) -> Result<Moved, Refusal> {
         let Ok(_guard) = timeout_at(deadline, shard.moves.job.lock()).await else {
-            return Err(rpc::not_ready("another move is in progress", rpc::RETRY));
+            return Err(refusals::not_ready("another move is in progress", refusals::RETRY));
         };
         let mut moved = Moved::default();
         let mut replans = 0;
@@ -206,9 +207,7 @@ pub(super) async fn fetch_at(
     deadline: Instant,
 ) -> HolderResult {
     let message = v1::FetchCopiesRequest { source: source.0, copies: Some(copies) };
-    let call = holders.call(node, message, deadline, |channel, request| async move {
-        ReplenishClient::with_interceptor(channel, Announce).fetch_copies(request).await
-    });
+    let call = holders.call(node, rpc::fetch_copies(&message), deadline);
     call.await.map_err(|why| (node, why))
 }
 
@@ -219,10 +218,7 @@ pub(super) async fn move_at(
     message: v1::MoveCopiesRequest,
     deadline: Instant,
 ) -> HolderResult {
-    let call = holders.call(node, message, deadline, |channel, request| async move {
-        let client = DataNodeClient::with_interceptor(channel, Announce);
-        client.max_encoding_message_size(MESSAGE_BYTES_MAX).move_copies(request).await
-    });
+    let call = holders.call(node, rpc::move_copies(&message), deadline);
     call.await.map_err(|why| (node, why))
 }
 

@@ -11,7 +11,6 @@ use crate::{
     groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
     members::leadership::Leaderships,
     metrics,
-    node::dial::Dialer,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -21,10 +20,11 @@ use quarry_meta_state::{
 };
 use quarry_proto::{
     protocol::Announce,
+    rpc,
     v1::{self, admin_client::AdminClient, registry_client::RegistryClient},
 };
 use quarry_raft::Term;
-use quarry_trust::{Expect, Trust};
+use quarry_trust::{Dialer, Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -136,14 +136,12 @@ impl Peers {
 }
 
 async fn call(channel: Channel) -> Option<v1::SilencesReply> {
-    let mut registry = RegistryClient::with_interceptor(channel.clone(), Announce);
-    match registry.silences(v1::SilencesRequest {}).await {
+    match rpc::silences(&v1::SilencesRequest {}).send(channel.clone(), None).await {
         Err(status) if status.code() == Code::Unimplemented => {}
-        reply => return reply.ok().map(tonic::Response::into_inner),
+        reply => return reply.ok(),
     }
     // An older build votes by its status, which is costlier and cannot show that this node is deaf.
-    let mut admin = AdminClient::with_interceptor(channel, Announce).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let status = admin.status(v1::StatusRequest {}).await.ok()?.into_inner();
+    let status = rpc::status(&v1::StatusRequest {}).send(channel, None).await.ok()?;
     let silence = |it: &v1::DataNodeStatus| v1::Silence { node: it.node, silent_ms: it.silent_ms, third_last_ms: None };
     Some(v1::SilencesReply { generation: status.generation, nodes: status.data_nodes.iter().map(silence).collect() })
 }

@@ -7,7 +7,7 @@
 //! An administrator can admit the waiting process instead. That consent is not replicated and ends with the process,
 //! so it never covers a later accident. The command repeats it until the node has reported its journal.
 
-use crate::{config::MetaConfig, groups::Groups, members::change::wait_until_applied, service::rpc};
+use crate::{config::MetaConfig, groups::Groups, members::change::wait_until_applied, service::refusals};
 use parking_lot::Mutex;
 use quarry_meta_state::{Directory, Shard};
 use quarry_proto::{
@@ -62,7 +62,7 @@ impl MissingDisks {
         self.refuse_if_missing(groups, node, instance)?;
         if has_grants {
             let why = format!("the journal of {node} is empty, and its last process may still commit a page");
-            return Err(rpc::not_ready(why, rpc::RETRY));
+            return Err(refusals::not_ready(why, refusals::RETRY));
         }
         Ok(())
     }
@@ -101,7 +101,7 @@ impl MissingDisks {
         }
         let waiting = self.waiting(node, Instant::now()).filter(|it| instance == 0 || instance == it.instance);
         let Some(Waiting { instance, .. }) = waiting else {
-            return Err(rpc::not_ready(format!("{node} does not wait for a disk"), rpc::RETRY));
+            return Err(refusals::not_ready(format!("{node} does not wait for a disk"), refusals::RETRY));
         };
         let missing = missing(groups, node);
         if missing.last > 0 && !abandon_durable {

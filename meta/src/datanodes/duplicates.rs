@@ -7,15 +7,16 @@
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
-use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, node::dial::Dialer, service::rpc};
+use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, service::refusals};
 use parking_lot::Mutex;
 use quarry_meta_state::Directory;
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, data_node_client::DataNodeClient, node_refused::Reason},
 };
-use quarry_trust::{Expect, Trust};
+use quarry_trust::{Dialer, Expect, Trust};
 use quarry_wire::ids::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -113,7 +114,10 @@ impl Registrations {
             }
         };
         timeout_at(deadline, admission).await.unwrap_or_else(|_| {
-            Err(rpc::not_ready(format!("timed out checking whether another process runs as {node}"), rpc::RETRY))
+            Err(refusals::not_ready(
+                format!("timed out checking whether another process runs as {node}"),
+                refusals::RETRY,
+            ))
         })
     }
 }
@@ -197,12 +201,12 @@ async fn probe(address: &str, applicant: &Applicant<'_>, trust: &Trust) -> Probe
     let Ok(dialer) = Dialer::new(trust, Expect::data_node(applicant.node), address) else {
         return Probe::InvalidAddress;
     };
-    let mut client = DataNodeClient::with_interceptor(dialer.connect_lazy(), Announce);
-    let Ok(reply) = timeout(STATUS_TIMEOUT, client.node_status(v1::NodeStatusRequest {})).await else {
+    let status = rpc::node_status(&v1::NodeStatusRequest {}).send(dialer.connect_lazy(), None);
+    let Ok(reply) = timeout(STATUS_TIMEOUT, status).await else {
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         return if matches!(connected, Ok(Ok(_))) { Probe::Unresponsive } else { Probe::Unreachable };
     };
-    match reply.map(tonic::Response::into_inner) {
+    match reply {
         Ok(status) if status.node != applicant.node.0 => Probe::Closed,
         Ok(status) if applicant.instance.is_some_and(|id| id.get() == status.instance) => Probe::Applicant,
         Ok(_) => Probe::Running,

@@ -1,13 +1,19 @@
 //! Calls from a shard's leader to data nodes, and the publication of the copies that they attest.
 
 use crate::{
-    config::MetaConfig, datanodes::attestations, groups::Groups, node::dial::Dialer, service::rpc::unexpected_outcome,
+    config::MetaConfig, datanodes::attestations, groups::Groups, service::refusals::unexpected_outcome,
     shard::HostedShard,
 };
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Attested, CommitEntry, Covers, Publish, ShardCommand, ShardOutcome};
-use quarry_proto::{convert, refusal::Refusal, v1};
-use quarry_trust::Expect;
+use quarry_proto::{
+    convert,
+    refusal::Refusal,
+    rpc::{Encoded, Reply, Rpc},
+    v1,
+};
+use quarry_trust::{Dialer, Expect};
 use quarry_wire::{attestation::AttestationBatch, grant::Grant, ids::NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,20 +68,16 @@ impl Holders {
         Self { config, groups, connections: Mutex::default() }
     }
 
-    /// Sends `message` to `node`. `send` builds the client of the service and makes the call.
-    pub(crate) async fn call<M, R, F: Future<Output = Result<Response<R>, Status>>>(
-        &self,
-        node: NodeId,
-        message: M,
-        deadline: Instant,
-        send: impl FnOnce(Channel, Request<M>) -> F,
-    ) -> Result<R, CallError> {
+    /// Sends `call` to `node`, once.
+    pub(crate) async fn call<R: Reply>(&self, node: NodeId, call: Rpc<R>, deadline: Instant) -> Result<R, CallError> {
+        R::from_bytes(self.send(node, &call.into_encoded(), deadline).await?).map_err(CallError::Failed)
+    }
+
+    async fn send(&self, node: NodeId, call: &Encoded, deadline: Instant) -> Result<Bytes, CallError> {
         let address = self.groups.directory.read(|directory| directory.node(node).map(|known| known.address.clone()));
         let address = address.ok_or(CallError::NoAddress)?;
-        let mut request = Request::new(message);
-        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-        let error = match timeout_at(deadline, send(self.channel(node, &address)?, request)).await {
-            Ok(Ok(reply)) => return Ok(reply.into_inner()),
+        let error = match timeout_at(deadline, call.send(self.channel(node, &address)?, Some(deadline))).await {
+            Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(status)) => {
                 let status = self.config.trust.explain(&address, status);
                 Refusal::from_status(&status).map_or_else(|| CallError::Failed(status), CallError::Refused)

@@ -4,7 +4,7 @@
 
 use crate::{
     groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
-    service::rpc,
+    service::refusals,
 };
 use quarry_meta_state::{
     Directory, Shard,
@@ -34,7 +34,7 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
                 Ok(other) => tracing::warn!(group = %shard.id(), outcome = ?other, "feed not applied"),
                 Err(refusal) => tracing::debug!(group = %shard.id(), %refusal, "feed not applied"),
             }
-            sleep(rpc::RETRY).await;
+            sleep(refusals::RETRY).await;
             continue;
         }
         tokio::select! {

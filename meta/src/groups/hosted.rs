@@ -6,7 +6,7 @@ use crate::{
         proposer::{AppliedCommand, Proposer},
         timekeeper::{Timekeeper, stamp_due},
     },
-    service::rpc,
+    service::refusals,
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Term};
@@ -66,7 +66,7 @@ impl<S: Replicated> Hosted<S> {
             Confirmation::LeaderLease => self.group.lease_read(deadline).await,
             _ => self.group.read_index(deadline).await,
         };
-        confirmed.map_err(|error| rpc::read_refused(self.id(), error))?;
+        confirmed.map_err(|error| refusals::read_refused(self.id(), error))?;
         let term = self.leads()?;
         Ok(self.group.with(|machine, _| read(machine.state(), self.stamp(term, machine.state()))))
     }
@@ -80,10 +80,11 @@ impl<S: Replicated> Hosted<S> {
     pub(crate) fn leads(&self) -> Result<Term, Refusal> {
         match self.group.leads() {
             Some((term, Some(_))) => Ok(term),
-            Some((_, None)) => {
-                Err(rpc::not_ready(format!("the new leader of group {} is still catching up", self.id()), rpc::RETRY))
-            }
-            None => Err(rpc::not_leader(self.id(), self.group.status().leader)),
+            Some((_, None)) => Err(refusals::not_ready(
+                format!("the new leader of group {} is still catching up", self.id()),
+                refusals::RETRY,
+            )),
+            None => Err(refusals::not_leader(self.id(), self.group.status().leader)),
         }
     }
 

@@ -20,11 +20,11 @@ pub(crate) mod read_leases;
 pub(crate) mod suspend;
 pub(crate) mod timekeeper;
 
-use crate::{service::rpc::not_bootstrapped, shard::HostedShard};
+use crate::{service::refusals::not_bootstrapped, shard::HostedShard};
 use hosted::Hosted;
 use parking_lot::RwLock;
 use quarry_meta_state::{Directory, Shard, lending::LentTo};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{FeedNumber, NodeId, ShardId},
     keyring::Keyring,
@@ -66,7 +66,7 @@ impl Groups {
         tracing::Span::current().record("shard", id.0);
         index
             .and_then(|index| self.shards.get(index))
-            .ok_or_else(|| Refusal::malformed("shard", format_args!("1 to {}", self.shards.len()), id.0))
+            .ok_or_else(|| Cause::Shard.refusal(format_args!("1 to {}", self.shards.len()), id.0))
     }
 
     /// Fails until the local directory replica shows a bootstrapped cluster.

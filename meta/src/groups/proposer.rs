@@ -13,7 +13,7 @@ use crate::{
         timekeeper::Timekeeper,
     },
     metrics,
-    service::rpc,
+    service::refusals,
 };
 use ::metrics::Histogram;
 use bytes::Bytes;
@@ -133,19 +133,21 @@ impl<S: Replicated> Proposer<S> {
 
     async fn submit(&self, kind: SubmissionKind<S>, deadline: Instant) -> Result<AppliedCommand<S::Outcome>, S::Error> {
         let (reply, receiver) = oneshot::channel();
-        let stopped = || rpc::not_ready("this node is shutting down", Duration::from_secs(1));
+        let stopped = || refusals::not_ready("this node is shutting down", Duration::from_secs(1));
         match timeout_at(deadline, self.submissions.send(Submission { kind, reply, deadline })).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(stopped().into()),
             Err(_) => {
-                return Err(rpc::not_ready(format!("group {} is overloaded", self.group.id()), rpc::RETRY).into());
+                return Err(
+                    refusals::not_ready(format!("group {} is overloaded", self.group.id()), refusals::RETRY).into()
+                );
             }
         }
         match timeout_at(deadline, receiver).await {
             Ok(Ok(reply)) => reply,
             // The driver stopped, possibly after proposing this command.
-            Ok(Err(_)) => Err(rpc::indeterminate("this node is shutting down").into()),
-            Err(_) => Err(rpc::indeterminate("not applied by the deadline").into()),
+            Ok(Err(_)) => Err(refusals::indeterminate("this node is shutting down").into()),
+            Err(_) => Err(refusals::indeterminate("not applied by the deadline").into()),
         }
     }
 }
@@ -206,7 +208,7 @@ impl<S: Replicated> Driver<S> {
         if submission.deadline <= Instant::now() {
             return refuse(
                 submission.reply,
-                rpc::not_ready("the deadline passed while the request was queued", rpc::RETRY),
+                refusals::not_ready("the deadline passed while the request was queued", refusals::RETRY),
             );
         }
         match submission.kind {
@@ -248,7 +250,7 @@ impl<S: Replicated> Driver<S> {
         while let Some(ready) = self.buffered.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
             self.buffered_bytes -= ready.command.len();
             if ready.term.is_some_and(|only| only != term) {
-                refuse(ready.reply, rpc::not_ready("the term of the command has ended", rpc::RETRY));
+                refuse(ready.reply, refusals::not_ready("the term of the command has ended", refusals::RETRY));
                 continue;
             }
             bytes += ready.command.len();
@@ -285,7 +287,7 @@ impl<S: Replicated> Driver<S> {
                 SubmissionKind::PlanRequest(_) if submission.deadline <= now => {
                     refuse(
                         submission.reply,
-                        rpc::not_ready("the deadline passed while the request was queued", rpc::RETRY),
+                        refusals::not_ready("the deadline passed while the request was queued", refusals::RETRY),
                     );
                 }
                 SubmissionKind::PlanRequest(plan_request) => {
@@ -331,7 +333,7 @@ impl<S: Replicated> Driver<S> {
                         drop(reply.send(Ok(AppliedCommand { at, outcome })));
                     }
                 }
-                Err(error) => refuse_all(replies, &rpc::proposal_refused(group.id(), error)),
+                Err(error) => refuse_all(replies, &refusals::proposal_refused(group.id(), error)),
             }
             FinishedEntry { planned }
         }
@@ -378,7 +380,7 @@ async fn leading_term<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Te
         match (status.role, status.leader_since) {
             (Role::Leader, Some(_)) => return Ok(status.term),
             (Role::Leader, None) if matches!(timeout_at(deadline, watch.changed()).await, Ok(Ok(()))) => {}
-            _ => return Err(rpc::not_leader(status.group, status.leader)),
+            _ => return Err(refusals::not_leader(status.group, status.leader)),
         }
     }
 }
@@ -397,7 +399,7 @@ fn encode_or_refuse<S: Replicated>(
         }
     };
     if command.len() > COMMAND_BYTES_MAX - ENTRY_OVERHEAD {
-        refuse(reply, rpc::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
+        refuse(reply, refusals::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
         return None;
     }
     Some(EncodedCommand { command, term, reply })

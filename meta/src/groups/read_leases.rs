@@ -8,7 +8,7 @@
 
 use crate::{
     groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
 };
 use quarry_meta_state::{Shard, shard::ShardCommand};
@@ -61,9 +61,10 @@ pub(crate) async fn read_leased<R>(
             return Ok(leased);
         }
         // The timeout lets the next read notice that the leadership has ended.
-        if timeout_at(deadline.min(Instant::now() + rpc::RETRY), unblocked).await.is_err() && deadline <= Instant::now()
+        if timeout_at(deadline.min(Instant::now() + refusals::RETRY), unblocked).await.is_err()
+            && deadline <= Instant::now()
         {
-            return Err(rpc::not_ready("the values are being evicted", rpc::RETRY));
+            return Err(refusals::not_ready("the values are being evicted", refusals::RETRY));
         }
     }
 }
@@ -104,7 +105,7 @@ impl Horizon {
             return Ok(());
         }
         let Ok(_guard) = timeout_at(deadline, self.0.lock()).await else {
-            return Err(rpc::not_ready("the lease horizon was not raised in time", rpc::RETRY));
+            return Err(refusals::not_ready("the lease horizon was not raised in time", refusals::RETRY));
         };
         if current_margin(shard)? < requested {
             raise(shard, deadline).await?;

@@ -15,7 +15,7 @@ use crate::{
         machine::Replicated,
     },
     members::peers::collect_statuses,
-    service::rpc::{RETRY, not_ready},
+    service::refusals::{RETRY, not_ready},
 };
 use futures::future::join_all;
 use quarry_meta_state::{

@@ -10,7 +10,7 @@ use crate::{
     groups::{Groups, hosted::Hosted, machine::Replicated},
     members::leader_balance::{GroupLeader, LeaderTransfer, Reason, Stability, View, next_transfer},
     metrics,
-    service::rpc,
+    service::refusals,
 };
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -229,10 +229,10 @@ impl Leaderships {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         if self.host.draining_peers().contains(&to) {
-            return Err(rpc::not_ready(format!("node {to} is draining and accepts no leadership"), IDLE_INTERVAL));
+            return Err(refusals::not_ready(format!("node {to} is draining and accepts no leadership"), IDLE_INTERVAL));
         }
         let Ok(_guard) = timeout_at(deadline, self.transfer_lock.lock()).await else {
-            return Err(rpc::not_ready("another leadership transfer is in progress", rpc::RETRY));
+            return Err(refusals::not_ready("another leadership transfer is in progress", refusals::RETRY));
         };
         let led = hosted.group.leads().is_some();
         let result = hosted.transfer_to(to, deadline).await;
@@ -240,10 +240,10 @@ impl Leaderships {
             record_transfer(&result, LeaderTransfer { group: hosted.id(), to }, Reason::Operator);
         }
         result.map_err(|error| match error {
-            RaftError::NotLeader { leader } => rpc::not_leader(hosted.id(), leader),
+            RaftError::NotLeader { leader } => refusals::not_leader(hosted.id(), leader),
             RaftError::Membership { why } => Refusal::malformed("to", "a voter of the group", why),
-            RaftError::ShuttingDown => rpc::not_ready("this node is shutting down", IDLE_INTERVAL),
-            error => rpc::indeterminate(error.to_string()),
+            RaftError::ShuttingDown => refusals::not_ready("this node is shutting down", IDLE_INTERVAL),
+            error => refusals::indeterminate(error.to_string()),
         })
     }
 

@@ -3,16 +3,16 @@
 use crate::{
     groups::Groups,
     members::{change::PEER_TIMEOUT, marks},
-    node::dial::Dialer,
-    service::rpc,
+    service::refusals,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, admin_client::AdminClient},
 };
-use quarry_trust::{Expect, Trust};
+use quarry_trust::{Dialer, Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
 use tokio::time::{Instant, timeout_at};
 
@@ -29,20 +29,13 @@ pub(crate) async fn fetch_status(
     address: &str,
     deadline: Instant,
 ) -> Result<v1::StatusReply, Refusal> {
-    let unreachable = |why: String| rpc::not_ready(format!("{node} at {address} does not answer: {why}"), rpc::RETRY);
+    let unreachable =
+        |why: String| refusals::not_ready(format!("{node} at {address} does not answer: {why}"), refusals::RETRY);
     let dialer = Dialer::new(trust, Expect::meta(node), address)
         .map_err(|error| Refusal::malformed("metas.address", "host:port", error))?;
     let call = async {
-        let channel = dialer.connect().await.map_err(|error| {
-            let mut deepest: &dyn std::error::Error = &error;
-            while let Some(source) = deepest.source() {
-                deepest = source;
-            }
-            unreachable(deepest.to_string())
-        })?;
-        let mut admin = AdminClient::with_interceptor(channel, Announce).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let reply = admin.status(v1::StatusRequest {}).await.map_err(|status| unreachable(status.to_string()))?;
-        Ok(reply.into_inner())
+        let channel = dialer.connect().await.map_err(unreachable)?;
+        rpc::status(&v1::StatusRequest {}).send(channel, None).await.map_err(|status| unreachable(status.to_string()))
     };
     let status = timeout_at(deadline, call).await.map_err(|_| unreachable("no answer in time".to_owned()))??;
     if status.node != node.0 {

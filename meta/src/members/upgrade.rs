@@ -15,7 +15,7 @@ use crate::{
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     members::peers::{fetch_status, peer_deadline},
     node::disk,
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
 };
 use futures::future::join_all;
@@ -179,7 +179,7 @@ impl Upgrader {
         for shard in self.groups.shards.iter() {
             if !shard.hosted.wait_for(deadline, Shard::has_version_10).await {
                 let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
-                return Err(rpc::not_ready(why, rpc::RETRY));
+                return Err(refusals::not_ready(why, refusals::RETRY));
             }
         }
         Ok(())
@@ -206,7 +206,7 @@ impl Upgrader {
             }
             if let Err(refusal) = shard.hosted.propose((step.enable)(), Instant::now() + PROPOSAL_TIMEOUT).await {
                 tracing::debug!(shard = shard.id.0, %refusal, "state version not raised");
-                sleep(rpc::RETRY).await;
+                sleep(refusals::RETRY).await;
             }
         }
     }
@@ -224,7 +224,7 @@ impl Upgrader {
     async fn enable_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
         self.enter(Feature::DurableValues, deadline).await?;
         let command = ShardCommand::Durable(DurableCommand::Enable);
-        shard.hosted.propose(command, deadline).await.map(drop).map_err(rpc::not_proposed)
+        shard.hosted.propose(command, deadline).await.map(drop).map_err(refusals::not_proposed)
     }
 
     /// Tells `shard` that `namespace` holds objects, unless it knows. The directory must have the namespace's policy.
@@ -241,8 +241,8 @@ impl Upgrader {
             shard.catch_up(Some(self.groups.directory.read(Directory::feed_position).into()), deadline).await?;
             self.enter(Feature::Objects, deadline).await?;
             let done = shard.propose_object(ObjectCommand::Enable { namespace }, deadline).await;
-            let outcome = done.map_err(rpc::not_proposed)?.outcome;
-            outcome.map(drop).map_err(|refusal| rpc::not_ready(refusal.to_string(), rpc::RETRY))
+            let outcome = done.map_err(refusals::not_proposed)?.outcome;
+            outcome.map(drop).map_err(|refusal| refusals::not_ready(refusal.to_string(), refusals::RETRY))
         };
         Box::pin(enable).await
     }
@@ -269,13 +269,13 @@ impl Upgrader {
                 self.exclude_older_builds(Feature::DurableValues).await;
                 if let Err(refusal) = self.ensure_durable(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
-                    sleep(rpc::RETRY).await;
+                    sleep(refusals::RETRY).await;
                 }
                 continue;
             }
             // The pause keeps a busy shard from waking this task with every entry.
             let shard_changed = async {
-                sleep(rpc::RETRY).await;
+                sleep(refusals::RETRY).await;
                 shard_status.changed().await
             };
             tokio::select! {
@@ -384,7 +384,7 @@ fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
     Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
         // No `Reason` that released builds know fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
-        None => rpc::not_ready(why, SILENT_RETRY),
+        None => refusals::not_ready(why, SILENT_RETRY),
     })
 }
 

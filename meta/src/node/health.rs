@@ -7,17 +7,17 @@ use crate::{
     config::MetaConfig,
     groups::{Groups, hosted::Hosted, machine::Replicated},
     members::marks,
-    node::dial::Dialer,
-    service::rpc,
+    service::refusals,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_proto::{
     protocol::Announce,
+    rpc,
     v1::{self, control_client::ControlClient},
 };
 use quarry_raft::Host;
-use quarry_trust::Expect;
+use quarry_trust::{Dialer, Expect};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -36,8 +36,6 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason that a removed node reports.
 const REMOVED: &str = "this node was removed from the cluster: stop it, its number is never used again";
-
-type Link = ControlClient<InterceptedService<Channel, Announce>>;
 
 /// The result of the latest health check.
 pub(crate) struct Health {
@@ -138,7 +136,7 @@ enum Leader {
 }
 
 /// Whether each group is healthy, in group order.
-async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
+async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String, Channel>) -> Vec<bool> {
     let silence_max = 2 * config.timing.election_max;
     let shards = join_all(groups.shards.iter().map(|shard| leader(&shard.hosted, silence_max)));
     let (first, mut leaders) = tokio::join!(leader(&groups.directory, silence_max), shards);
@@ -156,18 +154,18 @@ async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap
             && let Ok(dialer) = Dialer::new(&config.trust, Expect::META, address)
         {
             let channel = dialer.connect_timeout(PEER_TIMEOUT).connect_lazy();
-            links.insert((*address).clone(), ControlClient::with_interceptor(channel, Announce));
+            links.insert((*address).clone(), channel);
         }
     }
     // Sending the local feed position keeps the reply small.
     let seen = groups.directory.read(|directory| directory.feed_position());
     let calls = links.iter().map(|(address, link)| {
         let address = address.clone();
-        let mut link = link.clone();
+        let link = link.clone();
         let request = v1::DescribeRequest { seen: Some(seen.into()) };
         async move {
-            let reply = timeout(PEER_TIMEOUT, link.describe(request)).await.ok()?.ok()?;
-            Some((address, reply.into_inner().groups))
+            let reply = timeout(PEER_TIMEOUT, rpc::describe(&request).send(link, None)).await.ok()?.ok()?;
+            Some((address, reply.groups))
         }
     });
     let replies: BTreeMap<String, Vec<v1::GroupInfo>> = join_all(calls).await.into_iter().flatten().collect();
@@ -192,7 +190,7 @@ async fn leader<S: Replicated>(hosted: &Hosted<S>, silence_max: Duration) -> Lea
         Some((node, _)) if node == status.node => {
             let confirmed = hosted.group.read_index(Instant::now() + PEER_TIMEOUT).await;
             if let Err(error) = &confirmed {
-                tracing::debug!(refusal = %rpc::read_refused(hosted.id(), error.clone()), "leadership not confirmed");
+                tracing::debug!(refusal = %refusals::read_refused(hosted.id(), error.clone()), "leadership not confirmed");
             }
             Leader::This(confirmed.is_ok())
         }

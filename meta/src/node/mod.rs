@@ -13,7 +13,6 @@
 
 pub(crate) mod clock;
 pub(crate) mod credentials;
-pub(crate) mod dial;
 pub(crate) mod disk;
 pub(crate) mod encryption;
 pub(crate) mod health;

@@ -9,7 +9,10 @@ use super::{
     origins::{CALL_TIMEOUT, Origins, has_uploads, is_unimplemented},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_proto::{
+    rpc,
+    v1::{self, origin_failure::Kind},
+};
 use quarry_wire::{
     ids::NamespaceId,
     object::{OriginKind, OriginUrl},
@@ -187,9 +190,7 @@ impl Origins {
         let mut has_old_node = false;
         for node in self.live_nodes() {
             let message = v1::CheckCreateOnceRequest { origin: url.to_owned() };
-            let call = self.call(node, message, Instant::now() + CALL_TIMEOUT, |mut client, request| async move {
-                client.check_create_once(request).await
-            });
+            let call = self.holders.call(node, rpc::check_create_once(&message), Instant::now() + CALL_TIMEOUT);
             match call.await {
                 Ok(v1::CheckCreateOnceReply { failure: None, passed }) => return Ok(Some(passed)),
                 Ok(v1::CheckCreateOnceReply { failure: Some(next), .. }) => {

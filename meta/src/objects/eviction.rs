@@ -6,7 +6,7 @@
 use crate::{
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
     space::journals::{Journals, Shortfalls},
 };
@@ -228,7 +228,7 @@ async fn evict(shard: &HostedShard, victims: &[ObjectId], deadline: Instant) -> 
     for victims in victims.chunks(OBJECTS_PER_CALL_MAX) {
         // Concurrent grants choose the same victims. All but the first then find nothing left to propose.
         let turn = timeout_at(deadline, shard.objects.evicting.lock()).await;
-        let _turn = turn.map_err(|_| rpc::not_ready("another eviction is in progress", rpc::RETRY))?;
+        let _turn = turn.map_err(|_| refusals::not_ready("another eviction is in progress", refusals::RETRY))?;
         let has_pages = |state: &Shard, id| state.object_version(id).is_some_and(|record| record.has_pages());
         let victims: Vec<ObjectId> =
             shard.hosted.read(|state| victims.iter().filter(|id| has_pages(state, *id)).cloned().collect());

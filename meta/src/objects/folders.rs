@@ -12,7 +12,7 @@ use crate::groups::hosted::PROPOSAL_TIMEOUT;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_meta_state::directory::DirectoryCommand;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::OriginKind,
@@ -184,9 +184,7 @@ impl Origins {
     async fn inspect(&self, node: NodeId, folders: Vec<v1::ExpectedFolder>, create: bool) -> Option<Vec<Report>> {
         let count = folders.len();
         let message = v1::InspectFoldersRequest { folders, create };
-        let call = self.call(node, message, Instant::now() + INSPECT_TIMEOUT, |mut client, request| async move {
-            client.inspect_folders(request).await
-        });
+        let call = self.holders.call(node, rpc::inspect_folders(&message), Instant::now() + INSPECT_TIMEOUT);
         match call.await {
             Ok(reply) => (reply.reports.len() == count).then(|| reply.reports.into_iter().map(Into::into).collect()),
             Err(error) => is_unimplemented(&error).then(|| vec![Report::Unchecked; count]),

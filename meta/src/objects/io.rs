@@ -18,6 +18,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{
     refusal::Refusal,
+    rpc,
     v1::{self, change_reply, stage_part_request::Source},
 };
 use quarry_wire::{ids::NodeId, object::Layout, units::LogTime};
@@ -185,10 +186,7 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     async fn commit(&self, node: NodeId, message: v1::CommitUploadRequest) -> ChangeResult {
-        let call =
-            self.origins.call(node, message, Instant::now() + CHANGE_TIMEOUT, |mut client, request| async move {
-                client.commit_upload(request).await
-            });
+        let call = self.origins.holders.call(node, rpc::commit_upload(&message), Instant::now() + CHANGE_TIMEOUT);
         call.await.map_or_else(|error| ChangeResult::of_failed_call(node, &error), Into::into)
     }
 
@@ -224,10 +222,7 @@ impl AttemptIo for LeaderIo<'_> {
         };
         let urgent = self.shard.objects.is_awaited() || self.origins.is_backlogged(node);
         let message = v1::PutOriginRequest { commit: Some(commit), pages, urgent };
-        let call =
-            self.origins.call(node, message, Instant::now() + CHANGE_TIMEOUT, |mut client, request| async move {
-                client.put_origin(request).await
-            });
+        let call = self.origins.holders.call(node, rpc::put_origin(&message), Instant::now() + CHANGE_TIMEOUT);
         let result = call.await.map_or_else(|error| ChangeResult::of_failed_call(node, &error), Into::into);
         if result.failure.is_some() {
             self.origins.contacts.forget(self.id.namespace);
@@ -236,10 +231,7 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     async fn delete(&self, node: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {
-        let call =
-            self.origins.call(node, message, Instant::now() + CHANGE_TIMEOUT, |mut client, request| async move {
-                client.delete_origin(request).await
-            });
+        let call = self.origins.holders.call(node, rpc::delete_origin(&message), Instant::now() + CHANGE_TIMEOUT);
         call.await.map_or_else(|error| ChangeResult::of_failed_call(node, &error), Into::into)
     }
 }

@@ -14,7 +14,6 @@ use crate::{
     config::MetaConfig,
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    node::dial::Dialer,
     shard::HostedShard,
 };
 use futures::future::{join_all, try_join_all};
@@ -26,9 +25,10 @@ use quarry_meta_state::{
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, objects_client::ObjectsClient, persist_named_reply::Outcome as Reported},
 };
-use quarry_trust::Expect;
+use quarry_trust::{Dialer, Expect};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::{NAMED_MAX, NAMED_PER_CALL_MAX, Named, OBJECTS_PER_CALL_MAX, UploadState},
@@ -153,17 +153,16 @@ impl Markers {
         if leader == self.config.node {
             return persist_named(shard, namespace, names, urge, deadline).await.map_err(|it| it.to_string());
         }
-        let mut request = Request::new(v1::PersistNamedRequest {
+        let call = rpc::persist_named(&v1::PersistNamedRequest {
             shard: shard.id.0,
             namespace: namespace.0,
             objects: names.iter().map(Into::into).collect(),
             restart: urge.restart,
             awaited: urge.is_awaited,
         });
-        request.set_timeout(PROPOSAL_TIMEOUT);
-        let mut client = ObjectsClient::with_interceptor(self.channel(leader, address)?, Announce);
-        let why = match timeout_at(deadline, client.persist_named(request)).await {
-            Ok(Ok(reply)) => match reply.into_inner().outcome {
+        let reply = call.send(self.channel(leader, address)?, Some(Instant::now() + PROPOSAL_TIMEOUT));
+        let why = match timeout_at(deadline, reply).await {
+            Ok(Ok(reply)) => match reply.outcome {
                 Some(Reported::Uploaded(_)) => return Ok(NamedStatus::Uploaded),
                 Some(Reported::Waiting(text)) => return Ok(NamedStatus::Waiting(Detail::new(text))),
                 Some(Reported::Broken(text)) => return Ok(NamedStatus::Broken(Detail::new(text))),

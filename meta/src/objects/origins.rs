@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use quarry_meta_state::{Shard, shard::objects::ObjectId};
 use quarry_proto::{
     protocol::Announce,
+    rpc,
     v1::{self, origin_failure::Kind, origins_client::OriginsClient},
 };
 use quarry_wire::{
@@ -48,8 +49,6 @@ const HEDGE_MAX: Duration = Duration::from_secs(2);
 /// The most parts of one namespace that this node sends to one data node at once, even if `upload_parts` is higher.
 const PARTS_PER_NODE_MAX: u32 = 32;
 
-type Client = OriginsClient<InterceptedService<Channel, Announce>>;
-
 /// The data nodes as gateways to the origins.
 pub(crate) struct Origins {
     pub(super) groups: Arc<Groups>,
@@ -58,7 +57,7 @@ pub(crate) struct Origins {
     pub(super) contacts: Contacts,
     liveness: Arc<NodeLiveness>,
     /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
-    holders: Holders,
+    pub(super) holders: Holders,
     /// The share of a journal that may await an upload.
     unuploaded_percent: u8,
     turn: AtomicUsize,
@@ -141,8 +140,7 @@ impl Origins {
         }
         let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
         let head = |node| async move {
-            let call = self
-                .call(node, message.clone(), deadline, |mut client, request| async move { client.look(request).await });
+            let call = self.holders.call(node, rpc::look(&message), deadline);
             let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
             OriginError::check(reply.failure.take())?;
             if reply.object.is_none() && self.is_in_unchecked_folder(id, node) {
@@ -165,9 +163,7 @@ impl Origins {
         let keys = keys.iter().map(|key| key.to_string().into()).collect();
         let message = &v1::FindAbsentRequest { namespace: namespace.0, keys };
         let find = |node| async move {
-            let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
-                client.find_absent(request).await
-            });
+            let call = self.holders.call(node, rpc::find_absent(&message), deadline);
             let reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
             OriginError::check(reply.failure).map(|()| reply.absent)
         };
@@ -192,9 +188,7 @@ impl Origins {
         let message = &v1::AbortUploadRequest { target: Some(target) };
         let deadline = Instant::now() + CALL_TIMEOUT;
         let abort = |node| async move {
-            let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
-                client.abort_upload(request).await
-            });
+            let call = self.holders.call(node, rpc::abort_upload(&message), deadline);
             OriginError::check(call.await.map_err(|error| OriginError::unreachable(node, &error))?.failure)
         };
         self.on_any_node(namespace, deadline, abort).await.map(drop)
@@ -209,22 +203,9 @@ impl Origins {
         self.require_create_once(NamespaceId(target.namespace), Instant::now() + CALL_TIMEOUT).await?;
         let message = v1::BeginUploadRequest { target: Some(target) };
         let deadline = Instant::now() + CALL_TIMEOUT;
-        let call =
-            self.call(node, message, deadline, |mut client, request| async move { client.begin_upload(request).await });
+        let call = self.holders.call(node, rpc::begin_upload(&message), deadline);
         let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
         OriginError::check(reply.failure.take()).map(|()| reply)
-    }
-
-    /// Sends `message` to `node`, once.
-    pub(super) async fn call<M, R, F: Future<Output = Result<Response<R>, Status>>>(
-        &self,
-        node: NodeId,
-        message: M,
-        deadline: Instant,
-        send: impl FnOnce(Client, Request<M>) -> F,
-    ) -> Result<R, CallError> {
-        let send = |channel, request| send(OriginsClient::with_interceptor(channel, Announce), request);
-        self.holders.call(node, message, deadline, send).await
     }
 
     /// Makes an idempotent call on one live node after another, until one succeeds or the origin is to blame.

@@ -20,6 +20,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{
     refusal::Refusal,
+    rpc,
     v1::{
         self,
         origin_failure::Kind,
@@ -171,9 +172,7 @@ impl Staging<'_> {
         loop {
             message.urgent = self.shard.objects.is_awaited() || self.origins.is_backlogged(node);
             let deadline = Instant::now() + CALL_TIMEOUT;
-            let call = self.origins.call(node, message.clone(), deadline, |mut client, request| async move {
-                client.stage_part(request).await
-            });
+            let call = self.origins.holders.call(node, rpc::stage_part(&message), deadline);
             let retry_after = match call.await.map(|reply| reply.outcome) {
                 Ok(Some(Outcome::Staged(part))) => return receipt(part),
                 Ok(Some(Outcome::Failure(failure))) => return Err(failure.into()),

@@ -1,6 +1,6 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
 
-use crate::service::rpc;
+use crate::service::refusals;
 use quarry_proto::refusal::Refusal;
 use std::{
     sync::{
@@ -29,7 +29,7 @@ impl Gate {
 
     /// The deadline of a call: from its `grpc-timeout` header, or the default.
     pub(crate) fn deadline<T>(&self, request: &Request<T>) -> Instant {
-        rpc::deadline(request, self.default_timeout)
+        refusals::deadline(request, self.default_timeout)
     }
 
     /// Refuses all further calls but `Status`.
@@ -41,7 +41,7 @@ impl Gate {
     pub(crate) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
         let _token = self.enter()?;
         if let Some(reason) = self.fenced.get() {
-            return Err(rpc::not_ready(reason, rpc::RETRY).into());
+            return Err(refusals::not_ready(reason, refusals::RETRY).into());
         }
         Ok(Response::new(work.await?))
     }
@@ -51,7 +51,7 @@ impl Gate {
         // Take the token before the check, so that a concurrent `close` waits for this call.
         let token = self.calls.token();
         if self.closed.load(Ordering::SeqCst) {
-            return Err(rpc::not_ready("this node is shutting down", Duration::from_secs(1)));
+            return Err(refusals::not_ready("this node is shutting down", Duration::from_secs(1)));
         }
         Ok(token)
     }

@@ -10,7 +10,7 @@
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
 //! | `gate` | admission and deadlines of calls |
 //! | `names` | the names of namespaces, for limited clients |
-//! | `messages`, `rpc`, `validate` | conversions, refusals and checks that the handlers share |
+//! | `messages`, `refusals`, `validate` | conversions, refusals and checks that the handlers share |
 
 mod admin;
 pub(crate) mod control;
@@ -20,13 +20,12 @@ pub(crate) mod messages;
 mod names;
 mod namespaces;
 mod objects;
+pub(crate) mod refusals;
 mod registry;
-pub(crate) mod rpc;
 mod validate;
 
 pub(crate) use admin::AdminService;
-pub(crate) use control::ControlService;
-pub(crate) use control::grant::Allocator;
+pub(crate) use control::{ControlService, grant::Allocator};
 pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;

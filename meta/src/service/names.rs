@@ -1,6 +1,6 @@
 //! The names by which limited clients are admitted, from the local directory replica.
 
-use super::rpc;
+use super::refusals;
 use crate::groups::Groups;
 use quarry_meta_state::{Directory, directory::namespaces::NAMESPACES_PER_GENERATION};
 use quarry_proto::{refusal::Refusal, v1};
@@ -19,6 +19,6 @@ impl NamespaceNames for Groups {
         if id.0 <= ended_generations.saturating_mul(NAMESPACES_PER_GENERATION) {
             return Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() }));
         }
-        Err(rpc::not_ready(format!("the directory replica does not know {id}"), rpc::RETRY))
+        Err(refusals::not_ready(format!("the directory replica does not know {id}"), refusals::RETRY))
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     control::{namespaces::check_quota, probe::at_one_index},
     gate::Gate,
-    rpc::{self, unexpected_outcome},
+    refusals::{self, unexpected_outcome},
     validate::{check_namespace, request_id},
 };
 use crate::{
@@ -79,7 +79,7 @@ impl NamespacesService {
     ) -> Result<v1::NamespaceReply, Refusal> {
         let request = request_id(request, 0)?;
         if name.len() > NAMESPACE_NAME_BYTES_MAX {
-            return Err(rpc::too_large("name", NAMESPACE_NAME_BYTES_MAX, name.len()));
+            return Err(refusals::too_large("name", NAMESPACE_NAME_BYTES_MAX, name.len()));
         }
         let read =
             |directory: &Directory, _| check_version(directory).map(|()| Some(directory.namespace_named(&name)?.id));

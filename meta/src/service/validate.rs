@@ -2,7 +2,7 @@
 
 use crate::{
     groups::Groups,
-    service::rpc::{self, not_bootstrapped},
+    service::refusals::{self, not_bootstrapped},
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -60,7 +60,7 @@ pub(crate) fn keys_of_shard(
     keys: &[bytes::Bytes],
 ) -> Result<Vec<Key>, Refusal> {
     if keys.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, keys.len()));
+        return Err(refusals::too_large("keys", KEYS_PER_CALL_MAX, keys.len()));
     }
     shard.check_history(namespace)?;
     let mut parsed = Vec::with_capacity(keys.len());
@@ -108,7 +108,7 @@ pub(crate) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<Hy
 /// Validates a listing. Returns its exclusive lower bound and its maximum entries.
 pub(crate) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usize), Refusal> {
     if request.prefix.len() > KEY_BYTES_MAX {
-        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
+        return Err(refusals::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
     }
     let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);

@@ -22,7 +22,7 @@ use crate::{
         self,
         namespaces::{Meters, Namespaces},
     },
-    service::{control::tree::TreeCache, rpc},
+    service::{control::tree::TreeCache, refusals},
 };
 use drains::Drains;
 use eviction::Eviction;
@@ -129,7 +129,7 @@ impl HostedShard {
             return Ok(());
         }
         let position = self.hosted.read(Shard::feed_position);
-        Err(rpc::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), rpc::RETRY))
+        Err(refusals::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), refusals::RETRY))
     }
 
     /// Refuses a call about a durable namespace while the shard is halted, because its answer may be out of date.
@@ -140,7 +140,7 @@ impl HostedShard {
         }
         let why =
             format!("{} is halted, because the meta nodes' folders were rolled back: see raft-admin health", self.id);
-        Err(rpc::not_ready(why, Duration::from_secs(1)))
+        Err(refusals::not_ready(why, Duration::from_secs(1)))
     }
 
     /// Proposes a command of state version 8 and waits until it is applied.
@@ -150,7 +150,7 @@ impl HostedShard {
         deadline: Instant,
     ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
         let AppliedCommand { at, outcome } = self.hosted.propose(command.into(), deadline).await?;
-        let outcome = outcome.into_object().ok_or_else(|| rpc::unexpected_outcome(&"that of a value command"))?;
+        let outcome = outcome.into_object().ok_or_else(|| refusals::unexpected_outcome(&"that of a value command"))?;
         Ok(AppliedCommand { at, outcome })
     }
 
@@ -193,7 +193,7 @@ impl HostedShard {
         }
         let term = self.hosted.leads()?;
         let blocked = self.hosted.read(|state| self.leases.block(term, state, victims));
-        let blocked = blocked.ok_or_else(|| rpc::not_ready("the leader's term has ended", rpc::RETRY))?;
+        let blocked = blocked.ok_or_else(|| refusals::not_ready("the leader's term has ended", refusals::RETRY))?;
         let command = ShardCommand::Cold(ColdCommand::Evict { victims: blocked });
         self.propose_and_unblock(term, command, victims.to_vec(), deadline).await
     }

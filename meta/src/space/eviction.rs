@@ -21,7 +21,7 @@ use crate::{
     config::Watermarks,
     copies::moves::MovePlanner,
     groups::Groups,
-    service::rpc,
+    service::refusals,
     shard::{HostedShard, VICTIMS_MAX, eviction::Shortages},
     space::{lending, recent::RecentLeases},
 };
@@ -219,7 +219,7 @@ impl Evictor {
         }
         for batch in batches(&victims) {
             if !shard.evict(batch).await {
-                sleep(rpc::RETRY).await;
+                sleep(refusals::RETRY).await;
                 break;
             }
         }

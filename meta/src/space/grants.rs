@@ -3,7 +3,7 @@
 //! Grants that share a log entry are planned together so that they do not overlap. No further grant is planned while
 //! that entry is in flight.
 
-use crate::{config::MetaConfig, service::rpc};
+use crate::{config::MetaConfig, service::refusals};
 use quarry_meta_state::{
     RequestRefusal, Shard,
     directory::Policy,
@@ -13,7 +13,7 @@ use quarry_meta_state::{
         plan::{Bounds, Preference},
     },
 };
-use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{
     grant::{Class, Grant},
     ids::{NamespaceId, NodeId, ShardId},
@@ -108,7 +108,7 @@ pub(crate) fn plan(
                 // The namespace arrived after the handler's check. A plain grant would bypass the catalog.
                 Some(_) | None => {
                     let why = format!("{} is not prepared for the durable {} yet", state.id(), request.namespace);
-                    return Err(rpc::not_ready(why, rpc::RETRY).into());
+                    return Err(refusals::not_ready(why, refusals::RETRY).into());
                 }
             };
             planned.map_err(|why| refused(why, &plan_request.request, state, at))
@@ -174,7 +174,7 @@ pub(crate) fn refused(refusal: GrantRefusal, request: &GrantRequest, state: &Sha
             needed: u32::from(needed),
             found: u32::from(found),
             silent: u32::from(silent),
-            retry_after_ms: millis(rpc::RETRY),
+            retry_after_ms: millis(refusals::RETRY),
             drained: state.drained().map(|node| node.0).collect(),
         }),
         GrantRefusal::NoSpace { retry_after, .. } => GrantError::Memory(v1::NoSpace {
@@ -186,14 +186,14 @@ pub(crate) fn refused(refusal: GrantRefusal, request: &GrantRequest, state: &Sha
         }),
         GrantRefusal::NotLentYet { .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
-            retry_after_ms: millis(rpc::RETRY),
+            retry_after_ms: millis(refusals::RETRY),
             needed_bytes: u64::from(request.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: false,
         }),
         GrantRefusal::Quota { limit, used, asked, comes_back } => GrantError::Quota(v1::NoSpace {
             resource: quota(request, state, limit, used, asked, comes_back),
-            retry_after_ms: if comes_back { millis(rpc::RETRY) } else { 0 },
+            retry_after_ms: if comes_back { millis(refusals::RETRY) } else { 0 },
             needed_bytes: asked,
             free_bytes: limit.saturating_sub(used),
             terminal: !comes_back,
@@ -204,7 +204,8 @@ pub(crate) fn refused(refusal: GrantRefusal, request: &GrantRequest, state: &Sha
         | GrantRefusal::RegionDown { .. }
         | GrantRefusal::OutsideExtent { .. }
         | GrantRefusal::NotFree { .. } => {
-            rpc::not_ready(format!("the planned slab location is no longer free: {refusal}"), rpc::RETRY).into()
+            refusals::not_ready(format!("the planned slab location is no longer free: {refusal}"), refusals::RETRY)
+                .into()
         }
     }
 }
@@ -247,14 +248,10 @@ pub(crate) fn request_refused(refusal: RequestRefusal, at: LogTime) -> Refusal {
         RequestRefusal::Stale { found, .. } => {
             Refusal::StaleRequest(v1::StaleRequest { floor_ms: at.0.saturating_sub(1), found_ms: found.0 })
         }
-        RequestRefusal::Ahead { at, found } => Refusal::malformed(
-            InvalidRequestId::StampAhead.field(),
-            format_args!("a log time of this group, at most {} ms", at.0),
-            format_args!("{} ms", found.0),
-        ),
+        RequestRefusal::Ahead { at, found } => Cause::StampAhead
+            .refusal(format_args!("a log time of this group, at most {} ms", at.0), format_args!("{} ms", found.0)),
         RequestRefusal::Taken => {
-            let field = InvalidRequestId::Unusable.field();
-            Refusal::malformed(field, "a name of its own", "the name of a request of another kind")
+            Cause::UnusableId.refusal("a name of its own", "the name of a request of another kind")
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
         Groups,
         hosted::{Hosted, PROPOSAL_TIMEOUT},
     },
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
 };
 use futures::{
@@ -64,7 +64,7 @@ pub(crate) async fn run_lender(directory: Arc<Hosted<Directory>>, shards: Arc<[H
             scan_time = began.elapsed();
             if !commands.is_empty() {
                 if !propose_all(&directory, commands).await {
-                    sleep(rpc::RETRY).await;
+                    sleep(refusals::RETRY).await;
                 }
                 continue;
             }

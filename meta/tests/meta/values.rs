@@ -193,6 +193,7 @@ async fn publishes_that_share_a_call_have_independent_results() {
             match reply.get_ref().together.first().and_then(|first| first.answer.as_ref()) {
                 Some(v1::publish_answer::Answer::Refusal(v1::Refusal {
                     kind: Some(refusal @ Refusal::NotLeader(_)),
+                    ..
                 })) => Err(refusal.clone().into_status()),
                 _ => Ok(reply),
             }

@@ -2,8 +2,11 @@
 
 use crate::multiplex::Peer;
 use parking_lot::Mutex;
-use quarry_proto::protocol::Announce;
-use quarry_trust::{Expect, Trust};
+use quarry_proto::{
+    protocol::Announce,
+    rpc::{Encoded, Pending, Reply, Rpc},
+};
+use quarry_trust::{Dialer, Expect, Trust};
 use std::{
     collections::BTreeMap,
     sync::Arc,
@@ -11,12 +14,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use tonic::{
-    Request, Status,
-    body::Body,
-    service::interceptor::InterceptedService,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Request, Status, body::Body, service::interceptor::InterceptedService, transport::Channel};
 use tower::Service;
 
 /// The largest HTTP/2 frame that a server may send. Each frame of a page stream costs it a system call.
@@ -32,11 +30,28 @@ const CHANNELS_MAX: usize = 1024;
 /// A channel whose calls carry the protocol version.
 pub(crate) type Unary = InterceptedService<Channel, Announce>;
 
-/// The transport of a generated client: the channel to one node, and the multiplexed stream on it.
+/// The channel to one node, and the multiplexed stream on it. Streaming calls use it as a generated client's transport.
 #[derive(Clone, Debug)]
 pub struct Link {
     channel: Unary,
-    pub(crate) peer: Arc<Peer>,
+    peer: Arc<Peer>,
+}
+
+impl Link {
+    /// Sends a call once.
+    ///
+    /// # Errors
+    /// The server's status, or the transport's; `Cancelled` at the deadline.
+    pub async fn call<R: Reply>(&self, call: Rpc<R>, deadline: Instant) -> Result<R, Status> {
+        R::from_bytes(self.send(&call.into_encoded(), deadline, true).await?)
+    }
+
+    /// Like [`Link::call`]. A caller that drops the call at its deadline clears `sets_timer`, because a second timer
+    /// would cost a system call.
+    #[must_use]
+    pub fn send<'a>(&'a self, call: &'a Encoded, deadline: Instant, sets_timer: bool) -> Pending<'a> {
+        Box::pin(self.peer.call(call, deadline, sets_timer))
+    }
 }
 
 impl Service<http::Request<Body>> for Link {
@@ -49,7 +64,7 @@ impl Service<http::Request<Body>> for Link {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.channel.call(request)
+        Service::call(&mut self.channel, request)
     }
 }
 
@@ -87,17 +102,17 @@ impl Channels {
         if let Some((_, link)) = open.get(address).filter(|(expected, _)| *expected == expect) {
             return Ok(link.clone());
         }
-        let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
+        let mut dialer = Dialer::new(&self.trust, expect, address)
             .map_err(|error| Status::invalid_argument(format!("{address:?} is not host:port: {error}")))?
             .connect_timeout(self.connect_timeout)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .tcp_nodelay(true);
+            .configure(|it| it.max_frame_size(FRAME_BYTES_MAX).tcp_nodelay(true));
         if self.keepalive {
-            endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_TIMEOUT);
+            dialer = dialer
+                .configure(|it| it.http2_keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_TIMEOUT));
         }
-        let channel = endpoint.connect_with_connector_lazy(self.trust.connector(expect));
-        let channel = InterceptedService::new(channel, Announce);
-        let link = Link { peer: Arc::new(Peer::new(channel.clone())), channel };
+        let channel = dialer.connect_lazy();
+        let link =
+            Link { peer: Arc::new(Peer::new(channel.clone())), channel: InterceptedService::new(channel, Announce) };
         if open.len() >= CHANNELS_MAX {
             open.clear();
         }

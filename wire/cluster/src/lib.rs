@@ -1,7 +1,7 @@
 //! How clients, data nodes and tools reach a cluster.
 //!
 //! - [`ClusterView`] and [`MetaMembers`] hold the keyring and the known nodes of the current generation.
-//! - [`Channels`] keeps one gRPC channel per address, and [`Multiplexed`] sends small calls over one stream on it.
+//! - [`Channels`] keeps one gRPC channel per address, and a [`Link`] sends small calls over one stream on it.
 //! - [`LeaderSearch`] decides which meta node to try next, and when. It does no I/O and reads no clock.
 //! - [`Leaders`] caches the leader of each group and drives the search.
 //!
@@ -21,7 +21,6 @@ pub use channels::{Channels, Link, with_timeout};
 pub use failure::{AttemptError, AttemptFailure};
 pub use leaders::{CallFailed, CallPolicy, Leaders};
 pub use members::MetaMembers;
-pub use multiplex::Multiplexed;
 pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};
 pub use view::ClusterView;
 

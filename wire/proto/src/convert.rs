@@ -1,6 +1,6 @@
 //! Conversions between protobuf messages and validated types. Invalid input yields a [`Refusal`].
 
-use crate::{refusal::Refusal, v1};
+use crate::{cause::Cause, refusal::Refusal, v1};
 use bytes::Bytes;
 use quarry_wire::{
     frame::FrameKind,
@@ -105,7 +105,7 @@ pub fn array<const N: usize>(field: &str, bytes: &[u8]) -> Result<[u8; N], Refus
 /// # Errors
 /// [`Refusal::Malformed`] if it is empty or too long.
 pub fn key(bytes: &[u8]) -> Result<Key, Refusal> {
-    Key::new(bytes).map_err(|error| Refusal::malformed("key", "1 to 512 bytes", format_args!("{} bytes", error.found)))
+    Key::new(bytes).map_err(|error| Cause::Key.refusal("1 to 512 bytes", format_args!("{} bytes", error.found)))
 }
 
 /// Decodes a signed statement without verifying its signature.

@@ -5,6 +5,7 @@
 
 pub mod call_id;
 pub mod calls;
+pub mod cause;
 pub mod confirmation;
 pub mod convert;
 pub mod counters;
@@ -14,7 +15,7 @@ pub mod multiplex;
 pub mod objects;
 pub mod protocol;
 pub mod refusal;
-pub mod request_id;
+pub mod rpc;
 pub mod services;
 pub mod telemetry;
 

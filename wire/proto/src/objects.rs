@@ -1,6 +1,6 @@
 //! Conversions between the messages about objects and validated types. Invalid input yields a [`Refusal`].
 
-use crate::{convert::required, refusal::Refusal, v1};
+use crate::{cause::Cause, convert::required, refusal::Refusal, v1};
 use bytes::Bytes;
 use quarry_wire::{
     limits::HOLD_MAX,
@@ -20,7 +20,7 @@ const UPLOAD_RATE_MIN: u64 = 64 << 10;
 /// # Errors
 /// [`Refusal::Malformed`].
 pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
-    ObjectKey::new(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+    ObjectKey::new(bytes).map_err(|error| Cause::Key.refusal("the key of an object", error))
 }
 
 /// Validates the key of a shard's record, which may be that of a folder.
@@ -28,7 +28,7 @@ pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
 /// # Errors
 /// [`Refusal::Malformed`].
 pub fn record_key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
-    ObjectKey::or_folder(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+    ObjectKey::or_folder(bytes).map_err(|error| Cause::Key.refusal("the key of an object", error))
 }
 
 /// Validates the names of a marker's list.

@@ -1,6 +1,9 @@
 //! Refusals of whole calls: one encoded [`v1::Refusal`] in the details of a gRPC status.
 
-use crate::v1::{self, refusal::Kind};
+use crate::v1::{
+    self,
+    refusal::{Cause, Kind},
+};
 use prost::Message as _;
 use std::fmt;
 use tonic::{Code, Status};
@@ -19,7 +22,7 @@ impl Kind {
     /// The refusal of a call that needs state version 9.
     #[must_use]
     pub fn upgrade_unfinished() -> Self {
-        Self::malformed("state version", "9: update all nodes, then run raft-admin finish-upgrade", "an older one")
+        Cause::StateVersion.refusal("9: update all nodes, then run raft-admin finish-upgrade", "an older one")
     }
 
     /// The matching gRPC code, for generic gRPC tools.
@@ -93,7 +96,7 @@ impl Kind {
     pub fn into_status(self) -> Status {
         let code = self.code();
         let message = self.to_string();
-        let details = v1::Refusal { kind: Some(self) }.encode_to_vec();
+        let details = v1::Refusal::from(self).encode_to_vec();
         Status::with_details(code, message, details.into())
     }
 
@@ -103,7 +106,7 @@ impl Kind {
         if status.details().is_empty() {
             return None;
         }
-        v1::Refusal::decode(status.details()).ok()?.kind
+        v1::Refusal::decode(status.details()).ok()?.into_kind()
     }
 
     /// Builds the refusal of an operation on a node.

@@ -1,7 +1,7 @@
 //! The `Encryption` service, which meta nodes and data nodes both serve for their own folder.
 
 use quarry_encryption::{DataKeyId, KeyError, KeyStore, Usage};
-use quarry_proto::{refusal::Refusal, services::Encryption, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, services::Encryption, v1};
 use std::{fmt, sync::Arc};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
@@ -65,7 +65,7 @@ impl Encryption for EncryptionService {
 
     async fn rotate_master_key(&self, _: Request<v1::RotateMasterKeyRequest>) -> Reply {
         self.status_after(&self.rotating, |folder| {
-            let master_key = keys_of(folder)?.rewrap().map_err(|error| unchanged("master key", &error))?;
+            let master_key = keys_of(folder)?.rewrap().map_err(|error| unchanged(Cause::MasterKey, &error))?;
             tracing::info!(%master_key, "wrapped the data keys in the master key");
             Ok(())
         })
@@ -77,7 +77,7 @@ impl Encryption for EncryptionService {
         self.status_after(&self.rotating, move |folder| {
             let keys = keys_of(folder)?;
             if keys.ids().last().copied() == replaces {
-                let data_key = keys.rotate().map_err(|error| unchanged("data key", &error))?;
+                let data_key = keys.rotate().map_err(|error| unchanged(Cause::DataKey, &error))?;
                 tracing::info!(%data_key, "a new data key is current");
                 folder.data_key_rotated();
             }
@@ -104,7 +104,7 @@ fn keys_of(folder: &dyn EncryptedFolder) -> Result<&KeyStore, Refusal> {
 }
 
 /// A rotation failed, and the node continues with its keys.
-fn unchanged(field: &str, error: &KeyError) -> Refusal {
-    tracing::warn!(%error, "the {field} was not rotated");
-    Refusal::malformed(field, "usable", error)
+fn unchanged(key: Cause, error: &KeyError) -> Refusal {
+    tracing::warn!(%error, ?key, "the key was not rotated");
+    key.refusal("usable", error)
 }

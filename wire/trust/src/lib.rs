@@ -12,6 +12,7 @@
 mod anchor;
 mod credentials;
 mod dial;
+mod dialer;
 mod encryption;
 mod guard;
 pub mod identity;
@@ -29,6 +30,7 @@ mod validity;
 pub use anchor::issuer;
 pub use credentials::CredentialsError;
 pub use dial::{Connector, DialError, Expect};
+pub use dialer::Dialer;
 pub use encryption::{EncryptedFolder, EncryptionService};
 pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;

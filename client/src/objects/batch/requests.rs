@@ -7,14 +7,14 @@ use crate::{
     client::shared::Shared,
     error::CallError,
     objects::{
-        error::refuse_unimplemented,
+        error::unimplemented,
         requests::shards::{Lookup, Query, Shards},
     },
-    session::{control, request_ids::Duplicate},
+    session::request_ids::Duplicate,
     write::page::slot_bytes,
 };
 use bytes::Bytes;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{ids::ShardId, key::Key, object::ObjectKey, version::Version};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -53,10 +53,12 @@ impl Shards {
                 let items = items.map(|(index, item)| v1::OpenObjectRequest { request: id(index), ..item });
                 v1::OpenObjectsRequest { items: items.collect() }
             };
-            let send = |link, request| async move {
-                control::objects(link).open_objects(request).await.map_err(refuse_unimplemented)
-            };
-            let call = this.control().command_over(shard.0, "OpenObjects", Duplicate::Harmless, make, deadline, send);
+            let call = this.control().command(
+                shard.0,
+                Duplicate::Harmless,
+                |id| rpc::open_objects(&make(id)).if_unknown(unimplemented),
+                deadline,
+            );
             let replies = call.await.ok().map(|reply| reply.items).filter(|replies| replies.len() == items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };
@@ -92,10 +94,10 @@ impl Shards {
         let this = self.clone();
         let send = move |items, deadline| async move {
             let request = v1::PublishObjectsRequest { items };
-            let send = |link, request| async move {
-                control::objects(link).publish_objects(request).await.map_err(refuse_unimplemented)
-            };
-            let reply = this.control().call_leader_over(shard.0, "PublishObjects", &request, deadline, send).await;
+            let reply = this
+                .control()
+                .call_leader(shard.0, rpc::publish_objects(&request).if_unknown(unimplemented), deadline)
+                .await;
             let replies = reply.ok().map(|reply| reply.items).filter(|replies| replies.len() == request.items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };

@@ -5,8 +5,8 @@ use crate::{
     error::untrusted,
     objects::{Objects, error::ObjectError, put::session::PutSession, types::ObjectStat},
     read::PageBytes,
-    session::control,
 };
+use quarry_proto::rpc;
 use quarry_wire::{
     ids::ShardId,
     object::{Layout, PageMap, PartPages, PartTable},
@@ -24,9 +24,8 @@ pub(super) async fn page_map(
     let Some(version) = stat.version.filter(|_| stat.has_part_table) else { return Ok(layout.into()) };
     let session = &PutSession { shards: objects.shards(), key: stat.key.clone(), version };
     let call = |shard: ShardId| async move {
-        let send = |link, request| async move { control::objects(link).read_part_table(request).await };
         let request = session.message(shard);
-        session.shards.control().call_leader_over(shard.0, "ReadPartTable", &request, deadline, send).await
+        session.shards.control().call_leader(shard.0, rpc::read_part_table(&request), deadline).await
     };
     let reply = session.shards.routed(&session.key, call).await?;
     if reply.lengths.is_empty() {

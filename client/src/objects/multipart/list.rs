@@ -4,11 +4,10 @@ use super::wall_time;
 use crate::{
     error::{CallError, untrusted},
     objects::{Objects, error::ObjectError, requests::shards::key_bytes},
-    session::control,
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
-use quarry_proto::{convert::required, objects, refusal::Refusal, v1};
+use quarry_proto::{convert::required, objects, refusal::Refusal, rpc, v1};
 use quarry_wire::{object::ObjectKey, version::Version};
 use std::time::{Duration, SystemTime};
 
@@ -66,8 +65,7 @@ pub(super) async fn list(
         };
         let after_version = after.and_then(|(_, version)| version).map(Into::into);
         let request = v1::ListMultipartsRequest { list: Some(list), after_version };
-        let send = |link, request| async move { control::objects(link).list_multiparts(request).await };
-        control.call_leader_over(shard, "ListMultiparts", &request, deadline, send).await
+        control.call_leader(shard, rpc::list_multiparts(&request), deadline).await
     };
     // List replies do not reveal that a restore has changed the number of shards.
     control.describe(deadline).await?;

@@ -12,13 +12,10 @@ pub use part::{Part, PartChoice, PartId};
 pub use part_writer::PartWriter;
 
 use super::{Objects, error::ObjectError, persist, put::session::PutSession, types::ObjectStat};
-use crate::{
-    error::{CallError, untrusted},
-    session::control,
-};
+use crate::error::{CallError, untrusted};
 use bytes::Bytes;
 use quarry_proto::{
-    objects,
+    objects, rpc,
     v1::{self, publish_object_reply::Outcome},
 };
 use quarry_wire::{
@@ -211,9 +208,8 @@ impl Multipart {
             let deadline = self.objects.limit()?.step();
             let PutSession { shards, key, .. } = &self.session;
             let call = |shard: ShardId| async move {
-                let send = |link, request| async move { control::objects(link).abort_multipart(request).await };
                 let request = self.session.message(shard);
-                shards.control().call_leader_over(shard.0, "AbortMultipart", &request, deadline, send).await
+                shards.control().call_leader(shard.0, rpc::abort_multipart(&request), deadline).await
             };
             Ok(shards.routed(key, call).await?.was_open)
         };
@@ -224,9 +220,8 @@ impl Multipart {
         let deadline = self.objects.limit()?.step();
         let PutSession { shards, key, .. } = &self.session;
         let call = |shard: ShardId| async move {
-            let send = |link, request| async move { control::objects(link).list_parts(request).await };
             let request = self.session.message(shard);
-            shards.control().call_leader_over(shard.0, "ListParts", &request, deadline, send).await
+            shards.control().call_leader(shard.0, rpc::list_parts(&request), deadline).await
         };
         Ok(shards.routed(key, call).await?)
     }
@@ -248,9 +243,8 @@ impl Multipart {
                 if_absent: self.objects.options.if_absent,
                 if_version: self.objects.options.if_version.map(Into::into),
             };
-            let send = |link, request| async move { control::objects(link).complete_multipart(request).await };
             let control = shards.control();
-            let reply = control.call_leader_over(shard.0, "CompleteMultipart", &request, deadline, send).await?;
+            let reply = control.call_leader(shard.0, rpc::complete_multipart(&request), deadline).await?;
             control.record_reply(shard.0, reply.applied_ms, None);
             reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
         };

@@ -7,12 +7,13 @@ use crate::{
         error::{ObjectError, is_transient},
         put::{ledger::check_length, page_writer::PageWriter, read_back, session::PutSession, writer::ObjectWriter},
     },
-    session::{calls::Scope, control},
+    session::calls::Scope,
 };
 use bytes::Bytes;
 use futures::future::try_join;
 use quarry_proto::{
     objects::named_digests,
+    rpc,
     v1::{self, end_part_reply::Outcome, end_part_request::Comparison},
 };
 use quarry_wire::{
@@ -56,8 +57,7 @@ impl PartWriter {
         let turn = session.shards.queues.opens.take(limit, &mut deadline).await?;
         let call = |shard: ShardId| async move {
             let request = v1::BeginPartRequest { session: Some(session.message(shard)), pages };
-            let send = |link, request| async move { control::objects(link).begin_part(request).await };
-            session.shards.control().call_leader_over(shard.0, "BeginPart", &request, deadline, send).await
+            session.shards.control().call_leader(shard.0, rpc::begin_part(&request), deadline).await
         };
         let reply = turn.end(session.shards.routed(&session.key, call).await)?;
         let first_page = reply.first_page.ok_or_else(|| upload.ended())?;
@@ -213,8 +213,7 @@ async fn send_end(
     let call = |shard: ShardId| async move {
         let (part, comparison) = record.map_or((None, None), |(part, comparison)| (Some(part.clone()), comparison));
         let request = v1::EndPartRequest { session: Some(session.message(shard)), first_page, part, comparison };
-        let send = |link, request| async move { control::objects(link).end_part(request).await };
-        session.shards.control().call_leader_over(shard.0, "EndPart", &request, deadline, send).await
+        session.shards.control().call_leader(shard.0, rpc::end_part(&request), deadline).await
     };
     session.shards.routed(&session.key, call).await?.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
 }

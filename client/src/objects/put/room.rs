@@ -6,15 +6,18 @@ use super::page_writer::PageWriter;
 use crate::{
     error::{CallError, PutError, untrusted},
     objects::{
-        error::{ObjectError, is_transient, is_unimplemented, refuse_unimplemented},
+        error::{ObjectError, is_transient, is_unimplemented, unimplemented},
         limits::TimeLimit,
     },
-    session::control::{self, DIRECTORY},
+    session::control::DIRECTORY,
 };
-use quarry_proto::v1::{
-    self,
-    reserve_room_reply::{Outcome, Proceed},
-    reserve_room_request::Phase,
+use quarry_proto::{
+    rpc,
+    v1::{
+        self,
+        reserve_room_reply::{Outcome, Proceed},
+        reserve_room_request::Phase,
+    },
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -85,9 +88,13 @@ async fn send(pages: &PageWriter, length: u64, phase: Phase, deadline: Instant) 
     let key = &pages.session.key;
     let session = Some(pages.session.message(shards.shard_of(key)));
     let request = v1::ReserveRoomRequest { session, length, stored_bytes: pages.stored_bytes(), phase: phase.into() };
-    let send =
-        |link, request| async move { control::objects(link).reserve_room(request).await.map_err(refuse_unimplemented) };
-    match Box::pin(shards.control().call_leader_over(DIRECTORY, "ReserveRoom", &request, deadline, send)).await {
+    match Box::pin(shards.control().call_leader(
+        DIRECTORY,
+        rpc::reserve_room(&request).if_unknown(unimplemented),
+        deadline,
+    ))
+    .await
+    {
         Ok(reply) => reply.outcome.ok_or_else(|| untrusted("the reply has no outcome")),
         Err(CallError::Refused(refusal)) if is_unimplemented(&refusal) => Ok(Outcome::Proceed(Proceed {})),
         Err(error) => Err(error),

@@ -15,10 +15,11 @@ use crate::{
         run::markers,
         types::{ObjectStat, Record},
     },
-    session::{calls::Scope, control, request_ids::Duplicate},
+    session::{calls::Scope, request_ids::Duplicate},
 };
 use quarry_proto::{
     objects::named_digests,
+    rpc,
     v1::{self, open_object_reply, publish_object_reply},
 };
 use quarry_wire::{
@@ -147,8 +148,8 @@ impl PutSession {
             if let Some(reply) = Box::pin(self.shards.open_in_batch(shard, make, deadline)).await {
                 return Ok(reply);
             }
-            let send = |link, request| async move { control::objects(link).open_object(request).await };
-            let reply = control.command_over(shard.0, "OpenObject", Duplicate::Harmless, make, deadline, send).await?;
+            let reply =
+                control.command(shard.0, Duplicate::Harmless, |id| rpc::open_object(&make(id)), deadline).await?;
             control.record_reply(shard.0, reply.applied_ms, None);
             Ok(reply)
         };
@@ -189,16 +190,14 @@ impl PutSession {
     /// Extends the session. Returns false if it has ended.
     async fn renew(&self, deadline: Instant) -> Result<bool, CallError> {
         let call = |shard: ShardId| async move {
-            let send = |link, request| async move { control::objects(link).renew_object(request).await };
-            self.shards.control().call_leader_over(shard.0, "RenewObject", &self.message(shard), deadline, send).await
+            self.shards.control().call_leader(shard.0, rpc::renew_object(&self.message(shard)), deadline).await
         };
         Ok(self.shards.routed(&self.key, call).await?.ttl_ms > 0)
     }
 
     pub(crate) async fn abort(&self, deadline: Instant) -> Result<(), CallError> {
         let call = |shard: ShardId| async move {
-            let send = |link, request| async move { control::objects(link).abort_object(request).await };
-            self.shards.control().call_leader_over(shard.0, "AbortObject", &self.message(shard), deadline, send).await
+            self.shards.control().call_leader(shard.0, rpc::abort_object(&self.message(shard)), deadline).await
         };
         self.shards.routed(&self.key, call).await.map(drop)
     }
@@ -271,10 +270,9 @@ impl PutSession {
         let call = |shard: ShardId| async move {
             let digests = named_digests(digests);
             let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum, digests };
-            let send = |link, request| async move { control::objects(link).publish_object(request).await };
             let reply = match Box::pin(self.shards.publish_in_batch(shard, &request, deadline)).await {
                 Some(reply) => reply,
-                None => control.call_leader_over(shard.0, "PublishObject", &request, deadline, send).await?,
+                None => control.call_leader(shard.0, rpc::publish_object(&request), deadline).await?,
             };
             control.record_reply(shard.0, reply.applied_ms, None);
             reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))

@@ -9,14 +9,10 @@ use crate::{
         limits::turns::Queues,
         types::Record,
     },
-    session::{
-        Session,
-        control::{self, Control},
-        request_ids::Duplicate,
-    },
+    session::{Session, control::Control, request_ids::Duplicate},
 };
 use bytes::Bytes;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     object::ObjectKey,
@@ -131,16 +127,12 @@ impl Shards {
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
         let persist = matches!(query, Query::Persist | Query::Recheck);
-        let send = |link, request| async move {
-            let mut objects = control::objects(link);
-            if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
-        };
-        let method = if persist { "PersistObjects" } else { "StatObjects" };
+        let call = if persist { rpc::persist_objects } else { rpc::stat_objects };
         let sent: Vec<&ObjectKey> = keys.iter().copied().filter(|key| may_have(key)).collect();
         let recheck = query == Query::Recheck;
         let awaited = query == Query::Await;
         let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &sent) };
-        let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
+        let reply = self.control().call_leader(shard.0, call(&request), deadline).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
         if reply.items.len() != sent.len() {
             return Err(untrusted(&format!("expected {} results, found {}", sent.len(), reply.items.len())));
@@ -178,8 +170,7 @@ impl Shards {
             all_keys: true,
             folders,
         };
-        let send = |link, request| async move { control::objects(link).list_objects(request).await };
-        let reply = self.control().call_leader_over(shard.0, "ListObjects", &request, deadline, send).await?;
+        let reply = self.control().call_leader(shard.0, rpc::list_objects(&request), deadline).await?;
         self.control().record_reply(shard.0, reply.applied_ms, None);
         Ok((reply.entries.into_iter().map(Record::decode).collect::<Result<_, _>>()?, reply.more))
     }
@@ -236,9 +227,8 @@ impl Shards {
         deadline: Instant,
     ) -> Result<v1::DeleteObjectsReply, CallError> {
         let make = |request| v1::DeleteObjectsRequest { request: Some(request), ..message.clone() };
-        let send = |link, request| async move { control::objects(link).delete_objects(request).await };
         let control = self.control();
-        let reply = control.command_over(shard.0, "DeleteObjects", Duplicate::Harmful, make, deadline, send).await?;
+        let reply = control.command(shard.0, Duplicate::Harmful, |id| rpc::delete_objects(&make(id)), deadline).await?;
         control.record_reply(shard.0, reply.applied_ms, None);
         Ok(reply)
     }

@@ -4,13 +4,12 @@ use crate::{
     error::untrusted,
     objects::{
         Objects,
-        error::{ObjectError, refuse_unimplemented},
+        error::{ObjectError, unimplemented},
         limits::TimeLimit,
         put::session::PutSession,
     },
-    session::control,
 };
-use quarry_proto::{objects, v1};
+use quarry_proto::{objects, rpc, v1};
 use quarry_wire::{
     ids::ShardId,
     object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, Named, ObjectKey, named_bytes},
@@ -46,10 +45,11 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
         let call = |shard: ShardId| async move {
             let objects = batch.iter().map(Into::into).collect();
             let request = v1::NameObjectsRequest { session: Some(session.message(shard)), offset, objects };
-            let send = |link, request| async move {
-                control::objects(link).name_objects(request).await.map_err(refuse_unimplemented)
-            };
-            session.shards.control().call_leader_over(shard.0, "NameObjects", &request, limit.step(), send).await
+            session
+                .shards
+                .control()
+                .call_leader(shard.0, rpc::name_objects(&request).if_unknown(unimplemented), limit.step())
+                .await
         };
         if session.shards.routed(&session.key, call).await?.ended {
             return Err(session.ended());
@@ -69,10 +69,10 @@ pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
         let offset = count(&names);
         let call = |shard: ShardId| async move {
             let request = v1::ListNamedRequest { marker: Some(shards.keys(shard, &[key])), offset };
-            let send = |link, request| async move {
-                control::objects(link).list_named(request).await.map_err(refuse_unimplemented)
-            };
-            shards.control().call_leader_over(shard.0, "ListNamed", &request, limit.step(), send).await
+            shards
+                .control()
+                .call_leader(shard.0, rpc::list_named(&request).if_unknown(unimplemented), limit.step())
+                .await
         };
         let reply = shards.routed(key, call).await?;
         let version = reply.version.map(Version::try_from).transpose().map_err(|it| untrusted(&it.to_string()))?;

@@ -7,17 +7,14 @@ use super::{
     retention::Retention,
     survey::Survey,
 };
-use crate::{
-    objects::{
-        Objects,
-        error::{ObjectError, refuse_unimplemented},
-        options::ObjectOptions,
-        types::{Deletion, ObjectStat},
-    },
-    session::control,
+use crate::objects::{
+    Objects,
+    error::{ObjectError, unimplemented},
+    options::ObjectOptions,
+    types::{Deletion, ObjectStat},
 };
 use futures::{StreamExt as _, stream};
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::object::{ObjectKey, UploadMode, UploadState};
 use std::time::{Duration, SystemTime};
 
@@ -219,10 +216,13 @@ impl<'a> Pruner<'a> {
             let namespace = shards.namespace.0;
             let prefix = format!("{folder}/").into();
             let request = v1::ListRequest { shard, namespace, prefix, seen: shards.seen(), ..Default::default() };
-            let send = |link, request| async move {
-                control::objects(link).count_puts(request).await.map_err(refuse_unimplemented)
-            };
-            if shards.control().call_leader_over(shard, "CountPuts", &request, limit.step(), send).await?.open > 0 {
+            if shards
+                .control()
+                .call_leader(shard, rpc::count_puts(&request).if_unknown(unimplemented), limit.step())
+                .await?
+                .open
+                > 0
+            {
                 return Ok(true);
             }
         }

@@ -7,14 +7,11 @@
 
 use crate::{
     endpoints::Endpoints,
-    session::{
-        control::{Control, Node},
-        retry,
-    },
+    session::{control::Control, retry},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::ids::{Incarnation, RegionEpoch, RegionId};
 use std::{
     collections::{BTreeMap, HashMap},
@@ -145,8 +142,7 @@ async fn fetch_record(
 ) -> RecordStatus {
     let request = v1::RegionRecordRequest { region: region.index.0 };
     let until = deadline.min(Instant::now() + LOOKUP_TIMEOUT);
-    let send = |mut node: Node, request| async move { node.region_record(request).await };
-    let Ok(reply) = control.try_node(region.node, "RegionRecord", request, until, send).await else {
+    let Ok(reply) = control.try_node(region.node, rpc::region_record(&request), until).await else {
         if let Err(error) = control.describe(until).await {
             tracing::debug!(%region, %error, "region record not available");
         }

@@ -3,10 +3,10 @@
 //! A stripe is one of a region's reader endpoints, with a connection and a thread of its own at both ends. A batch
 //! never waits for a lookup: it reads through the endpoint of the region record until the others are known.
 
-use crate::session::{Session, control, retry::Fault};
+use crate::session::{Session, retry::Fault};
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{Incarnation, RegionEpoch, RegionId},
     region::RegionRecord,
@@ -68,9 +68,8 @@ impl Stripes {
     async fn look_up(&self, region: RegionId, epoch: (Incarnation, RegionEpoch), wanted: usize) -> Result<(), Fault> {
         let stripes = u32::try_from(wanted).expect("a provider has few stripes");
         let request = v1::OpenStripesRequest { region: region.index.0, stripes };
-        let send = |link, request| async move { control::stripes(link).open_stripes(request).await };
         let until = Instant::now() + self.session.options.attempt_timeout;
-        let reply = self.session.control.try_node_over(region.node, "OpenStripes", request, until, send).await?;
+        let reply = self.session.control.try_node(region.node, rpc::open_stripes(&request), until).await?;
         let addresses = reply.addresses.iter().take(wanted - 1).map(|address| FabricAddress::from_bytes(address));
         let addresses = addresses.collect::<Result<_, _>>().map_err(|error| Fault::Untrusted(error.to_string()))?;
         if let Some(known) = self.regions.lock().get_mut(&region).filter(|known| known.epoch == epoch) {

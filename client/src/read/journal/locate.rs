@@ -5,13 +5,14 @@
 use crate::{
     error::{CallError, GetError, untrusted},
     read::resolve::each_shard,
-    session::control::{self, Control},
+    session::control::Control,
     types::{Availability, JournaledCopy, Status},
 };
 use bytes::Bytes;
 use quarry_proto::{
     convert,
     refusal::Refusal,
+    rpc,
     v1::{self, located::State},
 };
 use quarry_wire::{
@@ -62,8 +63,7 @@ async fn call(
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
         seen: control.view().read().seen(),
     };
-    let send = |link, request| async move { control::durability(link).locate(request).await };
-    let reply = control.call_leader_over(shard.0, "Locate", &request, deadline, send).await?;
+    let reply = control.call_leader(shard.0, rpc::locate(&request), deadline).await?;
     control.record_reply(shard.0, reply.applied_ms, reply.changes);
     if reply.items.len() != keys.len() {
         return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));

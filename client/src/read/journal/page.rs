@@ -17,6 +17,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use quarry_cluster::with_timeout;
 use quarry_proto::v1;
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch},
@@ -76,8 +77,9 @@ impl PageRead<'_> {
     ) -> Result<Staged<Bytes>, CopyError> {
         let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref());
         let request = v1::ReadPageRequest { name: Some((&self.page.name).into()), options: Some(options) };
-        let send = |link, request| async move { control::journal(link).read_page(request).await };
-        let stream = self.control.try_node_over(self.node, "ReadPage", request, self.until, send);
+        let request = with_timeout(request, self.until);
+        let open = |link| async move { control::journal(link).read_page(request).await };
+        let stream = self.control.open_stream(self.node, "ReadPage", self.until, open);
         let stream = timeout_at(self.next_deadline(), stream).await.unwrap_or(Err(Fault::TimedOut));
         let mut stream = stream.map_err(|fault| self.unreachable(&fault))?;
         let first = self.next(&mut stream).await?.ok_or_else(|| self.unreachable(&"the stream is empty"))?;

@@ -8,16 +8,13 @@ pub(crate) mod proof;
 
 use crate::{
     error::{CallError, GetError, untrusted},
-    session::{
-        Session,
-        control::{Control, Meta},
-    },
+    session::{Session, control::Control},
 };
 use bytes::{Bytes, BytesMut};
 use cache::Resolved;
 use futures::future::join_all;
 use proof::{Proof, batches};
-use quarry_proto::{confirmation::Confirmation, v1};
+use quarry_proto::{confirmation::Confirmation, rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
@@ -27,7 +24,6 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
-use tonic::Request;
 
 /// The parameters of a resolve.
 #[derive(Clone, Copy, Debug)]
@@ -157,11 +153,8 @@ async fn send_resolve(
         stale: false,
         seen: control.view().read().seen(),
     };
-    let send = |mut meta: Meta, mut request: Request<_>| async move {
-        options.confirmation.attach(request.metadata_mut());
-        meta.resolve(request).await
-    };
-    let mut reply = control.call_leader(shard.0, "Resolve", &request, deadline, send).await?;
+    let call = rpc::resolve(&request).accepting(options.confirmation);
+    let mut reply = control.call_leader(shard.0, call, deadline).await?;
     control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
     Ok(reply)
 }

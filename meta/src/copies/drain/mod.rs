@@ -21,7 +21,7 @@ use crate::{
     },
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    service::rpc::{self, unexpected_outcome},
+    service::refusals::{self, unexpected_outcome},
     shard::{HostedShard, drains::Blocked},
     space::lending,
 };
@@ -169,7 +169,7 @@ impl DrainPlanner {
         let result = loop {
             pass.collect_jobs(|pass| pass.window.is_open()).await;
             if self.mandate().as_ref() != Some(mandate) {
-                break Err(rpc::not_ready("the leader or the draining nodes have changed", rpc::RETRY));
+                break Err(refusals::not_ready("the leader or the draining nodes have changed", refusals::RETRY));
             }
             match self.step(pass).await {
                 Ok(true) => {}

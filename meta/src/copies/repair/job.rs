@@ -2,7 +2,7 @@
 
 use super::schedule::{Job, Outcome, Route, cost};
 use crate::{
-    datanodes::holders::Holders, groups::hosted::PROPOSAL_TIMEOUT, metrics, service::rpc::unexpected_outcome,
+    datanodes::holders::Holders, groups::hosted::PROPOSAL_TIMEOUT, metrics, service::refusals::unexpected_outcome,
     shard::HostedShard,
 };
 use quarry_meta_state::shard::{
@@ -12,6 +12,7 @@ use quarry_meta_state::shard::{
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, journal_client::JournalClient},
 };
 use quarry_wire::ids::GrantId;
@@ -37,9 +38,7 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_mo
     let _move = is_move.then(|| shard.page_moves.begin(grant, source));
     let sources = job.pages.iter().map(|page| v1::HeldPage { node: source.0, page: Some(page.into()) }).collect();
     let message = v1::RepairPagesRequest { grant: Some(grant.into()), incarnation: Some(incarnation.into()), sources };
-    let call = holders.call(target, message, Instant::now() + JOB_TIMEOUT, |channel, request| async move {
-        JournalClient::with_interceptor(channel, Announce).repair_pages(request).await
-    });
+    let call = holders.call(target, rpc::repair_pages(&message), Instant::now() + JOB_TIMEOUT);
     let reply = match call.await {
         Ok(reply) => reply,
         Err(why) => {

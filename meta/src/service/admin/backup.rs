@@ -7,7 +7,7 @@
 use crate::{
     config::MetaConfig,
     groups::{Groups, hosted::Hosted, machine::Replicated},
-    service::{gate::Gate, rpc},
+    service::{gate::Gate, refusals},
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -47,7 +47,7 @@ pub(crate) async fn save(
     deadline: Instant,
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
     groups.ensure_bootstrapped()?;
-    let busy = |_| rpc::not_ready("another backup is in progress on this node", BUSY_RETRY);
+    let busy = |_| refusals::not_ready("another backup is in progress on this node", BUSY_RETRY);
     let permit = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
     let token = gate.enter()?;
     let guards = (permit, token);
@@ -67,7 +67,7 @@ async fn stream<S: Replicated>(
     guards: (OwnedSemaphorePermit, TaskTrackerToken),
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
     if !stale {
-        hosted.group.read_index(deadline).await.map_err(|error| rpc::read_refused(hosted.id(), error))?;
+        hosted.group.read_index(deadline).await.map_err(|error| refusals::read_refused(hosted.id(), error))?;
     }
     let (state, applied) = hosted.group.with(|machine, applied| (machine.state().clone(), applied));
     let (generation, shards) = groups.directory.read(|directory| (directory.generation(), directory.shards()));
@@ -203,7 +203,8 @@ async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) 
     let group = hosted.id().0;
     let applied = frozen.last.0;
     let hashed = tokio::task::spawn_blocking(move || hash_of(frozen.state)).await.map_err(io::Error::other);
-    let hash = hashed.flatten().map_err(|error| rpc::indeterminate(format!("the state was not hashed: {error}")))?;
+    let hash =
+        hashed.flatten().map_err(|error| refusals::indeterminate(format!("the state was not hashed: {error}")))?;
     Ok(v1::GroupHash { group, applied, hash: hash.to_vec().into() })
 }
 

@@ -3,16 +3,17 @@
 //! A backup must be encrypted if any meta node is, so the caller asks them all for a key. An older caller does not, and
 //! a plain node then asks its peers.
 
-use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline, node::dial::Dialer};
+use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline};
 use futures::future::join_all;
 use quarry_encryption::DataKey;
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, encryption_client::EncryptionClient, save_group_request::Destination},
 };
 use quarry_raft::Host;
-use quarry_trust::Expect;
+use quarry_trust::{Dialer, Expect};
 use quarry_wire::ids::NodeId;
 use tokio::time::{Instant, timeout_at};
 
@@ -56,7 +57,6 @@ async fn encrypted_peer(config: &MetaConfig, groups: &Groups, deadline: Instant)
 async fn if_encrypted(config: &MetaConfig, node: NodeId, address: &str) -> Option<NodeId> {
     let dialer = Dialer::new(&config.trust, Expect::meta(node), address).ok()?;
     let channel = dialer.connect().await.ok()?;
-    let mut client = EncryptionClient::with_interceptor(channel, Announce);
-    let status = client.encryption_status(v1::EncryptionStatusRequest {}).await.ok()?;
-    (!status.get_ref().master_key.is_empty()).then_some(node)
+    let status = rpc::encryption_status(&v1::EncryptionStatusRequest {}).send(channel, None).await.ok()?;
+    (!status.master_key.is_empty()).then_some(node)
 }

@@ -10,7 +10,7 @@ use crate::{
         upgrade::Upgrader,
     },
     service::{
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::node_refused,
     },
 };
@@ -191,10 +191,10 @@ async fn mark_founders(
     let Some(own) = marks::own_unmarked(host.mark_status()) else { return Ok(()) };
     let mut roster = roster_of(&first)?;
     if roster != roster_of(&survey(config, groups, plan, deadline).await?)? {
-        return Err(rpc::not_ready("a meta node changed its data folder during the bootstrap", rpc::RETRY));
+        return Err(refusals::not_ready("a meta node changed its data folder during the bootstrap", refusals::RETRY));
     }
     roster.insert(host.node(), own);
-    host.mark(roster).await.map_err(|error| rpc::indeterminate(error.to_string()))
+    host.mark(roster).await.map_err(|error| refusals::indeterminate(error.to_string()))
 }
 
 /// The status of every other founder. Each must reply, host as many groups as this node and belong to no cluster.
@@ -220,7 +220,7 @@ fn roster_of(founders: &[v1::StatusReply]) -> Result<Roster, Refusal> {
     let entry = |status: &v1::StatusReply| {
         let folder = marks::unmarked(status).ok_or_else(|| {
             let node = NodeId(status.node);
-            rpc::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), rpc::RETRY)
+            refusals::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), refusals::RETRY)
         })?;
         Ok((RaftNodeId(status.node), folder))
     };
@@ -233,8 +233,8 @@ async fn initialize_group<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadli
     }
     match timeout_at(deadline, hosted.group.initialize(plan.members())).await {
         Ok(Ok(()) | Err(RaftError::AlreadyInitialized { .. })) => Ok(()),
-        Ok(Err(error)) => Err(rpc::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
-        Err(_) => Err(rpc::indeterminate(format!("group {} was not formed in time", hosted.id()))),
+        Ok(Err(error)) => Err(refusals::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
+        Err(_) => Err(refusals::indeterminate(format!("group {} was not formed in time", hosted.id()))),
     }
 }
 
@@ -243,6 +243,6 @@ async fn wait_for_leader<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -
     let mut watch = hosted.watch();
     match timeout_at(deadline, watch.wait_for(|status| status.leader.is_some())).await {
         Ok(Ok(_)) => Ok(()),
-        _ => Err(rpc::not_ready(format!("group {} has no leader yet", hosted.id()), rpc::RETRY)),
+        _ => Err(refusals::not_ready(format!("group {} has no leader yet", hosted.id()), refusals::RETRY)),
     }
 }

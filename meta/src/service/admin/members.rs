@@ -13,7 +13,7 @@ use crate::{
         upgrade,
     },
     service::{
-        rpc::{not_bootstrapped, unexpected_outcome},
+        refusals::{not_bootstrapped, unexpected_outcome},
         validate::node_refused,
     },
 };

@@ -5,7 +5,7 @@ use crate::{
     config::MetaConfig,
     datanodes::purge,
     groups::Groups,
-    service::{rpc::unexpected_outcome, validate::node_refused},
+    service::{refusals::unexpected_outcome, validate::node_refused},
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome};
 use quarry_proto::{convert, refusal::Refusal, v1};

@@ -10,7 +10,7 @@ use crate::{
     objects::evict_for_quota,
     service::{
         messages,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{check_not_deleted, holds_objects, request_id},
     },
     shard::HostedShard,
@@ -267,7 +267,7 @@ impl Allocator {
             self.groups.directory.read(|directory| match directory.namespace(namespace) {
                 Some(known) if directory.object_policy(namespace).is_some() => Err(holds_objects(known)),
                 Some(_) => Ok(()),
-                None => Err(rpc::not_ready(format!("the directory replica lacks {namespace}"), rpc::RETRY)),
+                None => Err(refusals::not_ready(format!("the directory replica lacks {namespace}"), refusals::RETRY)),
             })?;
         }
         self.upgrader.ensure_durable(shard, deadline).await?;
@@ -390,7 +390,7 @@ impl Allocator {
                             continue;
                         }
                         // A slab may go cold at any time.
-                        no_space.retry_after_ms = no_space.retry_after_ms.min(millis(rpc::RETRY));
+                        no_space.retry_after_ms = no_space.retry_after_ms.min(millis(refusals::RETRY));
                     }
                     return Err(match refusal {
                         GrantError::Memory(shortage) => GrantError::Memory(self.retryable_if_reclaimable(
@@ -468,7 +468,7 @@ impl Allocator {
         if shortage.terminal && lending::may_be_freed(&self.groups, shard, &full_nodes, self.config.eviction.low > 0)
             || !shortage.terminal && is_expected()
         {
-            (shortage.terminal, shortage.retry_after_ms) = (false, millis(rpc::RETRY));
+            (shortage.terminal, shortage.retry_after_ms) = (false, millis(refusals::RETRY));
             shortage.resource = grants::awaiting_other_shards(shard.id);
         }
         shortage
@@ -523,7 +523,7 @@ async fn free_quota(shard: &HostedShard, slot: Shortage, terms: Terms, deadline:
         |state: &Shard| grants::durable_policy(state, slot.namespace).filter(|_| state.holds_objects(slot.namespace));
     let Some(policy) = shard.hosted.read(policy) else { return Ok(()) };
     let bytes = u64::from(slot.slot_size.0) * u64::from(terms.applied_to(policy).copies);
-    evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(rpc::not_proposed)
+    evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(refusals::not_proposed)
 }
 
 /// Reports a memory shortage and waits until one more node has room. Returns false on timeout.

@@ -9,7 +9,7 @@ use crate::{
     groups::{Groups, read_leases},
     service::{
         messages::millis_u32,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
     shard::HostedShard,
@@ -132,7 +132,7 @@ impl Lookup<'_> {
         };
         let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, self.deadline, read).await?;
         if shard.hosted.leads()? != self.term {
-            return Err(rpc::not_ready("the leader's term has ended", Duration::ZERO));
+            return Err(refusals::not_ready("the leader's term has ended", Duration::ZERO));
         }
         Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
     }
@@ -170,7 +170,7 @@ impl Lookup<'_> {
     async fn propose(&self, command: PinRuns) -> Result<PinnedRuns, Refusal> {
         // A pin that its client never learns of expires, so the call is safe to repeat.
         let done = self.shard.hosted.propose_in(self.term, ShardCommand::PinRuns(command), self.deadline).await;
-        match done.map_err(rpc::not_proposed)?.outcome {
+        match done.map_err(refusals::not_proposed)?.outcome {
             ShardOutcome::PinRuns(outcome) => Ok(outcome),
             other => Err(unexpected_outcome(&other)),
         }
@@ -247,7 +247,7 @@ pub(crate) async fn keep_pins(
 
 fn pin_ids(field: &str, ids: &[v1::Ordinal]) -> Result<Vec<PinId>, Refusal> {
     if ids.len() > PINS_PER_CALL_MAX {
-        return Err(rpc::too_large(field, PINS_PER_CALL_MAX, ids.len()));
+        return Err(refusals::too_large(field, PINS_PER_CALL_MAX, ids.len()));
     }
     Ok(ids.iter().map(|id| (*id).into()).collect())
 }
@@ -263,7 +263,7 @@ fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> 
         Some(true) => Err(Refusal::malformed("namespace", "one of class cache", "a durable one")),
         None => {
             groups.directory.read(|directory| check_namespace(directory, namespace))?;
-            Err(rpc::not_ready(format!("{} does not know {namespace} yet", shard.id), rpc::RETRY))
+            Err(refusals::not_ready(format!("{} does not know {namespace} yet", shard.id), refusals::RETRY))
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     members::upgrade::Upgrader,
     service::{
         messages,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
     },
     space::grants::request_refused,
 };
@@ -246,7 +246,7 @@ async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> R
         return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant} belongs to another writer") }));
     }
     if request.abandoned.len() > SLOTS_PER_SLAB_MAX as usize {
-        return Err(rpc::too_large("abandoned", SLOTS_PER_SLAB_MAX as usize, request.abandoned.len()));
+        return Err(refusals::too_large("abandoned", SLOTS_PER_SLAB_MAX as usize, request.abandoned.len()));
     }
     let fill = SlotCount(request.fill);
     // Before state version 9, abandoned slots wait for the grant's expiry.
@@ -275,7 +275,7 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
     let namespace = NamespaceId(request.namespace);
     shard.check_history(namespace)?;
     if request.items.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
+        return Err(refusals::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }
     groups.directory.read(|directory| check_values(directory, namespace))?;
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
@@ -321,7 +321,7 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
         None => Ok(reply),
         // Some parts took effect, so the refusal is not definite for the whole request. The request is safe to retry.
         Some(refusal) if !reply.outcomes.is_empty() => {
-            Err(rpc::indeterminate(format!("only a part of the keys was deleted: {refusal}")))
+            Err(refusals::indeterminate(format!("only a part of the keys was deleted: {refusal}")))
         }
         Some(refusal) => Err(refusal),
     }

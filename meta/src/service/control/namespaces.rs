@@ -6,7 +6,7 @@ use crate::{
     members::upgrade::{Feature, Upgrader},
     service::{
         messages::namespace,
-        rpc::{self, not_bootstrapped, unexpected_outcome},
+        refusals::{self, not_bootstrapped, unexpected_outcome},
         validate::{parse_u8, request_id},
     },
     space::grants::request_refused,
@@ -69,7 +69,7 @@ pub(crate) async fn create_objects(
     };
     if !groups.directory.read(Directory::is_objects_enabled) {
         // Even a refused command would end the rollback to an older build, so a copy of the state tries it first.
-        let at = groups.directory.propose(DirectoryCommand::Tick, deadline).await.map_err(rpc::not_proposed)?.at;
+        let at = groups.directory.propose(DirectoryCommand::Tick, deadline).await.map_err(refusals::not_proposed)?.at;
         let mut copy = groups.directory.frozen();
         let outcome = copy.apply(at.max(copy.log_time()), command.clone());
         if !matches!(outcome, DirectoryOutcome::Namespace(Ok(_))) {
@@ -96,7 +96,7 @@ fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Polic
 fn check_name_is_released(directory: &Directory, name: &str) -> Result<(), Refusal> {
     if directory.running_removals().any(|(namespace, phase)| phase.is_final() && namespace.name == name) {
         let why = format!("the namespace {name:?} is still being deleted, which quarry namespace delete waits for");
-        return Err(rpc::not_ready(why, rpc::RETRY));
+        return Err(refusals::not_ready(why, refusals::RETRY));
     }
     Ok(())
 }

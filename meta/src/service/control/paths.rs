@@ -1,6 +1,6 @@
 //! `ReportPaths`: records the paths to data nodes that have failed for a client.
 
-use crate::{datanodes::paths::PathReports, groups::Groups, service::rpc};
+use crate::{datanodes::paths::PathReports, groups::Groups, service::refusals};
 use quarry_proto::{
     convert,
     refusal::Refusal,
@@ -20,7 +20,7 @@ pub(super) fn report(
     groups.ensure_bootstrapped()?;
     let writer = convert::writer_id(&request.writer)?;
     if request.paths.len() > PATHS_PER_REPORT_MAX {
-        return Err(rpc::too_large("paths", PATHS_PER_REPORT_MAX, request.paths.len()));
+        return Err(refusals::too_large("paths", PATHS_PER_REPORT_MAX, request.paths.len()));
     }
     let nodes = groups.data_nodes();
     let faults = request.paths.iter().map(|path| (NodeId(path.node), path.fault()));

@@ -12,7 +12,7 @@ use crate::{
     groups::{Groups, proposer::AppliedCommand},
     service::{
         messages::millis_u32,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{check_readable, key_of_shard, pin_duration, request_id},
     },
     shard::{HostedShard, loads::Demand},
@@ -53,14 +53,14 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     let namespace = NamespaceId(request.namespace);
     shard.check_history(namespace)?;
     if request.keys.len() > KEYS_PER_PIN_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
+        return Err(refusals::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
     }
     let keys: Result<Vec<Key>, Refusal> =
         request.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
     let keys = keys?;
     let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
     if bytes > PIN_KEY_BYTES_MAX {
-        return Err(rpc::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
+        return Err(refusals::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
     }
     shard.catch_up(request.seen, deadline).await?;
     let duration = pin_duration("duration_ms", request.duration_ms)?;
@@ -145,13 +145,13 @@ async fn load(shard: &HostedShard, namespace: NamespaceId, keys: &[Key], deadlin
         if left.is_empty() {
             return Ok(());
         }
-        if until <= Instant::now() + rpc::RETRY {
+        if until <= Instant::now() + refusals::RETRY {
             let is_delayed = left.iter().any(|key| shard.loads.is_loading(namespace, key))
                 || shard.hosted.read(|state| state.room().values().any(|room| room.quarantined > 0));
             let why = format!("{} values to pin are loading or waiting for memory", left.len());
-            return if is_delayed { Err(rpc::not_ready(why, rpc::RETRY)) } else { Ok(()) };
+            return if is_delayed { Err(refusals::not_ready(why, refusals::RETRY)) } else { Ok(()) };
         }
-        sleep(rpc::RETRY).await;
+        sleep(refusals::RETRY).await;
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
     groups::Groups,
     metrics,
     service::{
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{check_version, key_of_shard},
     },
     shard::HostedShard,
@@ -54,18 +54,18 @@ pub(crate) async fn publish(
         return Err(Refusal::malformed("together", "the only field set", "other fields"));
     }
     if together.len() > PUBLISHES_TOGETHER_MAX {
-        return Err(rpc::too_large("together", PUBLISHES_TOGETHER_MAX, together.len()));
+        return Err(refusals::too_large("together", PUBLISHES_TOGETHER_MAX, together.len()));
     }
     // All entries are hashed without yielding, so their total is limited.
     let entries = together.iter().map(|publish| publish.entries.len()).sum();
     if entries > COMMIT_ENTRIES_MAX {
-        return Err(rpc::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
+        return Err(refusals::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
     }
     let answers = publish_all(config, groups, together, deadline).await?;
     let together = answers.into_iter().map(|answer| v1::PublishAnswer {
         answer: Some(match answer {
             Ok(reply) => Answer::Reply(reply),
-            Err(refusal) => Answer::Refusal(v1::Refusal { kind: Some(refusal) }),
+            Err(refusal) => Answer::Refusal(refusal.into()),
         }),
     });
     Ok(v1::PublishReply { together: together.collect(), ..Default::default() })
@@ -131,7 +131,7 @@ impl<'a> Batch<'a> {
             return Err(Refusal::malformed("entries", "at least one", "none"));
         }
         if request.entries.len() > COMMIT_ENTRIES_MAX {
-            return Err(rpc::too_large("entries", COMMIT_ENTRIES_MAX, request.entries.len()));
+            return Err(refusals::too_large("entries", COMMIT_ENTRIES_MAX, request.entries.len()));
         }
         let grant: Option<Grant> = shard.hosted.read(|state| state.grant(grant_id).map(|held| held.grant.clone()));
         if grant.as_ref().is_some_and(|grant| grant.writer != writer) {
@@ -180,7 +180,7 @@ impl<'a> Batch<'a> {
 
 fn statements(attested: &[bytes::Bytes]) -> Result<Vec<Signed<AttestationBatch>>, Refusal> {
     if attested.len() > COPIES_MAX {
-        return Err(rpc::too_large("attested", COPIES_MAX, attested.len()));
+        return Err(refusals::too_large("attested", COPIES_MAX, attested.len()));
     }
     attested.iter().map(|bytes| convert::signed(bytes)).collect()
 }

@@ -3,7 +3,7 @@
 use crate::{
     datanodes::liveness::NodeLiveness,
     groups::Groups,
-    service::{control::probe::at_one_index, rpc},
+    service::{control::probe::at_one_index, refusals},
 };
 use quarry_meta_state::{Directory, Shard};
 use quarry_proto::{refusal::Refusal, v1};
@@ -32,7 +32,7 @@ pub(super) async fn progress(
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
     let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;
-    let remaining = remaining.map_err(|_| rpc::not_ready("the node is stopping", rpc::RETRY))?;
+    let remaining = remaining.map_err(|_| refusals::not_ready("the node is stopping", refusals::RETRY))?;
     let tally = shard.drains.of(term, node);
     Ok(v1::DrainProgressReply {
         draining,

@@ -4,7 +4,7 @@ use crate::{
     groups::Groups,
     service::{
         control::probe::at_one_index,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::key_of_shard,
     },
     shard::HostedShard,
@@ -56,7 +56,7 @@ pub(crate) async fn decide(
     };
     let count = request.orphans.len();
     if count > ORPHANS_PER_CALL_MAX {
-        return Err(rpc::too_large("orphans", ORPHANS_PER_CALL_MAX, count));
+        return Err(refusals::too_large("orphans", ORPHANS_PER_CALL_MAX, count));
     }
     let mut versions: Vec<_> =
         request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;

@@ -1,6 +1,6 @@
 //! Converts positions in a shard's history, and logs those that the leader cannot confirm.
 
-use crate::{service::rpc, shard::HostedShard};
+use crate::{service::refusals, shard::HostedShard};
 use quarry_meta_state::{
     Shard,
     shard::{
@@ -22,7 +22,7 @@ pub(crate) const fn parse(it: &v1::HistoryPosition) -> Position {
 
 pub(super) fn testimony(node: NodeId, message: v1::HistoryPosition) -> Result<Testimony, Refusal> {
     if message.names.len() > NAMES_MAX {
-        return Err(rpc::too_large("position.names", NAMES_MAX, message.names.len()));
+        return Err(refusals::too_large("position.names", NAMES_MAX, message.names.len()));
     }
     let is_name = |it: &String| it.len() <= NAMESPACE_NAME_BYTES_MAX && it.bytes().all(|byte| byte.is_ascii_graphic());
     if !message.names.values().all(is_name) {

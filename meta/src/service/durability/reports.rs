@@ -4,7 +4,7 @@ use super::positions;
 use crate::{
     groups::Groups,
     members::upgrade::Upgrader,
-    service::rpc::{self, unexpected_outcome},
+    service::refusals::{self, unexpected_outcome},
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -100,7 +100,7 @@ fn parse(request: v1::ReportPagesRequest) -> Result<Report, Refusal> {
     let names = report.offered.iter().map(|page| &page.name).chain(&report.forgotten).chain(&report.dropped);
     let bytes = names.map(report_bytes).sum();
     if bytes > REPORT_BYTES_MAX {
-        return Err(rpc::too_large("the pages of a report", REPORT_BYTES_MAX, bytes));
+        return Err(refusals::too_large("the pages of a report", REPORT_BYTES_MAX, bytes));
     }
     Ok(report)
 }

@@ -2,7 +2,7 @@
 //! share log entries, and their reads a read-index round.
 
 use super::ObjectsService;
-use crate::{datanodes::holders::reply_deadline, service::rpc};
+use crate::{datanodes::holders::reply_deadline, service::refusals};
 use futures::future::join_all;
 use quarry_proto::{
     objects,
@@ -89,7 +89,7 @@ impl ObjectsService {
 }
 
 fn check_count(items: usize) -> Result<(), Refusal> {
-    if items > OBJECTS_PER_CALL_MAX { Err(rpc::too_large("items", OBJECTS_PER_CALL_MAX, items)) } else { Ok(()) }
+    if items > OBJECTS_PER_CALL_MAX { Err(refusals::too_large("items", OBJECTS_PER_CALL_MAX, items)) } else { Ok(()) }
 }
 
 /// If all items are refused, so is the call: its caller can then follow a new leader, or renew its request IDs.

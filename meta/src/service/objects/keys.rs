@@ -3,7 +3,7 @@
 
 use crate::shard::HostedShard;
 use quarry_meta_state::{Shard, shard::objects::ObjectTerms};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadMode};
 
 /// Refuses a key for a command that the replicas of older builds could not decode. Clients rely on the field `key`,
@@ -12,7 +12,7 @@ pub(super) fn check_version(shard: &HostedShard, key: &ObjectKey) -> Result<(), 
     if key.is_portable() || shard.hosted.read(Shard::has_version_10) {
         return Ok(());
     }
-    Err(Refusal::malformed("key", "one that every origin can hold, before raft-admin finish-upgrade", key))
+    Err(Cause::Key.refusal("one that every origin can hold, before raft-admin finish-upgrade", key))
 }
 
 /// Checks the key of a put against its origin. A folder has no place there, so it is never uploaded and has no hold.

@@ -3,7 +3,7 @@
 use super::{ObjectsService, records::check_version_9, refused, sessions::propose_for_session};
 use crate::{
     objects::{Urge, persist_named},
-    service::rpc,
+    service::refusals,
 };
 use quarry_meta_state::{
     Shard,
@@ -74,7 +74,7 @@ impl ObjectsService {
     ) -> Result<v1::PersistNamedReply, Refusal> {
         use persist_named_reply::{Outcome, Uploaded};
         if request.objects.len() > NAMED_PER_CALL_MAX {
-            return Err(rpc::too_large("named objects", NAMED_PER_CALL_MAX, request.objects.len()));
+            return Err(refusals::too_large("named objects", NAMED_PER_CALL_MAX, request.objects.len()));
         }
         let namespace = NamespaceId(request.namespace);
         let (shard, _) = self.enter(request.shard, namespace, None, deadline).await?;
@@ -106,7 +106,7 @@ pub(super) fn announced(request: &v1::OpenObjectRequest) -> Result<NameList, Ref
         return Err(Refusal::malformed("named", "0 in a multipart upload", named));
     }
     if named > NAMED_MAX {
-        return Err(rpc::too_large("named objects", NAMED_MAX as usize, named as usize));
+        return Err(refusals::too_large("named objects", NAMED_MAX as usize, named as usize));
     }
     Ok(NameList::expecting(named))
 }

@@ -26,7 +26,7 @@ use crate::{
     groups::Groups,
     members::upgrade::Upgrader,
     objects::Origins,
-    service::rpc::{self, unexpected_outcome},
+    service::refusals::{self, unexpected_outcome},
     shard::HostedShard,
     space::{
         grants::request_refused,
@@ -75,7 +75,7 @@ impl ObjectsService {
         if self.groups.directory.wait_for(deadline, |directory| directory.feed_position() >= seen).await {
             return Ok(());
         }
-        Err(rpc::not_ready(format!("the directory replica has not reached {seen}"), rpc::RETRY))
+        Err(refusals::not_ready(format!("the directory replica has not reached {seen}"), refusals::RETRY))
     }
 
     /// Prepares a shard that this node leads for a call about `namespace`, and returns it with the policy.
@@ -176,12 +176,12 @@ fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
         ObjectRefusal::UnknownNamespace(id) => {
             Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() })
         }
-        ObjectRefusal::Closing => rpc::not_ready(refusal.to_string(), rpc::RETRY),
+        ObjectRefusal::Closing => refusals::not_ready(refusal.to_string(), refusals::RETRY),
         ObjectRefusal::WrongNames => Refusal::malformed("named objects", "the announced number, in order", "others"),
         ObjectRefusal::TooManyNames => markers::no_room(),
         ObjectRefusal::VersionTaken => Refusal::malformed("version", "a new one for each put", "that of another key"),
         ObjectRefusal::NoPageNumbers => Refusal::malformed("upload", "one with fewer attempts at parts", "too many"),
-        ObjectRefusal::TooManyMultiparts => rpc::too_large(
+        ObjectRefusal::TooManyMultiparts => refusals::too_large(
             "open multipart uploads of a shard (quarry multipart abort)",
             MULTIPARTS_MAX,
             MULTIPARTS_MAX + 1,

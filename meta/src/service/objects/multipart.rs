@@ -10,7 +10,7 @@ use super::{
 use crate::{
     groups::proposer::AppliedCommand,
     service::{
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::list_bounds,
     },
     shard::HostedShard,
@@ -137,7 +137,7 @@ impl ObjectsService {
                         it.checksum != named.checksum || named.attempt.is_some_and(|own| own != it.attempt)
                     })
                 };
-                let changed = || rpc::not_ready("a part has changed during the completion", rpc::RETRY);
+                let changed = || refusals::not_ready("a part has changed during the completion", refusals::RETRY);
                 parts.iter().find(differs).ok_or_else(changed)?.number
             }
             Err(ObjectRefusal::TooLarge(found)) => {

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     service::{
         messages,
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{list_bounds, request_id},
     },
     shard::HostedShard,
@@ -22,6 +22,7 @@ use quarry_meta_state::{
     },
 };
 use quarry_proto::{
+    cause::Cause,
     convert::required,
     objects::named_digests,
     refusal::Refusal,
@@ -185,7 +186,7 @@ impl ObjectsService {
 
     async fn keys(&self, request: v1::ObjectKeys, deadline: Instant) -> Result<Keys<'_>, Refusal> {
         if request.keys.len() > OBJECTS_PER_CALL_MAX {
-            return Err(rpc::too_large("keys", OBJECTS_PER_CALL_MAX, request.keys.len()));
+            return Err(refusals::too_large("keys", OBJECTS_PER_CALL_MAX, request.keys.len()));
         }
         let namespace = NamespaceId(request.namespace);
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
@@ -217,7 +218,7 @@ pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), 
         return Ok(());
     }
     let expected = format_args!("9 to {purpose} (raft-admin finish-upgrade)");
-    Err(Refusal::malformed("state version", expected, "an older one"))
+    Err(Cause::StateVersion.refusal(expected, "an older one"))
 }
 
 /// Whether the shard has state version 10. A new leader may not have applied that entry yet, so "no" needs a read.

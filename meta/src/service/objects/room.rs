@@ -2,7 +2,7 @@
 
 use super::ObjectsService;
 use crate::{
-    service::rpc,
+    service::refusals,
     shard::HostedShard,
     space::{
         grants::durable_policy,
@@ -54,7 +54,7 @@ impl ObjectsService {
             let policy = Terms { copies: terms.copies, ..Terms::default() }.applied_to(policy);
             Some((policy, terms.upload != UploadMode::Never, state.namespace(id.namespace)?.name.clone()))
         };
-        let unknown = || rpc::not_ready("the session has ended, or has not reached this replica", rpc::RETRY);
+        let unknown = || refusals::not_ready("the session has ended, or has not reached this replica", refusals::RETRY);
         let (policy, awaits_upload, name) = shard.hosted.read(read).ok_or_else(unknown)?;
         let put = Put { shard: shard.id, copies: policy.copies, awaits_upload, length, stored_bytes, phase };
         let percent = awaits_upload.then_some(self.settings.unuploaded_percent);

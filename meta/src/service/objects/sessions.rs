@@ -12,7 +12,7 @@ use crate::{
     groups::proposer::AppliedCommand,
     objects::{Cause, OriginError},
     service::{
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::{check_not_deleted, check_version, copies, request_id},
     },
     shard::HostedShard,
@@ -290,7 +290,7 @@ pub(super) fn publish_reply(
 pub(super) fn not_checked(OriginError { cause, why }: OriginError) -> Result<KeyCheck, Refusal> {
     match cause {
         Cause::Origin(kind) => Ok(KeyCheck::reply(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why }))),
-        _ => Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY)),
+        _ => Err(refusals::not_ready(format!("the origin was not checked: {why:.500}"), refusals::RETRY)),
     }
 }
 

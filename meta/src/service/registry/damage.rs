@@ -6,7 +6,7 @@
 use crate::{
     groups::Groups,
     metrics,
-    service::{rpc::unexpected_outcome, validate::key_of_shard},
+    service::{refusals::unexpected_outcome, validate::key_of_shard},
 };
 use quarry_meta_state::shard::{CheckedCopy, ShardCommand, ShardOutcome};
 use quarry_proto::{

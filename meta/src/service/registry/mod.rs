@@ -18,7 +18,7 @@ use crate::{
     service::{
         durability::positions,
         messages,
-        rpc::{self, not_bootstrapped, unexpected_outcome},
+        refusals::{self, not_bootstrapped, unexpected_outcome},
     },
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
@@ -301,7 +301,7 @@ fn heartbeat(
 /// Validates the incarnations that `node` reports of its regions.
 fn incarnations(node: NodeId, regions: Vec<v1::RegionLife>) -> Result<Vec<(RegionId, Incarnation)>, Refusal> {
     if regions.len() > REGIONS_MAX {
-        return Err(rpc::too_large("regions", REGIONS_MAX, regions.len()));
+        return Err(refusals::too_large("regions", REGIONS_MAX, regions.len()));
     }
     let mut incarnations = Vec::with_capacity(regions.len());
     for report in regions {

@@ -7,7 +7,7 @@ use crate::{
     datanodes::attestations,
     groups::Groups,
     service::{
-        rpc::{self, unexpected_outcome},
+        refusals::{self, unexpected_outcome},
         validate::node_refused,
     },
 };
@@ -100,7 +100,7 @@ pub(crate) async fn resign(
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
     if request.batches.len() > RESIGNED_PER_CALL_MAX {
-        return Err(rpc::too_large("batches", RESIGNED_PER_CALL_MAX, request.batches.len()));
+        return Err(refusals::too_large("batches", RESIGNED_PER_CALL_MAX, request.batches.len()));
     }
     let mut batches = Vec::with_capacity(request.batches.len());
     for named in &request.batches {

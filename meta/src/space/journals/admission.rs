@@ -2,7 +2,7 @@
 //!
 //! The decision is advisory: a data node reserves the space when the grant is armed, and can still refuse.
 
-use crate::{datanodes::liveness::JournalReport, service::rpc};
+use crate::{datanodes::liveness::JournalReport, service::refusals};
 use quarry_meta_state::directory::Policy;
 use quarry_proto::{
     refusal::Refusal,
@@ -101,7 +101,7 @@ impl Candidates {
         let reasons = reasons.join(", ");
         Err(Refusal::NoSpace(v1::NoSpace {
             resource: format!("{UNUPLOADED} ({reasons}; {advice}, or raise journal.size or objects.unuploaded_share)"),
-            retry_after_ms: if may_free { millis(rpc::RETRY) } else { 0 },
+            retry_after_ms: if may_free { millis(refusals::RETRY) } else { 0 },
             needed_bytes: self.cost,
             free_bytes: self.refusing().filter_map(|(_, it)| Some(it.writable()?.free_bytes)).max().unwrap_or(0),
             terminal: !may_free,
@@ -120,7 +120,7 @@ impl Candidates {
         let accepting = self.accepting().count();
         let pending = self.refusing().filter(|(_, report)| **report == JournalReport::Pending).count();
         if accepting + pending >= least {
-            return rpc::not_ready("the data nodes have not reported their journals yet", rpc::RETRY);
+            return refusals::not_ready("the data nodes have not reported their journals yet", refusals::RETRY);
         }
         let may_accept = |(node, report): &(NodeId, &JournalReport)| {
             report.writable().is_some_and(|status| {
@@ -132,7 +132,7 @@ impl Candidates {
         let reasons: Vec<String> = self.refusing().take(DESCRIBED_MAX).map(|(node, it)| reason(node, it)).collect();
         Refusal::NoSpace(v1::NoSpace {
             resource: format!("{JOURNALS} ({least} must accept the value, {accepting} can: {})", reasons.join("; ")),
-            retry_after_ms: if terminal { 0 } else { millis(rpc::RETRY) },
+            retry_after_ms: if terminal { 0 } else { millis(refusals::RETRY) },
             needed_bytes: self.cost,
             free_bytes: self.refusing().filter_map(|(_, it)| Some(it.writable()?.free_bytes)).max().unwrap_or(0),
             terminal,

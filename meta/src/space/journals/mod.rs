@@ -30,6 +30,7 @@ use quarry_meta_state::{Shard, directory::Policy};
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, data_node_client::DataNodeClient},
 };
 use quarry_wire::{ids::NodeId, units::SlotSize};
@@ -210,9 +211,7 @@ impl Journals {
 
     /// Updates the report of `node`, and returns the node if it answered.
     async fn query(&self, node: NodeId, deadline: Instant) -> Option<NodeId> {
-        let call = self.holders.call(node, v1::NodeStatusRequest::default(), deadline, |channel, request| async move {
-            DataNodeClient::with_interceptor(channel, Announce).node_status(request).await
-        });
+        let call = self.holders.call(node, rpc::node_status(&v1::NodeStatusRequest::default()), deadline);
         let reply = call.await.inspect_err(|why| tracing::debug!(%node, %why, "journal query failed")).ok()?;
         self.liveness.record_journal(node, reply.journal);
         Some(node)

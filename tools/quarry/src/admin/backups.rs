@@ -10,19 +10,21 @@
 use crate::admin::{
     CallError, PROBE_TIMEOUT, call,
     encryption::{Node, Report, State},
-    silent, status_all,
+    silent, status_all, with_channel,
 };
 use futures::future::join_all;
 use quarry_encryption::{DataKey, WrappedKey};
 use quarry_meta::backup::{BackupError, BackupWriter, Manifest, Origin, PartHead};
 use quarry_proto::{
     convert::required,
+    protocol::Announce,
     refusal::Refusal,
+    rpc,
     v1::{self, save_group_request::Destination},
 };
 use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
-use quarry_wire::{ids::ClusterUuid, limits::MESSAGE_BYTES_MAX, signed::PublicKey};
+use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
 use std::{collections::BTreeSet, path::Path, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Streaming};
@@ -160,9 +162,7 @@ async fn ask_for_key(
 ) -> Result<(DataKey, WrappedKey), Vec<(String, CallError)>> {
     let calls = metas.iter().map(|address| {
         let limit = if silent.contains(address) { limit.min(PROBE_TIMEOUT) } else { limit };
-        call(trust, Expect::META, address, limit, |calls| async {
-            v1::admin_client::AdminClient::new(calls).new_backup_key(v1::NewBackupKeyRequest {}).await
-        })
+        call(trust, Expect::META, address, rpc::new_backup_key(&v1::NewBackupKeyRequest {}), limit)
     });
     let mut unasked = Vec::new();
     for (address, reply) in metas.iter().zip(join_all(calls).await) {
@@ -232,9 +232,9 @@ impl BackupSession<'_> {
     async fn from(&mut self, address: &str, group: u32) -> Result<Origin, FetchError> {
         let request = v1::SaveGroupRequest { group, stale: self.stale, destination: self.destination.into() };
         let limit = if self.silent.contains(address) { PROBE_TIMEOUT } else { PART_DEADLINE };
-        let parts = call(self.trust, Expect::META, address, limit, |calls| async {
-            let admin = v1::admin_client::AdminClient::new(calls);
-            admin.max_decoding_message_size(MESSAGE_BYTES_MAX).save_group(request).await
+        let parts = with_channel(self.trust, Expect::META, address, limit, |channel| async {
+            let mut admin = v1::admin_client::AdminClient::with_interceptor(channel, Announce);
+            Ok(admin.save_group(request).await?.into_inner())
         });
         let parts = parts.await;
         if matches!(parts, Err(CallError::Unreachable { .. } | CallError::Deadline { .. })) {

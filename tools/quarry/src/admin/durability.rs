@@ -1,23 +1,19 @@
 //! Admin calls about durable values and drains. Each goes to the leader of one group and is idempotent.
 
 use crate::admin::{
-    CallError, Calls, call,
-    members::{call_leader, request},
+    CallError,
+    members::{call_leader, lacks_call},
+    with_channel,
 };
-use quarry_cluster::{DIRECTORY, LeaderSearch, Leaders};
-use quarry_proto::refusal::Refusal;
-use quarry_proto::v1::{
-    self, decide_orphans_request::Decision, durability_client::DurabilityClient, journal_client::JournalClient,
+use quarry_cluster::{DIRECTORY, LeaderSearch, Leaders, with_timeout};
+use quarry_proto::{
+    protocol::Announce,
+    rpc::{self, Reply, Rpc},
+    v1::{self, decide_orphans_request::Decision, journal_client::JournalClient},
 };
 use quarry_trust::{Expect, Trust};
-use std::{
-    collections::BTreeSet,
-    future::Future,
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
-use tonic::{Code, Response, Status};
 
 /// The slowest transfer of a page that does not time out.
 const READ_BYTES_PER_MS_MIN: u64 = 4_000;
@@ -42,10 +38,7 @@ impl Durability {
     /// # Errors
     /// [`CallError`].
     pub async fn evacuate(&self, shard: u32, node: u64) -> Result<v1::EvacuateReply, CallError> {
-        self.call(shard, |calls, timeout| async move {
-            DurabilityClient::new(calls).evacuate(request(v1::EvacuateRequest { shard, node }, timeout)).await
-        })
-        .await
+        self.call(shard, rpc::evacuate(&v1::EvacuateRequest { shard, node })).await
     }
 
     /// How far `shard` has moved its `cache` values off `node`. Returns `None` if no leader replied and a meta node runs
@@ -54,20 +47,9 @@ impl Durability {
     /// # Errors
     /// [`CallError`].
     pub async fn drain_progress(&self, shard: u32, node: u64) -> Result<Option<v1::DrainProgressReply>, CallError> {
-        let has_old_build = &AtomicBool::new(false);
-        let progress = |calls, timeout| async move {
-            let message = request(v1::DrainProgressRequest { shard, node }, timeout);
-            DurabilityClient::new(calls).drain_progress(message).await.map_err(|status| {
-                if status.code() != Code::Unimplemented {
-                    return status;
-                }
-                // An older node gives this reply even as a follower, so the search must go on.
-                has_old_build.store(true, Ordering::Relaxed);
-                Refusal::NotLeader(v1::NotLeader { group: shard, ..Default::default() }).into_status()
-            })
-        };
-        match self.call(shard, progress).await {
-            Err(error) if error.is_transient() && has_old_build.load(Ordering::Relaxed) => Ok(None),
+        let call = rpc::drain_progress(&v1::DrainProgressRequest { shard, node });
+        match self.call(shard, call.if_unknown(lacks_call)).await {
+            Err(error) if error.refusal() == Some(&lacks_call()) => Ok(None),
             result => result.map(Some),
         }
     }
@@ -77,10 +59,7 @@ impl Durability {
     /// # Errors
     /// [`CallError`], which is transient while no such node waits.
     pub async fn forget_disk(&self, message: v1::ForgetDiskRequest) -> Result<v1::ForgetDiskReply, CallError> {
-        self.call(DIRECTORY, |calls, timeout| async move {
-            DurabilityClient::new(calls).forget_disk(request(message, timeout)).await
-        })
-        .await
+        self.call(DIRECTORY, rpc::forget_disk(&message)).await
     }
 
     /// Returns the orphans that follow `cursor` by namespace, key and version, and advances it. `None` marks the end.
@@ -93,9 +72,7 @@ impl Durability {
         cursor: &mut Option<v1::OrphanId>,
     ) -> Result<Option<Vec<v1::Orphan>>, CallError> {
         let message = &v1::ListOrphansRequest { shard, after: cursor.clone() };
-        let list = |calls, timeout| async move {
-            DurabilityClient::new(calls).list_orphans(request(message.clone(), timeout)).await
-        };
+        let list = rpc::list_orphans(message);
         let orphans = self.call(shard, list).await?.orphans;
         *cursor = orphans.last().and_then(|last| last.id.clone());
         Ok(cursor.is_some().then_some(orphans))
@@ -112,9 +89,7 @@ impl Durability {
         orphans: Vec<v1::OrphanId>,
     ) -> Result<Vec<String>, CallError> {
         let message = &v1::DecideOrphansRequest { shard, decision: decision.into(), orphans };
-        let decide = |calls, timeout| async move {
-            DurabilityClient::new(calls).decide_orphans(request(message.clone(), timeout)).await
-        };
+        let decide = rpc::decide_orphans(message);
         Ok(self.call(shard, decide).await?.refusals)
     }
 
@@ -124,29 +99,26 @@ impl Durability {
     /// [`CallError`].
     pub async fn read_page(&self, address: &str, page: &v1::Page) -> Result<Option<Vec<u8>>, CallError> {
         let timeout = self.timeout + Duration::from_millis(page.payload_bytes / READ_BYTES_PER_MS_MIN);
-        let read = |calls| async move {
-            let message = request(v1::ReadPageRequest { name: page.name.clone(), options: None }, timeout);
-            let mut parts = JournalClient::new(calls).read_page(message).await?.into_inner();
+        let read = |channel| async move {
+            let message = v1::ReadPageRequest { name: page.name.clone(), options: None };
+            let message = with_timeout(message, Instant::now() + timeout);
+            let mut parts = JournalClient::with_interceptor(channel, Announce).read_page(message).await?.into_inner();
             let mut bytes = Vec::new();
             while let Some(part) = parts.message().await? {
                 bytes.extend_from_slice(&part.chunk);
                 if part.missing || bytes.len() as u64 > page.payload_bytes {
-                    return Ok(Response::new(None));
+                    return Ok(None);
                 }
             }
-            Ok(Response::new(Some(bytes)))
+            Ok(Some(bytes))
         };
-        let bytes = call(&self.trust, Expect::DATA_NODE, address, timeout, read).await?;
+        let bytes = with_channel(&self.trust, Expect::DATA_NODE, address, timeout, read).await?;
         Ok(bytes.filter(|it| it.len() as u64 == page.payload_bytes && crc32c::crc32c(it) == page.payload_crc))
     }
 
-    async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
-        &self,
-        shard: u32,
-        run: impl Fn(Calls, Duration) -> F,
-    ) -> Result<T, CallError> {
+    async fn call<R: Reply>(&self, shard: u32, call: Rpc<R>) -> Result<R, CallError> {
         let search = LeaderSearch::new(BTreeSet::new());
         let until = Instant::now() + self.timeout;
-        call_leader(&self.trust, &self.metas, &self.leaders, search, shard, until, run).await
+        call_leader(&self.trust, &self.metas, &self.leaders, search, shard, call, until).await
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! Encryption is a matter of each node: the cluster's state records nothing about it.
 
-use super::{CallError, DIRECTORY, call, leader_of, with_timeout};
+use super::{CallError, DIRECTORY, call, leader_of};
 use crate::{machine::size, output::table};
 use futures::future::join_all;
 use quarry_proto::{
+    cause::Cause,
     refusal::Refusal,
-    v1::{self, encryption_client::EncryptionClient},
+    rpc,
+    v1::{self},
 };
 use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
@@ -123,21 +125,12 @@ impl Report {
             Member::Meta(_) => Expect::meta(node.member.node()),
             Member::Data(_) => Expect::data_node(node.member.node()),
         };
-        let answer = call(trust, expect, &node.address, deadline, |calls| async move {
-            let mut client = EncryptionClient::new(calls);
-            match request {
-                Request::Status => {
-                    client.encryption_status(with_timeout(v1::EncryptionStatusRequest {}, deadline)).await
-                }
-                Request::RotateMasterKey => {
-                    client.rotate_master_key(with_timeout(v1::RotateMasterKeyRequest {}, deadline)).await
-                }
-                Request::RotateDataKey(replaces) => {
-                    client.rotate_data_key(with_timeout(v1::RotateDataKeyRequest { replaces }, deadline)).await
-                }
-            }
-        });
-        let answer = Box::pin(answer).await;
+        let request = match request {
+            Request::Status => rpc::encryption_status(&v1::EncryptionStatusRequest {}),
+            Request::RotateMasterKey => rpc::rotate_master_key(&v1::RotateMasterKeyRequest {}),
+            Request::RotateDataKey(replaces) => rpc::rotate_data_key(&v1::RotateDataKeyRequest { replaces }),
+        };
+        let answer = call(trust, expect, &node.address, request, deadline).await;
         Self { node, answer }
     }
 
@@ -225,7 +218,7 @@ impl Report {
 fn failed_rotation(error: &CallError) -> Option<&v1::Malformed> {
     let CallError::Refused { refusal, .. } = error else { return None };
     let Refusal::Malformed(it) = &**refusal else { return None };
-    it.field.ends_with(" key").then_some(it)
+    matches!(Cause::of(refusal), Cause::MasterKey | Cause::DataKey).then_some(it)
 }
 
 /// The bytes under the current key, under older keys, and in plain.

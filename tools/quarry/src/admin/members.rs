@@ -2,20 +2,29 @@
 //!
 //! The directory's leader serves these calls, and `quarry-cluster` finds it. All of them are idempotent.
 
-use crate::admin::{CallError, Calls, PROBE_TIMEOUT, call, silent};
+use crate::admin::{CallError, PROBE_TIMEOUT, failed, send, silent};
 use quarry_cluster::{AttemptLimit, CallPolicy, DIRECTORY, LeaderSearch, Leaders};
-use quarry_proto::v1;
+use quarry_proto::{
+    refusal::Refusal,
+    rpc::{self, Reply, Rpc},
+    v1,
+};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::units::millis;
-use std::{future::Future, time::Duration};
+use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Response, Status};
 
 /// The state of one admin call to a leader, across retries.
 struct LeaderCall<'a> {
     metas: &'a [String],
     /// The last refusal. It explains a failed call better than a later timeout does.
     refusal: Option<CallError>,
+}
+
+/// Stands for the reply of a node whose release lacks a call. It gives that reply even as a follower, so the search goes
+/// on. If no leader replies, the call ends with this refusal.
+pub(crate) fn lacks_call() -> Refusal {
+    Refusal::NotReady(v1::NotReady { why: "its release lacks this call".to_owned(), retry_after_ms: 0 })
 }
 
 impl CallPolicy<CallError> for LeaderCall<'_> {
@@ -30,7 +39,8 @@ impl CallPolicy<CallError> for LeaderCall<'_> {
     }
 
     fn record(&mut self, _: &str, error: &CallError) {
-        if !error.is_unresponsive() {
+        let has_older_node = self.refusal.as_ref().is_some_and(|it| it.refusal() == Some(&lacks_call()));
+        if !error.is_unresponsive() && !has_older_node {
             self.refusal = Some(error.clone());
         }
     }
@@ -40,36 +50,37 @@ impl CallPolicy<CallError> for LeaderCall<'_> {
 ///
 /// # Errors
 /// A permanent [`CallError`] immediately, otherwise the last error at the deadline, with the unresponsive nodes.
-pub(crate) async fn call_directory_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+pub(crate) async fn call_directory_leader<R: Reply>(
     trust: &Trust,
     metas: &[String],
+    call: Rpc<R>,
     deadline: Duration,
-    run: impl Fn(Calls, Duration) -> F,
-) -> Result<T, CallError> {
+) -> Result<R, CallError> {
     let until = Instant::now() + deadline;
     if metas.is_empty() || deadline.is_zero() {
         return Err(CallError::Deadline { address: metas.join(", "), after: deadline });
     }
     let search = LeaderSearch::new(silent(trust, metas, deadline / 2).await);
-    call_leader(trust, metas, &Leaders::default(), search, DIRECTORY, until, run).await
+    call_leader(trust, metas, &Leaders::default(), search, DIRECTORY, call, until).await
 }
 
 /// Calls the leader of `group`, with the errors of [`call_directory_leader`].
-pub(crate) async fn call_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+pub(crate) async fn call_leader<R: Reply>(
     trust: &Trust,
     metas: &[String],
     leaders: &Leaders,
     mut search: LeaderSearch,
     group: u32,
+    call: Rpc<R>,
     until: Instant,
-    run: impl Fn(Calls, Duration) -> F,
-) -> Result<T, CallError> {
+) -> Result<R, CallError> {
     let mut caller = LeaderCall { metas, refusal: None };
-    let run = &run;
+    let call = &call.into_encoded();
     let attempt = |address: String, until: Instant| async move {
         // Round up to whole milliseconds, so that the timeout is never zero.
         let timeout = Duration::from_millis(millis(until - Instant::now()) + 1);
-        call(trust, Expect::META, &address, timeout, |calls| run(calls, timeout)).await
+        let reply = send(trust, Expect::META, &address, call, timeout).await?;
+        R::from_bytes(reply).map_err(|status| failed(&address, timeout, &status))
     };
     match leaders.call(group, until, &mut search, &mut caller, attempt).await {
         Ok(reply) => Ok(reply),
@@ -78,13 +89,6 @@ pub(crate) async fn call_leader<T, F: Future<Output = Result<Response<T>, Status
             Err(caller.refusal.unwrap_or(failed.last).with_unresponsive(search.unresponsive().iter().cloned()))
         }
     }
-}
-
-/// Builds a request that passes its timeout to the server.
-pub(crate) fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(timeout);
-    request
 }
 
 /// Starts a membership change. [`crate::admin::status`] reports its progress.
@@ -97,10 +101,7 @@ pub async fn change(
     message: &v1::ChangeMembersRequest,
     deadline: Duration,
 ) -> Result<v1::ChangeMembersReply, CallError> {
-    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        v1::admin_client::AdminClient::new(calls).change_members(request(message.clone(), timeout)).await
-    })
-    .await
+    call_directory_leader(trust, metas, rpc::change_members(message), deadline).await
 }
 
 /// Sets a data node to serving, draining or decommissioned.
@@ -113,10 +114,7 @@ pub async fn set_standing(
     message: v1::SetStandingRequest,
     deadline: Duration,
 ) -> Result<v1::SetStandingReply, CallError> {
-    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        v1::admin_client::AdminClient::new(calls).set_standing(request(message, timeout)).await
-    })
-    .await
+    call_directory_leader(trust, metas, rpc::set_standing(&message), deadline).await
 }
 
 /// Removes a data node from the directory.
@@ -137,17 +135,12 @@ pub async fn forget_with(
     message: v1::ForgetNodeRequest,
     deadline: Duration,
 ) -> Result<(), CallError> {
-    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        v1::admin_client::AdminClient::new(calls).forget_node(request(message, timeout)).await
-    })
-    .await
-    .map(drop)
+    call_directory_leader(trust, metas, rpc::forget_node(&message), deadline).await.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_proto::refusal::Refusal;
 
     #[test]
     fn a_refusal_is_reported_with_the_unresponsive_nodes() {

@@ -26,15 +26,19 @@ pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 use crate::exit::{Code as Exit, Failure};
 use bytes::Bytes;
 use quarry_cluster::{AttemptError, AttemptFailure};
-use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
-use quarry_trust::{Expect, Trust};
-use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
+use quarry_proto::{
+    refusal::Refusal,
+    rpc::{self, Encoded, Pending, Reply, Rpc},
+    v1,
+};
+use quarry_trust::{Dialer, Expect, Trust};
+use quarry_wire::ids::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     future::Future,
     time::Duration,
 };
-use tonic::{Code, Status, service::interceptor::InterceptedService, transport::Endpoint};
+use tonic::{Code, Status, transport::Channel};
 
 pub use quarry_cluster::DIRECTORY;
 
@@ -155,34 +159,43 @@ impl CallError {
     }
 }
 
-pub(crate) type Calls = InterceptedService<tonic::transport::Channel, Announce>;
+/// Sends `call` once, on a new connection.
+pub(crate) async fn call<R: Reply>(
+    trust: &Trust,
+    expect: Expect,
+    address: &str,
+    call: Rpc<R>,
+    deadline: Duration,
+) -> Result<R, CallError> {
+    let reply = send(trust, expect, address, &call.into_encoded(), deadline).await?;
+    R::from_bytes(reply).map_err(|status| failed(address, deadline, &status))
+}
 
-pub(crate) async fn call<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+fn send<'a>(
+    trust: &'a Trust,
+    expect: Expect,
+    address: &'a str,
+    call: &'a Encoded,
+    deadline: Duration,
+) -> Pending<'a, CallError> {
+    let until = tokio::time::Instant::now() + deadline;
+    Box::pin(with_channel(trust, expect, address, deadline, move |channel| call.send(channel, Some(until))))
+}
+
+/// Connects, and runs the calls of `run` on the channel. `deadline` limits both together.
+pub(crate) async fn with_channel<T, F: Future<Output = Result<T, Status>>>(
     trust: &Trust,
     expect: Expect,
     address: &str,
     deadline: Duration,
-    run: impl FnOnce(Calls) -> F,
+    run: impl FnOnce(Channel) -> F,
 ) -> Result<T, CallError> {
-    let owned = || address.to_owned();
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|_| CallError::Address { address: owned() })?
-        .connect_timeout(deadline)
-        .timeout(deadline);
-    let answer = async {
-        let channel = endpoint.connect_with_connector(trust.connector(expect)).await.map_err(|error| {
-            let mut deepest: &dyn std::error::Error = &error;
-            while let Some(source) = deepest.source() {
-                deepest = source;
-            }
-            failed(address, deadline, &trust.explain(address, Status::unavailable(deepest.to_string())))
-        })?;
-        let answer = run(InterceptedService::new(channel, Announce)).await;
-        let answer = answer.map_err(|status| trust.explain(address, status));
-        answer.map(tonic::Response::into_inner).map_err(|status| failed(address, deadline, &status))
-    };
-    let late = |_| CallError::Deadline { address: owned(), after: deadline };
-    tokio::time::timeout(deadline, answer).await.map_err(late)?
+    let dialer = Dialer::new(trust, expect, address).map_err(|_| CallError::Address { address: address.to_owned() })?;
+    let answer = async { run(dialer.connect_timeout(deadline).connect().await.map_err(Status::unavailable)?).await };
+    match tokio::time::timeout(deadline, answer).await {
+        Ok(answer) => answer.map_err(|status| failed(address, deadline, &trust.explain(address, status))),
+        Err(_) => Err(CallError::Deadline { address: address.to_owned(), after: deadline }),
+    }
 }
 
 fn failed(address: &str, after: Duration, status: &Status) -> CallError {
@@ -206,13 +219,7 @@ fn failed(address: &str, after: Duration, status: &Status) -> CallError {
 /// # Errors
 /// [`CallError`].
 pub async fn status(trust: &Trust, address: &str, deadline: Duration) -> Result<v1::StatusReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async {
-        v1::admin_client::AdminClient::new(calls)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .status(v1::StatusRequest {})
-            .await
-    })
-    .await
+    call(trust, Expect::META, address, rpc::status(&v1::StatusRequest {}), deadline).await
 }
 
 /// Fetches the status of the data node at `address`.
@@ -220,13 +227,7 @@ pub async fn status(trust: &Trust, address: &str, deadline: Duration) -> Result<
 /// # Errors
 /// [`CallError`].
 pub async fn node_status(trust: &Trust, address: &str, deadline: Duration) -> Result<v1::NodeStatusReply, CallError> {
-    call(trust, Expect::DATA_NODE, address, deadline, |calls| async {
-        v1::data_node_client::DataNodeClient::new(calls)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .node_status(v1::NodeStatusRequest {})
-            .await
-    })
-    .await
+    call(trust, Expect::DATA_NODE, address, rpc::node_status(&v1::NodeStatusRequest {}), deadline).await
 }
 
 /// Fetches hashes of a meta node's canonical state: of the groups and indices in `at`, or of all groups if it is empty.
@@ -239,10 +240,7 @@ pub async fn state_hash(
     at: Vec<v1::GroupIndex>,
     deadline: Duration,
 ) -> Result<v1::StateHashReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async {
-        v1::admin_client::AdminClient::new(calls).state_hash(with_timeout(v1::StateHashRequest { at }, deadline)).await
-    })
-    .await
+    call(trust, Expect::META, address, rpc::state_hash(&v1::StateHashRequest { at }), deadline).await
 }
 
 /// Transfers the leadership of `group` from the meta node at `address` to node `to`. Returns once `to` leads.
@@ -256,12 +254,7 @@ pub async fn transfer_leader(
     to: u64,
     deadline: Duration,
 ) -> Result<v1::TransferLeaderReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async move {
-        v1::admin_client::AdminClient::new(calls)
-            .transfer_leader(with_timeout(v1::TransferLeaderRequest { group, to }, deadline))
-            .await
-    })
-    .await
+    call(trust, Expect::META, address, rpc::transfer_leader(&v1::TransferLeaderRequest { group, to }), deadline).await
 }
 
 /// Makes the meta node at `address` transfer its surplus leaderships. The reply lists the attempts.
@@ -273,12 +266,7 @@ pub async fn balance_leaders(
     address: &str,
     deadline: Duration,
 ) -> Result<v1::BalanceLeadersReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async move {
-        v1::admin_client::AdminClient::new(calls)
-            .balance_leaders(with_timeout(v1::BalanceLeadersRequest {}, deadline))
-            .await
-    })
-    .await
+    call(trust, Expect::META, address, rpc::balance_leaders(&v1::BalanceLeadersRequest {}), deadline).await
 }
 
 /// Drains the meta node at `address` of leaderships, or ends the drain. The reply lists the groups it still leads.
@@ -286,17 +274,7 @@ pub async fn balance_leaders(
 /// # Errors
 /// [`CallError`].
 pub async fn drain(trust: &Trust, address: &str, undo: bool, deadline: Duration) -> Result<v1::DrainReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async move {
-        v1::admin_client::AdminClient::new(calls).drain(with_timeout(v1::DrainRequest { undo }, deadline)).await
-    })
-    .await
-}
-
-/// Builds a request that passes its deadline to the server.
-fn with_timeout<T>(request: T, deadline: Duration) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(request);
-    request.set_timeout(deadline);
-    request
+    call(trust, Expect::META, address, rpc::drain(&v1::DrainRequest { undo }), deadline).await
 }
 
 /// Commits a no-op entry in `group`, which the node at `address` must lead.
@@ -304,11 +282,7 @@ fn with_timeout<T>(request: T, deadline: Duration) -> tonic::Request<T> {
 /// # Errors
 /// [`CallError`].
 pub async fn stamp(trust: &Trust, address: &str, group: u32, deadline: Duration) -> Result<(), CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async {
-        v1::admin_client::AdminClient::new(calls).stamp(v1::StampRequest { group }).await
-    })
-    .await
-    .map(drop)
+    call(trust, Expect::META, address, rpc::stamp(&v1::StampRequest { group }), deadline).await.map(drop)
 }
 
 /// Fetches the status of all `addresses` concurrently. The results are in the same order.
@@ -391,10 +365,8 @@ fn present(
 /// A permanent [`CallError`] immediately, such as for a meta node of an older build, otherwise the last error at the
 /// deadline.
 pub async fn finish_upgrade(trust: &Trust, metas: &[String], deadline: Duration) -> Result<u32, CallError> {
-    let reply = members::call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        let request = members::request(v1::FinishUpgradeRequest {}, timeout);
-        v1::admin_client::AdminClient::new(calls).finish_upgrade(request).await
-    });
+    let reply =
+        members::call_directory_leader(trust, metas, rpc::finish_upgrade(&v1::FinishUpgradeRequest {}), deadline);
     Ok(reply.await?.state_version)
 }
 
@@ -424,11 +396,8 @@ pub async fn bootstrap(plan: &BootstrapPlan, trust: &Trust, deadline: Duration) 
         let mut bootstrapped = false;
         let mut pending = false;
         while let Some(meta) = order.next() {
-            let request = request.clone();
-            let answer = call(trust, Expect::META, &meta.address, BOOTSTRAP_TIMEOUT.min(left()), |calls| async {
-                v1::admin_client::AdminClient::new(calls).bootstrap(request).await
-            })
-            .await;
+            let answer =
+                call(trust, Expect::META, &meta.address, rpc::bootstrap(&request), BOOTSTRAP_TIMEOUT.min(left())).await;
             let Err(error) = answer else { return Ok(()) };
             if let CallError::Refused { refusal, .. } = &error {
                 match &**refusal {

@@ -1,11 +1,14 @@
 //! Measures a group's commit latency with no-op entries.
 
-use crate::admin::{CallError, call};
-use quarry_proto::v1::{self, admin_client::AdminClient};
+use crate::admin::{CallError, with_channel};
+use quarry_proto::{
+    rpc,
+    v1::{self},
+};
 use quarry_trust::{Expect, Trust};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Response;
+use tonic::transport::Channel;
 
 /// Extra time for the last calls to finish.
 const MARGIN: Duration = Duration::from_secs(10);
@@ -21,24 +24,23 @@ pub async fn stamps(
     clients: usize,
     span: Duration,
 ) -> Result<Vec<Duration>, CallError> {
-    call(trust, Expect::META, address, span + MARGIN, |calls| async move {
+    with_channel(trust, Expect::META, address, span + MARGIN, |channel| async move {
         let until = Instant::now() + span;
-        let one = |calls| async move {
-            let mut admin = AdminClient::new(calls);
+        let one = |channel: Channel| async move {
             let mut took = Vec::new();
             while Instant::now() < until {
                 let began = Instant::now();
-                admin.stamp(v1::StampRequest { group }).await?;
+                rpc::stamp(&v1::StampRequest { group }).send(channel.clone(), None).await?;
                 took.push(began.elapsed());
             }
             Ok::<_, tonic::Status>(took)
         };
-        let tasks: Vec<_> = (0..clients).map(|_| tokio::spawn(one(calls.clone()))).collect();
+        let tasks: Vec<_> = (0..clients).map(|_| tokio::spawn(one(channel.clone()))).collect();
         let mut all = Vec::new();
         for task in tasks {
             all.extend(task.await.map_err(|error| tonic::Status::internal(error.to_string()))??);
         }
-        Ok(Response::new(all))
+        Ok(all)
     })
     .await
 }

@@ -8,16 +8,14 @@ use crate::{
     exit::Format,
 };
 use quarry_fabric::FabricAddress;
-use quarry_proto::{confirmation::demand_majority, v1};
+use quarry_proto::{rpc, v1};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
     ids::{FeedNumber, NodeId},
-    limits::MESSAGE_BYTES_MAX,
     region::RegionRecord,
     signed::Signed,
 };
 use std::{str::FromStr, time::Duration};
-use tonic::Request;
 
 /// A region, or all regions of a data node: `101/0`, `101`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,14 +109,8 @@ pub async fn current(
     deadline: Duration,
     format: Format,
 ) -> Result<v1::Changes, CallError> {
-    let confirmed = members::call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        let mut request = members::request(v1::DescribeRequest { seen: None }, timeout);
-        demand_majority(request.metadata_mut());
-        v1::control_client::ControlClient::new(calls)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .describe(request)
-            .await
-    });
+    let call = rpc::describe(&v1::DescribeRequest { seen: None }).demanding_majority();
+    let confirmed = members::call_directory_leader(trust, metas, call, deadline);
     match confirmed.await {
         Ok(reply) => Ok(reply.changes.unwrap_or_default()),
         Err(_) => newest(trust, metas, deadline).await.inspect(|_| lag::warn(&[DIRECTORY], format)),
@@ -134,13 +126,7 @@ pub async fn newest(trust: &Trust, metas: &[String], deadline: Duration) -> Resu
         let trust = trust.clone();
         let address = address.clone();
         tokio::spawn(async move {
-            call(&trust, Expect::META, &address, deadline, |calls| async {
-                v1::control_client::ControlClient::new(calls)
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                    .describe(v1::DescribeRequest { seen: None })
-                    .await
-            })
-            .await
+            call(&trust, Expect::META, &address, rpc::describe(&v1::DescribeRequest { seen: None }), deadline).await
         })
     };
     let mut last = CallError::Address { address: String::new() };
@@ -172,11 +158,13 @@ pub async fn rotate(
     why: &str,
     deadline: Duration,
 ) -> Result<v1::RotateRegionReply, CallError> {
-    call(trust, Expect::data_node(NodeId(node)), address, deadline, |calls| async {
-        let mut request = Request::new(v1::RotateRegionRequest { region, why: why.to_owned() });
-        request.set_timeout(deadline);
-        v1::data_node_client::DataNodeClient::new(calls).rotate_region(request).await
-    })
+    call(
+        trust,
+        Expect::data_node(NodeId(node)),
+        address,
+        rpc::rotate_region(&v1::RotateRegionRequest { region, why: why.to_owned() }),
+        deadline,
+    )
     .await
 }
 
@@ -191,11 +179,13 @@ pub async fn rotate_key(
     why: &str,
     deadline: Duration,
 ) -> Result<v1::RotateKeyReply, CallError> {
-    call(trust, Expect::data_node(NodeId(node)), address, deadline, |calls| async {
-        let mut request = Request::new(v1::RotateKeyRequest { why: why.to_owned() });
-        request.set_timeout(deadline);
-        v1::data_node_client::DataNodeClient::new(calls).rotate_key(request).await
-    })
+    call(
+        trust,
+        Expect::data_node(NodeId(node)),
+        address,
+        rpc::rotate_key(&v1::RotateKeyRequest { why: why.to_owned() }),
+        deadline,
+    )
     .await
 }
 

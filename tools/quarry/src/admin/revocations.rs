@@ -4,14 +4,11 @@
 //! The file is signed but not secret.
 
 use crate::{
-    admin::{
-        CallError,
-        members::{call_directory_leader, request},
-    },
+    admin::{CallError, members::call_directory_leader},
     identity::Root,
     output::plural,
 };
-use quarry_proto::v1;
+use quarry_proto::{rpc, v1};
 use quarry_trust::{Trust, revoked::is_of_credentials};
 use quarry_wire::{
     certificate::{Certificate, Revocations, Role},
@@ -180,11 +177,7 @@ pub async fn apply(
     deadline: Duration,
 ) -> Result<v1::ApplyRevocationsReply, CallError> {
     let message = v1::ApplyRevocationsRequest { list: list.encode().into() };
-    call_directory_leader(trust, metas, deadline, |calls, timeout| {
-        let message = request(message.clone(), timeout);
-        async move { v1::admin_client::AdminClient::new(calls).apply_revocations(message).await }
-    })
-    .await
+    call_directory_leader(trust, metas, rpc::apply_revocations(&message), deadline).await
 }
 
 /// A certificate in the directory, with its revocation status.

@@ -7,91 +7,25 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use crate::channels::{Link, Unary};
+use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
 use quarry_proto::{
-    multiplex::{self, BODY_BYTES_MAX},
-    v1,
+    multiplex::{BODY_BYTES_MAX, Route},
+    protocol::Announce,
+    rpc::Encoded,
 };
-use std::{
-    ops::{Deref, DerefMut},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use stream::Stream;
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
-use tonic::{Request, Response, Status};
+use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
 
 /// The pause after a stream failed to open. Retrying gives an older node a stream soon after its upgrade.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 
-/// A generated client whose calls in [`quarry_proto::multiplexed_calls`] use the node's stream. It dereferences to the
-/// client for all other calls.
-#[derive(Clone, Debug)]
-pub struct Multiplexed<C> {
-    client: C,
-    peer: Arc<Peer>,
-    /// Whether a call on the stream enforces its own deadline.
-    sets_timer: bool,
-}
-
-impl<C> Multiplexed<C> {
-    /// Wraps the client that `client` builds on `link`.
-    pub fn new(link: Link, client: impl FnOnce(Link) -> C) -> Self {
-        Self { peer: Arc::clone(&link.peer), client: client(link), sets_timer: true }
-    }
-
-    /// For a caller that drops each call at its deadline. A second timer would cost a system call.
-    #[must_use]
-    pub fn without_timer(self) -> Self {
-        Self { sets_timer: false, ..self }
-    }
-}
-
-impl<C> Deref for Multiplexed<C> {
-    type Target = C;
-    fn deref(&self) -> &C {
-        &self.client
-    }
-}
-
-impl<C> DerefMut for Multiplexed<C> {
-    fn deref_mut(&mut self) -> &mut C {
-        &mut self.client
-    }
-}
-
-macro_rules! clients {
-    ($($field:ident: $module:ident::$service:ident, $client_module:ident::$client:ident {
-        $($name:ident $method:ident($request:ident) -> $reply:ident, $is_immediate:literal;)*
-    })*) => {
-        $(impl Multiplexed<v1::$client_module::$client<Link>> {
-            $(
-                #[doc = concat!("Calls `", stringify!($name), "`.\n\n# Errors\nThose of the unary call.")]
-                pub async fn $method(
-                    &mut self,
-                    mut request: Request<v1::$request>,
-                ) -> Result<Response<v1::$reply>, Status> {
-                    let path = concat!("/quarry.v1.", stringify!($service), "/", stringify!($name));
-                    if let Some(reply) = self.peer.call(path, &mut request, self.sets_timer).await {
-                        return multiplex::decode(reply?).map(Response::new);
-                    }
-                    // Boxed to keep the rare path out of every caller's future.
-                    let reply = Box::pin(self.client.$method(request)).await?;
-                    self.peer.open();
-                    Ok(reply)
-                }
-            )*
-        })*
-    };
-}
-quarry_proto::multiplexed_calls!(clients);
-
 /// The stream to one node. Dropping it closes the stream.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    channel: Unary,
+    channel: Channel,
     /// The runtime of the channel's own tasks. A caller's runtime may be short-lived or not be driven.
     runtime: Handle,
     latest: Mutex<Option<Attempt>>,
@@ -112,20 +46,24 @@ impl Drop for Attempt {
 }
 
 impl Peer {
-    pub(crate) fn new(channel: Unary) -> Self {
+    pub(crate) fn new(channel: Channel) -> Self {
         Self { channel, runtime: Handle::current(), latest: Mutex::default() }
     }
 
-    /// Returns the encoded reply, or `None` if the call has not run and needs a unary call.
-    async fn call<Q: Message>(
-        &self,
-        path: &str,
-        request: &mut Request<Q>,
-        sets_timer: bool,
-    ) -> Option<Result<bytes::Bytes, Status>> {
-        let stream = self.stream_if_open().filter(|_| request.get_ref().encoded_len() <= BODY_BYTES_MAX)?;
-        let body = request.get_ref().encode_to_vec();
-        stream.call(path, request.metadata_mut(), body.into(), sets_timer).await
+    /// Sends `call` once. With `sets_timer`, a call on the stream enforces its own deadline, as a unary call does.
+    pub(crate) async fn call(&self, call: &Encoded, deadline: Instant, sets_timer: bool) -> Result<Bytes, Status> {
+        if Route::at(call.path()).is_none() {
+            return call.send(self.channel.clone(), Some(deadline)).await;
+        }
+        let (mut headers, _, body) = call.request(Some(deadline)).into_parts();
+        if let Some(stream) = self.stream_if_open().filter(|_| body.len() <= BODY_BYTES_MAX)
+            && let Some(reply) = stream.call(call.path(), &mut headers, body, sets_timer).await
+        {
+            return reply.map_err(|status| call.explain(status));
+        }
+        let reply = call.send(self.channel.clone(), Some(deadline)).await?;
+        self.open();
+        Ok(reply)
     }
 
     fn stream_if_open(&self) -> Option<Arc<Stream>> {
@@ -139,7 +77,8 @@ impl Peer {
             |it: &Attempt| it.stream.has_ended() || (!it.stream.is_open() && it.began.elapsed() > REOPEN_PAUSE);
         if latest.as_ref().is_none_or(is_due) {
             let stream = Arc::new(Stream::new());
-            let task = self.runtime.spawn(Arc::clone(&stream).run(self.channel.clone())).abort_handle();
+            let channel = InterceptedService::new(self.channel.clone(), Announce);
+            let task = self.runtime.spawn(Arc::clone(&stream).run(channel)).abort_handle();
             *latest = Some(Attempt { stream, task, began: Instant::now() });
         }
     }

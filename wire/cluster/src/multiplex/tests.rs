@@ -1,14 +1,13 @@
 use super::*;
-use crate::{Channels, with_timeout};
-use bytes::Bytes;
+use crate::{Channels, Link};
 use quarry_proto::{
-    confirmation::demand_majority,
     counters::Counters,
     fakes::{Control, Reply},
     multiplex::Services,
     refusal::Refusal,
+    rpc::{self, Rpc},
     telemetry::Telemetry,
-    v1::{control_client::ControlClient, control_server::ControlServer},
+    v1::{self, control_server::ControlServer},
 };
 use quarry_trust::{Caller, Expect, Limits, NamespaceNames, Scope, Trust};
 use quarry_wire::{ids::NamespaceId, limits::MESSAGE_BYTES_MAX};
@@ -21,8 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{
-    Code,
-    service::interceptor::InterceptedService,
+    Code, Request, Response,
     transport::{Server, server::TcpIncoming},
 };
 
@@ -71,13 +69,13 @@ impl NamespaceNames for Node {
 
 struct Rig {
     node: Arc<Node>,
-    client: Multiplexed<ControlClient<Link>>,
+    link: Link,
     stop: CancellationToken,
     server: JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
-fn request(message: v1::ResolveRequest) -> Request<v1::ResolveRequest> {
-    with_timeout(message, Instant::now() + TIMEOUT)
+async fn send(link: &Link, call: Rpc<v1::ResolveReply>) -> Result<v1::ResolveReply, Status> {
+    link.call(call, Instant::now() + TIMEOUT).await
 }
 
 impl Rig {
@@ -100,16 +98,16 @@ impl Rig {
             .add_service(ControlServer::from_arc(Arc::clone(&node)))
             .add_service(InterceptedService::new(multiplexer, unless_old))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-        Self { node, client: Multiplexed::new(link.unwrap(), ControlClient::new), stop, server: tokio::spawn(server) }
+        Self { node, link: link.unwrap(), stop, server: tokio::spawn(server) }
     }
 
-    async fn uses_stream(&mut self, request: Request<v1::ResolveRequest>) -> bool {
-        self.client.resolve(request).await.unwrap().get_ref().applied_ms == 1
+    async fn uses_stream(&mut self, call: Rpc<v1::ResolveReply>) -> bool {
+        send(&self.link, call).await.unwrap().applied_ms == 1
     }
 
     async fn wait_for_stream(&mut self) {
         let began = Instant::now();
-        while !self.uses_stream(request(v1::ResolveRequest::default())).await {
+        while !self.uses_stream(rpc::resolve(&v1::ResolveRequest::default())).await {
             assert!(began.elapsed() < TIMEOUT);
             yield_now().await;
         }
@@ -125,7 +123,7 @@ impl Rig {
 async fn an_older_node_gets_unary_calls_until_it_is_upgraded() {
     let mut rig = Rig::start(true).await;
     for _ in 0..10 {
-        assert!(!rig.uses_stream(request(v1::ResolveRequest::default())).await);
+        assert!(!rig.uses_stream(rpc::resolve(&v1::ResolveRequest::default())).await);
     }
     rig.node.is_old.store(false, Ordering::Relaxed);
     time::pause();
@@ -139,30 +137,29 @@ async fn a_stream_keeps_the_limits_and_deadlines_of_unary_calls_and_does_not_del
     let mut rig = Rig::start(false).await;
     rig.wait_for_stream().await;
     let large = v1::ResolveRequest { keys: vec![Bytes::from(vec![1; BODY_BYTES_MAX])], ..Default::default() };
-    assert!(!rig.uses_stream(request(large)).await);
-    let mut with_header = request(v1::ResolveRequest::default());
-    demand_majority(with_header.metadata_mut());
+    assert!(!rig.uses_stream(rpc::resolve(&large)).await);
+    let with_header = rpc::resolve(&v1::ResolveRequest::default()).demanding_majority();
     assert!(!rig.uses_stream(with_header).await, "a message would lose the header");
 
     let of_bytes =
-        |bytes: usize| request(v1::ResolveRequest { lease_ms: bytes.try_into().unwrap(), ..Default::default() });
-    let reply = rig.client.resolve(of_bytes(1 << 20)).await.unwrap().into_inner();
+        |bytes: usize| rpc::resolve(&v1::ResolveRequest { lease_ms: bytes.try_into().unwrap(), ..Default::default() });
+    let reply = send(&rig.link, of_bytes(1 << 20)).await.unwrap();
     assert!(reply.applied_ms == 1 && reply.hashes == vec![7; 1 << 20]);
-    assert_eq!(rig.client.resolve(of_bytes(MESSAGE_BYTES_MAX)).await.unwrap_err().code(), Code::OutOfRange);
+    assert_eq!(send(&rig.link, of_bytes(MESSAGE_BYTES_MAX)).await.unwrap_err().code(), Code::OutOfRange);
 
     let hangs = v1::ResolveRequest { shard: HANGS, ..Default::default() };
-    let mut client = rig.client.clone();
-    let abandoned = request(hangs.clone());
-    let abandoned = tokio::spawn(async move { client.resolve(abandoned).await });
+    let link = rig.link.clone();
+    let abandoned = rpc::resolve(&hangs);
+    let abandoned = tokio::spawn(async move { send(&link, abandoned).await });
     rig.hanging_changes().await;
     abandoned.abort();
     time::timeout(TIMEOUT / 2, rig.hanging_changes()).await.expect("the node cancels the call before its deadline");
-    let late = rig.client.resolve(with_timeout(hangs, Instant::now() + Duration::from_millis(5))).await;
+    let late = rig.link.call(rpc::resolve(&hangs), Instant::now() + Duration::from_millis(5)).await;
     assert_eq!(late.unwrap_err().code(), Code::Cancelled);
 
     rig.wait_for_stream().await;
     rig.stop.cancel();
     // An idle stream would end after 10 s.
     time::timeout(Duration::from_secs(9), &mut rig.server).await.unwrap().unwrap().unwrap();
-    assert!(rig.client.resolve(request(v1::ResolveRequest::default())).await.is_err());
+    assert!(send(&rig.link, rpc::resolve(&v1::ResolveRequest::default())).await.is_err());
 }

@@ -7,48 +7,6 @@ use prost::Message as _;
 use std::sync::Arc;
 use tonic::{Request, Status};
 
-/// Passes the table of multiplexed calls to the macro `$then`. A new row changes both the client and the server.
-///
-/// `true` marks a call that usually finishes without waiting, so that the server tries it without a task.
-#[macro_export]
-macro_rules! multiplexed_calls {
-    ($then:ident) => {
-        $then! {
-            control: control_server::Control, control_client::ControlClient {
-                Resolve resolve(ResolveRequest) -> ResolveReply, true;
-                Publish publish(PublishRequest) -> PublishReply, false;
-                Pin pin(PinRequest) -> PinReply, false;
-                RenewPin renew_pin(RenewPinRequest) -> RenewPinReply, false;
-                ReleasePin release_pin(ReleasePinRequest) -> ReleasePinReply, false;
-                Lookup lookup(LookupRequest) -> LookupReply, true;
-                KeepPins keep_pins(KeepPinsRequest) -> KeepPinsReply, false;
-                Exists exists(ExistsRequest) -> ExistsReply, false;
-                Delete delete(DeleteRequest) -> DeleteReply, false;
-                Grant grant(GrantRequest) -> GrantReply, false;
-                Seal seal(SealRequest) -> SealReply, false;
-            }
-            data_node: data_node_server::DataNode, data_node_client::DataNodeClient {
-                Commit commit(CommitRequest) -> CommitReply, false;
-                Confirm confirm(ConfirmRequest) -> ConfirmReply, true;
-                Arm arm(ArmRequest) -> ArmReply, false;
-                Close close(CloseRequest) -> CloseReply, false;
-            }
-            durability: durability_server::Durability, durability_client::DurabilityClient {
-                GrantWith grant_with(GrantWithRequest) -> GrantReply, false;
-                Locate locate(LocateRequest) -> LocateReply, false;
-            }
-            objects: objects_server::Objects, objects_client::ObjectsClient {
-                OpenObject open_object(OpenObjectRequest) -> OpenObjectReply, false;
-                OpenObjects open_objects(OpenObjectsRequest) -> OpenObjectsReply, false;
-                GrantPages grant_pages(GrantWithRequest) -> GrantReply, false;
-                PublishObject publish_object(PublishObjectRequest) -> PublishObjectReply, false;
-                PublishObjects publish_objects(PublishObjectsRequest) -> PublishObjectsReply, false;
-                StatObjects stat_objects(ObjectKeys) -> StatObjectsReply, false;
-            }
-        }
-    };
-}
-
 /// One multiplexed call.
 #[derive(Debug)]
 pub struct Route {
@@ -74,8 +32,8 @@ pub trait Dispatch: Send + Sync {
 }
 
 macro_rules! services {
-    ($($field:ident: $module:ident::$service:ident, $client_module:ident::$client:ident {
-        $($name:ident $method:ident($request:ident) -> $reply:ident, $is_immediate:literal;)*
+    ($($field:ident: $module:ident::$service:ident {
+        $($name:ident $method:ident, $is_immediate:literal;)*
     })*) => {
         const ROUTES: &[Route] = &[$($(Route {
             path: concat!("/quarry.v1.", stringify!($service), "/", stringify!($name)),
@@ -106,7 +64,42 @@ macro_rules! services {
         }
     };
 }
-multiplexed_calls!(services);
+
+// The multiplexed calls. `true` marks one that usually finishes without waiting, so that the server tries it without a
+// task.
+services! {
+    control: control_server::Control {
+        Resolve resolve, true;
+        Publish publish, false;
+        Pin pin, false;
+        RenewPin renew_pin, false;
+        ReleasePin release_pin, false;
+        Lookup lookup, true;
+        KeepPins keep_pins, false;
+        Exists exists, false;
+        Delete delete, false;
+        Grant grant, false;
+        Seal seal, false;
+    }
+    data_node: data_node_server::DataNode {
+        Commit commit, false;
+        Confirm confirm, true;
+        Arm arm, false;
+        Close close, false;
+    }
+    durability: durability_server::Durability {
+        GrantWith grant_with, false;
+        Locate locate, false;
+    }
+    objects: objects_server::Objects {
+        OpenObject open_object, false;
+        OpenObjects open_objects, false;
+        GrantPages grant_pages, false;
+        PublishObject publish_object, false;
+        PublishObjects publish_objects, false;
+        StatObjects stat_objects, false;
+    }
+}
 
 #[cfg(test)]
 mod tests {

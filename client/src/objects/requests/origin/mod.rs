@@ -9,7 +9,7 @@ use crate::{
     client::shared::Shared,
     error::untrusted,
     objects::{
-        error::{ObjectError, refuse_unimplemented},
+        error::{ObjectError, unimplemented},
         types::{LeftOut, ObjectStat},
     },
     read::{
@@ -20,14 +20,18 @@ use crate::{
 };
 use bytes::Bytes;
 use failover::{Miss, ask};
-use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_cluster::with_timeout;
+use quarry_proto::{
+    rpc,
+    v1::{self, origin_failure::Kind},
+};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::{Layout, ObjectKey},
 };
 use std::ops::Range;
 use tokio::time::{Instant, timeout_at};
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 const REMOVED: &str = "another program has removed it from the origin: put it again, or delete the key";
 
@@ -95,10 +99,12 @@ impl Origin<'_> {
     ) -> Result<Option<ObjectStat>, ObjectError> {
         let attempt = |node| async move {
             let request = v1::StatOriginRequest { namespace: self.namespace.0, key: key_bytes(key), mark, fresh };
-            let send = |link, request| async move {
-                control::origins(link).stat_origin(request).await.map_err(refuse_unimplemented)
-            };
-            let reply = self.shared.session.control.try_node_over(node, "StatOrigin", request, deadline, send).await?;
+            let reply = self
+                .shared
+                .session
+                .control
+                .try_node(node, rpc::stat_origin(&request).if_unknown(unimplemented), deadline)
+                .await?;
             reply.failure.map_or(Ok(reply.object), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, key.as_ref(), None);
@@ -113,11 +119,9 @@ impl Origin<'_> {
         deadline: Instant,
     ) -> Result<OriginPage, ObjectError> {
         let attempt = |node| async move {
-            let send = |link, request| async move {
-                control::origins(link).list_origin(request).await.map_err(refuse_unimplemented)
-            };
             let control = &self.shared.session.control;
-            let mut reply = control.try_node_over(node, "ListOrigin", request.clone(), deadline, send).await?;
+            let mut reply =
+                control.try_node(node, rpc::list_origin(&request).if_unknown(unimplemented), deadline).await?;
             reply.failure.take().map_or(Ok(reply), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);
@@ -205,10 +209,11 @@ impl Origin<'_> {
         let Shared { session, reader, .. } = self.shared;
         let (options, sent) = reader.staged.begin(node, partial.is_some(), range);
         let request = v1::ReadOriginRequest { options: Some(options), ..request.clone() };
-        let send = |link, request| async move {
-            control::origins(link).read_origin(request).await.map_err(refuse_unimplemented)
+        let open = |link| async move {
+            let parts = control::origins(link).read_origin(with_timeout(request, deadline)).await;
+            parts.map_err(|status| if status.code() == Code::Unimplemented { unimplemented().into() } else { status })
         };
-        let mut parts = session.control.try_node_over(node, "ReadOrigin", request, deadline, send).await?;
+        let mut parts = session.control.open_stream(node, "ReadOrigin", deadline, open).await?;
         let first = next_part(&mut parts).await?.unwrap_or_default();
         // An older node ignores the range.
         let (held, crc) = range.cloned().zip(first.range_crc).unwrap_or((0..page_bytes, first.crc));

@@ -6,7 +6,10 @@ use crate::{
     output::plural,
 };
 use futures::future::join_all;
-use quarry_proto::v1::{self, objects_client::ObjectsClient};
+use quarry_proto::{
+    rpc,
+    v1::{self},
+};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::object::UploadState;
 use serde_json::{Map, Value, json};
@@ -164,10 +167,7 @@ impl ObjectCounts {
 }
 
 async fn status(trust: &Trust, address: &str, deadline: Duration) -> Result<v1::ObjectsStatusReply, CallError> {
-    call(trust, Expect::META, address, deadline, |calls| async {
-        ObjectsClient::new(calls).objects_status(v1::ObjectsStatusRequest {}).await
-    })
-    .await
+    call(trust, Expect::META, address, rpc::objects_status(&v1::ObjectsStatusRequest {}), deadline).await
 }
 
 /// The objects in any of `states`, and their bytes.

@@ -13,7 +13,7 @@ use super::{
 use crate::exit::{Code, Failure};
 use futures::future::OptionFuture;
 use quarry_client::{CallError, Metadata, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState};
-use quarry_proto::refusal::Refusal;
+use quarry_proto::cause::Cause;
 use quarry_wire::{object::is_content_type, units::millis};
 use std::{sync::atomic::Ordering, time::SystemTime};
 
@@ -205,9 +205,7 @@ fn with_time(metadata: &Metadata, saved: SystemTime) -> Option<Metadata> {
 /// Whether the cluster runs a release without markers, or has not finished the upgrade from one.
 fn lacks_markers(error: &ObjectError) -> bool {
     match error {
-        ObjectError::Call(CallError::Refused(refusal)) => {
-            matches!(&**refusal, Refusal::Malformed(it) if it.field == "state version")
-        }
+        ObjectError::Call(CallError::Refused(refusal)) => Cause::of(refusal) == Cause::StateVersion,
         error => matches!(error, ObjectError::ClusterTooOld),
     }
 }
