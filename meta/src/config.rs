@@ -1,6 +1,6 @@
 //! Configuration of a meta node.
 
-use crate::{error::MetaError, node::clock::WallClock};
+use crate::{clock::WallClock, error::MetaError};
 use quarry_encryption::MasterKeySource;
 pub use quarry_meta_state::shard::Watermarks;
 pub use quarry_raft::Timing;

@@ -35,31 +35,34 @@
 //!
 //! Every wait has a deadline: the caller's (`grpc-timeout`), or the configured one.
 
+mod calls;
+mod clock;
 mod config;
 mod copies;
 mod datanodes;
 mod error;
+mod folder;
 mod groups;
+mod lending;
 mod members;
 mod metrics;
 mod node;
 mod objects;
 pub mod recovery;
+mod replica;
 mod service;
 mod shard;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod space;
 
+pub use clock::WallClock;
 pub use config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig, SHARDS_MAX, Timing, Watermarks};
-pub use datanodes::revocations::ListConflict;
 pub use error::MetaError;
-pub use members::exclusion::old_generation_advice;
-pub use members::marks::lost_folder_advice;
+pub use members::{exclusion::old_generation_advice, marks::lost_folder_advice};
 pub use metrics::describe_metrics;
-pub use node::MetaNode;
-pub use node::clock::WallClock;
-pub use node::probe::MetaProbe;
+pub use node::{MetaNode, probe::MetaProbe};
 pub use quarry_meta_state::map::RegionMap;
 pub use quarry_raft::{Fault, FaultCause};
 pub use recovery::backup;
+pub use replica::revocations::ListConflict;

@@ -11,19 +11,18 @@ pub use crate::objects::{
 
 use crate::{
     datanodes::{detector::Detector, liveness::NodeLiveness},
-    groups::{
-        Groups, feed,
+    groups::Groups,
+    lending,
+    members::leadership::Leaderships,
+    replica::{
+        feed, grants,
+        grants::{GrantError, GrantPlanRequest},
         hosted::Hosted,
         machine::{ApplyHook, Replicated, StateMachine},
-        read_leases::{self, Leased},
     },
-    members::leadership::Leaderships,
     service,
-    shard::HostedShard,
-    space::{
-        grants::{self, GrantError, GrantPlanRequest},
-        lending, reclaimer,
-    },
+    shard::{HostedShard, read_leases, read_leases::Leased},
+    space::reclaimer,
 };
 use quarry_meta_state::{
     Directory, Entry, RequestRefusal, Shard,

@@ -3,11 +3,14 @@
 //! The leader keeps no state of a job. After a failure the grant expires, and the values stay as they were.
 
 use crate::{
+    calls::refusals::unexpected_outcome,
     config::MetaConfig,
-    datanodes::holders::{self, CallError, Holders},
-    service::refusals::unexpected_outcome,
+    datanodes::{
+        holders,
+        holders::{CallError, Holders},
+    },
+    replica::grants::{is_stale_plan, sign},
     shard::HostedShard,
-    space::grants::{is_stale_plan, sign},
 };
 use bytes::Bytes;
 use quarry_meta_state::shard::{CommitEntry, ShardCommand, ShardOutcome};

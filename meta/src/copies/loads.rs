@@ -11,13 +11,13 @@ use crate::{
         pauses::NodePauses,
     },
     datanodes::{holders::Holders, liveness::NodeLiveness},
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
-    metrics,
+    groups::Groups,
+    lending, metrics,
+    replica::{grants::REPLANS_MAX, hosted::PROPOSAL_TIMEOUT},
     shard::{
         HostedShard,
         loads::{Demand, READ_WAIT_MAX},
     },
-    space::{grants::REPLANS_MAX, lending},
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -28,10 +28,9 @@ use quarry_meta_state::{
     },
 };
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, journal_client::JournalClient},
+    v1::{self},
 };
 use quarry_wire::{
     frame,

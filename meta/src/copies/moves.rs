@@ -8,14 +8,14 @@
 //! empties the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
 
 use crate::{
+    calls::refusals,
     config::MetaConfig,
     copies::job::{CopyJob, HolderResult, JOB_TIMEOUT, NoSlab},
     datanodes::{holders::Holders, liveness::NodeLiveness},
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    groups::Groups,
     metrics,
-    service::refusals,
+    replica::{grants::REPLANS_MAX, hosted::PROPOSAL_TIMEOUT},
     shard::HostedShard,
-    space::grants::REPLANS_MAX,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -24,15 +24,13 @@ use quarry_meta_state::{
     shard::{CommitEntry, CompactionRequest, Mode, PlannedMove, ResolvedCopy, SlotRef, Sparse},
 };
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, data_node_client::DataNodeClient, replenish_client::ReplenishClient},
+    v1::{self},
 };
 use quarry_wire::{
     grant::Grant,
     ids::{ExtentId, NodeId, Ordinal},
-    limits::MESSAGE_BYTES_MAX,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};

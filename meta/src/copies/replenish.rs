@@ -10,7 +10,8 @@ use crate::{
     config::MetaConfig,
     copies::{
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
-        moves::{self, copies_to_move},
+        moves,
+        moves::copies_to_move,
         pacer::Pacer,
     },
     datanodes::{
@@ -18,9 +19,8 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
-    metrics,
+    lending, metrics,
     shard::HostedShard,
-    space::lending,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, future::try_join_all};

@@ -8,9 +8,9 @@ use crate::{
         judge::{Judge, Poll},
         liveness::NodeLiveness,
     },
-    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
     members::leadership::Leaderships,
     metrics,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -19,13 +19,12 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
 };
 use quarry_proto::{
-    protocol::Announce,
     rpc,
-    v1::{self, admin_client::AdminClient, registry_client::RegistryClient},
+    v1::{self},
 };
 use quarry_raft::Term;
 use quarry_trust::{Dialer, Expect, Trust};
-use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
+use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, transport::Channel};

@@ -7,7 +7,7 @@
 //! An administrator can admit the waiting process instead. That consent is not replicated and ends with the process,
 //! so it never covers a later accident. The command repeats it until the node has reported its journal.
 
-use crate::{config::MetaConfig, groups::Groups, members::change::wait_until_applied, service::refusals};
+use crate::{calls::refusals, config::MetaConfig, groups::Groups, members::change::wait_until_applied};
 use parking_lot::Mutex;
 use quarry_meta_state::{Directory, Shard};
 use quarry_proto::{

@@ -7,14 +7,13 @@
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
-use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, service::refusals};
+use crate::{calls::refusals, datanodes::liveness::NodeLiveness, replica::hosted::Hosted};
 use parking_lot::Mutex;
 use quarry_meta_state::Directory;
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, data_node_client::DataNodeClient, node_refused::Reason},
+    v1::{self, node_refused::Reason},
 };
 use quarry_trust::{Dialer, Expect, Trust};
 use quarry_wire::ids::NodeId;

@@ -1,7 +1,7 @@
 //! Calls from a shard's leader to data nodes, and the publication of the copies that they attest.
 
 use crate::{
-    config::MetaConfig, datanodes::attestations, groups::Groups, service::refusals::unexpected_outcome,
+    calls::refusals::unexpected_outcome, config::MetaConfig, datanodes::attestations, groups::Groups,
     shard::HostedShard,
 };
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Status, transport::Channel};
 
 /// A connection that was unused for this long is not reused, because the network may have dropped it silently.
 const IDLE_MAX: Duration = Duration::from_secs(30);

@@ -10,7 +10,7 @@ use crate::{
         judge::{Findings, Silences},
         paths::PathReports,
     },
-    groups::hosted::Hosted,
+    replica::hosted::Hosted,
 };
 use parking_lot::Mutex;
 use quarry_meta_state::Directory;

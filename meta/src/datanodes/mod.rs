@@ -10,7 +10,6 @@
 //! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
 //! | `attestations` | verifying attestations (*Nothing unsigned*) |
-//! | `revocations` | validating revocation lists |
 //! | `purge` | removing the copies that revoked keys signed |
 
 pub(crate) mod attestations;
@@ -22,4 +21,3 @@ pub(crate) mod judge;
 pub(crate) mod liveness;
 pub(crate) mod paths;
 pub(crate) mod purge;
-pub(crate) mod revocations;

@@ -3,7 +3,7 @@
 //! The shard plans the commands and this task proposes them. Each shard's leader reads the revocation list from its
 //! local directory replica.
 
-use crate::groups::hosted::{Hosted, PROPOSAL_TIMEOUT};
+use crate::replica::hosted::{Hosted, PROPOSAL_TIMEOUT};
 use futures::future::join_all;
 use quarry_meta_state::{Directory, Shard, shard::RevokedValue};
 use quarry_proto::refusal::Refusal;

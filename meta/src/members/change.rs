@@ -8,14 +8,14 @@
 //! follow the change for as long as possible.
 
 use crate::{
+    calls::refusals::{RETRY, not_ready},
     config::MetaConfig,
-    groups::{
-        Groups,
+    groups::Groups,
+    members::peers::collect_statuses,
+    replica::{
         hosted::{Hosted, PROPOSAL_TIMEOUT},
         machine::Replicated,
     },
-    members::peers::collect_statuses,
-    service::refusals::{RETRY, not_ready},
 };
 use futures::future::join_all;
 use quarry_meta_state::{

@@ -5,14 +5,14 @@
 //! such nodes could still form a majority among themselves.
 
 use crate::{
+    calls::gate::Gate,
     config::MetaConfig,
-    groups::hosted::Hosted,
     members::{
         change::{PEER_TIMEOUT, may_connect},
+        health::Health,
         peers::fetch_status,
     },
-    node::health::Health,
-    service::Gate,
+    replica::hosted::Hosted,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_meta_state::Directory;

@@ -116,29 +116,6 @@ impl Stability {
     }
 }
 
-/// Why a leadership was transferred.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
-    /// This node led more than its share.
-    Balance,
-    /// This node is draining or shutting down.
-    Drain,
-    /// An operator requested the transfer.
-    Operator,
-}
-
-impl Reason {
-    pub(crate) const ALL: [Self; 3] = [Self::Balance, Self::Drain, Self::Operator];
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Balance => "balance",
-            Self::Drain => "drain",
-            Self::Operator => "operator",
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

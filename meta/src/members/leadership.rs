@@ -7,10 +7,12 @@
 //! Invariants: a node runs one transfer or one drain at a time, and a leader logs its last stamp before a transfer.
 
 use crate::{
-    groups::{Groups, hosted::Hosted, machine::Replicated},
-    members::leader_balance::{GroupLeader, LeaderTransfer, Reason, Stability, View, next_transfer},
+    calls::refusals,
+    groups::Groups,
+    members::leader_balance::{GroupLeader, LeaderTransfer, Stability, View, next_transfer},
     metrics,
-    service::refusals,
+    metrics::Reason,
+    replica::{hosted::Hosted, machine::Replicated},
 };
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `change` | the steps of a membership change (*Epochs are monotonic*) |
 //! | `exclusion` | detecting that this node was removed or is of an old generation |
+//! | `health` | whether this node serves, for load balancers and supervisors |
 //! | `marks` | the mark of a data folder in status reports |
 //! | `peers` | querying the status of other meta nodes |
 //! | `leader_balance` | planning leadership transfers |
@@ -12,6 +13,7 @@
 
 pub(crate) mod change;
 pub(crate) mod exclusion;
+pub(crate) mod health;
 pub(crate) mod leader_balance;
 pub(crate) mod leadership;
 pub(crate) mod marks;

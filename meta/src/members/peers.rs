@@ -1,19 +1,18 @@
 //! Queries the status of other meta nodes.
 
 use crate::{
+    calls::refusals,
     groups::Groups,
     members::{change::PEER_TIMEOUT, marks},
-    service::refusals,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, admin_client::AdminClient},
+    v1::{self},
 };
 use quarry_trust::{Dialer, Expect, Trust};
-use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
+use quarry_wire::ids::NodeId;
 use tokio::time::{Instant, timeout_at};
 
 /// The deadline for a call to a peer, early enough to report a timeout to the caller.

@@ -11,11 +11,12 @@
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
 
 use crate::{
+    calls::refusals,
     config::MetaConfig,
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    folder::disk,
+    groups::Groups,
     members::peers::{fetch_status, peer_deadline},
-    node::disk,
-    service::refusals,
+    replica::hosted::PROPOSAL_TIMEOUT,
     shard::HostedShard,
 };
 use futures::future::join_all;

@@ -6,7 +6,6 @@ pub(crate) mod durable;
 pub(crate) mod namespaces;
 pub(crate) mod objects;
 
-use crate::members::leader_balance::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
@@ -194,6 +193,29 @@ pub(crate) fn moved(shard: ShardId, values: usize, bytes: u64) {
 /// Counts restored copies of cache values.
 pub(crate) fn replenished(shard: ShardId, copies: usize) {
     counter!(REPLENISHED, "shard" => shard.0.to_string()).increment(copies as u64);
+}
+
+/// Why a leadership was transferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// This node led more than its share.
+    Balance,
+    /// This node is draining or shutting down.
+    Drain,
+    /// An operator requested the transfer.
+    Operator,
+}
+
+impl Reason {
+    pub(crate) const ALL: [Self; 3] = [Self::Balance, Self::Drain, Self::Operator];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Balance => "balance",
+            Self::Drain => "drain",
+            Self::Operator => "operator",
+        }
+    }
 }
 
 /// Counts a leadership transfer.

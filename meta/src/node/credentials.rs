@@ -4,7 +4,7 @@
 //! only starts and ends the drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier
 //! stays after the renewal.
 
-use crate::{config::MetaConfig, groups::hosted::Hosted, members::leadership::Leaderships};
+use crate::{config::MetaConfig, members::leadership::Leaderships, replica::hosted::Hosted};
 use quarry_meta_state::Directory;
 use quarry_trust::Trust;
 use std::{sync::Arc, time::Duration};

@@ -2,10 +2,11 @@
 
 use crate::{
     config::MetaConfig,
+    folder::encryption::Encryption,
     groups::Groups,
-    members::leadership,
+    members::{health::Health, leadership},
     metrics,
-    node::{encryption::Encryption, health::Health, status::StatusReporter},
+    service::status::StatusReporter,
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{

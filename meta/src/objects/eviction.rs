@@ -4,9 +4,10 @@
 //! proposes those of the shards that it leads.
 
 use crate::{
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    calls::refusals,
+    groups::Groups,
     metrics,
-    service::refusals,
+    replica::hosted::PROPOSAL_TIMEOUT,
     shard::HostedShard,
     space::journals::{Journals, Shortfalls},
 };

@@ -8,7 +8,7 @@ use super::{
     identity::{Folder, Report, not_inspected},
     origins::{Origins, has_uploads, is_unimplemented},
 };
-use crate::groups::hosted::PROPOSAL_TIMEOUT;
+use crate::replica::hosted::PROPOSAL_TIMEOUT;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_meta_state::directory::DirectoryCommand;

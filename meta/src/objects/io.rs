@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     datanodes::holders::CallError,
-    groups::hosted::PROPOSAL_TIMEOUT,
+    replica::hosted::PROPOSAL_TIMEOUT,
     shard::{HostedShard, objects::Progress},
 };
 use quarry_meta_state::{

@@ -10,12 +10,7 @@ use super::{
     io::AttemptIo,
     queue::{Outcome, Start},
 };
-use crate::{
-    config::MetaConfig,
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
-    metrics,
-    shard::HostedShard,
-};
+use crate::{config::MetaConfig, groups::Groups, metrics, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -23,10 +18,9 @@ use quarry_meta_state::{
     shard::objects::{Detail, NamedStatus, ObjectCommand, ObjectRecord, UploadEnd},
 };
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, objects_client::ObjectsClient, persist_named_reply::Outcome as Reported},
+    v1::{self, persist_named_reply::Outcome as Reported},
 };
 use quarry_trust::{Dialer, Expect};
 use quarry_wire::{
@@ -35,7 +29,7 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
-use tonic::{Request, transport::Channel};
+use tonic::transport::Channel;
 
 /// The pause between rounds is a quarter of the wait so far, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_millis(50);

@@ -41,8 +41,9 @@ pub(crate) use origins::Origins;
 
 use crate::{
     config::ObjectsConfig,
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    groups::Groups,
     members::upgrade::Upgrader,
+    replica::hosted::PROPOSAL_TIMEOUT,
     shard::{HostedShard, objects::REQUESTED_MAX},
 };
 use alarms::Alarms;

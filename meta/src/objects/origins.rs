@@ -19,9 +19,8 @@ use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_meta_state::{Shard, shard::objects::ObjectId};
 use quarry_proto::{
-    protocol::Announce,
     rpc,
-    v1::{self, origin_failure::Kind, origins_client::OriginsClient},
+    v1::{self, origin_failure::Kind},
 };
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
@@ -39,7 +38,7 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
 };
-use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService, transport::Channel};
+use tonic::Code;
 
 /// Timeout of one call to a data node. If staging a part takes longer, the node asks the leader to repeat the call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -140,7 +139,7 @@ impl Origins {
         }
         let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
         let head = |node| async move {
-            let call = self.holders.call(node, rpc::look(&message), deadline);
+            let call = self.holders.call(node, rpc::look(message), deadline);
             let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
             OriginError::check(reply.failure.take())?;
             if reply.object.is_none() && self.is_in_unchecked_folder(id, node) {
@@ -163,7 +162,7 @@ impl Origins {
         let keys = keys.iter().map(|key| key.to_string().into()).collect();
         let message = &v1::FindAbsentRequest { namespace: namespace.0, keys };
         let find = |node| async move {
-            let call = self.holders.call(node, rpc::find_absent(&message), deadline);
+            let call = self.holders.call(node, rpc::find_absent(message), deadline);
             let reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
             OriginError::check(reply.failure).map(|()| reply.absent)
         };
@@ -188,7 +187,7 @@ impl Origins {
         let message = &v1::AbortUploadRequest { target: Some(target) };
         let deadline = Instant::now() + CALL_TIMEOUT;
         let abort = |node| async move {
-            let call = self.holders.call(node, rpc::abort_upload(&message), deadline);
+            let call = self.holders.call(node, rpc::abort_upload(message), deadline);
             OriginError::check(call.await.map_err(|error| OriginError::unreachable(node, &error))?.failure)
         };
         self.on_any_node(namespace, deadline, abort).await.map(drop)

@@ -1,7 +1,7 @@
 //! Checks a data folder and installs the recovered states in it.
 
 use super::{error::RecoveryError, state::ClusterState};
-use crate::node::disk;
+use crate::folder::disk;
 use quarry_encryption::KeyStore;
 use quarry_meta_state::Directory;
 use quarry_raft::RaftNodeId;

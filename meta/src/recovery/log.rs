@@ -2,8 +2,8 @@
 
 use super::{error::RecoveryError, folder::check_exists};
 use crate::{
-    groups::machine::Replicated,
-    node::{disk, encryption},
+    folder::{disk, encryption},
+    replica::machine::Replicated,
 };
 use quarry_encryption::MasterKeySource;
 use quarry_meta_state::{Directory, Entry, Shard};

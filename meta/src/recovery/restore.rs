@@ -6,7 +6,7 @@ use super::{
     state::{ClusterState, NewMeta, next_generation},
 };
 use crate::{
-    node::encryption,
+    folder::encryption,
     recovery::backup::{Backup, Manifest},
 };
 use quarry_encryption::MasterKeySource;

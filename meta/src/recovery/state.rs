@@ -4,8 +4,8 @@ use super::error::RecoveryError;
 use crate::{
     config::SHARDS_MAX,
     error::MetaError,
-    groups::machine::{Frozen, Replicated},
     recovery::backup::{Backup, Part},
+    replica::machine::{Frozen, Replicated},
 };
 use quarry_meta_state::{
     Directory, Entry, EntryError, Shard,
@@ -87,7 +87,7 @@ impl ClusterState {
         let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();
         let dropped: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_dropped).collect();
         if let Some(list) = revocations {
-            crate::datanodes::revocations::check_successor(directory.revocations(), &list.statement)?;
+            crate::replica::revocations::check_successor(directory.revocations(), &list.statement)?;
             apply(directory, DirectoryCommand::Revoke(list))?;
         }
         for NewMeta { node, address, certificate } in metas {

@@ -5,7 +5,7 @@ use super::{
     folder::{RecoveryReport, check_exists, install, report},
     state::{ClusterState, next_generation},
 };
-use crate::node::{disk, encryption};
+use crate::folder::{disk, encryption};
 use quarry_encryption::{KeyStore, MasterKeySource};
 use quarry_raft::{FoundGroup, GroupId, Offline, RaftNodeId};
 use quarry_wire::ids::{ClusterUuid, Generation, NodeId};

@@ -8,20 +8,18 @@
 //! | `namespaces` | changing, clearing and deleting namespaces |
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
-//! | `gate` | admission and deadlines of calls |
 //! | `names` | the names of namespaces, for limited clients |
-//! | `messages`, `refusals`, `validate` | conversions, refusals and checks that the handlers share |
+//! | `messages`, `validate` | conversions and checks that the handlers share |
 
 mod admin;
 pub(crate) mod control;
 pub(crate) mod durability;
-mod gate;
 pub(crate) mod messages;
 mod names;
 mod namespaces;
 mod objects;
-pub(crate) mod refusals;
 mod registry;
+pub(crate) mod status;
 mod validate;
 
 pub(crate) use admin::AdminService;
@@ -29,7 +27,6 @@ pub(crate) use control::{ControlService, grant::Allocator};
 pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
-pub(crate) use gate::Gate;
 pub(crate) use namespaces::NamespacesService;
 pub(crate) use objects::ObjectsService;
 pub(crate) use registry::RegistryService;

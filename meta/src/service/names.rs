@@ -1,7 +1,6 @@
 //! The names by which limited clients are admitted, from the local directory replica.
 
-use super::refusals;
-use crate::groups::Groups;
+use crate::{calls::refusals, groups::Groups};
 use quarry_meta_state::{Directory, directory::namespaces::NAMESPACES_PER_GENERATION};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::NamespaceNames;

@@ -2,17 +2,14 @@
 
 use super::{
     control::{namespaces::check_quota, probe::at_one_index},
-    gate::Gate,
-    refusals::{self, unexpected_outcome},
     validate::{check_namespace, request_id},
 };
 use crate::{
+    calls::{gate::Gate, refusals, refusals::unexpected_outcome},
     groups::Groups,
     objects::Origins,
-    space::{
-        grants::request_refused,
-        purger::{leftovers, total_leftovers},
-    },
+    replica::grants::request_refused,
+    space::purger::{leftovers, total_leftovers},
 };
 use quarry_meta_state::{
     Directory, RequestRefusal, Shard,

@@ -1,8 +1,8 @@
 //! Request validation and refusals that several handlers share.
 
 use crate::{
+    calls::{refusals, refusals::not_bootstrapped},
     groups::Groups,
-    service::refusals::{self, not_bootstrapped},
     shard::HostedShard,
 };
 use quarry_meta_state::{

@@ -1,6 +1,6 @@
 //! Input to a shard's eviction task: reported shortages, the rate of grants and the recently leased values.
 
-use crate::space::recent::RecentLeases;
+use crate::shard::recent::RecentLeases;
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Pace, Shortage};
 use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};

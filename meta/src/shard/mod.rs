@@ -9,20 +9,22 @@ pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
 mod page_moves;
+pub(crate) mod read_leases;
+pub(crate) mod recent;
 pub(crate) mod reclaim;
 mod slab_leases;
+pub(crate) mod suspend;
+pub(crate) mod tree;
 
 use crate::{
-    groups::{
+    calls::refusals,
+    metrics,
+    metrics::namespaces::{Meters, Namespaces},
+    replica::{
         hosted::{Hosted, PROPOSAL_TIMEOUT},
         proposer::AppliedCommand,
-        read_leases::Horizon,
     },
-    metrics::{
-        self,
-        namespaces::{Meters, Namespaces},
-    },
-    service::{control::tree::TreeCache, refusals},
+    shard::{read_leases::Horizon, tree::TreeCache},
 };
 use drains::Drains;
 use eviction::Eviction;

@@ -1,6 +1,6 @@
 //! The extents that a shard's leader drains in order to return them to the directory.
 
-use crate::groups::hosted::Hosted;
+use crate::replica::hosted::Hosted;
 use parking_lot::Mutex;
 use quarry_meta_state::{Shard, lending::ShardMemory};
 use quarry_raft::LogIndex;

@@ -18,12 +18,12 @@
 //! at most half of its values and no writer is waiting for memory.
 
 use crate::{
+    calls::refusals,
     config::Watermarks,
     copies::moves::MovePlanner,
     groups::Groups,
-    service::refusals,
-    shard::{HostedShard, VICTIMS_MAX, eviction::Shortages},
-    space::{lending, recent::RecentLeases},
+    lending,
+    shard::{HostedShard, VICTIMS_MAX, eviction::Shortages, recent::RecentLeases},
 };
 use quarry_meta_state::{
     Shard,

@@ -1,10 +1,7 @@
 //! Finishes the deletes of namespaces: purges the shards that this node leads, and takes the directory's next step if
 //! it leads that. All progress is replicated, so a new leader simply continues.
 
-use crate::{
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
-    shard::HostedShard,
-};
+use crate::{groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::join_all;
 use quarry_meta_state::{
     Shard,

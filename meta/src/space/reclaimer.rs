@@ -2,10 +2,10 @@
 //!
 //! The timers and the drains in progress are local, and a new leader restarts them.
 
-use super::lending::{EXTENT_PROPOSAL_TIMEOUT, PAUSE_FACTOR, shard_memory};
 use crate::{
-    groups::hosted::Hosted,
+    lending::{EXTENT_PROPOSAL_TIMEOUT, PAUSE_FACTOR, shard_memory},
     metrics,
+    replica::hosted::Hosted,
     shard::{HostedShard, reclaim::DrainingExtent},
 };
 use futures::future::{join_all, select_all};

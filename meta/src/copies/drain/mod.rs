@@ -9,6 +9,7 @@
 mod window;
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     config::MetaConfig,
     copies::{
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
@@ -19,11 +20,10 @@ use crate::{
         holders::Holders,
         liveness::{JournalReport, NodeLiveness},
     },
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
-    metrics,
-    service::refusals::{self, unexpected_outcome},
+    groups::Groups,
+    lending, metrics,
+    replica::hosted::PROPOSAL_TIMEOUT,
     shard::{HostedShard, drains::Blocked},
-    space::lending,
 };
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};

@@ -1,10 +1,6 @@
 //! Reports faulty but running holders to the shard, so that their copies stop counting and are replaced.
 
-use crate::{
-    datanodes::liveness::NodeLiveness,
-    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
-    shard::HostedShard,
-};
+use crate::{datanodes::liveness::NodeLiveness, groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use quarry_meta_state::shard::ShardCommand;
 use quarry_proto::v1::journal_status::State;
 use quarry_wire::certificate::Role;

@@ -2,7 +2,7 @@
 
 use super::schedule::{Job, Outcome, Route, cost};
 use crate::{
-    datanodes::holders::Holders, groups::hosted::PROPOSAL_TIMEOUT, metrics, service::refusals::unexpected_outcome,
+    calls::refusals::unexpected_outcome, datanodes::holders::Holders, metrics, replica::hosted::PROPOSAL_TIMEOUT,
     shard::HostedShard,
 };
 use quarry_meta_state::shard::{
@@ -10,10 +10,9 @@ use quarry_meta_state::shard::{
     durable::{DurableCommand, DurableOutcome},
 };
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, journal_client::JournalClient},
+    v1::{self},
 };
 use quarry_wire::ids::GrantId;
 use std::time::Duration;

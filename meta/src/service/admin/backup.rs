@@ -5,9 +5,10 @@
 //! index; the caller is responsible for combining consistent states.
 
 use crate::{
+    calls::{gate::Gate, refusals},
     config::MetaConfig,
-    groups::{Groups, hosted::Hosted, machine::Replicated},
-    service::{gate::Gate, refusals},
+    groups::Groups,
+    replica::{hosted::Hosted, machine::Replicated},
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -235,7 +236,7 @@ fn hash_of(state: Box<dyn SnapshotWriter>) -> io::Result<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::machine::Frozen;
+    use crate::replica::machine::Frozen;
     use quarry_meta_state::Directory;
 
     #[test]

@@ -7,10 +7,9 @@ use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline};
 use futures::future::join_all;
 use quarry_encryption::DataKey;
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, encryption_client::EncryptionClient, save_group_request::Destination},
+    v1::{self, save_group_request::Destination},
 };
 use quarry_raft::Host;
 use quarry_trust::{Dialer, Expect};

@@ -1,18 +1,17 @@
 //! Bootstrap: checks the plan, marks the founders' folders, forms the groups and writes the directory's first entries.
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     config::MetaConfig,
-    groups::{Groups, hosted::Hosted, machine::Replicated},
+    groups::Groups,
     members::{
         leadership::Leaderships,
         marks,
         peers::{check_group_count, fetch_status},
         upgrade::Upgrader,
     },
-    service::{
-        refusals::{self, unexpected_outcome},
-        validate::node_refused,
-    },
+    replica::{hosted::Hosted, machine::Replicated},
+    service::validate::node_refused,
 };
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
@@ -152,7 +151,7 @@ pub(crate) async fn bootstrap(
 }
 
 fn check_outcomes(
-    results: Vec<Result<crate::groups::proposer::AppliedCommand<DirectoryOutcome>, Refusal>>,
+    results: Vec<Result<crate::replica::proposer::AppliedCommand<DirectoryOutcome>, Refusal>>,
 ) -> Result<(), Refusal> {
     for result in results {
         match result?.outcome {

@@ -4,6 +4,7 @@
 //! responsive quorum. [`crate::members::change`] executes accepted changes.
 
 use crate::{
+    calls::refusals::{not_bootstrapped, unexpected_outcome},
     config::MetaConfig,
     groups::Groups,
     members::{
@@ -12,10 +13,7 @@ use crate::{
         peers::{check_group_count, collect_statuses, fetch_status, peer_deadline},
         upgrade,
     },
-    service::{
-        refusals::{not_bootstrapped, unexpected_outcome},
-        validate::node_refused,
-    },
+    service::validate::node_refused,
 };
 use quarry_meta_state::{
     Directory,

@@ -6,12 +6,12 @@ pub(crate) mod bootstrap;
 pub(crate) mod members;
 pub(crate) mod revoke;
 
-use super::gate::Gate;
 use crate::{
+    calls::gate::Gate,
     config::MetaConfig,
     groups::Groups,
     members::{leader_balance::LeaderTransfer, leadership::Leaderships, upgrade::Upgrader},
-    node::status::StatusReporter,
+    service::status::StatusReporter,
 };
 use bootstrap::bootstrap;
 use futures::StreamExt;

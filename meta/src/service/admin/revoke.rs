@@ -2,10 +2,8 @@
 //! purge.
 
 use crate::{
-    config::MetaConfig,
-    datanodes::purge,
-    groups::Groups,
-    service::{refusals::unexpected_outcome, validate::node_refused},
+    calls::refusals::unexpected_outcome, config::MetaConfig, datanodes::purge, groups::Groups,
+    service::validate::node_refused,
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome};
 use quarry_proto::{convert, refusal::Refusal, v1};

@@ -2,23 +2,24 @@
 //! room for it.
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     config::MetaConfig,
     datanodes::liveness::NodeLiveness,
     groups::Groups,
+    lending,
     members::upgrade::Upgrader,
     metrics,
     objects::evict_for_quota,
+    replica::{
+        grants,
+        grants::{GrantError, GrantPlanRequest, sign},
+    },
     service::{
         messages,
-        refusals::{self, unexpected_outcome},
         validate::{check_not_deleted, holds_objects, request_id},
     },
     shard::HostedShard,
-    space::{
-        grants::{self, GrantError, GrantPlanRequest, sign},
-        journals::{Admission, Candidates, Journals},
-        lending,
-    },
+    space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
     Shard,

@@ -6,14 +6,14 @@
 
 use super::resolve::{add_directory_changes, build_reply};
 use crate::{
-    groups::{Groups, read_leases},
+    calls::{refusals, refusals::unexpected_outcome},
+    groups::Groups,
+    replica::grants::REPLANS_MAX,
     service::{
         messages::millis_u32,
-        refusals::{self, unexpected_outcome},
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
-    shard::HostedShard,
-    space::grants::REPLANS_MAX,
+    shard::{HostedShard, read_leases},
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{

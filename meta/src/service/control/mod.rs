@@ -8,22 +8,17 @@ pub(crate) mod pins;
 pub(crate) mod probe;
 pub(crate) mod publish;
 pub(crate) mod resolve;
-pub(crate) mod tree;
 
-use super::{
-    gate::Gate,
-    validate::{check_values, key_of_shard, request_id},
-};
+use super::validate::{check_values, key_of_shard, request_id};
 use crate::{
+    calls::{gate::Gate, refusals, refusals::unexpected_outcome},
     config::{MetaConfig, ReadsConfig},
     datanodes::liveness::NodeLiveness,
-    groups::{Groups, suspend::SuspendWatch},
+    groups::Groups,
     members::upgrade::Upgrader,
-    service::{
-        messages,
-        refusals::{self, unexpected_outcome},
-    },
-    space::grants::request_refused,
+    replica::grants::request_refused,
+    service::messages,
+    shard::suspend::SuspendWatch,
 };
 use futures::future::join_all;
 use grant::{Allocator, Contents};

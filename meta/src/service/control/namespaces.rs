@@ -2,14 +2,17 @@
 //! the cluster's state version.
 
 use crate::{
-    groups::{Groups, proposer::AppliedCommand},
+    calls::{
+        refusals,
+        refusals::{not_bootstrapped, unexpected_outcome},
+    },
+    groups::Groups,
     members::upgrade::{Feature, Upgrader},
+    replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
-        refusals::{self, not_bootstrapped, unexpected_outcome},
         validate::{parse_u8, request_id},
     },
-    space::grants::request_refused,
 };
 use quarry_meta_state::{
     Directory, RequestRefusal,

@@ -1,6 +1,6 @@
 //! `ReportPaths`: records the paths to data nodes that have failed for a client.
 
-use crate::{datanodes::paths::PathReports, groups::Groups, service::refusals};
+use crate::{calls::refusals, datanodes::paths::PathReports, groups::Groups};
 use quarry_proto::{
     convert,
     refusal::Refusal,

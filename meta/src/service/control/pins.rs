@@ -9,14 +9,14 @@
 
 use super::resolve::{add_directory_changes, build_reply};
 use crate::{
-    groups::{Groups, proposer::AppliedCommand},
+    calls::{refusals, refusals::unexpected_outcome},
+    groups::Groups,
+    replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::millis_u32,
-        refusals::{self, unexpected_outcome},
         validate::{check_readable, key_of_shard, pin_duration, request_id},
     },
     shard::{HostedShard, loads::Demand},
-    space::grants::request_refused,
 };
 use quarry_meta_state::{
     Shard,

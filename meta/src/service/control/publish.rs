@@ -5,14 +5,12 @@
 //! that chains to the root, over exactly the leaves derived from the entries and the grant.
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     config::MetaConfig,
     datanodes::attestations,
     groups::Groups,
     metrics,
-    service::{
-        refusals::{self, unexpected_outcome},
-        validate::{check_version, key_of_shard},
-    },
+    service::validate::{check_version, key_of_shard},
     shard::HostedShard,
 };
 use futures::future::{Either, join_all};

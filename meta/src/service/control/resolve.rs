@@ -8,20 +8,20 @@
 //! but without copies.
 
 use crate::{
-    groups::{
-        Groups,
-        read_leases::{self, Leased},
-    },
+    groups::Groups,
     service::{
-        control::tree::{Tree, TreeCache},
-        messages::{self, millis_u32},
+        messages,
+        messages::millis_u32,
         validate::{check_part_tables, check_readable, keys_of_shard},
     },
     shard::{
         HostedShard,
         loads::{Demand, READ_WAIT_MAX},
+        read_leases,
+        read_leases::Leased,
+        recent::RecentLeases,
+        tree::{Tree, TreeCache},
     },
-    space::recent::RecentLeases,
 };
 use quarry_meta_state::{
     Shard,

@@ -1,9 +1,7 @@
 //! `DrainProgress`: counts what a shard still has on a data node, and adds the leader's totals.
 
 use crate::{
-    datanodes::liveness::NodeLiveness,
-    groups::Groups,
-    service::{control::probe::at_one_index, refusals},
+    calls::refusals, datanodes::liveness::NodeLiveness, groups::Groups, service::control::probe::at_one_index,
 };
 use quarry_meta_state::{Directory, Shard};
 use quarry_proto::{refusal::Refusal, v1};

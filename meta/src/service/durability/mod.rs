@@ -10,11 +10,10 @@ use super::{
         grant::{Allocator, Contents},
         probe::at_one_index,
     },
-    gate::Gate,
     validate::{check_part_tables, check_readable, keys_of_shard, terms},
 };
 use crate::{
-    config::RepairConfig, copies::repair, datanodes::liveness::NodeLiveness, groups::Groups,
+    calls::gate::Gate, config::RepairConfig, copies::repair, datanodes::liveness::NodeLiveness, groups::Groups,
     members::upgrade::Upgrader, service::messages,
 };
 use quarry_meta_state::{

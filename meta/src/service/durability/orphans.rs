@@ -1,12 +1,9 @@
 //! `ListOrphans` and `DecideOrphans`: the versions that journals hold but a restored shard does not know.
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     groups::Groups,
-    service::{
-        control::probe::at_one_index,
-        refusals::{self, unexpected_outcome},
-        validate::key_of_shard,
-    },
+    service::{control::probe::at_one_index, validate::key_of_shard},
     shard::HostedShard,
 };
 use quarry_meta_state::{

@@ -1,6 +1,6 @@
 //! Converts positions in a shard's history, and logs those that the leader cannot confirm.
 
-use crate::{service::refusals, shard::HostedShard};
+use crate::{calls::refusals, shard::HostedShard};
 use quarry_meta_state::{
     Shard,
     shard::{

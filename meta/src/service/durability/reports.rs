@@ -2,9 +2,9 @@
 
 use super::positions;
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     groups::Groups,
     members::upgrade::Upgrader,
-    service::refusals::{self, unexpected_outcome},
     shard::HostedShard,
 };
 use quarry_meta_state::{

@@ -2,7 +2,7 @@
 //! share log entries, and their reads a read-index round.
 
 use super::ObjectsService;
-use crate::{datanodes::holders::reply_deadline, service::refusals};
+use crate::{calls::refusals, datanodes::holders::reply_deadline};
 use futures::future::join_all;
 use quarry_proto::{
     objects,

@@ -2,8 +2,8 @@
 
 use super::{ObjectsService, records::check_version_9, refused, sessions::propose_for_session};
 use crate::{
+    calls::refusals,
     objects::{Urge, persist_named},
-    service::refusals,
 };
 use quarry_meta_state::{
     Shard,

@@ -18,18 +18,17 @@ use super::{
         grant::{Allocator, Contents},
         namespaces,
     },
-    gate::Gate,
     validate::{check_namespace, terms},
 };
 use crate::{
+    calls::{gate::Gate, refusals, refusals::unexpected_outcome},
     config::{MetaConfig, ObjectsConfig},
     groups::Groups,
     members::upgrade::Upgrader,
     objects::Origins,
-    service::refusals::{self, unexpected_outcome},
+    replica::grants::request_refused,
     shard::HostedShard,
     space::{
-        grants::request_refused,
         journals::{Journals, Reservations},
         purger::stalled_deletes,
     },

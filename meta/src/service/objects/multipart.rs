@@ -8,11 +8,9 @@ use super::{
     sessions::publish_reply,
 };
 use crate::{
-    groups::proposer::AppliedCommand,
-    service::{
-        refusals::{self, unexpected_outcome},
-        validate::list_bounds,
-    },
+    calls::{refusals, refusals::unexpected_outcome},
+    replica::proposer::AppliedCommand,
+    service::validate::list_bounds,
     shard::HostedShard,
 };
 use quarry_meta_state::{

@@ -7,9 +7,9 @@ use super::{
     overwrite, refused,
 };
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     service::{
         messages,
-        refusals::{self, unexpected_outcome},
         validate::{list_bounds, request_id},
     },
     shard::HostedShard,

@@ -2,12 +2,10 @@
 
 use super::ObjectsService;
 use crate::{
-    service::refusals,
+    calls::refusals,
+    replica::grants::durable_policy,
     shard::HostedShard,
-    space::{
-        grants::durable_policy,
-        journals::{Outlook, Put, Verdict, check_fits},
-    },
+    space::journals::{Outlook, Put, Verdict, check_fits},
 };
 use quarry_meta_state::{
     Shard,

@@ -8,13 +8,11 @@ use super::{
     refused,
 };
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     datanodes::holders::reply_deadline,
-    groups::proposer::AppliedCommand,
     objects::{Cause, OriginError},
-    service::{
-        refusals::{self, unexpected_outcome},
-        validate::{check_not_deleted, check_version, copies, request_id},
-    },
+    replica::proposer::AppliedCommand,
+    service::validate::{check_not_deleted, check_version, copies, request_id},
     shard::HostedShard,
 };
 use quarry_meta_state::{

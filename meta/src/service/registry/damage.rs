@@ -3,11 +3,7 @@
 //! The leader checks that the caller owns the copy, and the state machine compares the frame with its record. An intact
 //! copy costs no log entry.
 
-use crate::{
-    groups::Groups,
-    metrics,
-    service::{refusals::unexpected_outcome, validate::key_of_shard},
-};
+use crate::{calls::refusals::unexpected_outcome, groups::Groups, metrics, service::validate::key_of_shard};
 use quarry_meta_state::shard::{CheckedCopy, ShardCommand, ShardOutcome};
 use quarry_proto::{
     convert::{self, required},

@@ -4,22 +4,20 @@
 pub(crate) mod damage;
 pub(crate) mod re_sign;
 
-use super::{
-    gate::Gate,
-    validate::{forgotten, node_refused},
-};
+use super::validate::{forgotten, node_refused};
 use crate::{
+    calls::{
+        gate::Gate,
+        refusals,
+        refusals::{not_bootstrapped, unexpected_outcome},
+    },
     config::MetaConfig,
     datanodes::{
         duplicates::{Applicant, Registrations},
         liveness::NodeLiveness,
     },
     groups::Groups,
-    service::{
-        durability::positions,
-        messages,
-        refusals::{self, not_bootstrapped, unexpected_outcome},
-    },
+    service::{durability::positions, messages},
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
 use quarry_proto::{

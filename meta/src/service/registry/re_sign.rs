@@ -4,12 +4,10 @@
 //! unsigned*.
 
 use crate::{
+    calls::{refusals, refusals::unexpected_outcome},
     datanodes::attestations,
     groups::Groups,
-    service::{
-        refusals::{self, unexpected_outcome},
-        validate::node_refused,
-    },
+    service::validate::node_refused,
 };
 use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},

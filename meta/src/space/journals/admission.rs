@@ -2,7 +2,7 @@
 //!
 //! The decision is advisory: a data node reserves the space when the grant is armed, and can still refuse.
 
-use crate::{datanodes::liveness::JournalReport, service::refusals};
+use crate::{calls::refusals, datanodes::liveness::JournalReport};
 use quarry_meta_state::directory::Policy;
 use quarry_proto::{
     refusal::Refusal,

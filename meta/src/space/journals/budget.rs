@@ -1,7 +1,7 @@
 //! The limits on the pages of puts, and the room under each. No I/O.
 
 use super::admission::{JOURNALS, UNUPLOADED};
-use crate::space::grants::QUOTA;
+use crate::replica::grants::QUOTA;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{object::PAGE_PAYLOAD_BYTES, page::RECORD_OVERHEAD_BYTES};
 

@@ -28,10 +28,9 @@ use futures::future::join_all;
 use pressure::Pressure;
 use quarry_meta_state::{Shard, directory::Policy};
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     rpc,
-    v1::{self, data_node_client::DataNodeClient},
+    v1::{self},
 };
 use quarry_wire::{ids::NodeId, units::SlotSize};
 use std::{

@@ -88,9 +88,8 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
-    let meta = MetaNode::start_with_reads(config, repair.into(), objects.into(), reads.into())
-        .await
-        .map_err(Failure::error)?;
+    let meta =
+        MetaNode::start_with(config, repair.into(), objects.into(), reads.into()).await.map_err(Failure::error)?;
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");

@@ -8,12 +8,12 @@
 //! never reached the log, and `Indeterminate` otherwise.
 
 use crate::{
-    groups::{
+    calls::refusals,
+    metrics,
+    replica::{
         machine::{Replicated, StateMachine},
         timekeeper::Timekeeper,
     },
-    metrics,
-    service::refusals,
 };
 use ::metrics::Histogram;
 use bytes::Bytes;

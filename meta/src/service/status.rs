@@ -4,12 +4,13 @@ use crate::{
     config::{MetaConfig, RepairConfig},
     copies::repair,
     datanodes::liveness::NodeLiveness,
-    groups::{Groups, hosted::Hosted, machine::Replicated},
+    groups::Groups,
     members::{
         change::{message, steps},
+        health::Health,
         marks,
     },
-    node::health::Health,
+    replica::{hosted::Hosted, machine::Replicated},
     service::messages::{data_node, namespace},
 };
 use quarry_meta_state::{

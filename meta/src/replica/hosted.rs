@@ -1,12 +1,12 @@
 //! The local replica of one Raft group, with its proposer and its leader clock.
 
 use crate::{
-    groups::{
+    calls::refusals,
+    replica::{
         machine::{Replicated, StateMachine},
         proposer::{AppliedCommand, Proposer},
         timekeeper::{Timekeeper, stamp_due},
     },
-    service::refusals,
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Term};

@@ -1,6 +1,6 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
 
-use crate::service::refusals;
+use crate::calls::refusals;
 use quarry_proto::refusal::Refusal;
 use std::{
     sync::{

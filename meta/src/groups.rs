@@ -1,27 +1,8 @@
 //! The Raft groups of this node: the directory and the shards.
 //!
 //! Views derived from the directory replica are cached until its feed position changes.
-//!
-//! | module | responsibility |
-//! | --- | --- |
-//! | `hosted` | the local replica of one group |
-//! | `machine` | the adapter from a state machine to Raft |
-//! | `proposer` | batching commands into entries; which errors are definite (*Linearizable*) |
-//! | `timekeeper` | log time and the tick schedule (*Log time is monotonic*) |
-//! | `read_leases` | the lease horizon and lease durations (*Leases hold*) |
-//! | `suspend` | detecting a suspended host |
-//! | `feed` | propagating the directory's changes to the shards (*Nothing leaks*) |
 
-pub(crate) mod feed;
-pub(crate) mod hosted;
-pub(crate) mod machine;
-pub(crate) mod proposer;
-pub(crate) mod read_leases;
-pub(crate) mod suspend;
-pub(crate) mod timekeeper;
-
-use crate::{service::refusals::not_bootstrapped, shard::HostedShard};
-use hosted::Hosted;
+use crate::{calls::refusals::not_bootstrapped, replica::hosted::Hosted, shard::HostedShard};
 use parking_lot::RwLock;
 use quarry_meta_state::{Directory, Shard, lending::LentTo};
 use quarry_proto::{cause::Cause, refusal::Refusal, v1};

@@ -3,7 +3,7 @@
 //! Grants that share a log entry are planned together so that they do not overlap. No further grant is planned while
 //! that entry is in flight.
 
-use crate::{config::MetaConfig, service::refusals};
+use crate::{calls::refusals, config::MetaConfig};
 use quarry_meta_state::{
     RequestRefusal, Shard,
     directory::Policy,
@@ -146,7 +146,7 @@ pub(crate) const fn is_stale_plan(refusal: &GrantRefusal) -> bool {
 const MEMORY: &str = "memory of data nodes";
 
 /// Prefix of `NoSpace::resource` for an exhausted quota.
-pub(super) const QUOTA: &str = "quota of namespace";
+pub(crate) const QUOTA: &str = "quota of namespace";
 
 /// The `NoSpace::resource` of a shard that waits for extents from other shards.
 pub(crate) fn awaiting_other_shards(shard: ShardId) -> String {

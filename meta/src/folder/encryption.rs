@@ -3,7 +3,7 @@
 //! A Raft folder that a recovery kept is never changed. It counts as plain or keeps its data keys alive, until the
 //! operator removes it.
 
-use crate::{error::MetaError, node::disk};
+use crate::{error::MetaError, folder::disk};
 use parking_lot::Mutex;
 use quarry_encryption::{DataKeyId, KeyStore, KeyStoreFile, MasterKeySource, Usage};
 use quarry_raft::{Host, RaftError, folder_usage, needed_keys};

@@ -4,11 +4,9 @@
 //! exchange no messages, because a shard's requests and returns are part of its replicated state.
 
 use crate::{
-    groups::{
-        Groups,
-        hosted::{Hosted, PROPOSAL_TIMEOUT},
-    },
-    service::refusals,
+    calls::refusals,
+    groups::Groups,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
     shard::HostedShard,
 };
 use futures::{
@@ -35,14 +33,14 @@ const LENDINGS_AT_ONCE: usize = 64;
 /// Minimum pause of the lender after a round that proposed nothing.
 const LEND_PAUSE: Duration = Duration::from_millis(5);
 /// Scanning large shards blocks applies, so the pause is also at least this multiple of the scan time.
-pub(super) const PAUSE_FACTOR: u32 = 20;
+pub(crate) const PAUSE_FACTOR: u32 = 20;
 /// How long a grant waits for a requested extent.
 const LEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a shard's extent proposals. It is short because other work waits behind them.
-pub(super) const EXTENT_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const EXTENT_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The memory of each shard according to the local replicas.
-pub(super) fn shard_memory(shards: &[HostedShard]) -> Vec<ShardMemory> {
+pub(crate) fn shard_memory(shards: &[HostedShard]) -> Vec<ShardMemory> {
     shards.iter().map(|shard| shard.reclaim.memory(&shard.hosted)).collect()
 }
 

@@ -3,8 +3,8 @@
 //! A shard's leader reads the local directory replica, so the feed works while the directory has no leader.
 
 use crate::{
-    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
-    service::refusals,
+    calls::refusals,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
 };
 use quarry_meta_state::{
     Directory, Shard,

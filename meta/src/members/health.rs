@@ -4,17 +4,17 @@
 //! leader's own reply. The last known leader is not enough, because a partitioned node remembers it forever.
 
 use crate::{
+    calls::refusals,
     config::MetaConfig,
-    groups::{Groups, hosted::Hosted, machine::Replicated},
+    groups::Groups,
     members::marks,
-    service::refusals,
+    replica::{hosted::Hosted, machine::Replicated},
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_proto::{
-    protocol::Announce,
     rpc,
-    v1::{self, control_client::ControlClient},
+    v1::{self},
 };
 use quarry_raft::Host;
 use quarry_trust::{Dialer, Expect};
@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{service::interceptor::InterceptedService, transport::Channel};
+use tonic::transport::Channel;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// Interval between health checks.

@@ -7,8 +7,8 @@
 //! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are short.
 
 use crate::{
-    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
-    service::refusals,
+    calls::refusals,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
     shard::HostedShard,
 };
 use quarry_meta_state::{Shard, shard::ShardCommand};

@@ -1,8 +1,9 @@
 //! Adapts the pure state machines to Raft. A snapshot is the canonical encoding of the state.
 
-use crate::{
-    datanodes::revocations,
-    space::grants::{self, GrantError, GrantPlanRequest},
+use crate::replica::{
+    grants,
+    grants::{GrantError, GrantPlanRequest},
+    revocations,
 };
 use quarry_meta_state::{
     Directory, Entry, Shard,
