@@ -18,13 +18,17 @@
 //!
 //! A component has one main type, whose constructor lists its dependencies.
 
+mod calls;
 mod cluster;
 mod commit;
 mod config;
 mod copies;
 mod durable;
+mod entropy;
 mod error;
+mod folder;
 pub mod journal;
+mod membership;
 mod memory;
 mod metrics;
 mod node;
@@ -32,13 +36,19 @@ mod origins;
 mod service;
 mod staging;
 
-pub use config::{DataNodeConfig, KeySource, Labels, PortRange, loopback_warning};
+pub use config::{DataNodeConfig, KeySource, Labels, PortRange};
 pub use durable::offer;
 pub use error::DataNodeError;
+pub use folder::keys::{check_room_for_encryption, inspect_keys};
 pub use journal::JournalConfig;
 pub use memory::claims;
-pub use metrics::describe_metrics;
 pub use node::DataNode;
-pub use node::keys::{check_room_for_encryption, inspect_keys};
-pub use node::probe::DataProbe;
 pub use origins::OriginConfig;
+pub use service::probe::DataProbe;
+
+/// Registers the descriptions of this crate's metrics with the installed recorder.
+pub fn describe_metrics() {
+    metrics::describe();
+    origins::metrics::describe();
+    staging::metrics::describe();
+}

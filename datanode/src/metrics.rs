@@ -1,10 +1,6 @@
 //! Data node metrics, other than those of gRPC calls.
 
-use crate::{
-    journal::{Health, Status},
-    memory::{rotations::Cause, store::Store},
-    origins, staging,
-};
+use crate::journal::{Health, Status};
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 
 const LANES: &str = "quarry_datanode_lanes_open";
@@ -30,8 +26,8 @@ const JOURNAL_DAMAGED: &str = "quarry_datanode_journal_damaged_records_total";
 const LOADS: &str = "quarry_datanode_page_loads_total";
 const REPAIRS: &str = "quarry_datanode_page_repairs_total";
 
-/// Registers the descriptions of this crate's metrics with the installed recorder.
-pub fn describe_metrics() {
+/// Registers the descriptions of these metrics with the installed recorder.
+pub(crate) fn describe() {
     describe_gauge!(LANES, Unit::Count, "Lanes that are open: endpoints of writers.");
     describe_gauge!(CLAIMS, Unit::Count, "Claims that are open: grants that can be written now.");
     describe_gauge!(REGIONS, Unit::Count, "Regions with an active incarnation, registered for readers.");
@@ -74,8 +70,6 @@ pub fn describe_metrics() {
         Unit::Count,
         "Requested copies of pages from other nodes, by verdict: repaired, failed."
     );
-    origins::metrics::describe();
-    staging::metrics::describe();
 }
 
 /// The node's counters.
@@ -164,11 +158,8 @@ impl Meters {
         self.scrubbed_bytes.increment(bytes);
     }
 
-    pub(crate) fn rotated(&self, cause: Cause) {
-        match cause {
-            Cause::Command => self.rotated_on_command.increment(1),
-            Cause::Schedule => self.rotated_on_schedule.increment(1),
-        }
+    pub(crate) fn rotated(&self, is_scheduled: bool) {
+        if is_scheduled { &self.rotated_on_schedule } else { &self.rotated_on_command }.increment(1);
     }
 
     /// Counts a finished commit.
@@ -178,15 +169,9 @@ impl Meters {
     }
 }
 
-/// Updates the gauges from the store.
+/// Updates the gauges of the memory: what is open, and the registered bytes.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
-pub(crate) fn record_gauges(store: &Store) {
-    let holdings = store.lock();
-    let lanes = holdings.open_lanes();
-    let claims = holdings.open_claims();
-    let regions = holdings.incarnations().len();
-    let (readable, writable) = holdings.registered_bytes();
-    drop(holdings);
+pub(crate) fn record_memory(lanes: usize, claims: usize, regions: usize, (readable, writable): (u64, u64)) {
     gauge!(LANES).set(lanes as f64);
     gauge!(CLAIMS).set(claims as f64);
     gauge!(REGIONS).set(regions as f64);

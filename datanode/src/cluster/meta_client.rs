@@ -2,7 +2,6 @@
 //!
 //! `quarry-cluster` handles failover. It repeats a request with the same bytes, so every request must be idempotent.
 
-use crate::commit::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
 use quarry_cluster::{
     AttemptError, AttemptFailure, AttemptLimit, CallPolicy, LeaderSearch, Leaders, Link, MetaMembers,
@@ -233,19 +232,6 @@ impl MetaClient {
             Some(refusal) if failed.is_final => LeaderCallError::Refused { refusal, ambiguous: search.is_ambiguous() },
             _ => LeaderCallError::Deadline { last: caller.errors.to_string() },
         })
-    }
-}
-
-impl PublishTransport for MetaClient {
-    async fn send(
-        &self,
-        address: &str,
-        publishes: Vec<v1::PublishRequest>,
-        until: Instant,
-    ) -> Result<Vec<PublishResult>, Status> {
-        let count = publishes.len();
-        let reply = self.call_at(address, rpc::publish(&publish_batcher::batch_request(publishes)), until).await?;
-        Ok(publish_batcher::split_reply(reply, count))
     }
 }
 

@@ -1,15 +1,10 @@
-//! The node's relation to the meta nodes: registration, heartbeats, keys and its view of the cluster.
+//! What the node knows of the cluster, and its calls to the meta nodes.
 //!
-//! `view` holds keys and addresses, and `meta_client` calls the meta nodes. `sync` applies their replies and voids
-//! memory when the generation changes. `revoked` keeps revoked credentials across restarts. `peers` finds the data
-//! nodes that this one cannot reach.
+//! `view` holds keys and addresses, and `meta_client` makes the calls. `revoked` keeps revoked credentials across
+//! restarts.
 
-pub(crate) mod heartbeat;
+pub(crate) mod identity;
 pub(crate) mod meta_client;
-mod names;
-pub(crate) mod peers;
-pub(crate) mod re_sign;
 pub(crate) mod registration;
 pub(crate) mod revoked;
-pub(crate) mod sync;
 pub(crate) mod view;

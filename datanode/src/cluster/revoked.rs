@@ -7,7 +7,7 @@
 //! A node accepts connections before its first heartbeat, and the meta nodes may be away for long. Without the file, a
 //! revoked client could read the journal meanwhile.
 
-use crate::node::disk;
+use crate::folder::disk;
 use quarry_trust::Trust;
 use quarry_wire::ids::CertificateSerial;
 use std::{

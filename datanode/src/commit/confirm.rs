@@ -9,6 +9,7 @@
 //! (*Durable means durable*).
 
 use crate::{
+    calls::refusals,
     cluster::view::NodeView,
     durable::writes::PageWriter,
     memory::{
@@ -300,4 +301,16 @@ pub(crate) fn check_header(expected: &FrameHeader, found: &FrameHeader) -> Resul
         return differs("payload CRC", &expected.payload_crc, &found.payload_crc);
     }
     Ok(())
+}
+
+pub(crate) fn confirm_refusal(why: &ConfirmRefusal) -> Refusal {
+    match why {
+        ConfirmRefusal::UnknownGrant { grant } => {
+            Refusal::UnknownGrant(v1::UnknownGrant { grant: Some((*grant).into()) })
+        }
+        ConfirmRefusal::Writer { .. } => refusals::untrusted(why),
+        ConfirmRefusal::NoSuchSlot { .. } | ConfirmRefusal::Superseded { .. } => {
+            Refusal::malformed("slot", "one that the grant still holds", why)
+        }
+    }
 }

@@ -11,36 +11,30 @@
 //!
 //! A cache commit waits for all its holders. `quorum` decides how long a durable commit waits.
 
+mod attestations;
 pub(crate) mod confirm;
 pub(crate) mod publish_batcher;
 mod quorum;
-pub(crate) mod slot_ledger;
 
 use crate::{
-    cluster::{
-        meta_client::{LeaderCallError, MetaClient},
-        peers::Peers,
-        sync::ClusterSync,
-    },
+    calls::refusals,
+    cluster::meta_client::{LeaderCallError, MetaClient},
+    membership::{peers::Peers, sync::ClusterSync},
     memory::{claims::ConfirmRefusal, holdings::is_journaled},
     metrics::Meters,
-    service::refusals,
 };
+use attestations::final_local_refusal;
 use bytes::Bytes;
-use confirm::{Attestor, ConfirmError, EntryRefusal};
-use futures::{StreamExt as _, future::join_all, stream};
+use confirm::{Attestor, EntryRefusal};
+use futures::{StreamExt as _, stream};
 use publish_batcher::{ENTRY_BYTES, PublishBatcher};
 use quarry_proto::{
     convert,
     refusal::Refusal,
-    rpc,
     v1::{self, commit_outcome::Code},
 };
-use quarry_trust::Expect;
 use quarry_wire::{
-    attestation::AttestationBatch,
     ids::{GrantId, NodeId, WriterId},
-    keyring::TrustError,
     limits::COPIES_MAX,
 };
 use std::{
@@ -48,11 +42,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    task::yield_now,
-    time::{Instant, timeout_at},
-};
-use tonic::Status;
+use tokio::time::Instant;
 
 /// Maximum entry bytes per part. Leaves room in the Raft command for batch signatures and framing.
 const PART_BYTES_MAX: usize = 24 << 10;
@@ -309,135 +299,6 @@ impl Commit {
         (results, applied_ms)
     }
 
-    /// Collects the signatures of `signers` over exactly `entries`. A holder that signed a different set must confirm
-    /// again, and is excluded if it refuses.
-    async fn collect_attestations(
-        &self,
-        signers: &BTreeSet<NodeId>,
-        members: &[usize],
-        entries: &[v1::CommitEntry],
-        requested: usize,
-        confirmations: &mut BTreeMap<NodeId, ConfirmResult>,
-    ) -> Vec<Bytes> {
-        let mut attested = Vec::with_capacity(signers.len());
-        let mut again = BTreeSet::new();
-        for holder in signers {
-            match confirmations.get(holder) {
-                Some(ConfirmResult::Attested { attested: signed, refused })
-                    if requested - refused.len() == members.len() =>
-                {
-                    attested.push(signed.clone());
-                }
-                _ => {
-                    again.insert(*holder);
-                }
-            }
-        }
-        if !again.is_empty() {
-            for (holder, confirmation) in self.confirm_all(&again, entries).await {
-                match confirmation {
-                    ConfirmResult::Attested { attested: signed, refused } if refused.is_empty() => {
-                        attested.push(signed)
-                    }
-                    other => tracing::warn!(%holder, why = other.why(), "holder no longer confirms the commit"),
-                }
-            }
-        }
-        attested
-    }
-
-    /// Requests confirmation from all `holders` concurrently.
-    async fn confirm_all(
-        &self,
-        holders: &BTreeSet<NodeId>,
-        entries: &[v1::CommitEntry],
-    ) -> BTreeMap<NodeId, ConfirmResult> {
-        let deadline = Instant::now() + self.confirm_timeout();
-        let requested = holders.iter().map(async |holder| {
-            if *holder == self.coordinator.attestor.node() && holders.len() > 1 {
-                // Send the remote requests first, so that they overlap with the local check.
-                yield_now().await;
-            }
-            (*holder, self.confirm_at(*holder, entries, deadline).await)
-        });
-        join_all(requested).await.into_iter().collect()
-    }
-
-    /// How long a holder may stay silent before it is excluded.
-    fn confirm_timeout(&self) -> Duration {
-        (self.deadline.saturating_duration_since(Instant::now()) / CONFIRM_SHARE).min(CONFIRM_MAX)
-    }
-
-    /// Requests one holder's confirmation.
-    async fn confirm_at(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
-        if holder == self.coordinator.attestor.node() {
-            return self.confirm_local(entries, deadline).await;
-        }
-        let confirmation = timeout_at(deadline, self.confirm_remote(holder, entries, deadline)).await;
-        let confirmation = confirmation.unwrap_or_else(|_| ConfirmResult::NoReply("no answer in time".to_owned()));
-        if matches!(confirmation, ConfirmResult::NoReply(_)) {
-            self.coordinator.peers.suspect(holder);
-        }
-        confirmation
-    }
-
-    async fn confirm_local(&self, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
-        match self.coordinator.attestor.confirm(self.grant, self.writer, entries, deadline).await {
-            Ok(verdict) => ConfirmResult::Attested {
-                attested: verdict.attested,
-                refused: verdict.refused.into_iter().map(|(entry, why)| (entry, Some(why))).collect(),
-            },
-            Err(ConfirmError::Refused(refusal)) => ConfirmResult::Refused(refusal.to_string()),
-            Err(ConfirmError::Syncing) => ConfirmResult::Syncing,
-        }
-    }
-
-    async fn confirm_remote(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
-        let Coordinator { cluster, peers, .. } = &*self.coordinator;
-        let address = cluster.address_of(holder, deadline).await;
-        let Some(address) = address else { return ConfirmResult::NoReply("its address is not known".to_owned()) };
-        let request = v1::ConfirmRequest {
-            grant: Some(self.grant.into()),
-            writer: Bytes::copy_from_slice(&self.writer.0),
-            entries: entries.to_vec(),
-        };
-        let reply = match peers.channels.to(&address, Expect::data_node(holder)) {
-            Ok(link) => link.call(rpc::confirm(&request), deadline).await,
-            Err(status) => Err(status),
-        };
-        let reply = match reply {
-            Ok(reply) => reply,
-            Err(status) => return failed_confirm(&status),
-        };
-        let refused: BTreeMap<usize, Option<EntryRefusal>> =
-            reply.refused.iter().filter_map(|entry| Some((usize::try_from(*entry).ok()?, None))).collect();
-        let in_range = refused.keys().all(|entry| *entry < entries.len());
-        if !in_range || reply.attested.is_empty() != (refused.len() == entries.len()) {
-            return ConfirmResult::Refused("its reply is inconsistent".to_owned());
-        }
-        if let Err(why) = self.verify_attestation(holder, &reply.attested, entries.len() - refused.len()) {
-            return ConfirmResult::Refused(why);
-        }
-        ConfirmResult::Attested { attested: reply.attested, refused }
-    }
-
-    /// Verifies an attestation as far as possible locally, because one bad signature fails the whole Publish.
-    fn verify_attestation(&self, holder: NodeId, attested: &Bytes, count: usize) -> Result<(), String> {
-        if count == 0 {
-            return Ok(());
-        }
-        let signed = convert::signed::<AttestationBatch>(attested).map_err(|error| error.to_string())?;
-        let batch = signed.statement;
-        if batch.node != holder || batch.leaves as usize != count {
-            return Err(format!("it signed {} entries as {}, {count} were confirmed", batch.leaves, batch.node));
-        }
-        match self.coordinator.cluster.view().verify(signed) {
-            // The shard may know a certificate that this node does not.
-            Ok(_) | Err(TrustError::UnknownCertificate { .. }) => Ok(()),
-            Err(error) => Err(error.to_string()),
-        }
-    }
-
     /// Publishes at the shard's leader, with retries until the deadline.
     async fn publish(&self, entries: Vec<v1::CommitEntry>, attested: Vec<Bytes>) -> Result<v1::PublishReply, Refusal> {
         let count = entries.len();
@@ -464,41 +325,6 @@ impl Commit {
             Err(LeaderCallError::Deadline { last }) => Err(indeterminate(format!("the shard did not answer: {last}"))),
         }
     }
-}
-
-impl ConfirmResult {
-    fn attests(&self, entry: usize) -> bool {
-        matches!(self, Self::Attested { refused, .. } if !refused.contains_key(&entry))
-    }
-
-    /// Whether the holder has neither attested nor refused.
-    const fn is_unfinished(&self) -> bool {
-        matches!(self, Self::NoReply(_) | Self::Syncing)
-    }
-
-    fn why(&self) -> &str {
-        match self {
-            Self::Attested { .. } => "it refuses some entries",
-            Self::Syncing => "its journal is still syncing",
-            Self::Refused(why) | Self::NoReply(why) => why,
-        }
-    }
-}
-
-/// Classifies a failed Confirm call.
-fn failed_confirm(status: &Status) -> ConfirmResult {
-    match Refusal::from_status(status) {
-        Some(Refusal::NotReady(_)) => ConfirmResult::Syncing,
-        Some(refusal) => ConfirmResult::Refused(refusal.to_string()),
-        None => ConfirmResult::NoReply(status.message().to_owned()),
-    }
-}
-
-/// Returns this node's reason for refusing `entry`, if it proves that the entry was never committed.
-fn final_local_refusal(confirmations: &BTreeMap<NodeId, ConfirmResult>, own: NodeId, entry: usize) -> Option<String> {
-    let Some(ConfirmResult::Attested { refused, .. }) = confirmations.get(&own) else { return None };
-    let why = refused.get(&entry)?.as_ref()?;
-    why.is_final().then(|| why.to_string())
 }
 
 #[cfg(test)]

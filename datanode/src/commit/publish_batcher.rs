@@ -12,10 +12,12 @@
 //! A meta node without batch support refuses a batch as malformed, without side effects. The batcher then sends its
 //! publishes individually.
 
+use crate::cluster::meta_client::MetaClient;
 use parking_lot::Mutex;
 use quarry_proto::{
     call_id::CallId,
     refusal::Refusal,
+    rpc,
     v1::{self, publish_answer},
 };
 use quarry_wire::limits::{COMMAND_BYTES_MAX, PUBLISHES_TOGETHER_MAX};
@@ -61,6 +63,19 @@ pub(crate) trait PublishTransport: Send + Sync + 'static {
         publishes: Vec<v1::PublishRequest>,
         until: Instant,
     ) -> impl Future<Output = Result<Vec<PublishResult>, Status>> + Send;
+}
+
+impl PublishTransport for MetaClient {
+    async fn send(
+        &self,
+        address: &str,
+        publishes: Vec<v1::PublishRequest>,
+        until: Instant,
+    ) -> Result<Vec<PublishResult>, Status> {
+        let count = publishes.len();
+        let reply = self.call_at(address, rpc::publish(&batch_request(publishes)), until).await?;
+        Ok(split_reply(reply, count))
+    }
 }
 
 /// Keeps one queue of publishes per meta node.

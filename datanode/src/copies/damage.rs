@@ -4,10 +4,10 @@
 //! if it differs from the committed value. A false report costs one frame read and one call. Checks run one at a time.
 
 use crate::{
+    calls::refusals,
     cluster::meta_client::{LeaderCallError, MetaClient},
     memory::store::Store,
     metrics::Meters,
-    service::refusals,
 };
 use quarry_proto::{
     convert::{self, required},

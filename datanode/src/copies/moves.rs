@@ -4,11 +4,14 @@
 //! its name and its place in the journal.
 
 use crate::{
+    calls::refusals,
     commit::confirm::EntryRefusal,
-    copies::own_slab::{self, OwnSlab, OwnSlabs, PIECE_BYTES, WrittenFrame},
+    copies::{
+        own_slab,
+        own_slab::{OwnSlab, OwnSlabs, PIECE_BYTES, WrittenFrame},
+    },
     memory::store::Store,
     metrics::Meters,
-    service::refusals,
 };
 use quarry_proto::{
     convert::{self, required},

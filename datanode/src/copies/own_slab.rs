@@ -8,10 +8,13 @@
 //! actually written (*No partial copies*). An abandoned claim expires with its TTL.
 
 use crate::{
-    cluster::sync::ClusterSync,
-    commit::confirm::{self, Attestor, EntryRefusal},
-    memory::store::Store,
-    service::refusals,
+    calls::refusals,
+    commit::{
+        confirm,
+        confirm::{Attestor, EntryRefusal, confirm_refusal},
+    },
+    membership::sync::ClusterSync,
+    memory::{arm_refusals::arm_refusal, store::Store},
 };
 use bytes::Bytes;
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -57,7 +60,7 @@ impl OwnSlabs {
     pub(crate) fn arm(&self, grant: Grant, deadline: Instant) -> Result<OwnSlab<'_>, Refusal> {
         let grant = Arc::new(grant);
         let armed = self.store.lock().arm_own(self.store.now(), &grant);
-        armed.map_err(|why| refusals::arm_refusal(&why.into()))?;
+        armed.map_err(|why| arm_refusal(&why.into()))?;
         Ok(OwnSlab { store: &self.store, attestor: &self.attestor, grant, deadline })
     }
 }
@@ -89,7 +92,7 @@ impl OwnSlab<'_> {
         let claim =
             holdings.close(self.store.now(), id, writer, is_drained).and_then(|()| holdings.confirmable(id, writer));
         drop(holdings);
-        let claim = claim.map_err(|why| refusals::confirm_refusal(&why))?;
+        let claim = claim.map_err(|why| confirm_refusal(&why))?;
         let mut attestations = Vec::with_capacity(frames.len());
         let mut refused = Vec::new();
         for (index, frame) in (0..).zip(frames) {

@@ -4,17 +4,15 @@
 //! `own_slab` refuse it. A fetch buffers one reply at a time, whatever the size of its frames.
 
 use crate::{
-    cluster::{
-        meta_client::{Channels, with_timeout},
-        sync::ClusterSync,
-    },
+    calls::refusals,
+    cluster::meta_client::{Channels, with_timeout},
     commit::confirm::EntryRefusal,
     copies::{
         moves::{FrameMove, parse_moves},
         own_slab::{FrameWriter, OwnSlabs, PIECE_BYTES, WrittenFrame},
     },
+    membership::sync::ClusterSync,
     memory::store::Store,
-    service::refusals,
 };
 use bytes::Bytes;
 use quarry_cluster::Link;

@@ -1,6 +1,6 @@
 //! Bounds the memory of pages in transit.
 
-use crate::service::refusals;
+use crate::calls::refusals;
 use quarry_proto::refusal::Refusal;
 use std::sync::Arc;
 use tokio::{

@@ -1,12 +1,13 @@
 //! Fetches a page from another holder. The caller checks the payload's CRC.
 
 use crate::{
+    calls::refusals,
     cluster::{
-        meta_client::{self, Channels, with_timeout},
-        sync::ClusterSync,
+        meta_client,
+        meta_client::{Channels, with_timeout},
     },
     journal::JournalError,
-    service::refusals,
+    membership::sync::ClusterSync,
 };
 use quarry_proto::{
     convert::{self, required},

@@ -3,8 +3,9 @@
 use super::positions::Positions;
 use crate::{
     DataNodeConfig, DataNodeError,
-    journal::{self, Journal, JournalConfig},
-    node::{disk::DataDir, keys},
+    folder::{disk::DataDir, keys},
+    journal,
+    journal::{Journal, JournalConfig},
 };
 use quarry_encryption::{KeyStore, MasterKeySource};
 use std::{

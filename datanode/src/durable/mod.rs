@@ -7,10 +7,8 @@
 //! | `reporter` | driving the offer dialogues |
 //! | `positions` | storing a position in each shard's history |
 //! | `writes` | journaling the frames of a commit |
-//! | `reads` | streaming pages to readers and to other nodes |
 //! | `chunks` | splitting a page into a stream |
 //! | `fetch` | receiving a page from another holder |
-//! | `loads` | copying pages into memory |
 //! | `repairs` | copying pages from other nodes |
 //! | `upkeep` | status, fault reports and the scrub |
 //! | `budget` | bounding the memory of pages in transit |
@@ -19,10 +17,8 @@ pub(crate) mod budget;
 pub(crate) mod chunks;
 pub(crate) mod fetch;
 pub(crate) mod folder;
-pub(crate) mod loads;
 pub mod offer;
 pub(crate) mod positions;
-pub(crate) mod reads;
 pub(crate) mod repairs;
 pub(crate) mod reporter;
 pub(crate) mod upkeep;

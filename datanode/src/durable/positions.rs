@@ -7,7 +7,7 @@
 //!
 //! The file is written in the background. An older or missing position only weakens the detection.
 
-use crate::{DataNodeError, node::disk};
+use crate::{DataNodeError, folder::disk};
 use parking_lot::Mutex;
 use prost::Message as _;
 use quarry_encryption::{DataKey, DataKeyId, KeyError, KeyStore, Usage};

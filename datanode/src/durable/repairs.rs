@@ -9,11 +9,12 @@ use super::{
     reporter::Reporter,
 };
 use crate::{
-    cluster::{meta_client::Channels, sync::ClusterSync},
+    calls::refusals,
+    cluster::meta_client::Channels,
     journal::{Batch, Journal},
+    membership::sync::ClusterSync,
     memory::store::Store,
     metrics::Meters,
-    service::refusals,
 };
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;

@@ -4,14 +4,14 @@
 //! two sessions are discarded, because the next session begins with an inventory.
 
 use crate::{
-    cluster::sync::ClusterSync,
+    calls::refusals,
     durable::{
         offer::{Dialogue, PageIndex, Reply, Report, Step},
         positions::Positions,
     },
     journal::Journal,
+    membership::sync::ClusterSync,
     memory::store::Store,
-    service::refusals,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -117,12 +117,12 @@ impl Reporter {
     }
 
     /// Reports a page that its shard lists but the journal lacks.
-    pub(super) fn missing(&self, name: PageName) {
+    pub(crate) fn missing(&self, name: PageName) {
         self.route(vec![name], Dialogue::dropped);
     }
 
     /// Reports the damaged pages, if the journal has found more since the last call.
-    pub(super) fn check_damage(&self) {
+    pub(crate) fn check_damage(&self) {
         let records = self.journal.status().damaged;
         if self.damage_reported.fetch_max(records, Ordering::Relaxed) < records {
             tracing::error!(

@@ -13,7 +13,7 @@ use super::{
     },
     reservation::Reservation,
 };
-use crate::node::entropy;
+use crate::entropy;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_encryption::{KeyStore, Usage};
@@ -60,14 +60,6 @@ impl Journal {
     /// Like [`Self::open`], and encrypted if there are `keys`.
     pub(crate) fn open_with(dir: &Path, config: &JournalConfig, keys: Option<Arc<KeyStore>>) -> Result<Self> {
         Self::start(Arc::new(Folder::new(dir)), config, keys)
-    }
-
-    /// Like [`Self::open`], on any disk.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn open_on(disk: Arc<dyn Disk>, config: &JournalConfig) -> Result<Self> {
-        Self::start(disk, config, None)
     }
 
     fn start(disk: Arc<dyn Disk>, config: &JournalConfig, keys: Option<Arc<KeyStore>>) -> Result<Self> {

@@ -4,13 +4,13 @@
 //! lane still open. Memory is registered outside that lock.
 
 use crate::{
-    commit::slot_ledger::SlotLedger,
     journal::{Journal, JournalError, Reservation},
     memory::{
         claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
         lanes::{Lanes, Opening, WriteRegion},
         ports::Ports,
         readers::{Previous, Reader},
+        slot_ledger::SlotLedger,
     },
 };
 use quarry_fabric::{FabricAddress, FabricError, Memory};
@@ -20,8 +20,7 @@ use quarry_wire::{
     ids::{
         FeedNumber, Generation, GrantId, Incarnation, NodeId, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId,
     },
-    page::PageName,
-    page::slot_cost,
+    page::{PageName, slot_cost},
     region::{FabricName, RegionRecord},
     signed::Signed,
     units::Offset,

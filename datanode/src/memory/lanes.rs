@@ -8,11 +8,11 @@
 //! store's lock. A fence does not wait for it: its key is issued only if the write region is still listed afterwards.
 
 use crate::{
+    entropy,
     memory::{
         claims::{Closing, LaneId},
         ports::Ports,
     },
-    node::entropy,
 };
 use quarry_fabric::{Access, Endpoint, FabricError, Memory, Registration};
 use quarry_wire::ids::GrantId;

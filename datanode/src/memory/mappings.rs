@@ -7,7 +7,7 @@
 //! file = magic "QRYV" ‖ version u32 ‖ address u64 ‖ CRC-32C
 //! ```
 
-use crate::node::{disk, entropy};
+use crate::{entropy, folder::disk};
 use quarry_fabric::{FabricError, Memory};
 use std::{ops::Range, path::Path, sync::Arc};
 

@@ -1,9 +1,10 @@
 //! The node's registered memory, and the endpoints through which peers write and read it.
 //!
 //! [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the endpoints that
-//! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `regions` registers each region
-//! with the directory and rotates its read key. `ports` and `mappings` keep an old key from working again.
+//! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `ports` and `mappings` keep
+//! an old key from working again.
 
+pub(crate) mod arm_refusals;
 pub mod claims;
 pub(crate) mod clock;
 #[cfg(test)]
@@ -14,6 +15,6 @@ pub(crate) mod lock_budget;
 pub(crate) mod mappings;
 pub(crate) mod ports;
 pub(crate) mod readers;
-pub(crate) mod regions;
 pub(crate) mod rotations;
+pub(crate) mod slot_ledger;
 pub(crate) mod store;

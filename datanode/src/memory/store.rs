@@ -5,18 +5,19 @@
 //! Nor is it held while a slab or a region is registered with the fabric, which takes a card milliseconds to seconds.
 
 use crate::{
+    calls::refusals,
     cluster::registration::RegistrationStatus,
     journal::Journal,
     memory::{
         claims::{Claims, NodeTime},
         clock::Clock,
         holdings::{ArmError, Holdings},
-        lanes::{self, WriteRegion},
+        lanes,
+        lanes::WriteRegion,
         ports::Ports,
         readers::{Previous, Reader, StagingAccess},
         rotations::{Rotated, Rotations},
     },
-    service::refusals,
 };
 use parking_lot::{Mutex, MutexGuard};
 use quarry_fabric::{Access, FabricError, Memory};

@@ -1,48 +1,17 @@
 //! Builds the components of a data node, starts its tasks and stops them.
 
-pub(crate) mod disk;
-pub(crate) mod encryption;
-pub(crate) mod entropy;
-pub(crate) mod identity;
-pub(crate) mod keys;
-pub(crate) mod probe;
+pub(crate) mod heartbeat;
+mod start;
 
 use crate::{
-    DataNodeConfig, DataNodeError,
-    cluster::{
-        heartbeat::Heartbeats,
-        meta_client::{Channels, MetaClient},
-        peers::Peers,
-        re_sign::KeyRotator,
-        revoked,
-        sync::ClusterSync,
-        view::NodeView,
-    },
-    commit::{Coordinator, confirm::Attestor},
-    config::loopback_warning,
-    copies::{damage::DamageChecker, moves::Mover, own_slab::OwnSlabs, replenish::Replenisher},
-    durable::{
-        folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
-        writes::PageWriter,
-    },
-    journal::JournalConfig,
-    memory::{claims::Claims, lock_budget::LockBudget, mappings, ports::Ports, regions::Registrar, store::Store},
-    metrics::Meters,
-    origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
-    service::{self, Service},
-    staging::Staging,
+    DataNodeConfig, DataNodeError, durable::folder::OpenFolder, journal::JournalConfig, memory::store::Store,
+    node::heartbeat::Heartbeats, origins::OriginConfig, service::probe::DataProbe,
 };
-use encryption::FolderEncryption;
 use futures::future::BoxFuture;
-use identity::Identity;
-use probe::DataProbe;
 use quarry_encryption::MasterKeySource;
-use quarry_fabric::{EndpointConfig, FabricError, Memory, Provider, lock_limit};
-use quarry_proto::counters::Counters;
-use quarry_wire::{ids::NodeId, keyring::Keyring};
-use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
+use quarry_wire::ids::NodeId;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
-    net::TcpListener,
     task::JoinHandle,
     time::{Instant, timeout, timeout_at},
 };
@@ -78,37 +47,15 @@ impl DataNode {
     /// # Errors
     /// [`DataNodeError`]: a setting, the certificate, the data folder, memory, the fabric or the address is not usable.
     pub async fn start(config: DataNodeConfig) -> Result<Self, DataNodeError> {
-        Self::start_with(config, JournalConfig::default()).await
+        Self::start_with(config, JournalConfig::default(), OriginConfig::default(), None).await
     }
 
-    /// Like [`DataNode::start`], with settings for the journal. The journal is replayed on return.
-    ///
-    /// # Errors
-    /// As for [`DataNode::start`].
-    pub fn start_with(
-        config: DataNodeConfig,
-        journal: JournalConfig,
-    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
-        Self::start_with_origins(config, journal, OriginConfig::default())
-    }
-
-    /// Like [`DataNode::start_with`], with settings for the origins of objects.
-    ///
-    /// # Errors
-    /// As for [`DataNode::start`].
-    pub fn start_with_origins(
-        config: DataNodeConfig,
-        journal: JournalConfig,
-        origins: OriginConfig,
-    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
-        Self::start_with_encryption(config, journal, origins, None)
-    }
-
-    /// Like [`DataNode::start_with_origins`]. With `master_keys`, the node encrypts its folder.
+    /// Like [`DataNode::start`], with settings for the journal, which is replayed on return, and for origins. With
+    /// `master_keys`, the node encrypts its folder.
     ///
     /// # Errors
     /// As for [`DataNode::start`], or a key is missing or wrong, or the journal has no room for its encrypted records.
-    pub fn start_with_encryption(
+    pub fn start_with(
         config: DataNodeConfig,
         journal: JournalConfig,
         origins: OriginConfig,
@@ -116,160 +63,6 @@ impl DataNode {
     ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
         // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
         Box::pin(Self::recover_and_serve(config, journal, origins, master_keys))
-    }
-
-    async fn recover_and_serve(
-        config: DataNodeConfig,
-        journal: JournalConfig,
-        origins: OriginConfig,
-        master_keys: Option<Arc<dyn MasterKeySource>>,
-    ) -> Result<Self, DataNodeError> {
-        config.check()?;
-        let keyring = Keyring::new(config.cluster, config.root)?;
-        let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate, config.trust.clone())?);
-        let listener = quarry_trust::listen(config.listen);
-        let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let listening = listener.local_addr();
-        let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins, master_keys)).await;
-        match prepared {
-            Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
-            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
-        }
-    }
-
-    /// Connects the components, then spawns the background tasks and the gRPC server.
-    fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origins, page_cache, ports, memories, staging } = prepared;
-        let provider = ports.provider().clone();
-        let journal = folder.journal().clone();
-        let positions = Arc::clone(&folder.positions);
-        let encryption = Arc::new(FolderEncryption::new(
-            folder.keys.clone(),
-            journal.clone(),
-            Arc::clone(&positions),
-            Arc::clone(&page_cache),
-        ));
-        let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
-        let identity = Identity {
-            id,
-            instance: entropy::key().max(1),
-            address: config.advertise.unwrap_or_else(|| address.to_string()),
-            admin_address: config.admin_address,
-            labels: config.labels,
-        };
-        if let Some(problem) = loopback_warning(&identity.address, config.fabric_bind) {
-            tracing::warn!(problem, "the fabric is reachable only from this host");
-        }
-        let meters = Arc::new(Meters::new());
-        let counters = Counters::default();
-
-        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), Arc::new(ports), memories));
-        let staging = Arc::new(Staging::new(staging, Arc::clone(&store)));
-        let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
-        let peers = Channels::between_data_nodes(trust.clone());
-        let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
-        let reporter =
-            Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster), positions));
-        let pages = PageWriter::new(journal.clone(), Arc::clone(&store), Arc::clone(&reporter));
-        let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), pages, Arc::clone(&meters)));
-        let probe = DataProbe::new(
-            identity.clone(),
-            Arc::clone(&store),
-            journal.clone(),
-            Arc::clone(&view),
-            trust.clone(),
-            counters.clone(),
-            Arc::clone(&encryption),
-        );
-        let slabs = OwnSlabs::new(Arc::clone(&store), Arc::clone(&cluster), Arc::clone(&attestor));
-        let page_reader = Arc::new(PageReader::new(
-            journal.clone(),
-            Arc::clone(&store),
-            Arc::clone(&attestor),
-            Arc::clone(&reporter),
-            Arc::clone(&staging),
-        ));
-        // Repairs have their own connections, so that page streams do not delay Confirm calls.
-        let repairer = Repairer::new(
-            journal.clone(),
-            Arc::clone(&store),
-            Arc::clone(&cluster),
-            Channels::new(trust.clone()),
-            Arc::clone(&reporter),
-            Arc::clone(&meters),
-        );
-        let stop = CancellationToken::new();
-        let drain = CancellationToken::new();
-        let tasks = TaskTracker::new();
-        let sources =
-            PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
-        let throttle = Throttle::new(Arc::clone(&store));
-        let origins = OriginService::new(
-            Arc::clone(&cluster),
-            origins,
-            sources,
-            throttle,
-            Arc::clone(&page_cache),
-            Arc::clone(&staging),
-            stop.clone(),
-        );
-        let peers = Peers::new(peers, Arc::clone(&cluster));
-        let coordinator =
-            Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), Arc::clone(&peers), Arc::clone(&meters));
-        let service = Service {
-            provider: provider.clone(),
-            store: Arc::clone(&store),
-            cluster: Arc::clone(&cluster),
-            attestor: Arc::clone(&attestor),
-            coordinator: Arc::new(coordinator),
-            journal: journal.clone(),
-            loader: Loader::new(Arc::clone(&page_reader), slabs.clone(), Arc::clone(&meters)),
-            page_reader,
-            staging,
-            repairer: Arc::new(repairer),
-            mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
-            replenisher: Replenisher::new(
-                Arc::clone(&store),
-                Arc::clone(&cluster),
-                slabs.clone(),
-                Channels::new(trust.clone()),
-            ),
-            damage_checker: DamageChecker::new(Arc::clone(&store), Arc::clone(&metas), Arc::clone(&meters)),
-            key_rotator: KeyRotator::new(id, config.key_source, view, metas, Arc::clone(&store)),
-            probe: probe.clone(),
-        };
-        let heartbeats = Arc::new(Heartbeats::new(
-            id,
-            heartbeat,
-            Arc::clone(&store),
-            Arc::clone(&cluster),
-            journal.clone(),
-            Arc::clone(&reporter),
-            Arc::clone(&peers),
-        ));
-        let registrar =
-            Registrar::new(identity, config.rotate_every, store.clone(), journal.clone(), cluster, meters.clone());
-        let registrar = Arc::new(registrar);
-        for index in 0..store.regions().len() {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
-        }
-        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&heartbeats).run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone())));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(peers.run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
-        if let Some(rate) = scrub_rate {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
-        }
-        let server =
-            tokio::spawn(service::serve(service, origins, listener, trust, config.limits, counters, drain.clone()));
-        tracing::info!(node = %id, %address, provider = %provider.name(), "data node started");
-        Self { id, heartbeat, heartbeats, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
     }
 
     /// The listen address of the gRPC server.
@@ -353,98 +146,4 @@ impl Drop for DataNode {
         self.drain.cancel();
         self.store.close();
     }
-}
-
-/// The results of the slow, blocking startup steps.
-struct Prepared {
-    config: DataNodeConfig,
-    folder: OpenFolder,
-    /// Bytes per second; `None` if the scrub is off.
-    scrub_rate: Option<NonZeroU64>,
-    origins: OriginConfig,
-    page_cache: Arc<PageCache>,
-    ports: Ports,
-    memories: Vec<Arc<Memory>>,
-    staging: Option<Arc<Memory>>,
-}
-
-impl Prepared {
-    fn of(
-        mut config: DataNodeConfig,
-        journal: &JournalConfig,
-        origins: OriginConfig,
-        master_keys: Option<Arc<dyn MasterKeySource>>,
-    ) -> Result<Self, DataNodeError> {
-        let folder = OpenFolder::open(&config, journal, master_keys)?;
-        revoked::load(&config.data_dir, &config.trust);
-        let page_cache = Arc::new(PageCache::open(
-            &config.data_dir,
-            origins.cache_bytes,
-            folder.journal().clone(),
-            folder.keys.is_some(),
-        ));
-        let provider = match &config.provider {
-            Some(name) => Provider::named(name)?,
-            None => Provider::detect()?,
-        };
-        let provider = provider.with_congestion_control(config.congestion_control.clone());
-        let mut staging_bytes = journal.staging_bytes;
-        if provider.is_card() {
-            staging_bytes = staging_on_card(&config, &provider, staging_bytes);
-            config.lanes_max = lanes_on_card(&config, &provider)?;
-        }
-        let endpoints = EndpointConfig { provider, bind: config.fabric_bind, port: None, spin: Duration::ZERO };
-        // A random first port, because clients may still have connections to the ports of the previous process.
-        let ports = Ports::new(endpoints, config.fabric_ports, u16::from_le_bytes(entropy::bytes()));
-        if ports.provider().is_card() || config.fabric_ports.is_some() {
-            // Report a wrong address or setting now. The registration of a region would retry forever.
-            ports.open(0)?.close();
-        }
-        let sizes = config.region_bytes.iter().copied().chain((staging_bytes > 0).then_some(staging_bytes));
-        let sizes: Vec<usize> = sizes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).collect();
-        let mut memories = if ports.provider().chooses_keys() {
-            mappings::allocate(&config.data_dir, &sizes)?
-        } else {
-            sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
-        };
-        let staging = memories.pop_if(|_| staging_bytes > 0);
-        if config.populate {
-            memories.iter().try_for_each(|memory| memory.populate())?;
-        }
-        let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origins, page_cache, ports, memories, staging })
-    }
-}
-
-/// The part of the staging area that fits into the limit of locked memory.
-fn staging_on_card(config: &DataNodeConfig, provider: &Provider, wanted_bytes: u64) -> u64 {
-    let Some(limit) = lock_limit() else { return wanted_bytes };
-    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
-    let staging_bytes = budget.staging_bytes(wanted_bytes, config.lanes_max, limit);
-    if staging_bytes < wanted_bytes {
-        tracing::warn!(
-            limit_bytes = limit,
-            wanted_bytes = budget.peak(config.lanes_max).saturating_add(wanted_bytes),
-            staging_bytes,
-            "the limit of locked memory shrinks the staging area; raise it (ulimit -l, LimitMEMLOCK)"
-        );
-    }
-    staging_bytes
-}
-
-/// The number of lanes that fit into the limit of locked memory.
-fn lanes_on_card(config: &DataNodeConfig, provider: &Provider) -> Result<usize, FabricError> {
-    let Some(limit) = lock_limit() else { return Ok(config.lanes_max) };
-    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
-    let lanes = budget.lanes(config.lanes_max, limit)?;
-    let peak = budget.peak(config.lanes_max);
-    if limit < peak {
-        tracing::warn!(
-            limit_bytes = limit,
-            wanted_bytes = peak,
-            lanes,
-            "the limit of locked memory restricts concurrent writers; raise it (ulimit -l, LimitMEMLOCK)"
-        );
-    }
-    Ok(lanes)
 }

@@ -1,7 +1,7 @@
 //! Inspects folder origins for the meta nodes, and applies what they expect of each.
 
 use super::failure;
-use crate::service::refusals;
+use crate::calls::refusals;
 use quarry_origin::{Expected, Settings};
 use quarry_proto::{
     objects,

@@ -10,7 +10,7 @@ use super::{
     read_through::flights::Flights,
     upload::rate_limiter::RateLimiter,
 };
-use crate::{cluster::sync::ClusterSync, durable::budget::ByteBudget, service::refusals};
+use crate::{calls::refusals, durable::budget::ByteBudget, membership::sync::ClusterSync};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_origin::{Origin, OriginError, Settings};

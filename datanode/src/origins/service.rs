@@ -12,7 +12,7 @@ use super::{
     requests,
     upload::{part::PageSources, staging::Stager, throttle::Throttle},
 };
-use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline, staging::Staging};
+use crate::{calls::deadlines::call_deadline, membership::sync::ClusterSync, staging::Staging};
 use futures::{StreamExt as _, stream};
 use quarry_origin::Settings;
 use quarry_proto::{

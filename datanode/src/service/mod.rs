@@ -1,27 +1,33 @@
 //! The gRPC server: routes requests to the components and converts refusals to statuses.
 
-pub(crate) mod deadlines;
-pub(crate) mod refusals;
+pub(crate) mod encryption;
+pub(crate) mod probe;
 
 use crate::{
-    cluster::{re_sign::KeyRotator, sync::ClusterSync},
+    calls::{
+        deadlines::{DEADLINE_MAX, call_deadline, call_timeout},
+        refusals::{check_count, not_ready, untrusted},
+    },
     commit::{
         Coordinator,
-        confirm::{Attestor, ConfirmError},
+        confirm::{Attestor, ConfirmError, confirm_refusal},
     },
-    copies::{damage::DamageChecker, moves::Mover, replenish::Replenisher},
-    durable::{
+    copies::{
+        damage::DamageChecker,
         loads::Loader,
+        moves::Mover,
         reads::{PageReader, PageStream, Requester},
-        repairs::Repairer,
+        replenish::Replenisher,
     },
+    durable::repairs::Repairer,
+    entropy,
     journal::Journal,
-    memory::store::Store,
-    node::{entropy, probe::DataProbe},
+    membership::{re_sign::KeyRotator, sync::ClusterSync},
+    memory::{arm_refusals::arm_refusal, store::Store},
     origins::OriginService,
+    service::probe::DataProbe,
     staging::Staging,
 };
-use deadlines::{DEADLINE_MAX, call_deadline, call_timeout};
 use quarry_fabric::Provider;
 use quarry_proto::{
     convert,
@@ -43,7 +49,6 @@ use quarry_wire::{
     ids::RegionIndex,
     limits::MESSAGE_BYTES_MAX,
 };
-use refusals::{arm_refusal, check_count, confirm_refusal, not_ready, untrusted};
 use std::sync::Arc;
 use tokio::{
     net::TcpListener,

@@ -1,7 +1,7 @@
 //! The memory of the staging area: copies pages in, and verifies them again for ranges.
 
 use super::table::{BufferTable, Placed, Ticket};
-use crate::node::entropy;
+use crate::entropy;
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 use quarry_fabric::Memory;

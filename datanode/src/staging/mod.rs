@@ -12,9 +12,9 @@ mod table;
 pub(crate) use area::PageKey;
 
 use crate::{
+    calls::refusals,
     journal,
     memory::{readers::StagingAccess, store::Store},
-    service::refusals,
 };
 use area::{Area, Held};
 use bytes::Bytes;

@@ -50,7 +50,7 @@ async fn a_plain_folder_is_encrypted_and_rotated_and_then_needs_its_own_keys() {
         let mut journal = JournalConfig::default();
         journal.capacity_bytes = JOURNAL_BYTES;
         let config = config(&meta, id, &dir);
-        DataNode::start_with_encryption(config, journal, OriginConfig::default(), master.map(source)).await
+        DataNode::start_with(config, journal, OriginConfig::default(), master.map(source)).await
     };
     let node = start(Some(&master)).await.unwrap();
     node.ready(test_deadline()).await.unwrap();

@@ -151,7 +151,7 @@ impl Rig {
 
     pub(crate) async fn node(&self, id: u64) -> Node {
         let config = config(&self.meta, NodeId(id), &self.path(id.to_string()));
-        let node = DataNode::start_with_origins(config, journal_config(), self.origins.clone()).await.unwrap();
+        let node = DataNode::start_with(config, journal_config(), self.origins.clone(), None).await.unwrap();
         node.ready(test_deadline()).await.unwrap();
         let channel = Channel::from_shared(format!("http://{}", node.address())).unwrap().connect_lazy();
         Node { node, client: OriginsClient::with_interceptor(channel, Announce) }

@@ -304,7 +304,7 @@ async fn a_policy_comes_from_any_replica_that_has_it() {
     let (rig, lagging) = (Rig::start(|_| {}).await, FakeMeta::start().await);
     let mut config = config(&lagging, NodeId(10), &rig.path("10"));
     config.metas.push(rig.meta.address.to_string());
-    let node = DataNode::start_with_origins(config, JournalConfig::default(), rig.origins.clone()).await.unwrap();
+    let node = DataNode::start_with(config, JournalConfig::default(), rig.origins.clone(), None).await.unwrap();
     until("the node knows its generation", async || lagging.state.lock().heartbeats.get(&NodeId(10)) > Some(&1)).await;
     let channel = Channel::from_shared(format!("http://{}", node.address())).unwrap().connect_lazy();
     let client = OriginsClient::with_interceptor(channel, Announce);

@@ -562,7 +562,7 @@ pub(crate) async fn node_with(
 pub(crate) async fn node_in(config: DataNodeConfig, folder: tempfile::TempDir) -> Result<TestNode, DataNodeError> {
     let mut journal = JournalConfig::default();
     journal.capacity_bytes = JOURNAL_BYTES;
-    let node = DataNode::start_with(config, journal).await?;
+    let node = DataNode::start_with(config, journal, quarry_datanode::OriginConfig::default(), None).await?;
     node.ready(test_deadline()).await?;
     let client = client(node.address()).await;
     Ok(TestNode { id: node.id(), node, client, folder })

@@ -12,6 +12,7 @@
 mod channels;
 mod failure;
 mod leaders;
+mod loopback;
 mod members;
 mod multiplex;
 mod search;
@@ -20,6 +21,7 @@ mod view;
 pub use channels::{Channels, Link, with_timeout};
 pub use failure::{AttemptError, AttemptFailure};
 pub use leaders::{CallFailed, CallPolicy, Leaders};
+pub use loopback::loopback_warning;
 pub use members::MetaMembers;
 pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};
 pub use view::ClusterView;

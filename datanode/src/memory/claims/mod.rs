@@ -23,6 +23,8 @@
 //! Memory use is bounded: a closed claim is removed when a higher claim covers it, or after a retention period. In the
 //! latter case the extent's floor refuses every unknown grant with the same or a lower token.
 
+mod arming;
+mod closing;
 mod refusal;
 #[cfg(test)]
 mod tests;
@@ -30,9 +32,9 @@ mod tests;
 pub use refusal::{ArmRefusal, ConfirmRefusal};
 
 use quarry_wire::{
-    grant::{Class, Grant, GrantHolder},
-    ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NodeId, RegionId, RegionIndex, SlotIndex, Token, WriterId},
-    limits::{GRANT_TTL_MAX, LANE_LIFE_MAX, LANE_OPEN_TO_NEW, OUTCOME_KEPT, extent_bytes},
+    grant::{Grant, GrantHolder},
+    ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NodeId, RegionIndex, SlotIndex, Token, WriterId},
+    limits::{GRANT_TTL_MAX, LANE_LIFE_MAX, LANE_OPEN_TO_NEW, OUTCOME_KEPT},
     units::Offset,
 };
 use std::{
@@ -267,178 +269,6 @@ impl Claims {
         closing
     }
 
-    /// Arms `grant` for `writer`, or reports that it is already armed.
-    ///
-    /// # Errors
-    /// [`ArmRefusal`]. The state is unchanged.
-    pub fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<ArmPlan, ArmRefusal> {
-        if writer != grant.writer {
-            return Err(ArmRefusal::Writer { owner: grant.writer, found: writer });
-        }
-        let (holder, token, span) = self.admit(grant)?;
-        let location = (holder.region.index, holder.extent);
-        if let Some(claim) = self.claim(grant.id) {
-            return claim.rearm(grant, &holder);
-        }
-        let older = self.fence_set(location, token, &span)?;
-        let lane = self.choose_lane(at, grant, &older.lanes)?;
-        let closing = self.fence(at, older);
-        let opens = lane.is_none();
-        let lane = lane.unwrap_or_else(|| self.open_lane(at, writer));
-        let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
-        if on.is_idle() {
-            on.writer = writer;
-            on.is_shared = grant.class == Class::Cache;
-        }
-        on.open.insert(grant.id);
-        on.touched.insert(grant.id);
-        let state = State::Open { closes_at: at.after(grant.ttl) };
-        self.insert_claim(Claim { grant: Arc::clone(grant), holder, token, span, lane: Some(lane), state });
-        Ok(ArmPlan::New { closing, lane, opens })
-    }
-
-    /// Arms a grant for the node's own writes and returns the fence to apply first. A known grant is refused, so that
-    /// no slot is written twice.
-    ///
-    /// # Errors
-    /// [`ArmRefusal`]. The state is unchanged.
-    pub fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<Closing, ArmRefusal> {
-        let (holder, token, span) = self.admit(grant)?;
-        if self.claim(grant.id).is_some() {
-            return Err(ArmRefusal::Closed { grant: grant.id });
-        }
-        let older = self.fence_set((holder.region.index, holder.extent), token, &span)?;
-        let closing = self.fence(at, older);
-        let state = State::Open { closes_at: at.after(grant.ttl) };
-        self.insert_claim(Claim { grant: Arc::clone(grant), holder, token, span, lane: None, state });
-        self.own.insert(grant.id);
-        Ok(closing)
-    }
-
-    /// Returns the offset of `slot` in a grant armed by [`Claims::arm_own`], or `None` once the claim is closed.
-    #[must_use]
-    pub fn own_slot(&self, grant: GrantId, slot: SlotIndex) -> Option<Offset> {
-        let claim = self.own.contains(&grant).then(|| self.claim(grant))??;
-        claim.grant.offset(&claim.holder, slot)
-    }
-
-    /// Returns the claims and lanes that a grant with `token` over `span` would close.
-    fn fence_set(
-        &self,
-        location: (RegionIndex, ExtentIndex),
-        token: Token,
-        span: &Range<u64>,
-    ) -> Result<FenceSet, ArmRefusal> {
-        let claims = match self.extent(location) {
-            Some(extent) => extent.older_than(token, span)?,
-            None => Vec::new(),
-        };
-        let lanes = claims.iter().filter_map(|id| self.claim(*id)?.lane).collect();
-        Ok(FenceSet { claims, lanes })
-    }
-
-    fn fence(&mut self, at: NodeTime, older: FenceSet) -> Closing {
-        let mut closing = Closing::default();
-        let is_recent = |claim: &Claim| {
-            claim.grant.class == Class::Cache
-                && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) < FAST_REUSE)
-        };
-        if older.claims.iter().filter_map(|id| self.claim(*id)).any(is_recent) {
-            self.reused_at = Some(at);
-        }
-        for id in older.claims {
-            self.close_claim(at, id, &mut closing);
-        }
-        for lane in older.lanes {
-            self.close_lane(at, lane, &mut closing);
-        }
-        closing
-    }
-
-    /// Inserts a claim and removes the older claims that it covers completely.
-    fn insert_claim(&mut self, claim: Claim) {
-        let id = claim.grant.id;
-        let location = (claim.holder.region.index, claim.holder.extent);
-        let region = self.regions.get_mut(&location.0).expect("an admitted grant's region has an incarnation");
-        let extent = region.extents.entry(location.1).or_default();
-        extent.lend = extent.lend.max(claim.token.lend);
-        for covered in extent.covered_by(&claim) {
-            extent.claims.remove(&covered);
-            self.locations.remove(&covered);
-        }
-        extent.claims.insert(id, claim);
-        self.locations.insert(id, location);
-    }
-
-    /// Closes the claim of `grant` at its writer's request. Idempotent.
-    ///
-    /// # Errors
-    /// [`ConfirmRefusal::UnknownGrant`], [`ConfirmRefusal::Writer`].
-    pub fn close(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
-        let lane = self.owned(grant, writer)?.lane;
-        let mut closing = Closing::default();
-        self.close_claim(at, grant, &mut closing);
-        if self.reused_at.is_some_and(|reused| at.since(reused) < LANE_LIFE_MAX)
-            && let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane))
-        {
-            lane.is_shared = false;
-        }
-        Ok(closing)
-    }
-
-    /// Like [`Claims::close`], for a writer whose writes to the slab have all completed.
-    ///
-    /// # Errors
-    /// As for [`Claims::close`].
-    pub fn close_drained(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
-        let lane = self.owned(grant, writer)?.lane;
-        if let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane)) {
-            lane.touched.remove(&grant);
-        }
-        let mut closing = Closing::default();
-        self.close_claim(at, grant, &mut closing);
-        self.claim_mut(grant).expect("a closed claim is retained").lane = None;
-        Ok(closing)
-    }
-
-    /// Closes expired claims and lanes, and removes closed claims after their retention period.
-    pub fn expire(&mut self, at: NodeTime) -> Closing {
-        let mut closing = Closing::default();
-        let over = |claim: &Claim| matches!(claim.state, State::Open { closes_at } if closes_at <= at);
-        for id in self.ids(over) {
-            self.close_claim(at, id, &mut closing);
-        }
-        let old: Vec<LaneId> = self
-            .lanes
-            .iter()
-            .filter(|(_, lane)| at.since(lane.opened_at) >= LANE_LIFE_MAX || (lane.is_idle() && !lane.takes_new(at)))
-            .map(|(id, _)| *id)
-            .collect();
-        for lane in old {
-            self.close_lane(at, lane, &mut closing);
-        }
-        let past = |claim: &Claim| {
-            claim.lane.is_none()
-                && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) >= CLOSED_KEPT)
-        };
-        for id in self.ids(past) {
-            let token = self.claim(id).expect("just listed").token;
-            let location = self.locations[&id];
-            let region = self.regions.get_mut(&location.0).expect("every location has a claim");
-            let extent = region.extents.get_mut(&location.1).expect("every location has a claim");
-            extent.floor = extent.floor.max(Some(token));
-            self.forget(id);
-        }
-        closing
-    }
-
-    /// Closes a lane and its claims, for example after it failed to open. Its grants cannot be armed here again.
-    pub fn force_lane_closed(&mut self, at: NodeTime, lane: LaneId) -> Closing {
-        let mut closing = Closing::default();
-        self.close_lane(at, lane, &mut closing);
-        closing
-    }
-
     /// Returns the slots of `grant` that can be confirmed. The claim may be open or closed.
     ///
     /// # Errors
@@ -476,114 +306,6 @@ impl Claims {
     #[must_use]
     pub fn known_claims(&self) -> usize {
         self.locations.len()
-    }
-
-    /// Checks that the grant names this node, the current incarnation and a span inside its extent.
-    fn admit(&self, grant: &Grant) -> Result<(GrantHolder, Token, Range<u64>), ArmRefusal> {
-        let not_a_holder = ArmRefusal::NotAHolder { node: self.node, grant: grant.id };
-        let holder = *grant.holder(self.node).ok_or(not_a_holder)?;
-        let RegionId { index, .. } = holder.region;
-        let region = self.regions.get(&index).ok_or(ArmRefusal::NoIncarnation { region: holder.region })?;
-        if holder.incarnation != region.incarnation {
-            let current = region.incarnation;
-            let found = holder.incarnation;
-            return Err(ArmRefusal::Incarnation { region: holder.region, current, found });
-        }
-        let unit = extent_bytes(region.length);
-        let start = u64::from(holder.extent.0).saturating_mul(unit);
-        let extent = start.min(region.length)..start.saturating_add(unit).min(region.length);
-        let span = grant.span(&holder);
-        if span.start < extent.start || span.end > extent.end {
-            return Err(ArmRefusal::OutOfBounds { extent, found: span });
-        }
-        Ok((holder, grant.token(&holder), span))
-    }
-
-    /// Chooses an open lane, or returns `None` if a new one should be opened.
-    fn choose_lane(
-        &self,
-        at: NodeTime,
-        &Grant { writer, ttl, class, .. }: &Grant,
-        fenced: &BTreeSet<LaneId>,
-    ) -> Result<Option<LaneId>, ArmRefusal> {
-        let remaining = || self.lanes.iter().filter(|(id, _)| !fenced.contains(id));
-        let young = || remaining().filter(|(_, lane)| lane.takes_new(at));
-        let has_room = |lane: &Lane| lane.is_idle() || (lane.is_shared && class == Class::Cache);
-        if let Some((own, _)) = young().rfind(|(_, lane)| lane.writer == writer && has_room(lane)) {
-            return Ok(Some(*own));
-        }
-        if remaining().count() < self.lanes_max {
-            return Ok(None);
-        }
-        if let Some((idle, _)) = young().find(|(_, lane)| lane.is_idle()) {
-            return Ok(Some(*idle));
-        }
-        // Share a lane, chosen by writer id. Prefer lanes that accept new slabs, then lanes that outlive this grant.
-        let new: Vec<LaneId> = young().map(|(id, _)| *id).collect();
-        let outlives = |lane: &Lane| at.after(ttl) < lane.opened_at.after(LANE_LIFE_MAX);
-        let candidates = if new.is_empty() {
-            remaining().filter(|(_, lane)| outlives(lane)).map(|(id, _)| *id).collect()
-        } else {
-            new
-        };
-        if candidates.is_empty() {
-            return Err(ArmRefusal::NoLane { limit: self.lanes_max });
-        }
-        let random = u64::from_le_bytes(writer.0[..8].try_into().expect("a writer id has 16 bytes"));
-        let index = random % candidates.len() as u64;
-        Ok(Some(candidates[usize::try_from(index).expect("smaller than a length")]))
-    }
-
-    fn open_lane(&mut self, at: NodeTime, writer: WriterId) -> LaneId {
-        let id = LaneId(self.next_lane);
-        self.next_lane += 1;
-        let lane = Lane { writer, is_shared: false, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() };
-        self.lanes.insert(id, lane);
-        id
-    }
-
-    /// Closes an open claim, and its lane if it was the last open one there, unless the lane can stay idle.
-    fn close_claim(&mut self, at: NodeTime, id: GrantId, closing: &mut Closing) {
-        let Some(claim) = self.claim_mut(id) else { return };
-        if !matches!(claim.state, State::Open { .. }) {
-            return;
-        }
-        claim.state = State::Closed { at, with_lane: false };
-        let Some(lane) = claim.lane else {
-            assert!(self.own.remove(&id), "an open claim has an open lane, or is this node's own");
-            return;
-        };
-        closing.claims.push((lane, id));
-        let on = self.lanes.get_mut(&lane).expect("a claim names its lane while that is open");
-        on.open.remove(&id);
-        if on.open.is_empty() && !(on.is_idle() && on.takes_new(at)) {
-            self.close_lane(at, lane, closing);
-        }
-    }
-
-    /// Closes a lane, if it is open, and every claim on it.
-    fn close_lane(&mut self, at: NodeTime, lane: LaneId, closing: &mut Closing) {
-        let Some(removed) = self.lanes.remove(&lane) else { return };
-        closing.lanes.push(lane);
-        for id in removed.touched {
-            let Some(claim) = self.claim_mut(id) else { continue };
-            claim.lane = None;
-            if matches!(claim.state, State::Open { .. }) {
-                claim.state = State::Closed { at, with_lane: true };
-            }
-        }
-    }
-
-    fn forget(&mut self, id: GrantId) {
-        let Some((region, extent)) = self.locations.remove(&id) else { return };
-        let claim = self
-            .regions
-            .get_mut(&region)
-            .and_then(|region| region.extents.get_mut(&extent)?.claims.remove(&id))
-            .expect("every location has a claim");
-        if let Some(lane) = claim.lane.and_then(|lane| self.lanes.get_mut(&lane)) {
-            lane.touched.remove(&id);
-        }
     }
 
     fn owned(&self, grant: GrantId, writer: WriterId) -> Result<&Claim, ConfirmRefusal> {
@@ -635,57 +357,5 @@ impl Claims {
         }
         assert!(self.lanes.len() <= self.lanes_max, "lanes are capped");
         assert!(self.own.iter().all(|id| self.locations.contains_key(id)), "own claims are known");
-    }
-}
-
-impl Claim {
-    /// Handles a repeated arm of this claim's grant.
-    fn rearm(&self, grant: &Grant, holder: &GrantHolder) -> Result<ArmPlan, ArmRefusal> {
-        // A new leader may have re-signed the grant. Any other difference makes it a different grant.
-        let same = Grant { meta: self.grant.meta, ..grant.clone() } == *self.grant;
-        if !same {
-            return Err(ArmRefusal::LowerToken { highest: self.token, found: grant.token(holder) });
-        }
-        match (self.state, self.lane) {
-            (State::Open { .. }, Some(lane)) => Ok(ArmPlan::Again { lane }),
-            (State::Closed { with_lane: true, .. }, _) => Err(ArmRefusal::LaneClosed { grant: grant.id }),
-            (State::Closed { .. } | State::Open { .. }, _) => Err(ArmRefusal::Closed { grant: grant.id }),
-        }
-    }
-}
-
-impl ExtentClaims {
-    /// The claims that a grant with `token` over `span` would close.
-    fn older_than(&self, token: Token, span: &Range<u64>) -> Result<Vec<GrantId>, ArmRefusal> {
-        if token.lend < self.lend {
-            return Err(ArmRefusal::Lending { current: self.lend, found: token.lend });
-        }
-        let over = || self.claims.iter().filter(|(_, claim)| overlap(&claim.span, span));
-        let highest = over().map(|(_, claim)| claim.token).max().max(self.floor);
-        match highest {
-            Some(highest) if highest >= token => Err(ArmRefusal::LowerToken { highest, found: token }),
-            _ => Ok(over().map(|(id, _)| *id).collect()),
-        }
-    }
-
-    /// Returns the claims whose bytes `claim` supersedes completely. They no longer affect any decision.
-    fn covered_by(&self, claim: &Claim) -> Vec<GrantId> {
-        let covered = |other: &Claim| {
-            other.token < claim.token && claim.span.start <= other.span.start && other.span.end <= claim.span.end
-        };
-        // Slabs of varying sizes reuse the same bytes within seconds, and would otherwise pile up.
-        let jointly = |other: &Claim| overlap(&other.span, &claim.span) && self.is_buried(other, claim);
-        self.claims.iter().filter(|(_, other)| covered(other) || jointly(other)).map(|(id, _)| *id).collect()
-    }
-
-    /// Whether `new` and the other higher claims together supersede every byte of `old`.
-    fn is_buried(&self, old: &Claim, new: &Claim) -> bool {
-        let higher = || self.claims.values().chain([new]).filter(|other| other.token > old.token);
-        let mut from = old.span.start;
-        while from < old.span.end {
-            let Some(cover) = higher().find(|other| other.span.contains(&from)) else { return false };
-            from = cover.span.end;
-        }
-        true
     }
 }

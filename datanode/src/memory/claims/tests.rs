@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use quarry_wire::{
     grant::{Class, Purpose},
-    ids::{Generation, NamespaceId, Ordinal, ShardId},
+    ids::{Generation, NamespaceId, Ordinal, RegionId, ShardId},
     limits::LANES_MAX,
     units::{SlotCount, SlotSize},
 };

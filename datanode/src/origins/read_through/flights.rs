@@ -1,8 +1,8 @@
 //! Shares one request among concurrent callers.
 
 use crate::{
+    calls::refusals,
     origins::failure::{OriginCallError, timed_out},
-    service::refusals,
 };
 use futures::{
     FutureExt as _,

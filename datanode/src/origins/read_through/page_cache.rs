@@ -6,12 +6,9 @@
 
 use super::{lru::Lru, page_file};
 use crate::{
-    journal::{self, DiskSpace, Journal},
-    node::entropy,
-    origins::{
-        metrics::{self, Lookup},
-        namespaces::Scope,
-    },
+    entropy, journal,
+    journal::{DiskSpace, Journal},
+    origins::{metrics, metrics::Lookup, namespaces::Scope},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;

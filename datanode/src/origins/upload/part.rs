@@ -5,12 +5,15 @@
 
 use super::{rate_limiter::RateLimiter, throttle::Throttle};
 use crate::{
-    cluster::{meta_client::Channels, sync::ClusterSync},
+    cluster::meta_client::Channels,
+    copies::reads::{PageReader, Requester},
     durable::{
-        fetch::{self, FetchError, Incoming},
-        reads::{PageReader, Requester},
+        fetch,
+        fetch::{FetchError, Incoming},
     },
-    journal::{self, Journal, Located},
+    journal,
+    journal::{Journal, Located},
+    membership::sync::ClusterSync,
     origins::metrics,
 };
 use bytes::Bytes;

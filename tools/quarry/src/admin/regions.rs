@@ -87,7 +87,7 @@ pub fn reader_address(record: &RegionRecord) -> String {
 #[must_use]
 pub fn loopback_warning(address: &str, record: &RegionRecord) -> Option<String> {
     let bind = FabricAddress::from_bytes(record.address.as_bytes()).ok()?.ip()?;
-    let problem = quarry_datanode::loopback_warning(address, bind)?;
+    let problem = quarry_cluster::loopback_warning(address, bind)?;
     Some(format!("on data node {}, {problem}", record.region.node.0))
 }
 

@@ -184,7 +184,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
-    let data_node = DataNode::start_with_encryption(config, journal.into(), origin.into(), encryption.source())
+    let data_node = DataNode::start_with(config, journal.into(), origin.into(), encryption.source())
         .await
         .map_err(Failure::error)?;
     admin.running(Probe::Data(data_node.probe()));

@@ -16,13 +16,14 @@
 //! leaked.
 
 use crate::{
+    calls::refusals,
     cluster::{
         meta_client::{LeaderCallError, MetaClient},
         view::NodeView,
     },
-    config::{self, KeySource},
+    config,
+    config::KeySource,
     memory::store::Store,
-    service::refusals,
 };
 use futures::future::try_join_all;
 use quarry_cluster::DIRECTORY;

@@ -3,9 +3,9 @@
 //! falling silent.
 
 use crate::{
-    cluster::{peers::Peers, sync::ClusterSync},
     durable::{reporter::Reporter, upkeep},
     journal::Journal,
+    membership::{peers::Peers, sync::ClusterSync},
     memory::store::Store,
 };
 use quarry_cluster::DIRECTORY;

@@ -3,7 +3,7 @@
 //! An unanswered Confirm proves nothing, because its writer may have left it no time. It starts pings, and the peer is
 //! unreachable from a missed ping until an answered one.
 
-use crate::cluster::{meta_client::Channels, sync::ClusterSync};
+use crate::{cluster::meta_client::Channels, membership::sync::ClusterSync};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;

@@ -1,7 +1,6 @@
 //! Namespace names from the directory's feed. They authorize clients that are limited to certain namespaces.
 
-use super::sync::ClusterSync;
-use crate::service::refusals::not_ready;
+use crate::{calls::refusals::not_ready, membership::sync::ClusterSync};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::NamespaceNames;
 use quarry_wire::ids::{FeedNumber, Generation, NamespaceId};

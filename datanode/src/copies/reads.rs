@@ -3,12 +3,12 @@
 //! A page is read and verified as a whole. Admission control accounts only for the first part of a stream, so this
 //! module charges each page to a budget of its own.
 
-use super::{budget::ByteBudget, chunks, reporter::Reporter};
 use crate::{
+    calls::refusals,
     commit::confirm::Attestor,
+    durable::{budget::ByteBudget, chunks, reporter::Reporter},
     journal::Journal,
     memory::store::Store,
-    service::refusals,
     staging::{PageKey, Staging},
 };
 use bytes::Bytes;

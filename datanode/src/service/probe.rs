@@ -1,12 +1,12 @@
 //! Readiness and status queries for the process that runs a data node.
 
 use crate::{
-    cluster::view::NodeView,
+    cluster::{identity::Identity, view::NodeView},
     durable::upkeep,
     journal::Journal,
     memory::store::Store,
     metrics,
-    node::{encryption::FolderEncryption, identity::Identity},
+    service::encryption::FolderEncryption,
 };
 use quarry_proto::{counters::Counters, v1};
 use quarry_trust::Trust;
@@ -102,7 +102,14 @@ impl DataProbe {
     /// Updates the node's gauges. Call this before exporting metrics.
     pub fn record_metrics(&self) {
         self.0.trust.record_metrics();
-        metrics::record_gauges(&self.0.store);
+        let memory = self.0.store.lock();
+        metrics::record_memory(
+            memory.open_lanes(),
+            memory.open_claims(),
+            memory.incarnations().len(),
+            memory.registered_bytes(),
+        );
+        drop(memory);
         metrics::record_journal(&self.0.journal.status());
         self.0.encryption.record_metrics();
     }

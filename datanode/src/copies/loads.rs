@@ -1,11 +1,14 @@
 //! Loads: copies pages from the journal into a slab and attests the copies. `own_slab` fences and checks the writes.
 
-use super::reads::{PageReader, Requester};
 use crate::{
+    calls::refusals,
     commit::confirm::EntryRefusal,
-    copies::own_slab::{self, OwnSlab, OwnSlabs, WrittenFrame},
+    copies::{
+        own_slab,
+        own_slab::{OwnSlab, OwnSlabs, WrittenFrame},
+        reads::{PageReader, Requester},
+    },
     metrics::Meters,
-    service::refusals,
 };
 use futures::{StreamExt as _, stream};
 use quarry_proto::{refusal::Refusal, v1};

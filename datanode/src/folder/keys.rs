@@ -3,9 +3,9 @@
 //! The order is: the check for room, the file `keys`, the mark in the owner records, the first encrypted byte. A
 //! refusal therefore changes nothing, and a marked folder always had its keys.
 
-use super::disk::{self, DataDir};
 use crate::{
     DataNodeError,
+    folder::{disk, disk::DataDir},
     journal::{self, Folder, JournalConfig, JournalError},
 };
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile, MasterKeySource};

@@ -12,14 +12,16 @@
 //! continue meanwhile. After a crash the region gets a new incarnation.
 
 use crate::{
-    cluster::{meta_client::LeaderCallError, sync::ClusterSync},
+    cluster::{identity::Identity, meta_client::LeaderCallError},
+    entropy,
     journal::Journal,
+    membership::sync::ClusterSync,
     memory::{
-        rotations::{self, Cause, Rotated},
+        rotations,
+        rotations::{Cause, Rotated},
         store::{RegionHandle, Store},
     },
     metrics::Meters,
-    node::{entropy, identity::Identity},
 };
 use bytes::Bytes;
 use quarry_cluster::DIRECTORY;
@@ -103,7 +105,7 @@ impl Registrar {
                 let Some(cause) = self.wait_for_rotation(region, incarnation).await else { break };
                 waiting.append(&mut region.rotations.take());
                 let Some(next) = self.rotate(region, incarnation, &mut retries).await else { break };
-                self.meters.rotated(cause);
+                self.meters.rotated(matches!(cause, Cause::Schedule));
                 record = next;
             }
             self.store.registration().send_modify(|registration| {

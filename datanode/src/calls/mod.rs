@@ -1,0 +1,4 @@
+//! What the handlers of all gRPC calls share.
+
+pub(crate) mod deadlines;
+pub(crate) mod refusals;

@@ -1,0 +1,4 @@
+//! The data folder: its owner record and lock, and its key store.
+
+pub(crate) mod disk;
+pub(crate) mod keys;
