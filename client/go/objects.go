@@ -54,7 +54,7 @@ const (
 type PutOptions struct {
 	Copies int // 1 to 3
 	Upload Upload
-	// Hold frees the object's pages after this time, even if it is not uploaded by then.
+	// Hold is another name for TTL, which takes precedence.
 	Hold        time.Duration
 	ContentType string
 	// Metadata has names and values in ASCII. Names are folded to lower case.
@@ -68,6 +68,15 @@ type PutOptions struct {
 	// After makes the object a marker, which the origin gets after these objects: at most 100,000. Only Key and ETag
 	// are used.
 	After []Stat
+	// TTL frees the object's pages after this time, even if it is not uploaded by then.
+	TTL time.Duration
+}
+
+// PutFile is Put for size bytes, or ToEnd, of a regular file or memfd. It calls objects.HostWrite.
+func PutFile(
+	ctx context.Context, objects Objects, key string, file *os.File, offset, size int64, options PutOptions,
+) (Stat, error) {
+	return objects.HostWrite(ctx, key, file, offset, size, options)
 }
 
 // State says how far the upload of an object is. It is empty if only the origin knows the object.

@@ -88,13 +88,15 @@ func (o PutOptions) encode(header http.Header) error {
 	}
 	set(o.Copies != 0, "X-Quarry-Copies", o.Copies)
 	set(o.Upload != "", "X-Quarry-Upload", o.Upload)
-	set(o.Hold != 0, "X-Quarry-Hold-Ms", milliseconds(o.Hold))
+	ttl := rules.TTL(o.TTL, o.Hold)
+	// Older gateways know only this name of the header.
+	set(ttl != 0, "X-Quarry-Hold-Ms", milliseconds(ttl))
 	set(o.WaitForOrigin != 0, "X-Quarry-Wait-Ms", milliseconds(o.WaitForOrigin))
 	set(o.ContentType != "", "Content-Type", o.ContentType)
 	set(o.IfAbsent, "If-None-Match", "*")
 	set(o.IfETag != "", "If-Match", `"`+o.IfETag+`"`)
 	return rules.First(err, rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
-		rules.Options(o.Copies, string(o.Upload), o.Hold, o.WaitForOrigin, o.ContentType))
+		rules.Options(o.Copies, string(o.Upload), ttl, o.WaitForOrigin, o.ContentType))
 }
 
 // milliseconds rounds up, so that a short time does not become none.

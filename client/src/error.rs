@@ -3,7 +3,6 @@
 //! A missing key is not an error: gets return `None`. A failed put wrote nothing unless the error is
 //! [`PutError::Indeterminate`]. The same holds for deletes.
 
-use crate::endpoints::provider::NotReady;
 use quarry_fabric::FabricError;
 use quarry_proto::refusal::Refusal;
 use quarry_wire::{
@@ -385,24 +384,6 @@ pub enum DeleteError {
 pub struct CloseError {
     /// The number of tasks that did not finish.
     pub unfinished: usize,
-}
-
-impl From<NotReady> for PutError {
-    fn from(error: NotReady) -> Self {
-        match error {
-            NotReady::Fabric(error) => Self::Fabric(error),
-            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
-        }
-    }
-}
-
-impl From<NotReady> for GetError {
-    fn from(error: NotReady) -> Self {
-        match error {
-            NotReady::Fabric(error) => Self::Fabric(error),
-            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
-        }
-    }
 }
 
 impl From<CallError> for PutError {

@@ -35,39 +35,51 @@
 pub mod blocks;
 mod checksum;
 mod client;
+mod config;
 mod endpoints;
 mod error;
+mod limits;
 mod metrics;
 mod namespace;
 mod objects;
-mod options;
 mod read;
 mod session;
+mod shared;
 mod stats;
 mod types;
 mod write;
 
-pub use client::cluster::{Cluster, ClusterError, Tls};
-pub use client::host::{Clock, Entropy, SystemClock, SystemEntropy};
-pub use client::locality::Locality;
-pub use client::manage::{NamespaceChange, Unuploaded};
-pub use client::{Client, NamespaceSpec};
-pub use endpoints::probe::{PathError, PathProbe};
+// Makes an `async fn` return a boxed future. It is then compiled here, and not again in each crate that awaits it.
+use async_recursion::async_recursion as boxed;
+
+pub use client::{
+    Client, NamespaceSpec,
+    builder::ClientBuilder,
+    manage::{NamespaceChange, Unuploaded},
+};
+pub use config::{
+    cluster::{Cluster, ClusterError, Tls},
+    host::{Clock, Entropy, SystemClock, SystemEntropy},
+    locality::Locality,
+    options::{Options, with_deadline},
+};
+pub use endpoints::{
+    buffers::{Buffer, Buffers},
+    probe::{PathError, PathProbe},
+};
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};
 pub use metrics::describe_metrics;
-pub use namespace::Namespace;
-pub use namespace::buffers::{Buffer, Buffers};
-pub use namespace::pins::Pin;
-pub use namespace::put_options::PutOptions;
-pub use namespace::reserve::{Reserved, ReservedMany};
-pub use objects::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Retention, Run, Steps};
-pub use objects::{
-    Deletion, FolderPage, LeftOut, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream,
-    ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, PrefixDeletion,
-    Progress,
+pub use namespace::{
+    Namespace,
+    pins::Pin,
+    reserve::{Reserved, ReservedMany},
 };
-pub use objects::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
-pub use options::{Options, with_deadline};
+pub use objects::{
+    Checkpoint, CheckpointState, Deletion, FolderPage, LeftOut, Multipart, MultipartPage, MultipartStat, Object,
+    ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects, ObjectsSpec, OriginCheck,
+    OriginFailure, OriginFailureKind, OriginStep, Part, PartChoice, PartId, PartWriter, PrefixDeletion, Progress,
+    Pruned, Pruning, Removal, Resume, Retention, Run, Steps,
+};
 pub use quarry_fabric::{CongestionControl, FabricError};
 pub use quarry_proto::refusal::Refusal;
 pub use quarry_wire::{
@@ -85,3 +97,4 @@ pub use quarry_wire::{
 pub use session::view::NamespaceInfo;
 pub use stats::{HedgeStats, PutTime, Stats};
 pub use types::{Availability, CopyStat, Got, JournaledCopy, Listed, Page, PutItem, PutMode, Stat, Status, Value};
+pub use write::put_options::PutOptions;

@@ -136,14 +136,14 @@ func (f *Fake) describe(key string, size int64, o quarry.PutOptions) (*object, e
 	if o.ContentType != "" {
 		fresh.stat.ContentType = o.ContentType
 	}
-	if o.Hold != 0 {
-		fresh.holdEnd = time.Now().Add(o.Hold)
+	if ttl := rules.TTL(o.TTL, o.Hold); ttl != 0 {
+		fresh.holdEnd = time.Now().Add(ttl)
 	}
 	if size < quarry.ToEnd {
 		err = fmt.Errorf("found the size %d", size)
 	}
 	return fresh, rules.First(err, rules.NewKey(key), rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
-		rules.Options(o.Copies, string(o.Upload), o.Hold, o.WaitForOrigin, o.ContentType))
+		rules.Options(o.Copies, string(o.Upload), rules.TTL(o.TTL, o.Hold), o.WaitForOrigin, o.ContentType))
 }
 
 func (f *Fake) refuse(old *object, options quarry.PutOptions) error {

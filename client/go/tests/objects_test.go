@@ -140,7 +140,7 @@ func TestTheSocketTakesFilesAndStreams(t *testing.T) {
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
 		equal(t, must(objects.HostWrite(ctx, "rest", file, 3, quarry.ToEnd, manual)).State, quarry.StateManual)
 		equal(t, get(objects, "rest", whole), data[3:])
-		must(objects.HostWrite(ctx, "window", file, 5, 7, plain))
+		must(quarry.PutFile(ctx, objects, "window", file, 5, 7, plain))
 		equal(t, get(objects, "window", whole), data[5:12])
 		equal(t, must(file.Seek(0, io.SeekCurrent)), 0)
 		fails(t, errorOf(objects.HostWrite(ctx, "window", file, 5, 7, plain)), quarry.ErrExists)
@@ -216,7 +216,7 @@ func TestAMarkerHasMoreNamesThanAHeaderHolds(t *testing.T) {
 
 func TestAnObjectExpiresAtTheEndOfItsHold(t *testing.T) {
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
-		must(put(objects, "key", "data", quarry.PutOptions{Upload: quarry.UploadManual, Hold: time.Second}))
+		must(put(objects, "key", "data", quarry.PutOptions{Upload: quarry.UploadManual, TTL: time.Second}))
 		eventually(t, func() bool { return must(objects.Stat(ctx, "key")).State == quarry.StateExpired })
 		fails(t, errorOf(objects.Get(ctx, "key", whole)), quarry.ErrLost)
 	}, "fake", "socket")

@@ -11,7 +11,7 @@ from ._core.buffers import Data, source, sources
 from ._core.calls import Steps, awaitable, blocking, run, step
 from ._core.link import Handle, Link
 from ._native import Call, Value
-from ._objects.options import seconds
+from ._objects.options import seconds, ttl_of
 from ._pin import AsyncPin, Pin
 
 
@@ -28,7 +28,7 @@ class Stat:
     journaled: list[int]
     """The data nodes that have a copy on disk."""
     hold: float | None
-    """The seconds until the value is removed, if it was put with a hold."""
+    """The seconds until the value is removed, if it was put with a TTL."""
 
 
 class _Base(Handle[_native.Namespace]):
@@ -56,6 +56,7 @@ def put(
     replace: bool = False,
     if_version: str | None = None,
     copies: int | None = None,
+    ttl: float | timedelta | None = None,
     hold: float | timedelta | None = None,
     bulk: bool = False,
     timeout: float | None = None,
@@ -64,9 +65,10 @@ def put(
 
     An existing key raises `AlreadyExistsError`, unless `replace` is set. `if_version` replaces only that version.
 
-    Durable namespaces also take `copies` (1 to 3), `hold` (remove the value after this many seconds) and `bulk` (keep
+    Durable namespaces also take `copies` (1 to 3), `ttl` (remove the value after this many seconds) and `bulk` (keep
     no copy in memory).
     """
+    hold = ttl_of(ttl, hold)
     terms = {"replace": replace, "if_version": if_version, "copies": copies, "hold": seconds(hold), "bulk": bulk}
     return single(key, (yield from step(self._native.put([key], [source(data)], terms, timeout))))
 
@@ -77,12 +79,14 @@ def put_many(
     *,
     replace: bool = False,
     copies: int | None = None,
+    ttl: float | timedelta | None = None,
     hold: float | timedelta | None = None,
     bulk: bool = False,
     timeout: float | None = None,
 ) -> Steps[list[str]]:
     """Stores a mapping or pairs of key and data, like `put`. Items fail independently, with `BatchError`."""
     keys, values = split(items)
+    hold = ttl_of(ttl, hold)
     terms = {"replace": replace, "if_version": None, "copies": copies, "hold": seconds(hold), "bulk": bulk}
     return checked(keys, (yield from step(self._native.put(keys, sources(values), terms, timeout))))
 

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from ._object_stat import ObjectStat
-from ._objects.options import PutOptions, Seconds
+from ._objects.options import PutOptions, Seconds, ttl_of
 from ._objects.run import Checkpoint, Run
 from .dcp._folder import METADATA, TIMEOUT, Folder, put_options, unique_name
 from .dcp._ranks import Ranks
@@ -39,6 +39,7 @@ class QuarryCallback(TrainerCallback):
         keep_last: int | None = None,
         keep_every: int | None = None,
         persist_every: int | None = None,
+        ttl: Seconds | None = None,
         hold: Seconds | None = None,
         copies: int | None = None,
         timeout: float = TIMEOUT,
@@ -49,7 +50,7 @@ class QuarryCallback(TrainerCallback):
             raise InvalidArgumentError(f"keep_every needs keep_last and must not be negative, found {keep_every}")
         self._run = run
         self._keep_last, self._keep_every = keep_last, keep_every
-        self._settings = (persist_every, hold, copies)
+        self._settings = (persist_every, ttl_of(ttl, hold), copies)
         self._timeout = timeout
         self._saved: int | None = None
         self._is_skipped = False
@@ -175,7 +176,7 @@ def _files(local: Path) -> list[str]:
 
 
 def _put(folder: Folder, name: str, path: Path, options: PutOptions) -> ObjectStat:
-    return folder.objects.host_write(folder.key(name), path, **options)
+    return folder.objects.put_file(folder.key(name), path, **options)
 
 
 def _download(folder: Folder, local: Path) -> None:

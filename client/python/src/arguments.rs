@@ -94,11 +94,12 @@ impl Connector {
     }
 
     pub(crate) async fn connect(&self) -> Result<Client, Exception> {
-        let connect = Client::connect_from(self.cluster.clone(), self.options.clone(), self.locality.clone());
+        let connect = Client::builder(self.cluster.clone())
+            .options(self.options.clone())
+            .locality(self.locality.clone())
+            .congestion_control(self.congestion_control.clone())
+            .connect();
         let client = Box::pin(connect).await?;
-        if let Some(algorithm) = &self.congestion_control {
-            client.set_congestion_control(algorithm.clone());
-        }
         Ok(client)
     }
 }

@@ -153,7 +153,7 @@ impl Terms {
             options = options.copies(arguments::number("copies", copies)?);
         }
         if let Some(hold) = self.hold {
-            options = options.hold(arguments::seconds("hold", hold)?);
+            options = options.ttl(arguments::seconds("hold", hold)?);
         }
         Ok(options)
     }

@@ -21,7 +21,7 @@ pub(crate) fn parse(settings: &Bound<'_, PyDict>) -> PyResult<NamespaceChange> {
         change = match name.as_str() {
             "quota_bytes" => change.quota_bytes(limit()?),
             "upload" => change.upload(upload_mode(&value.extract::<String>()?)?),
-            "hold" => change.hold(value.extract::<Option<f64>>()?.map(span).transpose()?),
+            "hold" => change.ttl(value.extract::<Option<f64>>()?.map(span).transpose()?),
             "upload_rate" => change.upload_rate(limit()?),
             "overwrite" => change.overwrite(value.extract()?),
             "upload_parts" => change.upload_parts(number(&name, value.extract()?)?),

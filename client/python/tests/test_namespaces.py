@@ -65,3 +65,19 @@ def test_limited_credentials_open_only_their_namespaces(
     assert isinstance(refused.value, PermissionError)
     assert not refused.value.retryable
     assert namespace.get("key") is not None
+
+
+@pytest.mark.parametrize(
+    ("ttl", "min_copies", "put_file"), [("ttl", "min_copies", "put_file"), ("hold", "least", "host_write")]
+)
+def test_options_have_both_of_their_names(client: Client, ttl: str, min_copies: str, put_file: str) -> None:
+    name = uuid.uuid4().hex
+    objects = client.create_objects(name, upload="manual", **{ttl: 100, min_copies: 1})
+    assert 0 < objects.put("default", b"").hold <= 100
+    client.set_namespace(name, **{ttl: timedelta(seconds=1000)})
+    assert 100 < client.objects(name).put("changed", b"").hold <= 1000
+    assert 1000 < getattr(objects, put_file)("own", __file__, **{ttl: 10_000}).hold <= 10_000
+    with pytest.raises(qs.InvalidArgumentError):
+        client.create_namespace(uuid.uuid4().hex, copies=2, **{min_copies: 3})
+    with pytest.raises(TypeError, match="only one"):
+        objects.put("both", b"", ttl=1, hold=1)

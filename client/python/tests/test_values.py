@@ -170,7 +170,7 @@ def test_durable_puts_take_copies_hold_and_bulk(client: Client) -> None:
     assert (len(stat.journaled), stat.resident) == (1, [])
     assert 86_000 < stat.hold <= 86_400
     assert saved.get("cold") == b"1"
-    saved.put_many({"brief": b"2"}, hold=0.2)
+    saved.put_many({"brief": b"2"}, ttl=0.2)
     eventually(lambda: not saved.exists("brief"))
 
 

@@ -68,11 +68,9 @@ async fn reconnect(cluster: Cluster, options: BlockOptions, state: Arc<Mutex<Sta
 
 async fn connect(cluster: &Cluster, options: &BlockOptions) -> State {
     let locality = options.locality.clone().map_or_else(|| Locality::default().or_environment(), Ok)?;
-    let client = Box::pin(Client::connect_from(cluster.clone(), options.client.clone(), locality)).await?;
-    if let Some(algorithm) = &options.congestion_control {
-        client.set_congestion_control(algorithm.clone());
-    }
-    client.avoid_failed_nodes_for(AVOID_PERIOD);
+    let builder = Client::builder(cluster.clone()).options(options.client.clone()).locality(locality);
+    let builder = builder.congestion_control(options.congestion_control.clone()).avoid_failed_nodes_for(AVOID_PERIOD);
+    let client = builder.connect().await?;
     let namespace = client.namespace(&options.namespace).await?;
     if namespace.info().class != Class::Cache {
         return Err(BlockError::NotCache { name: options.namespace.clone() });

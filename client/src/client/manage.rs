@@ -2,8 +2,9 @@
 
 use super::Client;
 use crate::{
+    boxed,
     error::{CallError, NamespaceError, untrusted},
-    objects::limits::poll_pause,
+    limits::poll_pause,
     session::{Session, calls, control::DIRECTORY, request_ids::Duplicate, view::NamespaceInfo},
 };
 use bytes::Bytes;
@@ -49,10 +50,15 @@ impl NamespaceChange {
         self
     }
 
-    /// Sets or removes the default hold of later puts.
-    pub const fn hold(mut self, hold: Option<Duration>) -> Self {
+    /// Sets or removes the default TTL of later puts.
+    pub const fn ttl(mut self, hold: Option<Duration>) -> Self {
         self.hold = Some(hold);
         self
+    }
+
+    /// Another name for [`ttl`](Self::ttl).
+    pub const fn hold(self, hold: Option<Duration>) -> Self {
+        self.ttl(hold)
     }
 
     /// Sets or removes the limit of what one node uploads per second, also for running uploads.
@@ -195,6 +201,7 @@ impl Client {
         calls::call(self.session(), "abandon_namespace", Box::pin(self.remove(name, unuploaded, true))).await
     }
 
+    #[boxed]
     async fn remove(
         &self,
         name: &str,
@@ -309,6 +316,7 @@ async fn delete_progress(
 }
 
 /// The leftovers of all shards.
+#[boxed]
 async fn clear_progress(
     session: &Session,
     namespace: NamespaceId,
@@ -331,6 +339,7 @@ async fn clear_progress(
 }
 
 /// Makes one pass over a shard. Returns the numbers of dropped and of kept keys.
+#[boxed]
 async fn clear_shard(
     session: &Session,
     shard: u32,

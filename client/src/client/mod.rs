@@ -1,34 +1,24 @@
 //! The client handle: connecting, namespace management, statistics and shutdown.
 
-pub(crate) mod cluster;
-pub(crate) mod cluster_file;
-pub(crate) mod host;
-pub(crate) mod locality;
+pub(crate) mod builder;
 pub(crate) mod manage;
-pub(crate) mod shared;
 
 use crate::{
-    endpoints::probe::{self, PathProbe},
+    config::{cluster::Cluster, options::Options},
+    endpoints::{buffers::Buffers, probe, probe::PathProbe},
     error::{CallError, CloseError, ConnectError, NamespaceError},
-    namespace::{Namespace, buffers::Buffers},
-    options::Options,
-    session::{
-        Session, calls,
-        control::{Control, DIRECTORY},
-        request_ids::Duplicate,
-        view::NamespaceInfo,
-    },
-    stats::{Counters, HedgeStats, Stats},
+    namespace::Namespace,
+    session::{Session, calls, control::DIRECTORY, request_ids::Duplicate, view::NamespaceInfo},
+    shared::Shared,
+    stats::{HedgeStats, Stats},
 };
-use cluster::Cluster;
-use locality::Locality;
+use builder::ClientBuilder;
 use quarry_fabric::{CongestionControl, FabricError, Pool};
 use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     grant::Class,
     ids::{NodeId, WriterId},
 };
-use shared::Shared;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -69,6 +59,13 @@ impl NamespaceSpec {
         Self { class: Class::Durable, ..Self::cache(name) }
     }
 
+    /// Lets a put succeed with this many copies. It sets [`least`](Self::least).
+    #[must_use]
+    pub const fn min_copies(mut self, copies: u8) -> Self {
+        self.least = Some(copies);
+        self
+    }
+
     pub(crate) fn request(&self, request: v1::RequestId) -> v1::CreateNamespaceRequest {
         v1::CreateNamespaceRequest {
             request: Some(request),
@@ -82,31 +79,17 @@ impl NamespaceSpec {
 }
 
 impl Client {
-    /// Connects to the cluster through any of its meta nodes.
-    ///
-    /// libfabric is loaded on the first read or write, so metadata calls work without it. The client's
-    /// [`Locality`] comes from `$QUARRY_HOST` and `$QUARRY_ZONE`.
-    ///
-    /// # Errors
-    /// [`ConnectError`] if no meta node replies within [`Options::timeout`], the reply comes from another cluster,
-    /// either side rejects the other's certificate, or an option is invalid.
-    pub async fn connect(cluster: Cluster, options: Options) -> Result<Self, ConnectError> {
-        Self::connect_from(cluster, options, Locality::default().or_environment()?).await
+    /// Starts to configure a client of `cluster`.
+    pub fn builder(cluster: Cluster) -> ClientBuilder {
+        ClientBuilder::new(cluster)
     }
 
-    /// Like [`connect`](Self::connect), with `locality` in place of the environment's.
+    /// Short for `Client::builder(cluster).options(options).connect()`.
     ///
     /// # Errors
-    /// As for [`connect`](Self::connect).
-    pub async fn connect_from(cluster: Cluster, options: Options, locality: Locality) -> Result<Self, ConnectError> {
-        options.check()?;
-        let deadline = options.deadline();
-        let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
-        let counters = Arc::new(Counters::default());
-        let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
-        control.describe(deadline).await?;
-        let shared = Shared::new(Session::new(options, locality, control, counters))?;
-        Ok(Self { shared: Arc::new(shared) })
+    /// As for [`ClientBuilder::connect`].
+    pub async fn connect(cluster: Cluster, options: Options) -> Result<Self, ConnectError> {
+        Self::builder(cluster).options(options).connect().await
     }
 
     /// Opens a namespace by name. If another client has deleted it, the call that fails with
@@ -215,21 +198,12 @@ impl Client {
         self.shared.endpoints.abort_reads();
     }
 
-    /// Makes reads prefer other copies for at least `period` after a data node has failed.
-    ///
-    /// By default they try the node again after 2 s, unless it also fails a probe. They then wait until it passes one.
+    /// Like [`ClientBuilder::avoid_failed_nodes_for`], for a connected client.
     pub fn avoid_failed_nodes_for(&self, period: Duration) {
         self.session().control.paths.set_read_avoidance(period);
     }
 
-    /// Limits every wait for a frozen, dead or unreachable data node to `limit`. Only the first call has an effect.
-    ///
-    /// The client then probes a node that keeps it waiting. If the probe fails, the node is *silent* until another
-    /// passes: reads of its copies fail at once, and puts go to other nodes. A put that it was committing is
-    /// indeterminate. A node whose transfers lag far behind those of the others is skipped too, for 2 s at first.
-    /// This suits a cache, whose caller prefers a miss to a wait.
-    ///
-    /// While the client's own link is congested, a probe may take twice the limit.
+    /// Like [`ClientBuilder::skip_silent_nodes`], for a connected client. Only the first limit has an effect.
     pub fn skip_silent_nodes(&self, limit: Duration) {
         self.session().control.paths.skip_after(limit);
     }
@@ -259,9 +233,7 @@ impl Client {
         Ok(Box::pin(probe::probe_all(session, &self.shared.endpoints, limit, deadline)).await)
     }
 
-    /// Chooses the TCP congestion control of the fabric, instead of `$QUARRY_CONGESTION_CONTROL` or the host's default.
-    ///
-    /// Call it before the first transfer. It governs what this client sends, so gets depend on the data nodes' setting.
+    /// Like [`ClientBuilder::congestion_control`], for a client that has not yet begun a transfer.
     pub fn set_congestion_control(&self, algorithm: CongestionControl) {
         self.shared.endpoints.set_congestion_control(algorithm);
     }

@@ -5,6 +5,7 @@
 //! unresponsive peer closes the endpoint for all its users. On an RDMA card they share one domain, which pins each window
 //! once. A [local fault](FabricError::is_local) never counts against a node.
 
+pub(crate) mod buffers;
 pub(crate) mod flow;
 pub(crate) mod monitor;
 pub(crate) mod peer_settings;

@@ -2,6 +2,7 @@
 //!
 //! Loading libfabric takes up to a third of a second and metadata calls do not need it, so the first transfer loads it.
 
+use crate::error::{GetError, PutError};
 use parking_lot::Mutex;
 use quarry_fabric::{CongestionControl, FabricError, Provider};
 use tokio::{
@@ -19,6 +20,24 @@ pub(crate) enum NotReady {
 
 impl NotReady {
     pub(crate) const TIMEOUT_REASON: &str = "loading libfabric";
+}
+
+impl From<NotReady> for PutError {
+    fn from(error: NotReady) -> Self {
+        match error {
+            NotReady::Fabric(error) => Self::Fabric(error),
+            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
+        }
+    }
+}
+
+impl From<NotReady> for GetError {
+    fn from(error: NotReady) -> Self {
+        match error {
+            NotReady::Fabric(error) => Self::Fabric(error),
+            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
+        }
+    }
 }
 
 #[derive(Default, Debug)]

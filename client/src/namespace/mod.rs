@@ -1,22 +1,20 @@
 //! The public API of a namespace: put, get, probe, pin and delete. `write/` and `read/` implement the data paths.
 
-pub(crate) mod buffers;
 pub(crate) mod pins;
-pub(crate) mod put_options;
 pub(crate) mod remove;
 pub(crate) mod reserve;
 
 use crate::{
-    client::shared::Shared,
+    endpoints::buffers::Buffer,
     error::{CallError, DeleteError, GetError, PinError, PutError},
     read,
     session::{calls, view::NamespaceInfo},
+    shared::Shared,
     types::{Got, Page, PutItem, PutMode, Stat, Status, Value},
+    write::put_options::PutOptions,
 };
-use buffers::Buffer;
 use bytes::Bytes;
 use pins::Pin;
-use put_options::PutOptions;
 use quarry_wire::{key::Key, version::Version};
 use reserve::{Reserved, ReservedMany};
 use std::{sync::Arc, time::Duration};

@@ -5,18 +5,17 @@
 //! kept so that it can be verified again after a revocation.
 
 use crate::{
-    client::shared::Shared,
+    boxed,
+    endpoints::buffers::Buffer,
     error::{CallError, GetError, PinError},
-    namespace::buffers::Buffer,
-    read::{
-        self,
-        resolve::cache::{Resolved, ValueLocation},
-    },
+    read,
+    read::resolve::cache::{Resolved, ValueLocation},
     session::{
         Session, calls,
         paths::{Direction, Traffic},
         request_ids::Duplicate,
     },
+    shared::Shared,
     types::{Got, Value},
 };
 use bytes::Bytes;
@@ -109,6 +108,7 @@ fn end(sent: Duration, ms: u32) -> Duration {
     sent + duration - duration / 100
 }
 
+#[boxed]
 pub(crate) async fn pin(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
@@ -225,6 +225,7 @@ impl Pin {
         self.parts.push(part);
     }
 
+    #[boxed]
     pub(crate) async fn verify(&self, deadline: Instant) -> Result<(), CallError> {
         for part in &self.parts {
             part.verify(self.session(), self.namespace, deadline).await?;
@@ -406,6 +407,7 @@ impl ShardPin {
     }
 
     /// Verifies the shard's reply under the newest revocation list. Returns one result per key.
+    #[boxed]
     async fn verify(
         &self,
         session: &Session,
@@ -425,6 +427,7 @@ impl ShardPin {
         Ok(values)
     }
 
+    #[boxed]
     async fn renew(&self, session: &Session, ms: u32, deadline: Instant) -> Result<(), PinError> {
         if self.pin.is_none() {
             return Ok(());
@@ -450,6 +453,7 @@ impl ShardPin {
         *known = end(sent, ms).max(*known);
     }
 
+    #[boxed]
     async fn release(&self, session: &Session, deadline: Instant) -> Result<(), CallError> {
         if self.pin.is_none() {
             return Ok(());

@@ -1,6 +1,7 @@
 //! Batched deletes. A delete with an unknown outcome is reported as indeterminate and never gets a new request ID.
 
 use crate::{
+    boxed,
     error::{CallError, DeleteError},
     read::resolve::cache::Cache,
     session::{Session, request_ids::Duplicate, retry},
@@ -28,6 +29,7 @@ const ITEM_BYTES: usize = 40;
 
 type Deleted = Result<Option<Version>, DeleteError>;
 
+#[boxed]
 pub(crate) async fn delete_many(
     session: &Session,
     cache: &Mutex<Cache>,

@@ -5,8 +5,11 @@
 //! limit.
 
 use crate::{
-    client::shared::Shared, error::PutError, namespace::put_options::Terms, session::calls, types::PutMode,
-    write::pool_key::SlabPoolKey,
+    error::PutError,
+    session::calls,
+    shared::Shared,
+    types::PutMode,
+    write::{pool_key::SlabPoolKey, put_options::Terms},
 };
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key, version::Version};

@@ -4,14 +4,13 @@ use super::{
     Objects,
     error::ObjectError,
     keys::is_key_refused,
-    limits::poll_pause,
     options::ObjectOptions,
     overwrite::mismatch,
     requests::shards::Target,
     run::is_of_other_step,
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
-use crate::error::CallError;
+use crate::{boxed, error::CallError, limits::poll_pause};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, UploadState};
 use tokio::time::{Instant, sleep};
@@ -33,6 +32,7 @@ impl ObjectOptions {
     }
 }
 
+#[boxed]
 pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<PrefixDeletion, ObjectError> {
     if prefix.is_empty() {
         return Err(ObjectError::invalid("the prefix", "at least one byte", "an empty one"));
@@ -55,6 +55,7 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
     Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out, spared })
 }
 
+#[boxed]
 pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
     if objects.options.if_version.is_some() || objects.options.if_etag.is_some() {
         return Box::pin(delete_if(objects, key)).await;

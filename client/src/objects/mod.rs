@@ -18,7 +18,6 @@ mod delete;
 mod error;
 mod get;
 mod keys;
-pub(crate) mod limits;
 mod list;
 mod multipart;
 mod namespaces;
@@ -31,8 +30,7 @@ mod run;
 mod types;
 
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
-pub use get::object::Object;
-pub use get::stream::ObjectStream;
+pub use get::{object::Object, stream::ObjectStream};
 pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
@@ -40,16 +38,17 @@ pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Ret
 pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};
 
 use crate::{
-    client::shared::Shared,
+    boxed,
     error::CallError,
+    limits::{TimeLimit, turns::Queues},
     metrics,
     read::Access,
     session::{calls, view::NamespaceInfo},
+    shared::Shared,
 };
 use batch::Batches;
 use bytes::Bytes;
 use get::page_reader::PageReader;
-use limits::{TimeLimit, turns::Queues};
 use list::Bookmarks;
 use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
@@ -193,7 +192,7 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Source`] if the file is not regular, ends before the range does, or changes its length or
     /// modification time during the put; otherwise as for [`put`](Self::put).
-    pub async fn host_write(
+    pub async fn put_file(
         &self,
         key: impl AsRef<[u8]>,
         file: &File,
@@ -207,6 +206,19 @@ impl Objects {
             writer.publish(Digests::new()).await
         })
         .await
+    }
+
+    /// Another name for [`put_file`](Self::put_file).
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn host_write(
+        &self,
+        key: impl AsRef<[u8]>,
+        file: &File,
+        range: Range<u64>,
+    ) -> Result<ObjectStat, ObjectError> {
+        self.put_file(key, file, range).await
     }
 
     /// Begins a put. Several puts of one key may be open, and the first to finish wins. If the namespace
@@ -335,6 +347,7 @@ impl Objects {
     }
 
     /// Queries the shard, and the origin if the shard has neither a manifest nor a tombstone.
+    #[boxed]
     async fn find(
         &self,
         key: &ObjectKey,

@@ -8,9 +8,11 @@ use super::{
     types::{OriginCheck, OriginStep},
 };
 use crate::{
-    client::{Client, shared::Shared},
+    boxed,
+    client::Client,
     error::{CallError, NamespaceError, untrusted},
     session::{calls, control::DIRECTORY, request_ids::Duplicate, retry::Fault, view::NamespaceInfo},
+    shared::Shared,
 };
 use futures::future::join_all;
 use quarry_proto::{rpc, v1};
@@ -32,6 +34,7 @@ impl Client {
         calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await
     }
 
+    #[boxed]
     async fn send_create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
         let shared = self.shared();
         let policy = spec.check()?;
@@ -99,6 +102,7 @@ impl Client {
         }
     }
 
+    #[boxed]
     async fn policy_of(&self, info: &NamespaceInfo) -> Result<Option<ObjectPolicy>, ObjectError> {
         let session = &self.shared().session;
         let cache = &self.shared().objects.policies;
@@ -177,6 +181,7 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
     Ok(reply.knows_overwrite)
 }
 
+#[boxed]
 async fn check(
     shared: &Shared,
     node: NodeId,

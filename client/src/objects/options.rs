@@ -51,9 +51,14 @@ impl ObjectsSpec {
     }
 
     /// Lets a put succeed with this many copies; see [`NamespaceSpec::least`].
-    pub const fn least(mut self, least: u8) -> Self {
+    pub const fn min_copies(mut self, least: u8) -> Self {
         self.namespace.least = Some(least);
         self
+    }
+
+    /// Another name for [`min_copies`](Self::min_copies).
+    pub const fn least(self, least: u8) -> Self {
+        self.min_copies(least)
     }
 
     /// Limits the bytes in the cluster, counting all copies. Uploaded objects lose their pages to make room.
@@ -68,10 +73,15 @@ impl ObjectsSpec {
         self
     }
 
-    /// Sets the default hold; see [`ObjectOptions::hold`].
-    pub const fn hold(mut self, hold: Duration) -> Self {
+    /// Sets the default TTL; see [`ObjectOptions::ttl`].
+    pub const fn ttl(mut self, hold: Duration) -> Self {
         self.policy.hold = Some(hold);
         self
+    }
+
+    /// Another name for [`ttl`](Self::ttl).
+    pub const fn hold(self, hold: Duration) -> Self {
+        self.ttl(hold)
     }
 
     /// Limits what one node uploads per second, to at least 64 KiB.
@@ -163,9 +173,14 @@ impl ObjectOptions {
     }
 
     /// Frees the object's pages this long after the put, 1 ms to 30 days, even if it is not uploaded by then.
-    pub const fn hold(mut self, hold: Duration) -> Self {
+    pub const fn ttl(mut self, hold: Duration) -> Self {
         self.hold = Some(hold);
         self
+    }
+
+    /// Another name for [`ttl`](Self::ttl).
+    pub const fn hold(self, hold: Duration) -> Self {
+        self.ttl(hold)
     }
 
     /// Makes the object a marker, which is uploaded only after these objects of its namespace: at most

@@ -3,11 +3,14 @@
 use super::{
     Objects,
     error::ObjectError,
-    limits::{TimeLimit, poll_pause},
     requests::shards::{Lookup, Query},
     types::{ObjectStat, Record},
 };
-use crate::error::CallError;
+use crate::{
+    boxed,
+    error::CallError,
+    limits::{TimeLimit, poll_pause},
+};
 use futures::{StreamExt as _, future::join_all, stream};
 use quarry_proto::v1;
 use quarry_wire::{
@@ -30,6 +33,7 @@ struct Wait {
     result: Option<Result<ObjectStat, ObjectError>>,
 }
 
+#[boxed]
 pub(crate) async fn persist(
     objects: &Objects,
     keys: &[ObjectKey],
@@ -45,6 +49,7 @@ pub(crate) async fn persist(
 }
 
 /// Waits for the upload of an object that was just published.
+#[boxed]
 pub(crate) async fn await_upload(
     objects: &Objects,
     stat: ObjectStat,

@@ -3,7 +3,7 @@
 //! - *No wrong value*: the header must equal the expected one byte for byte, and the payload must have the signed CRC.
 //! - *Leases hold*: the lease is checked last, so it covers both the read and the verification.
 
-use crate::{checksum, client::host::Clock, read::resolve::cache::ValueLocation};
+use crate::{checksum, config::host::Clock, read::resolve::cache::ValueLocation};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::{NamespaceId, NodeId},

@@ -18,17 +18,19 @@ mod steps;
 mod value_pools;
 
 use crate::{
-    endpoints::Endpoints,
+    boxed,
+    endpoints::{Endpoints, buffers::Buffer},
     error::GetError,
-    namespace::buffers::Buffer,
     session::Session,
     types::{Got, Value},
 };
 use bytes::Bytes;
 use check::CopyError;
 use damage::DamageReporter;
-use fetch::Fetcher;
-use fetch::records::{FailedRegions, RecordLookups};
+use fetch::{
+    Fetcher,
+    records::{FailedRegions, RecordLookups},
+};
 use futures::future::BoxFuture;
 use journal::JournalReader;
 pub(crate) use journal::locate::Located;
@@ -40,8 +42,10 @@ use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionEpoch, RegionId},
     key::Key,
 };
-use resolve::batcher::ResolveBatcher;
-use resolve::cache::{Cache, Resolved, ValueLocation};
+use resolve::{
+    batcher::ResolveBatcher,
+    cache::{Cache, Resolved, ValueLocation},
+};
 use staged::StagedReader;
 use std::{ops::Range, sync::Arc};
 use steps::{Event, Source, Step, Steps};
@@ -133,35 +137,34 @@ impl Reader {
     }
 
     /// Reads all `keys`. One result per key, in order.
-    pub(crate) fn get_many<'a>(
-        &'a self,
+    #[boxed]
+    pub(crate) async fn get_many(
+        &self,
         namespace: NamespaceId,
-        keys: &'a [Key],
+        keys: &[Key],
         fresh: bool,
-    ) -> BoxFuture<'a, Vec<Result<Option<Value>, GetError>>> {
-        Box::pin(async move {
-            let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
-            self.get_all(namespace, &mut gets, fresh).await;
-            gets.into_iter().map(into_value).collect()
-        })
+    ) -> Vec<Result<Option<Value>, GetError>> {
+        let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
+        self.get_all(namespace, &mut gets, fresh).await;
+        gets.into_iter().map(into_value).collect()
     }
 
     /// Reads the values of all keys into their buffers. One result per item, in order.
-    pub(crate) fn get_into_many(
+    #[boxed]
+    pub(crate) async fn get_into_many(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Buffer)>,
         fresh: bool,
-    ) -> BoxFuture<'_, Vec<Filled>> {
-        Box::pin(async move {
-            let mut gets: Vec<PendingGet> =
-                items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
-            self.get_all(namespace, &mut gets, fresh).await;
-            gets.into_iter().map(into_filled).collect()
-        })
+    ) -> Vec<Filled> {
+        let mut gets: Vec<PendingGet> =
+            items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
+        self.get_all(namespace, &mut gets, fresh).await;
+        gets.into_iter().map(into_filled).collect()
     }
 
     /// Reads one page of an object, into the buffer in `into` if there is one. A range takes no buffer.
+    #[boxed]
     pub(crate) async fn get_page(
         &self,
         page: PageGet,
@@ -188,6 +191,7 @@ impl Reader {
     }
 
     /// Locates pages in one call per shard. `None` for a page that no holder can serve now.
+    #[boxed]
     pub(crate) async fn locate_pages(
         &self,
         namespace: NamespaceId,
@@ -199,31 +203,29 @@ impl Reader {
     }
 
     /// Reads pinned values, which must not be resolved again. One result per key, in order.
-    pub(crate) fn get_pinned(
+    #[boxed]
+    pub(crate) async fn get_pinned(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Resolved)>,
-    ) -> BoxFuture<'_, Vec<Result<Option<Value>, GetError>>> {
-        Box::pin(async move {
-            let mut gets: Vec<PendingGet> =
-                items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
-            self.get_all_pinned(namespace, &mut gets).await;
-            gets.into_iter().map(into_value).collect()
-        })
+    ) -> Vec<Result<Option<Value>, GetError>> {
+        let mut gets: Vec<PendingGet> =
+            items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
+        self.get_all_pinned(namespace, &mut gets).await;
+        gets.into_iter().map(into_value).collect()
     }
 
     /// Like [`Self::get_pinned`], but reads into the caller's buffers.
-    pub(crate) fn get_pinned_into(
+    #[boxed]
+    pub(crate) async fn get_pinned_into(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Buffer, Resolved)>,
-    ) -> BoxFuture<'_, Vec<Filled>> {
-        Box::pin(async move {
-            let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
-            let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
-            self.get_all_pinned(namespace, &mut gets).await;
-            gets.into_iter().map(into_filled).collect()
-        })
+    ) -> Vec<Filled> {
+        let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
+        let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
+        self.get_all_pinned(namespace, &mut gets).await;
+        gets.into_iter().map(into_filled).collect()
     }
 
     async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool) {

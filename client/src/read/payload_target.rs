@@ -1,6 +1,6 @@
 //! The destination of a zero-copy read.
 
-use crate::namespace::buffers::Buffer;
+use crate::endpoints::buffers::Buffer;
 use bytes::Bytes;
 use quarry_fabric::Span;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The state of one key during a get.
 
 use crate::{
+    endpoints::buffers::Buffer,
     error::{CallError, GetError},
-    namespace::buffers::Buffer,
     read::{
         check::CopyError,
         resolve::cache::{Resolved, ValueLocation},

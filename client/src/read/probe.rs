@@ -4,6 +4,7 @@
 //! there is no common snapshot across shards.
 
 use crate::{
+    boxed,
     error::{CallError, GetError, untrusted},
     read::{
         journal::locate::locate,
@@ -26,6 +27,7 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Counts the leading keys that exist.
+#[boxed]
 pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Result<usize, CallError> {
     let deadline = session.deadline()?;
     loop {
@@ -75,6 +77,7 @@ fn bit(bits: &[u8], position: usize) -> bool {
 }
 
 /// Returns an existence bitmap for the keys at `indexes`, which all belong to `shard`.
+#[boxed]
 async fn present(
     control: &Control,
     namespace: NamespaceId,
@@ -99,6 +102,7 @@ async fn present(
 }
 
 /// Returns the metadata of each key, verified against its holders' signatures.
+#[boxed]
 pub(crate) async fn stat_many(
     session: &Session,
     namespace: NamespaceId,
@@ -128,6 +132,7 @@ fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
 }
 
 /// Returns the availability and the holders of each key.
+#[boxed]
 pub(crate) async fn status_many(
     session: &Session,
     namespace: &NamespaceInfo,
@@ -161,6 +166,7 @@ fn cache_status(stat: &Stat, copies_wanted: u8) -> Status {
 ///
 /// Each shard first returns its expected share of the page, and is queried again only if the page would be short. The
 /// new reply replaces the old one, so a shard's entries remain one snapshot.
+#[boxed]
 pub(crate) async fn list(
     session: &Session,
     namespace: NamespaceId,

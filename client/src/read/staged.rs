@@ -6,10 +6,9 @@
 
 use crate::{
     checksum,
-    client::host::Clock,
-    endpoints::{Direction, Endpoints, transfer_time},
+    config::host::Clock,
+    endpoints::{Direction, Endpoints, buffers::Buffer, transfer_time},
     metrics,
-    namespace::buffers::Buffer,
     read::value_pools::ValuePools,
     session::Session,
 };

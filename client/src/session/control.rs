@@ -4,18 +4,21 @@
 //! client's errors. Every call carries a deadline. Only idempotent requests may use [`Control::call_leader`].
 
 use crate::{
-    client::{
+    boxed,
+    config::{
         cluster::Cluster,
         cluster_file::ConfiguredMetas,
         host::{Clock, Entropy},
+        options::Options,
     },
     error::CallError,
-    options::Options,
     session::{
         contacted::ContactedNodes,
         paths::{Paths, Traffic},
-        request_ids::{self, Attempts, Duplicate, IdStep},
-        retry::{self, Fault},
+        request_ids,
+        request_ids::{Attempts, Duplicate, IdStep},
+        retry,
+        retry::Fault,
         view::View,
     },
     stats::Counters,
@@ -135,39 +138,36 @@ impl Control {
     }
 
     /// Like [`Control::call_leader`], but `search` records whether a failed attempt may have taken effect.
-    ///
-    /// This and the other retry loops are boxed, which keeps them out of the futures and the crates of their callers.
-    fn search_leader<'a>(
-        &'a self,
+    #[boxed]
+    async fn search_leader(
+        &self,
         group: u32,
-        call: &'a Encoded,
+        call: &Encoded,
         deadline: Instant,
-        search: &'a mut LeaderSearch,
-    ) -> Pending<'a, CallError> {
-        Box::pin(async move {
-            let mut policy = MetaCall::new(self, group);
-            let attempt = |address: String, until| async move { self.try_meta(&address, call, until).await };
-            let failed = match self.leaders.call(group, deadline, search, &mut policy, attempt).await {
-                Ok(reply) => {
-                    self.leader_errors.lock().remove(&group);
-                    return Ok(reply);
-                }
-                Err(failed) => failed,
-            };
-            let what = format!("the leader of group {group}");
-            if !failed.is_final {
-                return Err(timeout_error(failed.last, &what, policy.contacted.summary(group, &self.metas())));
+        search: &mut LeaderSearch,
+    ) -> Result<Bytes, CallError> {
+        let mut policy = MetaCall::new(self, group);
+        let attempt = |address: String, until| async move { self.try_meta(&address, call, until).await };
+        let failed = match self.leaders.call(group, deadline, search, &mut policy, attempt).await {
+            Ok(reply) => {
+                self.leader_errors.lock().remove(&group);
+                return Ok(reply);
             }
-            if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
-                // The caller regroups its keys if this reveals another shard count.
-                self.describe(deadline).await?;
-            }
-            let error = failed.last.into_error(&what);
-            if let CallError::NamespaceDeleted { id, .. } = &error {
-                self.view.write().remove_namespace(*id);
-            }
-            Err(error)
-        })
+            Err(failed) => failed,
+        };
+        let what = format!("the leader of group {group}");
+        if !failed.is_final {
+            return Err(timeout_error(failed.last, &what, policy.contacted.summary(group, &self.metas())));
+        }
+        if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
+            // The caller regroups its keys if this reveals another shard count.
+            self.describe(deadline).await?;
+        }
+        let error = failed.last.into_error(&what);
+        if let CallError::NamespaceDeleted { id, .. } = &error {
+            self.view.write().remove_namespace(*id);
+        }
+        Err(error)
     }
 
     /// Describes the leader state of `group` for a put that times out while its grant request is still in flight.
@@ -298,24 +298,23 @@ impl Control {
     }
 
     /// Refreshes the view from the directory leader, or from any meta node if no leader is known.
-    pub(crate) fn describe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), CallError>> {
-        Box::pin(async move {
-            // Any node may reply, so this call must not update the shared leader cache.
-            let leaders = Leaders::default();
-            if let Some(leader) = self.leaders.get(DIRECTORY) {
-                leaders.set(DIRECTORY, leader);
-            }
-            let attempt = |address: String, until| async move {
-                let call = self.describe_call().into_encoded();
-                let reply = self.try_meta(&address, &call, until).await.map_err(DescribeError::Call)?;
-                decode(reply).and_then(|reply| self.apply_describe(reply)).map_err(DescribeError::Rejected)
-            };
-            let mut policy = MetaCall::new(self, DIRECTORY);
-            let result = leaders.call(DIRECTORY, deadline, &mut LeaderSearch::default(), &mut policy, attempt).await;
-            result.map_err(|failed| match failed.last {
-                DescribeError::Call(fault) => fault.into_error(&policy.contacted.unreachable()),
-                DescribeError::Rejected(error) => error,
-            })
+    #[boxed]
+    pub(crate) async fn describe(&self, deadline: Instant) -> Result<(), CallError> {
+        // Any node may reply, so this call must not update the shared leader cache.
+        let leaders = Leaders::default();
+        if let Some(leader) = self.leaders.get(DIRECTORY) {
+            leaders.set(DIRECTORY, leader);
+        }
+        let attempt = |address: String, until| async move {
+            let call = self.describe_call().into_encoded();
+            let reply = self.try_meta(&address, &call, until).await.map_err(DescribeError::Call)?;
+            decode(reply).and_then(|reply| self.apply_describe(reply)).map_err(DescribeError::Rejected)
+        };
+        let mut policy = MetaCall::new(self, DIRECTORY);
+        let result = leaders.call(DIRECTORY, deadline, &mut LeaderSearch::default(), &mut policy, attempt).await;
+        result.map_err(|failed| match failed.last {
+            DescribeError::Call(fault) => fault.into_error(&policy.contacted.unreachable()),
+            DescribeError::Rejected(error) => error,
         })
     }
 
@@ -410,64 +409,62 @@ impl Control {
         decode(reply?)
     }
 
-    fn run_command<'a>(
-        &'a self,
+    #[boxed]
+    async fn run_command(
+        &self,
         group: u32,
         duplicate: Duplicate,
-        make: &'a (dyn Fn(v1::RequestId) -> Encoded + Sync),
+        make: &(dyn Fn(v1::RequestId) -> Encoded + Sync),
         deadline: Instant,
-    ) -> Pending<'a, CallError> {
-        Box::pin(async move {
-            let mut refused = 0;
-            let mut restamps = 0;
-            loop {
-                let call = make(self.request_id(group));
-                let mut search = LeaderSearch::default();
-                let sent = self.clock.boot();
-                let error = match self.search_leader(group, &call, deadline, &mut search).await {
-                    Ok(reply) => return Ok(reply),
-                    Err(error) => error,
-                };
-                let is_ambiguous = search.is_ambiguous();
-                let refusal = match error {
-                    CallError::Refused(refusal) => refusal,
-                    CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
-                        return Err(CallError::Indeterminate { why: last });
-                    }
-                    other => return Err(other),
-                };
-                let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
-                let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
-                // Retry immediately the first time: after an idle period, one new ID is enough.
-                let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
-                match request_ids::after_refusal(&refusal, attempts, restamps) {
-                    IdStep::Unknown => {
-                        let cause = request_ids::explain(&refusal);
-                        let why = format!(
-                            "an attempt may have been executed, and its outcome is no longer recorded ({cause})"
-                        );
-                        return Err(CallError::Indeterminate { why });
-                    }
-                    IdStep::Relearn if Instant::now() + after >= deadline => {
-                        return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
-                    }
-                    IdStep::Restamp(_) if Instant::now() + after >= deadline => {
-                        return Err(CallError::Refused(refusal));
-                    }
-                    IdStep::Restamp(stamp) => {
-                        restamps += 1;
-                        self.record_log_time(group, stamp);
-                    }
-                    IdStep::Relearn => {
-                        self.applied_ms.lock().remove(&group);
-                        self.describe(deadline).await?;
-                    }
-                    IdStep::Report => return Err(CallError::Refused(refusal)),
+    ) -> Result<Bytes, CallError> {
+        let mut refused = 0;
+        let mut restamps = 0;
+        loop {
+            let call = make(self.request_id(group));
+            let mut search = LeaderSearch::default();
+            let sent = self.clock.boot();
+            let error = match self.search_leader(group, &call, deadline, &mut search).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let is_ambiguous = search.is_ambiguous();
+            let refusal = match error {
+                CallError::Refused(refusal) => refusal,
+                CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
+                    return Err(CallError::Indeterminate { why: last });
                 }
-                self.pause(after).await;
-                refused += 1;
+                other => return Err(other),
+            };
+            let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
+            let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
+            // Retry immediately the first time: after an idle period, one new ID is enough.
+            let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
+            match request_ids::after_refusal(&refusal, attempts, restamps) {
+                IdStep::Unknown => {
+                    let cause = request_ids::explain(&refusal);
+                    let why =
+                        format!("an attempt may have been executed, and its outcome is no longer recorded ({cause})");
+                    return Err(CallError::Indeterminate { why });
+                }
+                IdStep::Relearn if Instant::now() + after >= deadline => {
+                    return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
+                }
+                IdStep::Restamp(_) if Instant::now() + after >= deadline => {
+                    return Err(CallError::Refused(refusal));
+                }
+                IdStep::Restamp(stamp) => {
+                    restamps += 1;
+                    self.record_log_time(group, stamp);
+                }
+                IdStep::Relearn => {
+                    self.applied_ms.lock().remove(&group);
+                    self.describe(deadline).await?;
+                }
+                IdStep::Report => return Err(CallError::Refused(refusal)),
             }
-        })
+            self.pause(after).await;
+            refused += 1;
+        }
     }
 
     /// Sleeps for `after` plus jitter, so that clients do not retry in lockstep.

@@ -10,7 +10,11 @@ pub(crate) mod request_ids;
 pub(crate) mod retry;
 pub(crate) mod view;
 
-use crate::{client::locality::Locality, error::CallError, options::Options, stats::Counters};
+use crate::{
+    config::{locality::Locality, options::Options},
+    error::CallError,
+    stats::Counters,
+};
 use bytes::Bytes;
 use control::Control;
 use quarry_wire::ids::WriterId;

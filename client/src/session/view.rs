@@ -4,7 +4,7 @@
 //! unsigned*). A new generation drops all cached records and batches (*Epochs are monotonic*).
 
 use crate::{
-    client::locality::{Distance, Locality},
+    config::locality::{Distance, Locality},
     error::CallError,
 };
 use bytes::Bytes;

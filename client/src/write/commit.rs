@@ -211,7 +211,7 @@ async fn send_to(
     deadline: Instant,
 ) -> Result<v1::CommitReply, Fault> {
     let until = deadline.min(Instant::now() + limit);
-    let reply = session.control.try_node(node, rpc::commit(&request), until).await?;
+    let reply = session.control.try_node(node, rpc::commit(request), until).await?;
     let expected = request.entries.len();
     let found = reply.outcomes.len();
     if found != expected {

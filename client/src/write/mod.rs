@@ -16,6 +16,7 @@ mod pending;
 mod pipeline;
 pub(crate) mod pool_key;
 mod post;
+pub(crate) mod put_options;
 mod slab;
 mod slab_pool;
 mod slots;
@@ -25,10 +26,10 @@ mod versions;
 use crate::{
     endpoints::Endpoints,
     error::PutError,
-    namespace::put_options::Terms,
     read::resolve::cache::Cache,
     session::{Session, calls::Scope},
     types::{PutItem, PutMode},
+    write::put_options::Terms,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;

@@ -6,16 +6,11 @@
 use crate::{
     endpoints::{Direction, Endpoints},
     error::{CallError, PutError},
-    namespace::put_options::Terms,
-    session::{
-        Session,
-        request_ids::Duplicate,
-        retry::{self, Fault},
-        view::VerifyError,
-    },
+    session::{Session, request_ids::Duplicate, retry, retry::Fault, view::VerifyError},
     write::{
         journal_room::JournalRoom,
         pool_key::SlabPoolKey,
+        put_options::Terms,
         slab::{Armed, Granted, Slab, SlabUsage, release_grant},
         slots::SlabRequest,
         slow,

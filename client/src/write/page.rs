@@ -9,7 +9,7 @@ use super::{
     pipeline::PutGroup,
     pool_key::SlabPoolKey,
 };
-use crate::{error::PutError, namespace::put_options::Terms, types::PutMode};
+use crate::{error::PutError, types::PutMode, write::put_options::Terms};
 use bytes::Bytes;
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key};

@@ -1,6 +1,9 @@
 //! Maps a value to its slab pool.
 
-use crate::{error::PutError, namespace::put_options::Terms, write::slots::slot_size_for};
+use crate::{
+    error::PutError,
+    write::{put_options::Terms, slots::slot_size_for},
+};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,

@@ -1,6 +1,6 @@
 //! Assigns versions to puts from a hybrid logical clock.
 
-use crate::client::host::Clock;
+use crate::config::host::Clock;
 use parking_lot::Mutex;
 use quarry_wire::{
     ids::WriterId,

@@ -14,7 +14,9 @@ async fn a_client_reads_the_copy_on_its_host_and_else_one_in_its_zone() {
         far.into_iter().for_each(|holder| fake.damage(key, holder));
         for _ in 0..6 {
             let locality = Locality::new(host, zone).unwrap();
-            let client = patiently(Client::connect_from(fake.cluster(), timeless(), locality)).await.unwrap();
+            let client = patiently(Client::builder(fake.cluster()).options(timeless()).locality(locality).connect())
+                .await
+                .unwrap();
             let theirs = patiently(client.namespace("kv")).await.unwrap();
             assert_eq!(patiently(theirs.get(key)).await.unwrap().unwrap().bytes, "value");
             // On a busy host, a hedge or a timeout leads to a far copy.

@@ -10,6 +10,7 @@ use crate::{
     settings::Settings,
     watched::Watched,
 };
+use futures::future::BoxFuture;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -20,9 +21,7 @@ use metrics::{Gauge, counter, gauge};
 use quarry_client::Client;
 use rustix::net::SendFlags;
 use rustls::ServerConfig;
-use std::{
-    convert::Infallible, future::pending, io, net::SocketAddr, os::fd::AsFd, pin::pin, sync::Arc, time::Duration,
-};
+use std::{convert::Infallible, future::pending, io, net::SocketAddr, os::fd::AsFd, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream, UnixStream},
@@ -100,13 +99,21 @@ impl Gateway {
     }
 
     /// Serves until `stop` completes. Then closes the listeners, and gives running requests `grace` to finish.
-    pub async fn serve(self, stop: impl Future<Output = ()>, grace: Duration) {
+    pub async fn serve(self, stop: impl Future<Output = ()> + Send, grace: Duration) {
+        self.serve_boxed(Box::pin(stop), grace).await;
+    }
+
+    /// Boxed, so that the server is compiled here and with this crate's optimisation, not in the caller's crate.
+    fn serve_boxed(self, stop: BoxFuture<'_, ()>, grace: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.accept_until(stop, grace))
+    }
+
+    async fn accept_until(self, mut stop: BoxFuture<'_, ()>, grace: Duration) {
         let Self { tcp, tls, socket, connections, server, .. } = self;
         let remote = Slots::new("tcp", connections);
         let local = Slots::new("unix", connections);
         let graceful = GracefulShutdown::new();
         let mut tasks = JoinSet::new();
-        let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
                 () = &mut stop => break,

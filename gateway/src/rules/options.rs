@@ -25,8 +25,8 @@ pub(crate) fn of_put(headers: &HeaderMap) -> S3Result<ObjectOptions> {
             _ => return Err(invalid("x-quarry-upload must be auto, manual or never")),
         });
     }
-    if let Some(ms) = number(headers, "x-quarry-hold-ms")? {
-        options = options.hold(Duration::from_millis(ms));
+    if let Some(ms) = number(headers, "x-quarry-ttl-ms")?.or(number(headers, "x-quarry-hold-ms")?) {
+        options = options.ttl(Duration::from_millis(ms));
     }
     if let Some(wait) = wait(headers)? {
         options = options.wait_for_origin(wait);
@@ -70,6 +70,7 @@ mod tests {
             ("x-quarry-copies", "257"),
             ("x-quarry-upload", "Auto"),
             ("x-quarry-hold-ms", "1h"),
+            ("x-quarry-ttl-ms", "1h"),
             ("x-quarry-wait-ms", "86400001"),
         ] {
             assert_eq!(code(of_put(&headers(&[pair]))), "InvalidArgument", "{pair:?}");

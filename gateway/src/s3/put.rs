@@ -52,7 +52,7 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
                 return Err(invalid("a host write has no bytes of the object in its body, and no checksum"));
             }
             input.gather().await?;
-            put.host_write(&exchange, range).await?
+            put.put_file(&exchange, range).await?
         }
         None => {
             // Only clients of the TCP port expect an MD5, which is slow to compute.
@@ -189,12 +189,12 @@ impl<'a> Put<'a> {
         Ok(())
     }
 
-    async fn host_write(self, exchange: &Exchange, range: Range<u64>) -> S3Result<ObjectStat> {
+    async fn put_file(self, exchange: &Exchange, range: Range<u64>) -> S3Result<ObjectStat> {
         let Some([file]) = exchange.files.as_deref() else {
             return Err(invalid("a host write comes by the Unix socket, with one file descriptor"));
         };
         let objects = self.objects.with_options(self.options);
-        objects.host_write(self.key, file, range).await.map_err(|error| self.expected.explain(error))
+        objects.put_file(self.key, file, range).await.map_err(|error| self.expected.explain(error))
     }
 
     async fn store(&self, store: &Store, input: &mut Input) -> S3Result<ObjectStat> {

@@ -10,7 +10,7 @@ from .._core.settings import Location, Options, Settings, resolve
 from .._core.stats import Stats
 from .._namespace import AsyncNamespace, Namespace
 from .._objects.handles import AsyncObjects, Objects, create_objects
-from .._objects.options import NamespaceChange, ObjectsOptions, in_seconds
+from .._objects.options import NamespaceChange, ObjectsOptions, in_seconds, min_copies_of
 
 
 class _Base:
@@ -47,6 +47,7 @@ class Client(_Base):
         *,
         durable: bool = False,
         copies: int = 2,
+        min_copies: int | None = None,
         least: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
@@ -54,9 +55,11 @@ class Client(_Base):
     ) -> Namespace:
         """Creates a namespace, which needs admin credentials.
 
-        Unless it is `durable`, its values live only in memory and may be evicted. A put needs `least` of its `copies`,
-        by default two. With `exist_ok`, an existing namespace of the same class is opened with its own settings.
+        Unless it is `durable`, its values live only in memory and may be evicted. A put needs `min_copies` of its
+        `copies`, by default two. With `exist_ok`, an existing namespace of the same class is opened with its own
+        settings.
         """
+        least = min_copies_of(min_copies, least)
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
         return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait(), self._link)
 
@@ -72,8 +75,8 @@ class Client(_Base):
         Settings:
             origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
                 for no origin. By default the folder with the namespace's name.
-            copies, least, quota_bytes: as in `create_namespace`.
-            upload, hold: the defaults of `Objects.put`; "auto" with an origin, and no hold.
+            copies, min_copies, quota_bytes: as in `create_namespace`.
+            upload, ttl: the defaults of `Objects.put`; "auto" with an origin, and no TTL.
             upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
             revalidate_after: the seconds for which a node relies on the origin's metadata; 5.
             overwrite: lets a put replace an existing object; by default an object is created once.
@@ -85,9 +88,9 @@ class Client(_Base):
         return self._native.namespaces(timeout).wait()
 
     def set_namespace(self, name: str, *, timeout: float | None = None, **settings: Unpack[NamespaceChange]) -> None:
-        """Changes the given settings, which needs admin credentials. `None` removes a quota, hold or rate.
+        """Changes the given settings, which needs admin credentials. `None` removes a quota, TTL or rate.
 
-        All but `quota_bytes` need a namespace of objects. `upload` and `hold` apply to later puts.
+        All but `quota_bytes` need a namespace of objects. `upload` and `ttl` apply to later puts.
         """
         self._native.set_namespace(name, in_seconds(settings), timeout).wait()
 
@@ -132,12 +135,14 @@ class AsyncClient(_Base):
         *,
         durable: bool = False,
         copies: int = 2,
+        min_copies: int | None = None,
         least: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> AsyncNamespace:
         """See `Client.create_namespace`."""
+        least = min_copies_of(min_copies, least)
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
         return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)), self._link)
 

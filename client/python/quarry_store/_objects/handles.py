@@ -101,7 +101,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
     Options, whose defaults are the namespace's:
         copies: 1 to 3.
         upload: "auto", "manual" (after `persist`) or "never".
-        hold: frees the object's pages after this many seconds, even if it is not uploaded by then.
+        ttl: frees the object's pages after this many seconds, even if it is not uploaded by then.
         content_type: its media type in the origin.
         metadata: names and values in ASCII, which are also stored in the origin.
         after: makes it a marker, which is uploaded after these objects: each an `ObjectStat` or `(key, version)`.
@@ -127,7 +127,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         writer.end("aborted")
 
 
-def host_write(
+def put_file(
     self: _Base,
     key: Key,
     file: int | _File | Location,
@@ -143,12 +143,12 @@ def host_write(
         descriptor = _descriptor(file, cleanup)
         status = os.fstat(descriptor)
         if not S_ISREG(status.st_mode):
-            raise InvalidArgumentError("host_write needs a regular file or memfd: use put for a stream")
+            raise InvalidArgumentError("put_file needs a regular file or memfd: use put for a stream")
         size, start = status.st_size, operator.index(offset)
         end = size if length is None else start + operator.index(length)
         if not 0 <= start <= end <= size:
             raise InvalidArgumentError(f"the file has {size} bytes, found offset {offset} and length {length}")
-        return ObjectStat(**(yield from step(self._with(**options).host_write(key, descriptor, start, end))))
+        return ObjectStat(**(yield from step(self._with(**options).put_file(key, descriptor, start, end))))
 
 
 def _descriptor(file: int | _File | Location, cleanup: ExitStack) -> int:
@@ -309,7 +309,8 @@ class Objects(_Base):
     """A namespace of objects. Threads may share it. A `timeout` bounds each step of a transfer, in seconds."""
 
     put = blocking(put)
-    host_write = blocking(host_write)
+    put_file = blocking(put_file)
+    host_write = put_file
     get = blocking(get)
     get_into = blocking(get_into)
     stat = blocking(stat)
@@ -374,7 +375,8 @@ class AsyncObjects(_Base):
     """`Objects` for asyncio. A put reads a file object in a thread."""
 
     put = awaitable(put)
-    host_write = awaitable(host_write)
+    put_file = awaitable(put_file)
+    host_write = put_file
     get = awaitable(get)
     get_into = awaitable(get_into)
     stat = awaitable(stat)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict
 
 from .._object_stat import ObjectStat
 from ..errors import InvalidArgumentError
@@ -21,9 +21,11 @@ class ObjectsOptions(TypedDict, total=False):
 
     origin: str | None
     copies: int
+    min_copies: int | None
     least: int | None
     quota_bytes: int | None
     upload: Upload | None
+    ttl: Seconds | None
     hold: Seconds | None
     upload_rate: int | None
     upload_parts: int | None
@@ -36,6 +38,7 @@ class NamespaceChange(TypedDict, total=False):
 
     quota_bytes: int | None
     upload: Upload
+    ttl: Seconds | None
     hold: Seconds | None
     upload_rate: int | None
     upload_parts: int
@@ -44,10 +47,11 @@ class NamespaceChange(TypedDict, total=False):
 
 
 class PutOptions(TypedDict, total=False):
-    """The keyword arguments of `put`, `host_write` and `create`."""
+    """The keyword arguments of `put`, `put_file` and `create`."""
 
     copies: int | None
     upload: Upload | None
+    ttl: Seconds | None
     hold: Seconds | None
     content_type: str | None
     metadata: Mapping[str, str] | None
@@ -72,9 +76,12 @@ class Spec:
     upload_parts: int | None = None
     revalidate_after: Seconds | None = None
     overwrite: bool = False
+    ttl: Seconds | None = None
+    min_copies: int | None = None
 
     def __post_init__(self) -> None:
-        self.hold, self.revalidate_after = seconds(self.hold), seconds(self.revalidate_after)
+        self.hold, self.revalidate_after = seconds(ttl_of(self.ttl, self.hold)), seconds(self.revalidate_after)
+        self.least = min_copies_of(self.min_copies, self.least)
 
 
 @dataclass
@@ -94,6 +101,7 @@ class Terms:
     if_absent: bool = False
     if_version: str | None = None
     if_etag: str | None = None
+    ttl: Seconds | None = None
 
     def __post_init__(self) -> None:
         self.metadata = dict(self.metadata or {})
@@ -101,7 +109,7 @@ class Terms:
             raise TypeError("the names and values of metadata must be strings")
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
-        self.hold, self.wait_for_origin = seconds(self.hold), seconds(self.wait_for_origin)
+        self.hold, self.wait_for_origin = seconds(ttl_of(self.ttl, self.hold)), seconds(self.wait_for_origin)
         self.after = [_key_and_version(it) for it in self.after or ()]
 
 
@@ -114,8 +122,30 @@ def _key_and_version(named: Named) -> tuple[str, str]:
     return key.decode() if isinstance(key, bytes) else key, version
 
 
+def ttl_of(ttl: Seconds | None, hold: Seconds | None) -> Seconds | None:
+    """Accepts either name of the setting."""
+    if ttl is not None and hold is not None:
+        raise TypeError("hold is another name for ttl: pass only one")
+    return hold if ttl is None else ttl
+
+
+def min_copies_of(min_copies: int | None, least: int | None) -> int | None:
+    """Accepts either name of the setting."""
+    if min_copies is not None and least is not None:
+        raise TypeError("least is another name for min_copies: pass only one")
+    return least if min_copies is None else min_copies
+
+
+def with_one_ttl(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Renames `ttl` to `hold`, so that either replaces a default of the other name."""
+    renamed = dict(options)
+    if "ttl" in renamed:
+        renamed["hold"] = ttl_of(renamed.pop("ttl"), renamed.get("hold"))
+    return renamed
+
+
 def in_seconds(settings: NamespaceChange) -> dict[str, object]:
-    return {name: it.total_seconds() if isinstance(it, timedelta) else it for name, it in settings.items()}
+    return {name: seconds(it) if isinstance(it, timedelta) else it for name, it in with_one_ttl(settings).items()}
 
 
 def seconds(duration: Seconds | None) -> float | None:

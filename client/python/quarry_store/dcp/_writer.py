@@ -19,7 +19,7 @@ from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
 from .._objects.handles import Objects
-from .._objects.options import UPLOAD_TIMEOUT, Seconds
+from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_of
 from .._objects.run import Run
 from ..errors import InvalidArgumentError, NoSpaceError, QuarryError
 from . import _format
@@ -41,7 +41,7 @@ class QuarryWriter(FolderStorage, StorageWriter):
 
     Options:
         persist_every: uploads only the steps that are multiples of it.
-        hold: removes each of the other steps after this many seconds; by default the namespace's hold.
+        ttl: removes each of the other steps after this many seconds; by default the namespace's TTL.
         copies: 1 to 3; by default the namespace's.
         timeout: seconds for each step of a transfer.
     """
@@ -53,12 +53,13 @@ class QuarryWriter(FolderStorage, StorageWriter):
         /,
         *,
         persist_every: int | None = None,
+        ttl: Seconds | None = None,
         hold: Seconds | None = None,
         copies: int | None = None,
         timeout: float = TIMEOUT,
     ) -> None:
         self._folder = Folder.of(store, name, timeout)
-        self._options = put_options(self._folder, name, persist_every, hold, copies)
+        self._options = put_options(self._folder, name, persist_every, ttl_of(ttl, hold), copies)
         self._save_id = str(uuid.uuid4())
         self._rank = 0
         self._began = 0.0

@@ -23,7 +23,7 @@ from .._core.calls import Steps, complete, complete_async, in_thread
 from .._core.settings import Location, Options, Settings, resolve
 from .._object_stat import ObjectStat
 from .._objects import handles
-from .._objects.options import UPLOAD_TIMEOUT, PutOptions
+from .._objects.options import UPLOAD_TIMEOUT, PutOptions, with_one_ttl
 from ..errors import ConflictError, InvalidArgumentError
 from . import _checkpoints, _moves, _outage, _pruning, _ranges, _saves, _writing
 from ._callers import TORCH, TORCHTITAN, is_called_by
@@ -45,7 +45,7 @@ class QuarryFileSystem(AsyncFileSystem):
     Options:
         cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control, host, zone: as in
             `connect`.
-        copies, upload, hold, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
+        copies, upload, ttl, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
             `copy` also take them.
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
         replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
@@ -72,6 +72,7 @@ class QuarryFileSystem(AsyncFileSystem):
         self._connection = cast(
             Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
         )
+        options = with_one_ttl(options)
         self._defaults = {name: options.pop(name) for name in _PUT_OPTIONS if name in options}
         if unknown := options.keys() - {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time"}:
             raise TypeError(f"unknown options of the quarry file system: {', '.join(sorted(unknown))}")
@@ -108,6 +109,7 @@ class QuarryFileSystem(AsyncFileSystem):
         return await complete_async(self._locate(path))
 
     def _put_options(self, given: dict[str, Any], is_exclusive: bool) -> PutOptions:
+        given = with_one_ttl(given)
         options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
         return cast(PutOptions, options | {"if_absent": True} if is_exclusive else options)
 

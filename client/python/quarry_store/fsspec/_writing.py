@@ -66,7 +66,7 @@ def put_file(entry: Entry, path: str, options: PutOptions, order: Order) -> Step
         return
     prepared = yield from _prepare(entry, options, order)
     with entry.errors():
-        yield from handles.host_write(entry.objects, entry.key, path, **prepared)
+        yield from handles.put_file(entry.objects, entry.key, path, **prepared)
     yield from _conclude(entry, options, order)
 
 

@@ -83,11 +83,11 @@ impl Objects {
         Call::lending(loans, None, async move { Ok(Stat::from(objects.put(key, bytes).await?)) }.boxed())
     }
 
-    fn host_write(&self, key: &Bound<'_, PyAny>, fd: RawFd, start: u64, end: u64) -> PyResult<Call> {
+    fn put_file(&self, key: &Bound<'_, PyAny>, fd: RawFd, start: u64, end: u64) -> PyResult<Call> {
         let (objects, key) = self.with_key(key)?;
         // SAFETY: the Python caller has checked that the descriptor is open, and keeps it open during this method.
         let file = File::from(unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned()?);
-        Call::new(None, async move { Ok(Stat::from(objects.host_write(key, &file, start..end).await?)) }.boxed())
+        Call::new(None, async move { Ok(Stat::from(objects.put_file(key, &file, start..end).await?)) }.boxed())
     }
 
     fn create(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {

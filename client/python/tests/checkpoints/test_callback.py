@@ -86,7 +86,7 @@ def test_the_best_model_outlasts_every_prune_and_is_downloaded(run: Run, tmp_pat
 
 def test_persist_every_also_uploads_the_best_and_the_last_save(client: Client, tmp_path: Path) -> None:
     run = Run(client.create_objects(uuid.uuid4().hex), "run")
-    callback = QuarryCallback(run, persist_every=10, hold=600)
+    callback = QuarryCallback(run, persist_every=10, ttl=600)
     for step in (1, 2, 3):
         save_with_best(callback, tmp_path, step, 1, stops=step == 3)
     # This training stops between two saves.

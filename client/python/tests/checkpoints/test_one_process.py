@@ -232,7 +232,7 @@ def test_only_every_nth_step_is_uploaded_and_the_others_lose_their_metadata_firs
     run: Run, cluster: LocalCluster
 ) -> None:
     for step in (1, 2, 3):
-        save_small(run, step, persist_every=2, hold=3600)
+        save_small(run, step, persist_every=2, ttl=3600)
     QuarryWriter(run, 2).wait_for_origin(120)
     with pytest.raises(qs.UploadError):
         QuarryWriter(run, 3).wait_for_origin(120)

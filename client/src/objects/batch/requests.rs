@@ -4,13 +4,14 @@
 
 use super::batcher::Batcher;
 use crate::{
-    client::shared::Shared,
+    boxed,
     error::CallError,
     objects::{
         error::unimplemented,
         requests::shards::{Lookup, Query, Shards},
     },
     session::request_ids::Duplicate,
+    shared::Shared,
     write::page::slot_bytes,
 };
 use bytes::Bytes;
@@ -69,6 +70,7 @@ impl Shards {
     }
 
     /// Stores the only or last page of an object.
+    #[boxed]
     pub(crate) async fn store_in_batch(
         &self,
         shared: &Shared,
@@ -84,6 +86,7 @@ impl Shards {
         batches.pages.submit(&self.session.tasks, pool, (page, halfway(deadline)), send).await.unwrap_or(false)
     }
 
+    #[boxed]
     pub(crate) async fn publish_in_batch(
         &self,
         shard: ShardId,
@@ -105,6 +108,7 @@ impl Shards {
     }
 
     /// The batch leaves after this call has begun, so its result is as fresh as that of a single stat.
+    #[boxed]
     pub(crate) async fn stat_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Lookup> {
         let batcher = &self.batches.as_ref()?.stats;
         let this = self.clone();
@@ -116,6 +120,7 @@ impl Shards {
         batcher.submit(&self.session.tasks, shard, (key.clone(), halfway(deadline)), send).await
     }
 
+    #[boxed]
     pub(crate) async fn delete_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Deleted> {
         let batcher = &self.batches.as_ref()?.deletes;
         let this = self.clone();

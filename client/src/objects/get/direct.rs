@@ -10,15 +10,12 @@ use super::{
     stream::{AHEAD_MAX, AHEAD_MIN},
     tally::Tally,
 };
-use crate::{
-    namespace::buffers::Buffer,
-    objects::{error::ObjectError, limits::TimeLimit},
-    read::Access,
-};
+use crate::{boxed, endpoints::buffers::Buffer, limits::TimeLimit, objects::error::ObjectError, read::Access};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use std::{collections::BTreeMap, ops::Range};
 
 /// Reads `range`, which lies within the object and fits the buffer. The buffer is back in its place on return.
+#[boxed]
 pub(crate) async fn read(
     reader: &PageReader,
     range: Range<u64>,

@@ -2,7 +2,7 @@
 
 use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream};
 use crate::{
-    namespace::buffers::Buffer,
+    endpoints::buffers::Buffer,
     objects::{error::ObjectError, types::ObjectStat},
     read::Access,
 };

@@ -4,13 +4,14 @@
 
 use super::{plan::PageRequest, table, tally::Tally};
 use crate::{
+    boxed,
+    endpoints::buffers::Buffer,
     error::GetError,
+    limits::TimeLimit,
     metrics,
-    namespace::buffers::Buffer,
     objects::{
         Objects,
         error::ObjectError,
-        limits::TimeLimit,
         requests::shards::Lookup,
         types::{ObjectStat, Record},
     },
@@ -40,6 +41,7 @@ pub(crate) struct PageReader {
 }
 
 impl PageReader {
+    #[boxed]
     pub(crate) async fn open(
         objects: &Objects,
         stat: ObjectStat,
@@ -56,6 +58,7 @@ impl PageReader {
 
     /// Reads and verifies at least the wanted bytes of a page. If `into` has a buffer, which takes exactly the whole
     /// page, they may go there instead.
+    #[boxed]
     pub(crate) async fn read(
         &self,
         page: &PageRequest,

@@ -3,11 +3,7 @@
 //! Each page is read by a task of its own, so that its deadline does not depend on the pace of the consumer.
 
 use super::{page_reader::PageReader, plan::ReadPlan, tally::Tally};
-use crate::{
-    objects::{error::ObjectError, limits::TimeLimit},
-    read::PageBytes,
-    session::calls::Scope,
-};
+use crate::{limits::TimeLimit, objects::error::ObjectError, read::PageBytes, session::calls::Scope};
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream};
 use std::{

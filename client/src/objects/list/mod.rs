@@ -6,11 +6,14 @@ pub(crate) mod merge;
 use super::{
     Objects,
     error::{ObjectError, OriginFailure, OriginFailureKind},
-    limits::TimeLimit,
     requests::{origin::OriginPage, shards::key_bytes},
     types::{LeftOut, ObjectPage, Record},
 };
-use crate::error::{CallError, untrusted};
+use crate::{
+    boxed,
+    error::{CallError, untrusted},
+    limits::TimeLimit,
+};
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use merge::{Listing, merge};
@@ -55,6 +58,7 @@ impl Bookmarks {
     }
 }
 
+#[boxed]
 pub(crate) async fn list(
     objects: &Objects,
     prefix: &[u8],

@@ -2,6 +2,7 @@
 
 use super::wall_time;
 use crate::{
+    boxed,
     error::{CallError, untrusted},
     objects::{Objects, error::ObjectError, requests::shards::key_bytes},
 };
@@ -41,6 +42,7 @@ pub struct MultipartPage {
     pub more: bool,
 }
 
+#[boxed]
 pub(super) async fn list(
     objects: &Objects,
     prefix: Bytes,

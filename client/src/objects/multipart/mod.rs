@@ -12,7 +12,10 @@ pub use part::{Part, PartChoice, PartId};
 pub use part_writer::PartWriter;
 
 use super::{Objects, error::ObjectError, persist, put::session::PutSession, types::ObjectStat};
-use crate::error::{CallError, untrusted};
+use crate::{
+    boxed,
+    error::{CallError, untrusted},
+};
 use bytes::Bytes;
 use quarry_proto::{
     objects, rpc,
@@ -216,6 +219,7 @@ impl Multipart {
         self.objects.call("abort_multipart", abort).await
     }
 
+    #[boxed]
     async fn list_parts(&self) -> Result<v1::ListPartsReply, ObjectError> {
         let deadline = self.objects.limit()?.step();
         let PutSession { shards, key, .. } = &self.session;
@@ -226,6 +230,7 @@ impl Multipart {
         Ok(shards.routed(key, call).await?)
     }
 
+    #[boxed]
     async fn send_complete(
         &self,
         parts: &[PartChoice],

@@ -2,6 +2,7 @@
 
 use super::{Multipart, Part, check_number};
 use crate::{
+    boxed,
     error::{CallError, untrusted},
     objects::{
         error::{ObjectError, is_transient},
@@ -46,6 +47,7 @@ pub struct PartWriter {
 }
 
 impl PartWriter {
+    #[boxed]
     pub(super) async fn open(upload: &Multipart, number: u32, length: Option<u64>) -> Result<Self, ObjectError> {
         check_number(number)?;
         length.map(check_length).transpose()?;

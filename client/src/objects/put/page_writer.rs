@@ -11,16 +11,16 @@ use super::{
 };
 use crate::{
     checksum,
-    client::shared::Shared,
     error::{CallError, PutError},
+    limits::TimeLimit,
     metrics,
     objects::{
         batch,
         error::ObjectError,
-        limits::TimeLimit,
         options::{ObjectOptions, Progress},
     },
     session::{calls::Scope, retry},
+    shared::Shared,
     write::page::slot_bytes,
 };
 use bytes::Bytes;

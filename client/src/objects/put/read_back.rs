@@ -3,9 +3,9 @@
 
 use super::session::PutSession;
 use crate::{
-    client::shared::Shared,
     error::GetError,
     read::{Access, PageGet},
+    shared::Shared,
 };
 use bytes::Bytes;
 use tokio::time::Instant;

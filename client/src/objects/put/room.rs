@@ -5,10 +5,8 @@
 use super::page_writer::PageWriter;
 use crate::{
     error::{CallError, PutError, untrusted},
-    objects::{
-        error::{ObjectError, is_transient, is_unimplemented, unimplemented},
-        limits::TimeLimit,
-    },
+    limits::TimeLimit,
+    objects::error::{ObjectError, is_transient, is_unimplemented, unimplemented},
     session::control::DIRECTORY,
 };
 use quarry_proto::{

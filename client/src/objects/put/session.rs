@@ -4,11 +4,12 @@
 
 use super::outage::Outage;
 use crate::{
+    boxed,
     error::{CallError, PutError, untrusted},
+    limits::{TimeLimit, poll_pause},
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
         keys::is_key_refused,
-        limits::{TimeLimit, poll_pause},
         options::ObjectOptions,
         overwrite::mismatch,
         requests::shards::{Shards, key_bytes},
@@ -195,6 +196,7 @@ impl PutSession {
         Ok(self.shards.routed(&self.key, call).await?.ttl_ms > 0)
     }
 
+    #[boxed]
     pub(crate) async fn abort(&self, deadline: Instant) -> Result<(), CallError> {
         let call = |shard: ShardId| async move {
             self.shards.control().call_leader(shard.0, rpc::abort_object(&self.message(shard)), deadline).await

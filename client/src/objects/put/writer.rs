@@ -8,7 +8,9 @@ use super::{
     source::{FileWindow, Source},
 };
 use crate::{
-    objects::{Objects, error::ObjectError, limits::TimeLimit, persist, run::markers, types::ObjectStat},
+    boxed,
+    limits::TimeLimit,
+    objects::{Objects, error::ObjectError, persist, run::markers, types::ObjectStat},
     session::calls::Scope,
 };
 use bytes::{BufMut as _, Bytes};
@@ -55,6 +57,7 @@ pub struct ObjectWriter {
 
 impl ObjectWriter {
     /// Opens a put, and waits for room if its `length` is known.
+    #[boxed]
     pub(crate) async fn open(objects: &Objects, key: ObjectKey, length: Option<u64>) -> Result<Self, ObjectError> {
         let shared = &objects.shared;
         let options = &objects.options;
@@ -153,11 +156,11 @@ impl ObjectWriter {
         self.pages.halt.check()
     }
 
-    /// Appends a range of a file as [`Objects::host_write`] does, and returns when its pages are durable. This must be
+    /// Appends a range of a file as [`Objects::put_file`] does, and returns when its pages are durable. This must be
     /// the only write of the put. If it fails or is cancelled, the put ends.
     ///
     /// # Errors
-    /// [`ObjectError::InvalidPage`] after another write; otherwise as for [`Objects::host_write`].
+    /// [`ObjectError::InvalidPage`] after another write; otherwise as for [`Objects::put_file`].
     pub async fn write_file(&mut self, file: &File, range: Range<u64>) -> Result<(), ObjectError> {
         let limit = self.usable()?;
         if self.next > 0 || !self.buffer.is_empty() || *self.has_numbered_pages.get_mut() {
@@ -229,6 +232,7 @@ impl ObjectWriter {
         self.append_window(window, self.usable()?).await
     }
 
+    #[boxed]
     async fn append_window(&mut self, window: &FileWindow, limit: TimeLimit) -> Result<(), ObjectError> {
         for page in window.pages(PAGE_BYTES) {
             self.append(page, limit).await?;
@@ -246,6 +250,7 @@ impl ObjectWriter {
         self.pages.drain().await
     }
 
+    #[boxed]
     pub(crate) async fn publish(mut self, digests: Digests) -> Result<ObjectStat, ObjectError> {
         let limit = self.usable()?;
         let (length, checksum) = self.drain().await?;
@@ -278,11 +283,13 @@ impl ObjectWriter {
         self.buffer.reserve_exact(if is_small { BUFFER_BYTES_FIRST } else { PAGE_BYTES } - self.buffer.len());
     }
 
+    #[boxed]
     async fn flush(&mut self, limit: TimeLimit) -> Result<(), ObjectError> {
         let page = mem::take(&mut self.buffer);
         self.append(Source::Memory(page.into()), limit).await
     }
 
+    #[boxed]
     async fn append(&mut self, page: Source, limit: TimeLimit) -> Result<(), ObjectError> {
         self.pages.start(self.next, page, limit).await?;
         self.next += 1;

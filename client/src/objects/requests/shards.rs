@@ -1,12 +1,13 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
 use crate::{
+    boxed,
     error::{CallError, untrusted},
+    limits::turns::Queues,
     objects::{
         batch::Batches,
         error::{OriginFailure, unimplemented},
         keys::is_key_refused,
-        limits::turns::Queues,
         types::Record,
     },
     session::{Session, control::Control, request_ids::Duplicate},
@@ -151,6 +152,7 @@ impl Shards {
     }
 
     /// Lists the records of one shard. The flag is true if more follow.
+    #[boxed]
     pub(crate) async fn list(
         &self,
         shard: ShardId,
@@ -220,6 +222,7 @@ impl Shards {
         deleted_versions(self.send_delete(shard, request, deadline).await?.items, keys.len())
     }
 
+    #[boxed]
     async fn send_delete(
         &self,
         shard: ShardId,

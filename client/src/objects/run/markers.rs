@@ -1,11 +1,12 @@
 //! Stores and reads the list of objects that a marker names.
 
 use crate::{
+    boxed,
     error::untrusted,
+    limits::TimeLimit,
     objects::{
         Objects,
         error::{ObjectError, unimplemented},
-        limits::TimeLimit,
         put::session::PutSession,
     },
 };
@@ -60,6 +61,7 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
 }
 
 /// The version of an object and its list.
+#[boxed]
 pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(Version, Vec<Named>)>, ObjectError> {
     let shards = &objects.shards();
     let limit = objects.limit()?;

@@ -12,6 +12,7 @@ use super::{
     survey::Survey,
 };
 use crate::{
+    boxed,
     error::CallError,
     objects::{Objects, error::ObjectError, options::ObjectOptions, types::ObjectStat},
 };
@@ -34,6 +35,7 @@ struct Mover<'a> {
     step: u64,
 }
 
+#[boxed]
 pub(super) async fn persist(
     objects: &Objects,
     prefix: &str,

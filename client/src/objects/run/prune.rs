@@ -7,11 +7,14 @@ use super::{
     retention::Retention,
     survey::Survey,
 };
-use crate::objects::{
-    Objects,
-    error::{ObjectError, unimplemented},
-    options::ObjectOptions,
-    types::{Deletion, ObjectStat},
+use crate::{
+    boxed,
+    objects::{
+        Objects,
+        error::{ObjectError, unimplemented},
+        options::ObjectOptions,
+        types::{Deletion, ObjectStat},
+    },
 };
 use futures::{StreamExt as _, stream};
 use quarry_proto::{rpc, v1};
@@ -75,6 +78,7 @@ pub(super) struct Pruner<'a> {
     origin_failure: Option<ObjectError>,
 }
 
+#[boxed]
 pub(super) async fn prune(objects: &Objects, prefix: &str, retention: Retention) -> Result<Vec<Pruned>, ObjectError> {
     if retention.count == 0 {
         return Err(ObjectError::invalid("the number of checkpoints to keep", "at least 1", 0));

@@ -4,7 +4,10 @@ use super::{
     folder::{Checkpoint, CheckpointState},
     survey::Survey,
 };
-use crate::objects::{Objects, error::ObjectError};
+use crate::{
+    boxed,
+    objects::{Objects, error::ObjectError},
+};
 
 /// The result of [`Run::resume`](super::Run::resume).
 #[derive(Clone, Debug, Default)]
@@ -53,6 +56,7 @@ pub(super) fn rollback_warning(saved_last: u64, highest: u64) -> String {
     )
 }
 
+#[boxed]
 pub(super) async fn resume(objects: &Objects, prefix: &str) -> Result<Resume, ObjectError> {
     let mut found = search(objects.clone(), prefix).await?;
     // Only the origin can show that a run is new.

@@ -6,7 +6,10 @@ use super::{
     prune::{FOREIGN, Pruned, Pruner},
     survey::Survey,
 };
-use crate::objects::{Objects, error::ObjectError};
+use crate::{
+    boxed,
+    objects::{Objects, error::ObjectError},
+};
 use std::collections::BTreeSet;
 
 /// The options of [`Run::delete`](super::Run::delete) and [`Run::rewind`](super::Run::rewind).
@@ -29,6 +32,7 @@ impl Removal {
     }
 }
 
+#[boxed]
 pub(super) async fn delete(
     objects: &Objects,
     prefix: &str,
@@ -52,6 +56,7 @@ pub(super) async fn delete(
     Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
 }
 
+#[boxed]
 pub(super) async fn rewind(
     objects: &Objects,
     prefix: &str,

@@ -5,6 +5,7 @@ use super::{
     names::step_of,
 };
 use crate::{
+    boxed,
     error::untrusted,
     objects::{
         Objects,
@@ -65,6 +66,7 @@ impl Survey {
     }
 
     /// The steps and folders below `prefix`, in ascending order.
+    #[boxed]
     pub(super) async fn folders(&self, prefix: &str) -> Result<Vec<(u64, String)>, ObjectError> {
         let mut found = Vec::new();
         let mut after = None;
@@ -114,6 +116,7 @@ impl Survey {
         Ok(saves.max())
     }
 
+    #[boxed]
     pub(super) async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
         let start = format!("{key}/");
         let metadata = metadata_key(&key)?;

@@ -6,8 +6,7 @@
 //! or a read that loses to its hedge, frees its memory when its operations complete.
 
 use crate::{
-    endpoints::{Source, transfer_time},
-    namespace::buffers::Buffer,
+    endpoints::{Source, buffers::Buffer, transfer_time},
     read::{
         check::{CopyError, Expected},
         fetch::{

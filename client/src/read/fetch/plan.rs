@@ -3,7 +3,7 @@
 //! The planner does no I/O and reads no clock. `execution.rs` executes the plan.
 
 use crate::{
-    client::locality::Locality,
+    config::locality::Locality,
     read::{
         check::CopyError,
         pending::{PendingGet, State, check_fit},

@@ -5,16 +5,13 @@
 //! needs no lease, because a page never changes.
 
 use crate::{
+    endpoints::buffers::Buffer,
     error::CallError,
-    namespace::buffers::Buffer,
     read::{
         check::{CopyError, check_payload},
         staged::{Partial, Staged, StagedRead, StagedReader},
     },
-    session::{
-        control::{self, Control},
-        retry::Fault,
-    },
+    session::{control, control::Control, retry::Fault},
 };
 use bytes::Bytes;
 use quarry_cluster::with_timeout;

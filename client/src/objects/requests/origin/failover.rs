@@ -5,10 +5,10 @@
 
 use super::rendezvous;
 use crate::{
-    client::shared::Shared,
     error::CallError,
     objects::error::{ObjectError, OriginFailure, is_unimplemented},
-    session::retry::{self, Fault},
+    session::{retry, retry::Fault},
+    shared::Shared,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::{refusal::Refusal, v1};

@@ -6,7 +6,6 @@ pub(crate) mod rendezvous;
 use super::shards::key_bytes;
 use crate::{
     checksum,
-    client::shared::Shared,
     error::untrusted,
     objects::{
         error::{ObjectError, unimplemented},
@@ -17,6 +16,7 @@ use crate::{
         staged::{Partial, Staged, StagedRead},
     },
     session::{control, retry::Fault},
+    shared::Shared,
 };
 use bytes::Bytes;
 use failover::{Miss, ask};
@@ -121,7 +121,7 @@ impl Origin<'_> {
         let attempt = |node| async move {
             let control = &self.shared.session.control;
             let mut reply =
-                control.try_node(node, rpc::list_origin(&request).if_unknown(unimplemented), deadline).await?;
+                control.try_node(node, rpc::list_origin(request).if_unknown(unimplemented), deadline).await?;
             reply.failure.take().map_or(Ok(reply), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);

@@ -53,7 +53,7 @@ pub(crate) async fn connect(args: &Connect, scope: DeadlineScope) -> Result<Clie
 async fn connect_with_timeout(args: &Connect, timeout: Duration, scope: DeadlineScope) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
     let locality = Locality::new(&args.client_host, &args.client_zone)?.or_environment()?;
-    Ok(Client::connect_from(cluster, options(timeout, scope, Instant::now()), locality).await?)
+    Ok(Client::builder(cluster).options(options(timeout, scope, Instant::now())).locality(locality).connect().await?)
 }
 
 fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {

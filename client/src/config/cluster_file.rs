@@ -2,7 +2,7 @@
 //!
 //! Only addresses are taken from it, and only while it names the same cluster and root key.
 
-use super::cluster::Cluster;
+use crate::config::cluster::Cluster;
 use parking_lot::Mutex;
 use quarry_wire::ids::ClusterUuid;
 use std::{
@@ -19,7 +19,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The file that each configuration came from. Programs build [`Cluster`] from its fields, so it cannot gain one.
 static FILES: Mutex<BTreeMap<(ClusterUuid, Vec<String>), PathBuf>> = Mutex::new(BTreeMap::new());
 
-pub(super) fn remember(cluster: &Cluster, file: &Path) {
+pub(crate) fn remember(cluster: &Cluster, file: &Path) {
     // The process may change its working directory.
     let file = path::absolute(file).unwrap_or_else(|_| file.to_owned());
     FILES.lock().insert((cluster.uuid, cluster.metas.clone()), file);

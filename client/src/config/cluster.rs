@@ -10,7 +10,7 @@
 //! or from a URL: `quarry://meta-1:7100,meta-2:7100,meta-3:7100?uuid=0011..&root=..&credentials=..`.
 //! Both forms reject unknown keys.
 
-use super::cluster_file;
+use crate::config::cluster_file;
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{ids::ClusterUuid, keyring::Keyring, signed::PublicKey};
 use serde::Deserialize;
@@ -166,7 +166,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    pub(super) fn read(path: &Path) -> Result<Self, ClusterError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, ClusterError> {
         let text =
             std::fs::read_to_string(path).map_err(|source| ClusterError::File { path: path.to_owned(), source })?;
         let mut cluster = Self::from_toml(&text)?;

@@ -1,7 +1,7 @@
 //! Client options. Every option has a default, and `Client::connect` validates them.
 
 use crate::{
-    client::host::{Clock, Entropy, SystemClock, SystemEntropy},
+    config::host::{Clock, Entropy, SystemClock, SystemEntropy},
     error::ConnectError,
 };
 use quarry_wire::limits::{EXTENT_BYTES, GRANT_TTL_MAX, LEASE_MAX};

@@ -1,7 +1,10 @@
 //! What all object handles of one client share. The budgets bound its memory however many transfers run.
 
-use super::{TimeLimit, turns::Queues};
-use crate::{error::PutError, stats::Counters};
+use crate::{
+    error::PutError,
+    limits::{TimeLimit, turns::Queues},
+    stats::Counters,
+};
 use parking_lot::Mutex;
 use quarry_wire::{
     ids::{NamespaceId, NodeId},

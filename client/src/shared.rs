@@ -6,7 +6,7 @@
 
 use crate::{
     endpoints::{Endpoints, monitor, provider::LazyProvider},
-    objects::limits::resources::Resources,
+    limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::Session,
     write::Writer,

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// use quarry_client::PutOptions;
 /// use std::time::Duration;
 ///
-/// let options = PutOptions::new().copies(3).hold(Duration::from_secs(3600)).bulk(true);
+/// let options = PutOptions::new().copies(3).ttl(Duration::from_secs(3600)).bulk(true);
 /// checkpoints.with_put_options(options).put("step-100/layer-0", vec![7; 1 << 20]).await?;
 /// # Ok(())
 /// # }
@@ -42,7 +42,7 @@ pub(crate) struct Terms {
 }
 
 impl PutOptions {
-    /// The defaults: the namespace's number of copies, no hold and no bulk.
+    /// The defaults: the namespace's number of copies, no TTL and no bulk.
     pub fn new() -> Self {
         Self::default()
     }
@@ -53,8 +53,13 @@ impl PutOptions {
     }
 
     /// Removes each value this long after its commit, 1 ms to 30 days. Time without a shard leader does not count.
-    pub const fn hold(self, hold: Duration) -> Self {
+    pub const fn ttl(self, hold: Duration) -> Self {
         Self { hold: Some(hold), ..self }
+    }
+
+    /// Another name for [`ttl`](Self::ttl).
+    pub const fn hold(self, hold: Duration) -> Self {
+        self.ttl(hold)
     }
 
     /// Frees the holders' memory as soon as the values are journaled. This suits data that is not read soon.

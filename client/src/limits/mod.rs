@@ -1,9 +1,9 @@
 //! The deadlines of a call that consists of many steps. `resources` and `turns` limit what all calls use together.
 
 pub(crate) mod resources;
-pub(super) mod turns;
+pub(crate) mod turns;
 
-use crate::options::{Options, scoped_deadline};
+use crate::config::options::{Options, scoped_deadline};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -4,8 +4,7 @@
 //! the latency of the replies, like a congestion window, so the clients of an overloaded shard all send less. A call
 //! that waits for its turn does not use up its timeout while earlier calls are answered.
 
-use super::TimeLimit;
-use crate::error::CallError;
+use crate::{error::CallError, limits::TimeLimit};
 use parking_lot::Mutex;
 use quarry_wire::object::OBJECTS_PER_CALL_MAX;
 use std::{pin::pin, time::Duration};
@@ -135,7 +134,7 @@ impl Drop for Turn<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::Options;
+    use crate::config::options::Options;
     use futures::future::join_all;
     use tokio::time::sleep_until;
 
