@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import quarry_store
-from peer import output_file
+from processes import output_file
 
 sys.path += [str(Path(__file__).absolute().parents[1] / folder) for folder in ("tests", "tests/checkpoints")]
 

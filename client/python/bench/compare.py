@@ -14,8 +14,7 @@ from shutil import which
 from statistics import median
 
 import quarry_store
-from peer import output_file
-from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake, start_redis
+from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake, start_redis, output_file
 
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.

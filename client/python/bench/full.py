@@ -1,4 +1,4 @@
-"""Measures one store as a cache that is empty and then full, for `cargo xtask figures` and `peers`.
+"""Measures one store as a cache that is empty and then full, for `cargo xtask figures`.
 
 One client puts new values of 1 MiB in batches of 32, without pause. After every fourth batch, it reads 32 values of a
 hot set and stores its misses again. The hot set is an eighth of the memory. A rate counts the new values that the store
@@ -16,9 +16,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-import peer
 from contenders import Mooncake, Quarry, Redis
-from processes import QUARANTINE, start_mooncake, start_redis
+from processes import QUARANTINE, output_file, start_mooncake, start_redis
 
 MIB = 1 << 20
 BATCH = 32
@@ -135,7 +134,9 @@ def measure(cache: Cache, source: Any, target: Any, arguments: argparse.Namespac
 
 
 def main() -> None:
-    parser = peer.argument_parser(__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=int, choices=range(1, 21), metavar="1..20", default=3)
+    parser.add_argument("--out", type=output_file, required=True, help="the JSON file to write")
     parser.add_argument("store", choices=["quarry", "mooncake", "redis"])
     parser.add_argument("--memory-mib", type=int, default=2048)
     parser.add_argument("--seconds", type=int, default=30, help="how long to measure the full cache")

@@ -19,8 +19,7 @@ import numpy as np
 
 from compare import print_row, start_quarry
 from contenders import POOL_BYTES, Mooncake, Redis
-from peer import output_file
-from processes import start_mooncake, start_redis
+from processes import start_mooncake, start_redis, output_file
 from quarry_store.blocks import BlockClient
 
 

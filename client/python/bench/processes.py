@@ -1,5 +1,6 @@
 """The child processes of the benchmarks. Each ends with the `ExitStack` that it was started in."""
 
+import argparse
 import json
 import os
 import select
@@ -68,3 +69,10 @@ def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
     Process(cleanup, master, *rpc, f"--metrics_port={metrics}", f"--metrics_host={LOOPBACK}").wait_for_port(port)
     Process(cleanup, *CONTENDERS, "mooncake-node", f"{LOOPBACK}:{port}", str(memory_bytes)).request()
     return f"{LOOPBACK}:{port}"
+
+
+def output_file(text: str) -> Path:
+    """Checks the path of a result before the benchmark runs."""
+    if not Path(text).parent.is_dir():
+        raise argparse.ArgumentTypeError(f"there is no folder {Path(text).parent}")
+    return Path(text)

@@ -12,7 +12,7 @@ mod results;
 mod tables;
 
 use crate::{
-    execute::{ExecuteError, output},
+    execute::ExecuteError,
     page::{self, FileError, PERFORMANCE},
     prepare::{self, PrepareError},
 };
@@ -21,10 +21,7 @@ use links::Links;
 use parts::{Build, Scale, Testbed};
 use results::{Machine, Results};
 use serde::de::DeserializeOwned;
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::path::{Path, PathBuf};
 
 const README: &str = "README.md";
 /// The folder of the results and the plots.
@@ -34,15 +31,9 @@ const LINKS: &str = "docs/performance/links.json";
 
 #[derive(Args, Debug)]
 pub(crate) struct FiguresArgs {
-    /// Instead, run these whole suites of `quarry bench`, and add their tables to the end of the page.
-    #[arg(value_name = "BENCH", conflicts_with_all = ["render", "resume", "out", "note", "only", "links"])]
-    benches: Vec<String>,
     /// Seconds to measure each side of a case.
     #[arg(long, default_value = "1")]
     seconds: String,
-    /// Python interpreter with Mooncake installed, for the suite `lifecycle`; `cargo xtask peers` creates one.
-    #[arg(long, value_name = "PYTHON")]
-    mooncake: Option<PathBuf>,
     /// Measure the `quarry`, `libquarry_python.so` and `raft-admin` in this folder, instead of building them.
     #[arg(long, value_name = "DIR")]
     build: Option<PathBuf>,
@@ -100,9 +91,6 @@ pub(crate) enum FiguresError {
 }
 
 pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresError> {
-    if !args.benches.is_empty() {
-        return run_suites(repository, args);
-    }
     let out = args.out.as_deref().unwrap_or(repository);
     // Check the markers first, so that a missing one does not waste a measurement.
     generate(repository, &Results::default(), &Links::default())?;
@@ -214,19 +202,6 @@ fn generate(repository: &Path, results: &Results, links: &Links) -> Result<Vec<(
     }
     files.extend(plots::all(results).map(|(name, chart)| (format!("{FOLDER}/{name}.svg"), chart.svg())));
     Ok(files)
-}
-
-fn run_suites(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresError> {
-    let quarry = build(repository, args, &["quarry"])?.join("quarry");
-    for bench in &args.benches {
-        let mut command = Command::new(&quarry);
-        command.args(["bench", bench, "--markdown", "--seconds", &args.seconds]);
-        if let Some(python) = &args.mooncake {
-            command.arg("--mooncake").arg(python);
-        }
-        page::write_extra_table(repository, bench, &output(&format!("quarry bench {bench}"), &mut command)?)?;
-    }
-    Ok(format!("wrote {} into {PERFORMANCE}", args.benches.join(", ")))
 }
 
 /// Returns the folder of the build to measure.

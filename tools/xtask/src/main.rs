@@ -7,7 +7,6 @@ mod execute;
 mod figures;
 mod libfabric;
 mod page;
-mod peers;
 mod prepare;
 mod screenshot;
 mod sim;
@@ -38,9 +37,6 @@ enum Command {
     Figures(figures::FiguresArgs),
     /// Run the fabric and cluster tests on libfabric 2.5 from a pinned wheel. Needs python3 with pip, and PyPI.
     Libfabric(libfabric::LibfabricArgs),
-    /// Benchmark Quarry against other stores. Needs python3 with venv and pip, PyPI, redis-server, and Debian's
-    /// etcd-server or root to install it.
-    Peers(peers::PeersArgs),
     /// Update the screenshot of the status page in docs/. Needs Chromium.
     Screenshot,
     /// Run the cluster simulation over many seeds.
@@ -56,7 +52,6 @@ fn main() -> ExitCode {
         Command::Arrows => arrows::check(&root).map_err(Into::into),
         Command::Libfabric(args) => libfabric::run(&root, &args).map_err(Into::into),
         Command::Sim(args) => sim::run(&root, &args).map_err(Into::into),
-        Command::Peers(args) => peers::run(&root, &args).map_err(Into::into),
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
         Command::Upgrade => upgrade::run(&root).map_err(Into::into),

@@ -34,22 +34,7 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), FileError> {
 pub(crate) fn replace_block(page: &str, name: &str, block: &str) -> Option<String> {
     let (before, rest) = page.split_once(&format!("<!-- begin {name} -->"))?;
     let (_, after) = rest.split_once(&format!("<!-- end {name} -->"))?;
-    Some(format!("{before}{}{after}", marked(name, block)))
-}
-
-/// Adds a table from a separate run to the end of the performance page, or replaces the one of this name.
-pub(crate) fn write_extra_table(repository: &Path, name: &str, table: &str) -> Result<(), FileError> {
-    let path = repository.join(PERFORMANCE);
-    write(&path, &with_extra_table(&read(&path)?, name, table))
-}
-
-fn with_extra_table(page: &str, name: &str, table: &str) -> String {
-    replace_block(page, name, table)
-        .unwrap_or_else(|| format!("{page}\n## A separate run: {name}\n\n{}\n", marked(name, table)))
-}
-
-fn marked(name: &str, block: &str) -> String {
-    format!("<!-- begin {name} -->\n\n{}\n\n<!-- end {name} -->", block.trim())
+    Some(format!("{before}<!-- begin {name} -->\n\n{}\n\n<!-- end {name} -->{after}", block.trim()))
 }
 
 #[cfg(test)]
@@ -68,11 +53,5 @@ mod tests {
         assert_eq!(replace_block(&new, "small", "new\n").unwrap(), new);
         assert_eq!(replace_block(page, "fabric", "new"), None);
         assert_eq!(replace_block("<!-- begin small -->", "small", "new"), None);
-    }
-
-    #[test]
-    fn an_extra_table_is_added_once() {
-        let page = with_extra_table(&with_extra_table("a\n", "etcd", "old"), "etcd", "new");
-        assert_eq!(page, "a\n\n## A separate run: etcd\n\n<!-- begin etcd -->\n\nnew\n\n<!-- end etcd -->\n");
     }
 }

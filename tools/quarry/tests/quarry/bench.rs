@@ -160,7 +160,7 @@ fn bench_meta_compares_with_etcd_or_prints_an_install_hint() {
     if std::process::Command::new("etcd").arg("--version").output().is_err() {
         let output = quarry().arg("bench").args(arguments).arg("--dir").arg(dir.path()).output().unwrap();
         assert_eq!(code(&output), 1);
-        assert!(text(&output.stderr).contains("cargo xtask peers --prepare"), "{}", text(&output.stderr));
+        assert!(text(&output.stderr).contains("apt install etcd-server"), "{}", text(&output.stderr));
         return;
     }
     let rows = rows(dir.path(), &arguments);

@@ -7,7 +7,6 @@ use super::{
 use crate::{
     execute::{execute, output},
     page::{self, FileError},
-    peers::full::Figures,
     prepare::{self, MOONCAKE, SCRIPTS},
 };
 use serde::Deserialize;
@@ -109,6 +108,17 @@ pub(super) fn matching(scale: Scale<'_>, text: &str) -> Option<Vec<Part>> {
 struct Report {
     machine: Option<Machine>,
     rows: Vec<Row>,
+}
+
+/// The output of `full.py`.
+#[derive(Deserialize)]
+struct Figures {
+    empty_gib_s: f64,
+    full_gib_s: f64,
+    slowest_ms: f64,
+    refused_share: f64,
+    hit_share: f64,
+    held_share: f64,
 }
 
 /// The files to measure.

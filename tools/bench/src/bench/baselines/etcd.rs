@@ -110,9 +110,7 @@ impl Etcd {
     fn check_running(&mut self) -> Result<(), BenchError> {
         for member in &mut self.members {
             if let Some(status) = member.exit_status().map_err(BenchError::io("etcd"))? {
-                let found = format!(
-                    "an exited member ({status}); Debian has it as etcd-server, `cargo xtask peers --prepare` installs it"
-                );
+                let found = format!("an exited member ({status}); `apt install etcd-server` installs it");
                 return Err(unexpected("three running members", found));
             }
         }
@@ -204,10 +202,9 @@ impl Client {
 pub(in crate::bench) fn check_installed() -> Result<(), BenchError> {
     match std::process::Command::new("etcd").arg("--version").output() {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(unexpected(
-            "etcd to compare with",
-            "none: Debian has it as etcd-server, `cargo xtask peers --prepare` installs it",
-        )),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(unexpected("etcd to compare with", "none: `apt install etcd-server` installs it"))
+        }
         Err(error) => Err(BenchError::io("etcd")(error)),
     }
 }

@@ -1,7 +1,6 @@
 //! `quarry bench calls`: puts and gets of four value sizes, singly and in batches of 100.
 //!
-//! `cargo xtask peers` compares these rows with other stores. Each value is written once before it is read. As for the
-//! other stores, "cold" means that the client has never requested the key.
+//! Each value is written once before it is read. "Cold" means that the client has never requested the key.
 
 use crate::bench::{
     Session,
