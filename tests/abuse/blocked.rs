@@ -2,8 +2,8 @@
 //!
 //! The test runs itself again in a new network namespace, which disappears with its last process.
 
-use quarry::local::LocalCluster;
 use quarry_client::{GetError, Namespace, Options, PutError, PutItem};
+use quarry_local::LocalCluster;
 use quarry_tests::{
     Member, TestCluster, calls,
     cluster::{create_namespace, small},

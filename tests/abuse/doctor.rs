@@ -1,7 +1,7 @@
 //! `quarry doctor` against data nodes that answer calls but move no data, in a network namespace of its own.
 
 use crate::blocked::{INSIDE, drop_packets, network, run_inside};
-use quarry::local::LocalCluster;
+use quarry_local::LocalCluster;
 use quarry_tests::{Member, TestCluster, cluster::small, soon, tools};
 use serde_json::Value;
 use std::fs;

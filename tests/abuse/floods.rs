@@ -4,7 +4,7 @@
 //! connection limit (`connections.rs`), and bounds the resources of unfinished requests and unread replies
 //! (`admission.rs`).
 
-use quarry::admin::scrape::Scrape;
+use quarry_admin::scrape::Scrape;
 use quarry_proto::protocol::HEADER;
 use quarry_tests::{
     Member, TestCluster,

@@ -4,10 +4,8 @@
 use crate::mutants::mutants;
 use bytes::Bytes;
 use prost::Message;
-use quarry::{
-    identity::Root,
-    local::{LocalCluster, LocalSpec},
-};
+use quarry_keys::identity::Root;
+use quarry_local::{LocalCluster, LocalSpec};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, commit_outcome::Code as Outcome},

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quarry::identity::{Identity, Root};
+use quarry_keys::identity::{Identity, Root};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, commit_outcome::Code as Outcome},

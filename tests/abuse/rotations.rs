@@ -115,7 +115,7 @@ async fn read(blocks: &Namespace, buffers: &Buffers, api: ReadApi, indexes: &[us
 
 /// Runs `raft-admin`, asserts success and returns its JSON output.
 async fn raft_admin(cluster: &Path, args: &[&str]) -> serde_json::Value {
-    let tool = quarry::local::built_binary().unwrap().with_file_name("raft-admin");
+    let tool = quarry_local::built_binary().unwrap().with_file_name("raft-admin");
     let mut command = Command::new(tool);
     command.args(args).args(["-o", "json", "--timeout", "20s", "--cluster"]).arg(cluster);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();

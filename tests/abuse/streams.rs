@@ -3,7 +3,7 @@
 use crate::mutants::mutants;
 use bytes::Bytes;
 use prost::Message as _;
-use quarry::admin::scrape::Scrape;
+use quarry_admin::scrape::Scrape;
 use quarry_proto::{
     multiplex::{self, BODY_BYTES_MAX, CALLS_MAX},
     refusal::Refusal,

@@ -1,7 +1,7 @@
 //! Meta nodes that restart with an empty folder, with a folder of an old generation, or after their removal. They must
 //! not vote, and every report must give the reason.
 
-use quarry::admin::scrape::get;
+use quarry_admin::scrape::get;
 use quarry_tests::{
     Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD, create_namespace},
@@ -96,9 +96,9 @@ async fn emptied_node_votes_again_only_with_its_original_folder() {
         .await;
     }
 
-    let mut plan = quarry::admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
+    let mut plan = quarry_admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
     plan.metas.reverse();
-    quarry::admin::bootstrap(&plan, cluster.trust(), TIMEOUT).await.unwrap();
+    quarry_admin::bootstrap(&plan, cluster.trust(), TIMEOUT).await.unwrap();
     for command in [&["member", "add", "3", &cluster.address(emptied)][..], &["member", "promote", "3"]] {
         let output = soon(format!("the leader reaches the node for {command:?}"), async || {
             let output = cluster.raft_admin(command).await;
@@ -171,7 +171,7 @@ async fn a_majority_of_the_old_generation_serves_nothing_after_a_recovery() {
         cluster.restart(old).unwrap();
         reports(&cluster, old, "was removed from the cluster").await;
         let refused =
-            quarry::admin::stamp(cluster.trust(), &cluster.address(old), DIRECTORY, TIMEOUT).await.unwrap_err();
+            quarry_admin::stamp(cluster.trust(), &cluster.address(old), DIRECTORY, TIMEOUT).await.unwrap_err();
         assert!(refused.to_string().contains("the cluster of generation 2"), "{refused}");
     }
     let name = create_namespace(&cluster.client().await, 1, None).await.info().name.clone();

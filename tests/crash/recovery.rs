@@ -2,7 +2,7 @@
 //! state hashes.
 
 use crate::load::Load;
-use quarry::admin::BootstrapPlan;
+use quarry_admin::BootstrapPlan;
 use quarry_client::Namespace;
 use quarry_tests::{
     Member, Signal, TestCluster,

@@ -8,8 +8,8 @@ use crate::{
     restores::{path, restore, wait_for_orphans},
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
-use quarry::local::built_binary;
 use quarry_client::{DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectsSpec, Options};
+use quarry_local::built_binary;
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},

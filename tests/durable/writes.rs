@@ -157,7 +157,7 @@ async fn metrics_stop_growing_after_64_namespaces() {
         let mut count = 0;
         for member in cluster.members() {
             let page =
-                quarry::admin::scrape::get(&cluster.admin_address(member).await, "/metrics", TIMEOUT).await.unwrap();
+                quarry_admin::scrape::get(&cluster.admin_address(member).await, "/metrics", TIMEOUT).await.unwrap();
             // Call metrics appear with the first call of each method.
             count += page.body.lines().filter(|line| !line.starts_with('#') && !line.contains("method=")).count();
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use quarry::admin::scrape::Scrape;
+use quarry_admin::scrape::Scrape;
 use quarry_client::{
     Cluster, NamespaceSpec,
     blocks::{BlockClient, BlockError, BlockKey, BlockOptions, Group, Outcome, PART_BYTES},

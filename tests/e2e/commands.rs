@@ -17,7 +17,7 @@ struct CommandOutput {
 }
 
 async fn quarry(cluster: Option<&Path>, arguments: &[&str], input: &[u8]) -> CommandOutput {
-    let mut command = Command::new(quarry::local::built_binary().unwrap());
+    let mut command = Command::new(quarry_local::built_binary().unwrap());
     command.args(arguments).env_remove("QUARRY_CLUSTER").kill_on_drop(true);
     if let Some(file) = cluster {
         command.env("QUARRY_CLUSTER", file);
@@ -80,7 +80,7 @@ async fn usage_errors_and_unreachable_clusters_have_distinct_exit_codes() {
     // The cluster file is valid, but no process runs.
     let folder = tempfile::tempdir().unwrap();
     let spec = quarry_tests::cluster::spec();
-    let local = quarry::local::LocalCluster::create(&folder.path().join("down"), spec).unwrap();
+    let local = quarry_local::LocalCluster::create(&folder.path().join("down"), spec).unwrap();
     let output = quarry(Some(&local.cluster_file()), &["get", "--namespace", "blocks", "key"], b"").await;
     assert_eq!(output.code, UNAVAILABLE, "{}", output.err);
 }
@@ -105,5 +105,5 @@ async fn unknown_configuration_key_is_reported_and_prevents_the_start() {
 #[tokio::test]
 async fn the_binary_is_the_one_that_was_built_with_these_tests() {
     let output = quarry(None, &["--build-id"], b"").await;
-    assert_eq!((output.code, String::from_utf8_lossy(&output.out).trim()), (OK, quarry::build::BUILD_ID));
+    assert_eq!((output.code, String::from_utf8_lossy(&output.out).trim()), (OK, quarry_build_id::BUILD_ID));
 }

@@ -1,7 +1,8 @@
 //! Eviction from a cache that receives more data than it can hold (*Fresh space*, *No wrong value*, *Nothing leaks*).
 
-use quarry::{admin::scrape::Scrape, config::EvictionSection};
+use quarry_admin::scrape::Scrape;
 use quarry_client::{Key, PutItem};
+use quarry_daemon::config::EvictionSection;
 use quarry_tests::{
     Member, TestCluster,
     cluster::{create_namespace, small},

@@ -1,15 +1,15 @@
 //! What `health`, `doctor`, `/readyz` and metrics report about bad credentials, too few nodes and replicas that differ.
 
-use quarry::{
-    admin::{
-        BootstrapPlan,
-        scrape::{Scrape, get},
-    },
-    credentials::{Validity, write},
-    identity::Root,
-    local::LocalCluster,
+use quarry_admin::{
+    BootstrapPlan,
+    scrape::{Scrape, get},
 };
 use quarry_client::{Clock as _, SystemClock};
+use quarry_keys::{
+    credentials::{Validity, write},
+    identity::Root,
+};
+use quarry_local::LocalCluster;
 use quarry_tests::{
     Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD, create_namespace},

@@ -171,7 +171,7 @@ async fn every_suggested_command_is_valid() {
 async fn missing_credentials_hint_works_with_a_relative_config_path() {
     let dir = tempfile::tempdir().unwrap();
     let quarry = async |line: &str| {
-        let mut command = tokio::process::Command::new(quarry::local::built_binary().unwrap());
+        let mut command = tokio::process::Command::new(quarry_local::built_binary().unwrap());
         command.args(line.split_whitespace()).current_dir(dir.path()).kill_on_drop(true);
         let output = tokio::time::timeout(quarry_tests::wait::TIMEOUT, command.output()).await.unwrap().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()

@@ -1,6 +1,6 @@
 //! Membership changes through `raft-admin` under client load.
 
-use quarry::local::Member;
+use quarry_local::Member;
 use quarry_tests::{
     Signal, TestCluster,
     cluster::{DIRECTORY, create_namespace},

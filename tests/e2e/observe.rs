@@ -1,6 +1,6 @@
 //! Observability: metrics, health endpoints and request ids in logs.
 
-use quarry::admin::scrape::{Scrape, get};
+use quarry_admin::scrape::{Scrape, get};
 use quarry_client::Options;
 use quarry_tests::{
     Member, TestCluster,
@@ -8,7 +8,12 @@ use quarry_tests::{
     eventually, soon, tools,
     wait::TIMEOUT,
 };
-use std::{collections::BTreeMap, collections::BTreeSet, fs, process::Stdio, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    process::Stdio,
+    time::Duration,
+};
 use tokio::process::Command;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,7 +90,7 @@ async fn every_process_exports_health_and_documented_metrics() {
     assert!(over_data("quarry_datanode_lanes_open", &[]) >= 2.0);
     let called = [("method", "/quarry.v1.DataNode/Commit"), ("code", "ok")];
     assert!(over_data("quarry_rpc_requests_total", &called) >= 1.0);
-    let catalogue = quarry::metrics::catalogue();
+    let catalogue = quarry_daemon::metrics::catalogue();
     for (member, scrape) in &after {
         for name in scrape.names() {
             assert!(catalogue.contains_key(name), "{member} shows {name}, which is not documented");
@@ -110,7 +115,7 @@ async fn request_id_appears_in_client_coordinator_and_leader_logs() {
     })
     .await;
     let (client, blocks) = cluster.namespace().await;
-    let binary = quarry::local::built_binary().unwrap();
+    let binary = quarry_local::built_binary().unwrap();
     let output = Command::new(binary)
         .args(["--log-format", "json", "put", "traced", "-n", &blocks.info().name, "--cluster"])
         .arg(cluster.cluster_file())

@@ -1,7 +1,7 @@
 //! Backward compatibility with the files, logs and snapshots of earlier builds.
 
-use quarry::local::{LocalCluster, LocalSpec, Member};
 use quarry_client::{Client, Cluster, NamespaceChange, NamespaceError, Options, Unuploaded};
+use quarry_local::{LocalCluster, LocalSpec, Member};
 use quarry_tests::{
     Seed, calls,
     cluster::{SHARD, spec},

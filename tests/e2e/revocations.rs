@@ -1,6 +1,6 @@
 //! Certificate revocation and signing key rotation, from the commands to their effect on readers.
 
-use quarry::local::Member;
+use quarry_local::Member;
 use quarry_tests::{TestCluster, cluster::create_namespace, soon, tools};
 
 /// Runs a tool, asserts success and returns its JSON output.

@@ -1,10 +1,8 @@
 //! Revocations are permanent, and the copies that a revoked key signed are removed.
 
-use quarry::{
-    admin::revocations::{self, List},
-    identity::Root,
-};
+use quarry_admin::{revocations, revocations::List};
 use quarry_client::{Cluster, Key};
+use quarry_keys::identity::Root;
 use quarry_tests::{TestCluster, cluster::create_namespace, soon, tools, wait::TIMEOUT};
 use quarry_wire::ids::CertificateSerial;
 use serde_json::{Value, json};

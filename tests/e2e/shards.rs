@@ -1,7 +1,7 @@
 //! Clusters with eight shards: calls span shards, memory moves to the shards that need it, and none leaks.
 
-use quarry::config::EvictionSection;
 use quarry_client::{Key, NamespaceSpec, Options, PutItem};
+use quarry_daemon::config::EvictionSection;
 use quarry_proto::v1;
 use quarry_tests::{
     TestCluster,

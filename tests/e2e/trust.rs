@@ -1,10 +1,10 @@
 //! Authentication, authorization, and credential rotation under load.
 
-use quarry::{
+use quarry_client::{CallError, Client, Clock as _, Cluster, ConnectError, GetError, Options, PutError, SystemClock};
+use quarry_keys::{
     credentials::{Validity, issue, write},
     identity::Root,
 };
-use quarry_client::{CallError, Client, Clock as _, Cluster, ConnectError, GetError, Options, PutError, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster, bare,
@@ -448,7 +448,7 @@ async fn credentials_rotate_under_load_without_failed_calls() {
 }
 
 async fn quarry(arguments: &[&str], environment: &[(&str, &Path)]) -> Output {
-    let mut command = Command::new(quarry::local::built_binary().unwrap());
+    let mut command = Command::new(quarry_local::built_binary().unwrap());
     command.args(arguments).envs(environment.iter().map(|(name, value)| (name, value)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     tokio::time::timeout(TIMEOUT, command.output()).await.expect("the command exits in time").unwrap()

@@ -1,7 +1,8 @@
 //! Two processes with one data node's number: the registered one keeps it while it is alive.
 
-use quarry::{admin::scrape::get, local::built_binary};
+use quarry_admin::scrape::get;
 use quarry_client::Namespace;
+use quarry_local::built_binary;
 use quarry_proto::v1;
 use quarry_tests::{
     Member, Signal, TestCluster, calls,

@@ -6,7 +6,7 @@ use crate::{
     store::Backend,
 };
 use futures::future::join_all;
-use quarry::admin::scrape::Scrape;
+use quarry_admin::scrape::Scrape;
 use quarry_client::{Client, Clock, ObjectOptions, Objects, Options, SystemClock};
 use quarry_proto::v1;
 use quarry_tests::{calls, soon};

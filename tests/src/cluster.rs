@@ -10,8 +10,8 @@ use crate::{
     seed,
     wait::{TIMEOUT, patiently, soon},
 };
-use quarry::local::{LocalCluster, LocalSpec, Member, built_binary};
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options};
+use quarry_local::{LocalCluster, LocalSpec, Member, built_binary};
 use quarry_proto::v1;
 use std::{
     collections::BTreeMap,

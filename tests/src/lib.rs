@@ -19,6 +19,6 @@ pub mod victim;
 pub mod wait;
 
 pub use cluster::{Shared, TestCluster, shared, shared_without_tls};
-pub use quarry::local::{LocalSpec, Member, Signal};
+pub use quarry_local::{LocalSpec, Member, Signal};
 pub use seed::Seed;
 pub use wait::{eventually, soon};

@@ -7,7 +7,7 @@
 
 use crate::{bare, calls::CALL_TIMEOUT};
 use bytes::Bytes;
-use quarry::local::{LocalCluster, Member};
+use quarry_local::{LocalCluster, Member};
 use quarry_proto::{multiplex::Dispatch, protocol};
 use quarry_trust::Multiplexer;
 use quarry_wire::limits::PROTOCOL_MAX;

@@ -63,7 +63,7 @@ pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
 /// If the generator is unavailable.
 #[must_use]
 pub fn random() -> u64 {
-    u64::from_le_bytes(quarry::identity::random().expect("the system has a generator"))
+    u64::from_le_bytes(quarry_keys::identity::random().expect("the system has a generator"))
 }
 
 fn mix(mut bits: u64) -> u64 {

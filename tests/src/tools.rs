@@ -56,7 +56,7 @@ impl CommandOutput {
 /// # Panics
 /// If the command cannot start or times out.
 pub async fn run(tool: &str, args: &[&str]) -> CommandOutput {
-    let quarry = quarry::local::built_binary().unwrap_or_else(|error| panic!("{error}"));
+    let quarry = quarry_local::built_binary().unwrap_or_else(|error| panic!("{error}"));
     run_binary(&quarry.with_file_name(tool), args).await
 }
 

@@ -4,9 +4,9 @@ use crate::support::{
     AT_ONCE, CLIENT_IP, LONG_TIMEOUT, NODE, NODE_IPS, cluster, endpoints, options, pinned_mib, shell, with_lock_limit,
 };
 use futures::future::join_all;
-use quarry::local::LocalCluster;
 use quarry_client::{FabricError, GetError, PutError};
 use quarry_fabric::{Access, ClientEndpoint, Endpoint, LocalBuffer, Memory};
+use quarry_local::LocalCluster;
 use quarry_tests::{
     LocalSpec, Member,
     cluster::{create_namespace, spec},

@@ -75,7 +75,7 @@ pub(crate) fn pinned_mib(process: u32) -> u64 {
 
 /// Runs a shell script as a user would. It finds `quarry`, and `$QUARRY_CLUSTER` is `cluster_file`.
 pub(crate) async fn shell(cluster_file: &Path, script: &str) -> CommandOutput {
-    let quarry = quarry::local::built_binary().unwrap();
+    let quarry = quarry_local::built_binary().unwrap();
     let path = format!("PATH={}:/usr/sbin:/usr/bin", quarry.parent().unwrap().display());
     let library = format!("LD_LIBRARY_PATH={}", std::env::var("LD_LIBRARY_PATH").unwrap());
     let cluster = format!("QUARRY_CLUSTER={}", cluster_file.display());

@@ -8,6 +8,5 @@
 pub mod bench;
 pub mod cluster;
 pub mod demo;
-pub mod fabric_args;
 pub mod raw;
 mod scratch;

@@ -4,8 +4,11 @@
 #![warn(missing_docs)]
 
 pub mod exit;
+pub mod fabric_args;
+pub mod key_form;
 pub mod machine;
 pub mod member;
+pub mod named;
 pub mod output;
 pub mod size;
 pub mod span;

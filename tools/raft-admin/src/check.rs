@@ -4,8 +4,9 @@
 
 use crate::ClusterArgs;
 use clap::Subcommand;
-use quarry::{
-    admin::{self, perf},
+use quarry_admin as admin;
+use quarry_admin::perf;
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
 };
@@ -60,7 +61,7 @@ pub(crate) struct OptionalClusterArgs {
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
     /// Timeout of each request.
-    #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry_tools_common::span::deadline)]
     timeout: Duration,
 }
 

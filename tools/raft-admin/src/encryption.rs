@@ -5,13 +5,14 @@
 use crate::{ClusterArgs, report::print_if_new};
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use quarry::{
-    admin::{
-        self, CallError,
-        encryption::{self, Node, Report, Request, State},
-    },
+use quarry_admin as admin;
+use quarry_admin::{
+    CallError, encryption,
+    encryption::{Node, Report, Request, State},
+};
+use quarry_keys::master_key::MasterKeyCommand;
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
-    master_key::MasterKeyCommand,
     stdout::line,
 };
 use quarry_trust::Trust;

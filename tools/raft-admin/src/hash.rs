@@ -6,15 +6,13 @@
 use crate::ClusterArgs;
 use clap::Args;
 use comfy_table::{Table, presets};
-use quarry::{
-    admin::{
-        self,
-        replicas::{Seen, Verdict, compare, hash_all, outliers},
-    },
+use quarry_admin as admin;
+use quarry_admin::replicas::{Seen, Verdict, compare, hash_all, outliers};
+use quarry_proto::v1;
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
 };
-use quarry_proto::v1;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,13 +3,14 @@
 use crate::{ClusterArgs, current_metas};
 use clap::Subcommand;
 use comfy_table::{Table, presets};
-use quarry::{
-    admin::{self, CallError},
+use quarry_admin as admin;
+use quarry_admin::CallError;
+use quarry_proto::v1;
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::plural,
     stdout::line,
 };
-use quarry_proto::v1;
 use quarry_trust::Trust;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};

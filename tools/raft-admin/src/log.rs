@@ -2,13 +2,13 @@
 
 use crate::snapshot::{as_source, read_master_keys};
 use clap::Subcommand;
-use quarry::{
-    exit::{Code, Failure, Format},
-    master_key::MasterKeyArgs,
-    stderr, stdout,
-};
+use quarry_keys::master_key::MasterKeyArgs;
 use quarry_meta::recovery::{self, LogLine, RecoveryError};
 use quarry_raft::LogIndex;
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    stderr, stdout,
+};
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode};
 

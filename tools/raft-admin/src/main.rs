@@ -19,10 +19,12 @@ mod survey;
 mod trust;
 
 use clap::{Args, Parser, Subcommand};
-use quarry::{
-    admin::{self, BootstrapPlan, Checkup, State},
-    build::VERSION,
-    exit::{self, CODES_HELP, Code, Failure, Format},
+use quarry_admin as admin;
+use quarry_admin::{BootstrapPlan, Checkup, State};
+use quarry_build_id::VERSION;
+use quarry_tools_common::{
+    exit,
+    exit::{CODES_HELP, Code, Failure, Format},
     named,
     output::plural,
     stdout::line,
@@ -65,7 +67,7 @@ enum Command {
         #[arg(long, conflicts_with = "credentials")]
         no_tls: bool,
         /// Total timeout, including retries.
-        #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = quarry::span::deadline)]
+        #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = quarry_tools_common::span::deadline)]
         timeout: Duration,
     },
     /// Show the status of every meta node; works without a leader.
@@ -133,7 +135,7 @@ struct ClusterArgs {
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
     /// Timeout of each request.
-    #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry_tools_common::span::deadline)]
     timeout: Duration,
 }
 
@@ -215,7 +217,7 @@ async fn found_instead_of(plan: &BootstrapPlan, trust: &Trust) -> Option<(usize,
     if metas == plan.metas.iter().map(|it| it.node).collect() && shards == plan.shards as usize {
         return None;
     }
-    quarry::stderr::line(format_args!(
+    quarry_tools_common::stderr::line(format_args!(
         "warning: the plan was not applied: the cluster exists, with the meta nodes {metas:?} and {}; to change its members, see raft-admin member --help",
         plural(shards, "shard")
     ));
@@ -292,10 +294,10 @@ async fn health(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
             }
             // Scripts compare standard output with "healthy".
             for warning in &checkup.warnings {
-                quarry::stderr::line(format_args!("warning: {warning}"));
+                quarry_tools_common::stderr::line(format_args!("warning: {warning}"));
             }
             for check in &checkup.unchecked {
-                quarry::stderr::line(format_args!("not checked: {check}"));
+                quarry_tools_common::stderr::line(format_args!("not checked: {check}"));
             }
         }
     }

@@ -6,16 +6,17 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use quarry::{
-    admin::{self, members},
-    exit::{Code, Failure, Format},
-    identity::Identity,
-    named, stderr,
-    stdout::line,
-};
+use quarry_admin as admin;
+use quarry_admin::members;
+use quarry_keys::identity::Identity;
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, change_members_request::Kind, node_refused::Reason},
+};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    named, stderr,
+    stdout::line,
 };
 use quarry_trust::Trust;
 use quarry_wire::certificate::Role;

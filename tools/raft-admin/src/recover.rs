@@ -3,13 +3,13 @@
 use crate::snapshot::{as_source, print_report, read_master_keys, recovery_failure};
 use clap::Args;
 use comfy_table::{Table, presets};
-use quarry::{
+use quarry_keys::master_key::MasterKeyArgs;
+use quarry_meta::recovery::{FoundGroup, LogPosition, Survivor};
+use quarry_tools_common::{
     exit::{Failure, Format},
-    master_key::MasterKeyArgs,
     stderr,
     stdout::line,
 };
-use quarry_meta::recovery::{FoundGroup, LogPosition, Survivor};
 use quarry_wire::ids::{Generation, NodeId};
 use serde_json::{Value, json};
 use std::{io, path::PathBuf, process::ExitCode};

@@ -3,8 +3,11 @@
 use crate::ClusterArgs;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
-use quarry::{
-    admin::regions::{self, Known, Regions},
+use quarry_admin::{
+    regions,
+    regions::{Known, Regions},
+};
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
 };

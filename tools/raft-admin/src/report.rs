@@ -1,15 +1,11 @@
 //! Renders the status replies of the meta nodes as JSON or tables.
 
 use comfy_table::Table;
-pub(crate) use quarry::output::table;
-use quarry::{
-    admin::{
-        self, CallError,
-        durable::{self, DurableShard},
-    },
-    stderr,
-};
+use quarry_admin as admin;
+use quarry_admin::{CallError, durable, durable::DurableShard};
 use quarry_proto::v1;
+pub(crate) use quarry_tools_common::output::table;
+use quarry_tools_common::stderr;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 

@@ -4,8 +4,8 @@
 //! until every node refuses the credentials, and then rotates the read keys, which work without a connection.
 
 use futures::future::join_all;
-use quarry::{
-    admin::{enforcement::Report, regions},
+use quarry_admin::{enforcement::Report, regions};
+use quarry_tools_common::{
     exit::{Code, Failure},
     output::plural,
 };
@@ -75,7 +75,7 @@ impl Nodes<'_> {
             if let Some(problem) = report.problem(revoked) {
                 outcome.problems.push(problem);
                 outcome.is_lasting |= !report.is_pending(revoked);
-            } else if let quarry::local::Member::Data(node) = report.node.member {
+            } else if let quarry_tools_common::member::Member::Data(node) = report.node.member {
                 let why = "credentials were revoked";
                 let rotation =
                     regions::rotate(self.trust, node, &report.node.address, None, why, self.timeout.max(wait));

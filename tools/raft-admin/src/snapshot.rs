@@ -3,19 +3,19 @@
 use crate::ClusterArgs;
 use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
-use quarry::{
-    admin::{BootstrapPlan, backups, revocations::List},
-    exit::{Code, Failure, Format},
-    master_key::MasterKeyArgs,
-    output::plural,
-    stderr,
-    stdout::line,
-};
+use quarry_admin::{BootstrapPlan, backups, revocations::List};
 use quarry_encryption::{KeyError, MasterKeySource, MasterKeys};
+use quarry_keys::master_key::MasterKeyArgs;
 use quarry_meta::{
     SHARDS_MAX,
     backup::{Backup, Manifest, Part},
     recovery::{self, NewMeta, RecoveryError, RecoveryReport, RestorePlan},
+};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    output::plural,
+    stderr,
+    stdout::line,
 };
 use quarry_wire::ids::{Generation, NodeId};
 use serde_json::json;
@@ -42,7 +42,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
         credentials: Option<PathBuf>,
         /// Timeout for each group.
-        #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = quarry::span::deadline)]
+        #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = quarry_tools_common::span::deadline)]
         timeout: Duration,
     },
     /// Verify all checksums of a backup and show its contents.

@@ -1,11 +1,10 @@
 //! The current meta nodes and their status, for commands that call the shards.
 
 use crate::ClusterArgs;
-use quarry::{
-    admin::{self, durability::Durability, durable::DurableShard},
-    exit::{Failure, Format},
-};
+use quarry_admin as admin;
+use quarry_admin::{durability::Durability, durable::DurableShard};
 use quarry_proto::v1;
+use quarry_tools_common::exit::{Failure, Format};
 use quarry_trust::Trust;
 use std::{collections::BTreeSet, time::Duration};
 

@@ -6,11 +6,8 @@ use crate::{
 };
 use clap::Subcommand;
 use comfy_table::{Table, presets};
-use quarry::{
-    admin::{
-        regions,
-        revocations::{self, List},
-    },
+use quarry_admin::{regions, revocations, revocations::List};
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     named,
     stdout::line,

@@ -1,7 +1,7 @@
 //! Exit codes and errors, with and without JSON: the same as those of `quarry`.
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use quarry::admin::{BootstrapPlan, PlannedMeta};
+use quarry_admin::{BootstrapPlan, PlannedMeta};
 use quarry_encryption::{DataKey, MasterKey};
 use quarry_meta::backup::{BackupWriter, Origin, PartHead};
 use quarry_meta_state::{
@@ -42,7 +42,7 @@ fn expect(cluster: &Path, line: &str, code: i32, name: &str) -> serde_json::Valu
 fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let none = dir.path().join("none");
-    let root = quarry::identity::Root::generate().unwrap();
+    let root = quarry_keys::identity::Root::generate().unwrap();
     let cluster =
         quarry_client::Cluster::new(root.cluster, root.public(), vec!["127.0.0.1:1".to_owned()]).unwrap().without_tls();
     let silent = dir.path().join("cluster.toml");
@@ -84,7 +84,7 @@ fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
 
 /// Writes the backup of an empty cluster, and a plan with one node.
 fn backup_and_plan(dir: &Path, master: Option<&MasterKey>) -> ClusterUuid {
-    let root = quarry::identity::Root::generate().unwrap();
+    let root = quarry_keys::identity::Root::generate().unwrap();
     let (mut directory, shard) = (Directory::new(), Shard::new(ShardId(1), Settings::new(Generation(1), 1)));
     let cluster = directory::Cluster { uuid: root.cluster, generation: Generation(1), shards: 1, root: root.public() };
     directory.apply(LogTime(0), DirectoryCommand::InitCluster(cluster));

@@ -25,7 +25,7 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Check crate dependencies and the location of unsafe code.
+    /// Check the dependencies between crates and between folders, and the location of unsafe code.
     Arrows,
     /// Run setup, tests and demo from a clean clone on a minimal Debian 12. Needs root, mmdebstrap and a Debian mirror.
     Bare(bare::BareArgs),

@@ -10,7 +10,6 @@ pub mod verify;
 
 use crate::{
     cluster::{ClusterHandle, ClusterSpec, FIRST_SHARD, Launcher},
-    fabric_args::FabricArgs,
     scratch::unique_name,
 };
 use clap::Args;
@@ -20,6 +19,7 @@ use futures::future::LocalBoxFuture;
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options, PutItem};
 use quarry_tools_common::{
     exit::{Failure, Format},
+    fabric_args::FabricArgs,
     size, stderr,
     stdout::line,
 };

@@ -6,7 +6,7 @@ use std::{ffi::OsString, time::Duration};
 
 const PRUNE_HELP: &str = "\
 These stay too: the N checkpoints that were saved last, the newest one in the origin, up to two newer ones that are being
-uploaded, the newest one without a hold, and the milestones. A folder without .metadata counts as a failed save if it has
+uploaded, the newest one without a TTL, and the milestones. A folder without .metadata counts as a failed save if it has
 only files that a save writes, a later step is complete, no put in it is open, and the grace has passed.";
 const REWIND_HELP: &str = "\
 Stop the trainer first. The step must be complete and the origin must answer, or nothing is deleted. Milestones are

@@ -1,9 +1,9 @@
 //! The flags of `quarry gateway` and `quarry access-key`.
 
 use super::Connect;
-use crate::size;
 use clap::{Args, Subcommand};
 use quarry_gateway::{Role, Settings};
+use quarry_tools_common::size;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
@@ -51,10 +51,10 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "BYTES", default_value = "8MiB", value_parser = size::parse)]
     pub(crate) rclone_md5_up_to: u64,
     /// How long a client may stay idle, or take for the headers or for 64 KiB of a body.
-    #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = quarry_tools_common::span::deadline)]
     pub(crate) client_timeout: Duration,
     /// How long running requests may take after SIGTERM.
-    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = quarry_tools_common::span::deadline)]
     pub(crate) stop_timeout: Duration,
     /// HTTP address for /metrics, /livez and /readyz.
     #[arg(long, value_name = "IP:PORT")]

@@ -2,36 +2,38 @@
 
 mod checkpoints;
 mod gateway;
+mod keys;
 mod multipart;
 mod namespaces;
 mod objects;
 mod urls;
+mod values;
 
 pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
 pub(crate) use gateway::{AccessKeyCommand, GatewayArgs};
+pub(crate) use keys::{KeysCommand, RevokeArgs, ValidityArgs};
 pub(crate) use multipart::MultipartCommand;
 pub(crate) use namespaces::{PurgeArgs, SetArgs};
 pub(crate) use objects::{
     ByteRange, CopyArgs, MoveArgs, OriginCommand, PersistArgs, PolicyArgs, SyncArgs, TransferArgs, UploadArgs,
 };
+pub(crate) use values::{CatArgs, ExistsArgs, GetArgs, ListArgs, ProgressArgs, PutArgs, RmArgs, StatArgs};
 
-use crate::{
-    commands::{doctor::DoctorArgs, inspect::InspectCommand},
-    exit::{CODES_HELP, Format},
-    size,
-};
+use crate::commands::{doctor::DoctorArgs, inspect::InspectCommand};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-pub(crate) use quarry::key_form::KeyForm;
-use quarry::{
-    build::VERSION,
-    credentials::{client_role, node_role},
-};
 use quarry_bench::{
     bench::{BenchArgs, target::TargetArgs},
     demo::{DemoArgs, verify::BlockArgs},
 };
-use quarry_wire::{certificate::Role, limits::HOLD_MAX};
-use std::{ffi::OsString, path::PathBuf};
+use quarry_build_id::VERSION;
+use quarry_daemon::args::{DaemonArgs, LogFormat};
+pub(crate) use quarry_tools_common::key_form::KeyForm;
+use quarry_tools_common::{
+    exit::{CODES_HELP, Format},
+    size,
+};
+use quarry_wire::limits::HOLD_MAX;
+use std::path::PathBuf;
 
 /// The last section of `--help`, after the exit codes.
 const ENVIRONMENT: &str = "\
@@ -138,33 +140,6 @@ pub(crate) enum Command {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct RevokeArgs {
-    /// The root's key file.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) root: PathBuf,
-    /// The revocation list; created if missing. Keep it: the next list must include all serials of this one.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) list: PathBuf,
-    /// Give the list a number above NUMBER, the number of the cluster's list. Use this if the file is lost or outdated.
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) after: Option<u32>,
-    /// Revoke the TLS credentials in this file; may be repeated.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) credentials: Vec<PathBuf>,
-    /// Revoke all credentials of the client with this name, also future ones; may be repeated. Also takes the
-    /// quarry://.. identity that quarry keys client printed.
-    #[arg(long = "name", value_name = "NAME")]
-    pub(crate) names: Vec<String>,
-    /// Revoke all TLS credentials of this node, also future ones; may be repeated. For a node that was removed.
-    #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) nodes: Vec<u64>,
-    /// Serials of signing certificates, as raft-admin certificate list shows them, or of TLS credentials, as quarry keys
-    /// printed them.
-    #[arg(value_name = "SERIAL", required_unless_present_any = ["after", "credentials", "names", "nodes"], value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) serials: Vec<u64>,
-}
-
-#[derive(Args, Debug)]
 pub(crate) struct TopArgs {
     /// Cluster file, or quarry://host:port,host:port?uuid=..&root=..
     #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
@@ -175,49 +150,6 @@ pub(crate) struct TopArgs {
     /// Sample for one second, print one table and exit.
     #[arg(long)]
     pub(crate) once: bool,
-}
-
-/// The format of log lines.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LogFormat {
-    /// Human-readable text.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct DaemonArgs {
-    /// Configuration file.
-    #[arg(long, short, value_name = "FILE")]
-    pub(crate) config: PathBuf,
-    /// Check the configuration and the key file, then exit.
-    #[arg(long)]
-    pub(crate) check_config: bool,
-    /// Address to listen on: node.listen.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) listen: Option<String>,
-    /// Address that others connect to: node.advertise.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) advertise: Option<String>,
-    /// HTTP address for metrics, health and status: admin.listen.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub(crate) admin_listen: Option<String>,
-    /// Folder for persistent data: node.data_dir.
-    #[arg(long, value_name = "DIR")]
-    pub(crate) data_dir: Option<PathBuf>,
-    /// Cluster file: node.cluster.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) cluster: Option<PathBuf>,
-    /// Key file: node.key.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) key: Option<PathBuf>,
-    /// Credentials for connections: tls.credentials.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) credentials: Option<PathBuf>,
-    /// Override any setting; may be repeated.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    pub(crate) settings: Vec<String>,
 }
 
 #[derive(Args, Debug)]
@@ -259,80 +191,7 @@ pub(crate) struct UpArgs {
     #[arg(long)]
     pub(crate) stop_on_eof: bool,
     #[command(flatten)]
-    pub(crate) fabric: quarry_bench::fabric_args::FabricArgs,
-}
-
-/// The validity period of credentials.
-#[derive(Args, Debug)]
-pub(crate) struct ValidityArgs {
-    /// Days until the credentials expire.
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
-    pub(crate) days: u32,
-}
-
-#[derive(Subcommand, Debug)]
-pub(crate) enum KeysCommand {
-    /// Revoke TLS credentials or signing certificates by adding them to the revocation list. Publish the list with
-    /// raft-admin revocation apply.
-    Revoke(RevokeArgs),
-    /// Create the root key of a new cluster; prints the cluster's id and the public key. Keep the file offline.
-    Root {
-        /// The file to create.
-        #[arg(long, value_name = "FILE", default_value = "root.key")]
-        out: PathBuf,
-    },
-    /// Create a master key for encryption at rest. Keep a copy: without it, the data is lost.
-    Master {
-        /// The file to create.
-        #[arg(long, value_name = "FILE", default_value = "master.key")]
-        out: PathBuf,
-        /// Put a new key in front of those in the existing file. Load it with raft-admin encryption rotate-master-key.
-        #[arg(long)]
-        new_key: bool,
-    },
-    /// Create a node's credentials (tls.pem), and its signing key (node.key) if that is missing or --new-key is given.
-    Node {
-        /// The root key.
-        #[arg(long, value_name = "FILE")]
-        root: PathBuf,
-        /// meta or datanode.
-        #[arg(long, value_parser = node_role)]
-        role: Role,
-        /// The node number; never reuse it for another node.
-        #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-        id: u64,
-        /// Host name or IP address of the node, for third-party TLS clients; may be repeated.
-        #[arg(long = "address", value_name = "HOST")]
-        addresses: Vec<String>,
-        /// The node's folder; created if missing.
-        #[arg(long, value_name = "DIR")]
-        out: PathBuf,
-        /// Replace the signing key in node.key. Load it into a running data node with raft-admin node rotate-key.
-        #[arg(long)]
-        new_key: bool,
-        #[command(flatten)]
-        lasting: ValidityArgs,
-    },
-    /// Create a client's credentials.
-    Client {
-        /// The root key.
-        #[arg(long, value_name = "FILE")]
-        root: PathBuf,
-        /// writer (reads too), reader or admin; may be repeated.
-        #[arg(long = "role", required = true, value_parser = client_role)]
-        roles: Vec<Role>,
-        /// The client's name in logs and errors. Writers with the same name may end each other's grants.
-        #[arg(long)]
-        name: String,
-        /// Limit a writer or reader to the namespace with this name; may be repeated. Default: all namespaces.
-        #[arg(long = "namespace", value_name = "NAME")]
-        namespaces: Vec<String>,
-        /// The file to create, or the credentials to replace.
-        #[arg(long, value_name = "FILE")]
-        out: PathBuf,
-        #[command(flatten)]
-        lasting: ValidityArgs,
-    },
+    pub(crate) fabric: quarry_tools_common::fabric_args::FabricArgs,
 }
 
 #[derive(Args, Debug)]
@@ -344,7 +203,7 @@ pub(crate) struct Connect {
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     pub(crate) credentials: Option<PathBuf>,
     /// Deadline of the command, or of each of its operations if it works on many values.
-    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = quarry_tools_common::span::deadline)]
     pub(crate) timeout: std::time::Duration,
     /// Host of this client, as in labels.host of the data nodes; by default $QUARRY_HOST.
     #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
@@ -386,7 +245,7 @@ pub(crate) enum NamespaceCommand {
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
         /// Minimum number of copies for a put to succeed; defaults to 2, or to 1 with one copy.
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=3))]
+        #[arg(long = "min-copies", alias = "least", value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=3))]
         least: Option<u32>,
         /// Memory limit for all copies of all values, such as 16GiB; at the limit a cache evicts the least recently
         /// read values.
@@ -418,163 +277,6 @@ pub(crate) enum NamespaceCommand {
     },
 }
 
-/// Progress reporting on standard error.
-#[derive(Args, Debug)]
-pub(crate) struct ProgressArgs {
-    /// Show no progress; it is shown only if standard error is a terminal.
-    #[arg(long)]
-    pub(crate) no_progress: bool,
-    /// Print the amount transferred and the throughput at the end.
-    #[arg(long, short)]
-    pub(crate) verbose: bool,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct PutArgs {
-    /// Key, 1 to 512 bytes.
-    #[arg(required_unless_present = "files")]
-    pub(crate) key: Option<OsString>,
-    /// File with the value; - is standard input.
-    #[arg(value_name = "FILE|-", default_value = "-", conflicts_with = "files")]
-    pub(crate) file: PathBuf,
-    /// Write several files, each under its name or as KEY=FILE; files in a folder use their relative paths. An existing
-    /// path is never split at `=`. Keys that already hold the same bytes count as written.
-    #[arg(long, short, value_name = "[KEY=]FILE|DIR", num_args = 1.., conflicts_with = "key")]
-    pub(crate) files: Vec<OsString>,
-    /// Prefix for the keys of --files.
-    #[arg(long, value_name = "TEXT", requires = "files")]
-    pub(crate) prefix: Option<OsString>,
-    /// Overwrite the key if it exists.
-    #[arg(long)]
-    pub(crate) replace: bool,
-    /// Journaled copies of each value, instead of the namespace's number. Needs a durable namespace.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
-    pub(crate) copies: Option<u8>,
-    /// Remove each value after this time, such as 12h; at most 30d. Needs a durable namespace.
-    #[arg(long, value_name = "SPAN", value_parser = hold)]
-    pub(crate) hold: Option<std::time::Duration>,
-    /// Keep the values only on disk until they are read. Needs a durable namespace.
-    #[arg(long)]
-    pub(crate) bulk: bool,
-    /// Make the object a marker, which is uploaded only after the current version of this one; may be repeated.
-    #[arg(long, value_name = "KEY", conflicts_with = "files")]
-    pub(crate) after: Vec<OsString>,
-    /// Like --after, for all objects in the cluster whose keys begin with this text.
-    #[arg(long, value_name = "TEXT", conflicts_with = "files")]
-    pub(crate) after_prefix: Option<OsString>,
-    #[command(flatten)]
-    pub(crate) upload: UploadArgs,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) watch: ProgressArgs,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct GetArgs {
-    /// Keys; several keys require a destination folder.
-    #[arg(required = true, value_name = "KEY")]
-    pub(crate) keys: Vec<OsString>,
-    /// Write to this file, or to files named after the keys in this folder. An existing file is replaced only once the
-    /// value is complete.
-    #[arg(short = 'O', long, value_name = "FILE|DIR")]
-    pub(crate) into: Option<PathBuf>,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) watch: ProgressArgs,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct CatArgs {
-    /// Keys.
-    #[arg(required = true, value_name = "KEY")]
-    pub(crate) keys: Vec<OsString>,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) watch: ProgressArgs,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct StatArgs {
-    /// Keys.
-    #[arg(required = true, value_name = "KEY")]
-    pub(crate) keys: Vec<OsString>,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct ExistsArgs {
-    /// Keys, in the order in which they are needed.
-    #[arg(required = true, value_name = "KEY")]
-    pub(crate) keys: Vec<OsString>,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct ListArgs {
-    /// List only keys with this prefix.
-    pub(crate) prefix: Option<OsString>,
-    /// Whether the prefix was a URL.
-    #[arg(skip)]
-    pub(crate) is_url: bool,
-    /// With a URL: list the keys in subfolders too.
-    #[arg(long, short, short_alias = 'R')]
-    pub(crate) recursive: bool,
-    /// Maximum number of keys.
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) limit: Option<usize>,
-    /// Start after this key.
-    #[arg(long, value_name = "KEY")]
-    pub(crate) after: Option<OsString>,
-    /// Print size, CRC-32C, copies (of an object: its state) and version before each key.
-    #[arg(long, short)]
-    pub(crate) long: bool,
-    /// Objects: skip those that only the origin knows, so that its outage is no error.
-    #[arg(long)]
-    pub(crate) cluster_only: bool,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct RmArgs {
-    /// Keys.
-    #[arg(required = true, value_name = "KEY")]
-    pub(crate) keys: Vec<OsString>,
-    /// Also delete all keys that begin with KEY and a slash. KEY/ spares KEY itself, and . is the whole namespace.
-    #[arg(long, short, short_alias = 'R')]
-    pub(crate) recursive: bool,
-    /// Print what would be deleted, and change nothing.
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// With -r: skip the objects that only the origin knows, so that its outage is no error.
-    #[arg(long, requires = "recursive", conflicts_with = "include_origin_only")]
-    pub(crate) cluster_only: bool,
-    /// Also delete objects that only the origin has.
-    #[arg(long)]
-    pub(crate) include_origin_only: bool,
-    #[command(flatten)]
-    pub(crate) form: KeyForm,
-    #[command(flatten)]
-    pub(crate) namespace: InNamespace,
-}
-
 #[derive(Args, Debug)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
@@ -592,7 +294,7 @@ fn hold(text: &str) -> Result<std::time::Duration, String> {
 /// Parses and validates a region size.
 fn region(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
-    match quarry::config::check_region_bytes(bytes) {
+    match quarry_daemon::config::check_region_bytes(bytes) {
         None => Ok(bytes),
         Some(expected) => Err(format!("expected {expected}, found {bytes}")),
     }
@@ -627,6 +329,16 @@ mod tests {
         let Command::Put(args) = parse(line).unwrap() else { panic!("not put") };
         assert_eq!((args.file, args.replace), (PathBuf::from("-"), false));
         assert_eq!((args.namespace.namespace.as_str(), args.namespace.connect.cluster.as_str()), ("ns", "c.toml"));
+    }
+
+    #[test]
+    fn renamed_flags_keep_their_released_names() {
+        for (ttl, min_copies) in [("--ttl", "--min-copies"), ("--hold", "--least")] {
+            let Ok(Command::Put(put)) = parse(&format!("put k {ttl} 2s -n ns --cluster c")) else { panic!("{ttl}") };
+            assert_eq!(put.hold, Some(std::time::Duration::from_secs(2)));
+            let create = parse(&format!("namespace create ns {min_copies} 1 {ttl} 1h --cluster c"));
+            assert!(matches!(create, Ok(Command::Namespace(NamespaceCommand::Create { least: Some(1), .. }))));
+        }
     }
 
     #[test]

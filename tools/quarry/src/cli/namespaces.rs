@@ -4,8 +4,8 @@ use super::{
     Connect, hold,
     objects::{UploadArg, rate},
 };
-use crate::size;
 use clap::{ArgGroup, Args};
+use quarry_tools_common::size;
 use quarry_wire::object::UPLOAD_PARTS_MAX;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) struct SetArgs {
     #[arg(long, group = "settings", value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
     /// Objects: free the pages of later puts after this time, uploaded or not; at most 30d.
-    #[arg(long, group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
+    #[arg(long = "ttl", alias = "hold", group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
     pub(crate) hold: Option<OrNone<Duration>>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
     #[arg(long, group = "settings", value_name = "RATE|none", value_parser = limit(rate))]

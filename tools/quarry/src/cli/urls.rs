@@ -1,9 +1,8 @@
 //! Turns `quarry://NAMESPACE/KEY` in the arguments of a command into its namespace and a key.
 
 use super::{Command, InNamespace};
-use crate::exit::Failure;
 use clap::{ArgMatches, parser::ValueSource};
-use quarry::named::names_an_object;
+use quarry_tools_common::{exit::Failure, named::names_an_object};
 use std::{
     ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt as _,

@@ -1,13 +1,14 @@
 //! `quarry access-key`: edits the file of a gateway's access keys.
 
 use super::keys::lock_folder_of;
-use crate::{
-    cli::AccessKeyCommand,
+use crate::cli::AccessKeyCommand;
+use quarry_gateway::{AccessKey, AccessKeys, Role};
+use quarry_keys::identity::random;
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::table,
+    stdout::line,
 };
-use quarry::{identity::random, stdout::line};
-use quarry_gateway::{AccessKey, AccessKeys, Role};
 use serde_json::{Value, json};
 use std::{
     fs, io,

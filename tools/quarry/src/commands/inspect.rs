@@ -1,19 +1,19 @@
 //! `quarry inspect journal`: verifies and describes the journal of a stopped data node. It changes no file.
 
 use clap::Subcommand;
-use quarry::{
-    exit::{Code, Failure, Format},
-    key_form::KeyForm,
-    machine::size,
-    master_key::MasterKeyArgs,
-    output::{plural, table},
-    stdout::line,
-};
 use quarry_datanode::{
     inspect_keys,
     journal::{self, PageReport, Report},
 };
 use quarry_encryption::KeyStore;
+use quarry_keys::master_key::MasterKeyArgs;
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    key_form::KeyForm,
+    machine::size,
+    output::{plural, table},
+    stdout::line,
+};
 use quarry_wire::page::Page;
 use serde_json::{Value, json};
 use std::{

@@ -3,20 +3,21 @@
 //! A node has two keys. The signing key (`node.key`) is certified once and valid until revoked. The TLS key (`tls.pem`)
 //! authenticates connections; its certificate expires and must be renewed.
 
-use crate::{
-    cli::{KeysCommand, RevokeArgs, ValidityArgs},
-    exit::{Code, Failure, Format},
-    output::plural,
-};
-use quarry::{
-    admin::revocations::List,
-    config::NODE_CREDENTIALS,
-    credentials::{self, Validity},
+use crate::cli::{KeysCommand, RevokeArgs, ValidityArgs};
+use quarry_admin::revocations::List;
+use quarry_client::{Clock as _, SystemClock};
+use quarry_daemon::config::NODE_CREDENTIALS;
+use quarry_keys::{
+    credentials,
+    credentials::Validity,
     identity::{Identity as Signer, IdentityError, Root, random, write_secret_over},
     master_key::MasterKeyFile,
+};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    output::plural,
     stdout::line,
 };
-use quarry_client::{Clock as _, SystemClock};
 use quarry_trust::{
     Identity,
     revoked::{Issued, serial_of_name},

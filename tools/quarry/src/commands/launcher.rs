@@ -1,13 +1,11 @@
 //! Supplies local clusters to `quarry bench` and `quarry demo`.
 
 use futures::future::LocalBoxFuture;
-use quarry::{
-    admin,
-    build::BUILD_ID,
-    config::RaftSection,
-    local::{LocalCluster, LocalSpec, Report, Signal},
-};
+use quarry_admin as admin;
 use quarry_bench::cluster::{ClusterHandle, ClusterSpec, FIRST_SHARD, Launcher};
+use quarry_build_id::BUILD_ID;
+use quarry_daemon::config::RaftSection;
+use quarry_local::{LocalCluster, LocalSpec, Report, Signal};
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Failure, member::Member, traffic::Traffic};
 use quarry_trust::Trust;

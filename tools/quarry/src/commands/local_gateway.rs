@@ -1,10 +1,11 @@
 //! The gateway of `quarry up --gateway`. It runs in the launcher's process, with the cluster's admin credentials.
 
 use super::access_keys;
-use crate::{daemon::descriptors, exit::Failure};
-use quarry::local::LocalCluster;
 use quarry_client::{Client, Cluster, Options};
+use quarry_daemon::descriptors;
 use quarry_gateway::{Gateway, Rights, Role, Settings, SocketSettings};
+use quarry_local::LocalCluster;
+use quarry_tools_common::exit::Failure;
 use serde_json::{Value, json};
 use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 use tokio::{sync::oneshot, task::JoinHandle};

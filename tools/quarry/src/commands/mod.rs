@@ -2,10 +2,12 @@
 
 pub(crate) mod access_keys;
 pub(crate) mod doctor;
+pub(crate) mod gateway;
 pub(crate) mod inspect;
 pub(crate) mod keys;
 pub(crate) mod launcher;
 mod local_gateway;
+pub(crate) mod objects;
 pub(crate) mod top;
 pub(crate) mod up;
 pub(crate) mod values;

@@ -1,15 +1,12 @@
 //! `quarry up`: runs a local cluster until Ctrl-C, SIGTERM or SIGHUP.
 
-use crate::{
-    cli::UpArgs,
-    commands::local_gateway::LocalGateway,
-    daemon::serve::ShutdownSignals,
+use crate::{cli::UpArgs, commands::local_gateway::LocalGateway};
+use quarry_daemon::{config::RaftSection, serve::ShutdownSignals};
+use quarry_local::{LocalCluster, LocalSpec};
+use quarry_tools_common::{
     exit::{Failure, Format},
-};
-use quarry::{
-    config::RaftSection,
-    local::{LocalCluster, LocalSpec, Member},
     machine::{Memory, size},
+    member::Member,
     stderr,
     stdout::line,
 };

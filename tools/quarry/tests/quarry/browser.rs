@@ -3,8 +3,8 @@
 //! `QUARRY_SCREENSHOT=FILE` saves a screenshot 1280 pixels wide; `cargo xtask screenshot` sets it.
 
 use crate::{DEADLINE, eventually};
-use quarry::local::{LocalCluster, LocalSpec};
 use quarry_client::{Client, Cluster, Key, NamespaceSpec, Options, PutItem};
+use quarry_local::{LocalCluster, LocalSpec};
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
@@ -182,7 +182,7 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
         work.spawn(load(Cluster::from_file(cluster.cluster_file()).unwrap(), worker));
     }
     let first = cluster.metas()[0];
-    let reply = quarry::admin::status(cluster.trust(), &cluster.address(first), DEADLINE).await.unwrap();
+    let reply = quarry_admin::status(cluster.trust(), &cluster.address(first), DEADLINE).await.unwrap();
 
     browser.size(1280, 900);
     browser.call("Page.navigate", &json!({ "url": format!("http://{}/", reply.admin_address) }));

@@ -1,7 +1,7 @@
 //! `up`, the client commands, and the daemons' `--check-config`.
 
 use crate::{Up, code, eventually, quarry, runs, signal, text};
-use quarry::build::BUILD_ID;
+use quarry_build_id::BUILD_ID;
 use rustix::process::Signal;
 use std::{
     fs,
@@ -123,7 +123,7 @@ async fn killing_up_kills_its_processes() {
 fn a_command_without_an_answering_cluster_ends_as_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.toml");
-    let root = quarry::identity::Root::generate().unwrap();
+    let root = quarry_keys::identity::Root::generate().unwrap();
     let unreachable = vec!["127.0.0.1:1".to_owned()];
     let cluster = quarry_client::Cluster::new(root.cluster, root.public(), unreachable).unwrap().without_tls();
     fs::write(&file, cluster.to_toml()).unwrap();
@@ -155,8 +155,8 @@ fn a_file_larger_than_any_value_is_refused_before_it_is_read() {
 #[test]
 fn check_config_accepts_what_up_wrote_and_names_an_unknown_key() {
     let dir = tempfile::tempdir().unwrap();
-    let spec = quarry::local::LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into());
-    let cluster = quarry::local::LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
+    let spec = quarry_local::LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into());
+    let cluster = quarry_local::LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
     let check = |daemon: &str, config: &Path| {
         let output = quarry().arg(daemon).arg("--config").arg(config).arg("--check-config").output().unwrap();
         (code(&output), text(&output.stderr))

@@ -1,7 +1,8 @@
 //! Checks the files in deploy/: their references resolve, and their own validators accept them.
 
 use crate::quarry;
-use quarry::{admin::BootstrapPlan, metrics::catalogue};
+use quarry_admin::BootstrapPlan;
+use quarry_daemon::metrics::catalogue;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,

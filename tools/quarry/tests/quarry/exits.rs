@@ -54,7 +54,7 @@ fn expect(cluster: &Path, line: &str, expected: i32, name: &str) -> Value {
 fn commands_distinguish_bad_usage_missing_file_and_unreachable_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let none = dir.path().join("none");
-    let root = quarry::identity::Root::generate().unwrap();
+    let root = quarry_keys::identity::Root::generate().unwrap();
     let unreachable = vec!["127.0.0.1:1".to_owned()];
     let silent = dir.path().join("cluster.toml");
     let cluster = quarry_client::Cluster::new(root.cluster, root.public(), unreachable).unwrap().without_tls();

@@ -1,10 +1,9 @@
 //! The lifecycle of a `LocalCluster`.
 
 use crate::{DEADLINE, runs};
-use quarry::{
-    admin::{self, BootstrapPlan, CallError, DIRECTORY, FIRST_SHARD, Health, State, status_all},
-    local::{LocalCluster, LocalError, LocalSpec, Member, Signal},
-};
+use quarry_admin as admin;
+use quarry_admin::{BootstrapPlan, CallError, DIRECTORY, FIRST_SHARD, Health, State, status_all};
+use quarry_local::{LocalCluster, LocalError, LocalSpec, Member, Signal};
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
 use quarry_trust::Expect;
 use std::time::Duration;

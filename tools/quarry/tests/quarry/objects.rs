@@ -1,7 +1,8 @@
 //! The commands on objects, against a local cluster and its folder origin.
 
 use crate::{DEADLINE, code, eventually, signal, text, values::Fixture};
-use quarry::admin::{self, ObjectCounts, scrape::get};
+use quarry_admin as admin;
+use quarry_admin::{ObjectCounts, scrape::get};
 use quarry_client::{Cluster, Options};
 use quarry_proto::v1::StatusReply;
 use quarry_trust::Trust;

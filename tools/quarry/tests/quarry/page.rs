@@ -1,11 +1,9 @@
 //! The status page is served by meta nodes and agrees with `/metrics`.
 
 use crate::DEADLINE;
-use quarry::{
-    admin::scrape::{Scrape, get},
-    local::{LocalCluster, LocalSpec, Member, Signal},
-};
+use quarry_admin::scrape::{Scrape, get};
 use quarry_client::{Client, Cluster, NamespaceSpec, Options};
+use quarry_local::{LocalCluster, LocalSpec, Member, Signal};
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
@@ -164,7 +162,7 @@ async fn the_page_matches_the_metrics_and_works_without_a_leader() {
         // Six values of 10,000 bytes fill more than half of a 32 KiB cell.
         assert!(cells.contains('c'), "{cells}");
     }
-    let reply = quarry::admin::status(cluster.trust(), &cluster.address(any), DEADLINE).await.unwrap();
+    let reply = quarry_admin::status(cluster.trust(), &cluster.address(any), DEADLINE).await.unwrap();
     assert_eq!(page["groups"].as_array().unwrap().len(), reply.groups.len());
 
     for other in &cluster.metas()[1..] {

@@ -1,10 +1,10 @@
 //! Notifications over `NOTIFY_SOCKET`, as for systemd units of `Type=notify`.
 
 use crate::{DEADLINE, eventually, quarry};
-use quarry::{
-    admin::{self, BootstrapPlan, scrape::get},
-    local::{LocalCluster, LocalSpec, Member, PARENT_VARIABLE},
-};
+use quarry_admin as admin;
+use quarry_admin::{BootstrapPlan, scrape::get};
+use quarry_daemon::local::PARENT_VARIABLE;
+use quarry_local::{LocalCluster, LocalSpec, Member};
 use std::{
     cell::RefCell,
     io,

@@ -2,14 +2,14 @@
 
 use crate::{ClusterArgs, report::print_if_new, survey::Survey};
 use clap::Args;
-use quarry::{
-    exit::{Code, Failure, Format},
-    output::plural,
-    stdout::line,
-};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
+};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    output::plural,
+    stdout::line,
 };
 use serde_json::json;
 use std::{process::ExitCode, time::Duration};

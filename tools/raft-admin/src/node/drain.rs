@@ -3,13 +3,13 @@
 //! The shards drain the node on their own, so the command can be interrupted and repeated.
 
 use crate::{report::print_if_new, survey::Survey};
-use quarry::{
-    admin::CallError,
+use quarry_admin::CallError;
+use quarry_proto::v1::DrainProgressReply as Progress;
+use quarry_tools_common::{
     exit::{Code, Failure},
     machine::size,
     output::plural,
 };
-use quarry_proto::v1::DrainProgressReply as Progress;
 use quarry_wire::backoff::Backoff;
 use std::{fmt, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -3,12 +3,12 @@
 //! The shards do the copying and keep its state, so the command can be interrupted and repeated.
 
 use crate::{report::print_if_new, survey::Survey};
-use quarry::{
-    admin::CallError,
+use quarry_admin::CallError;
+use quarry_proto::v1;
+use quarry_tools_common::{
     exit::{Code, Failure},
     output::plural,
 };
-use quarry_proto::v1;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -7,19 +7,17 @@ mod evacuation;
 use crate::{ClusterArgs, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
 use drain::Until;
-use quarry::{
-    admin::{
-        self, CallError, durable, members, regions,
-        revocations::{self, Admitted},
-    },
+use quarry_admin as admin;
+use quarry_admin::{CallError, durable, members, regions, revocations, revocations::Admitted};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, node_refused::Reason},
+};
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::plural,
     stderr,
     stdout::line,
-};
-use quarry_proto::{
-    refusal::Refusal,
-    v1::{self, node_refused::Reason},
 };
 use quarry_trust::Trust;
 use quarry_wire::{certificate::Role, ids::NodeId};

@@ -4,9 +4,10 @@
 //! is discarded only after the put is acknowledged, so an interrupted adoption can be repeated.
 
 use crate::ClusterArgs;
-use quarry::{admin::durability::Durability, exit::Failure, named};
+use quarry_admin::durability::Durability;
 use quarry_client::{Availability, Class, Client, Namespace, Options, PutMode};
 use quarry_proto::v1;
+use quarry_tools_common::{exit::Failure, named};
 use quarry_wire::{key::Key, object::PageKey, version::Version};
 use std::collections::{BTreeMap, btree_map::Entry};
 

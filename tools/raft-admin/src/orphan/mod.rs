@@ -7,15 +7,15 @@ mod adoption;
 use crate::{ClusterArgs, survey::Survey};
 use adoption::Adopter;
 use clap::{Args, Subcommand};
-use quarry::{
-    admin::regions,
+use quarry_admin::regions;
+use quarry_proto::v1::{self, decide_orphans_request::Decision};
+use quarry_tools_common::{
     exit::{Code, Failure, Format},
     key_form::KeyForm,
     output::plural,
     stderr,
     stdout::line,
 };
-use quarry_proto::v1::{self, decide_orphans_request::Decision};
 use quarry_wire::{key::Key, limits::ORPHANS_PER_CALL_MAX, version::Version};
 use serde_json::json;
 use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};

@@ -2,10 +2,8 @@
 
 use super::{cluster::call_remedy, finding::Finding, reads};
 use futures::future::join_all;
-use quarry::admin::{
-    self, reach,
-    regions::{self, Known},
-};
+use quarry_admin as admin;
+use quarry_admin::{reach, regions, regions::Known};
 use quarry_client::Cluster;
 use quarry_proto::v1;
 use quarry_trust::Trust;

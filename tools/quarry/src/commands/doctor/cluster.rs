@@ -2,7 +2,8 @@
 
 use super::{as_client, finding::Finding, reads};
 use futures::future::join_all;
-use quarry::admin::{self, CallError, Checkup, DIRECTORY, Health, State, Support, scrape};
+use quarry_admin as admin;
+use quarry_admin::{CallError, Checkup, DIRECTORY, Health, State, Support, scrape};
 use quarry_client::{Clock as _, Cluster, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
@@ -24,7 +25,7 @@ const SKEW_TOLERANCE_MS: u64 = 3000;
 
 /// `locator` is the path of a cluster file, or a cluster URL.
 pub(super) async fn check(locator: &str, credentials: Option<&Path>, timeout: Duration, findings: &mut Vec<Finding>) {
-    let cluster = match quarry::named::cluster(locator, credentials) {
+    let cluster = match quarry_tools_common::named::cluster(locator, credentials) {
         Ok(cluster) => cluster,
         Err(error) => {
             let remedy = "pass the path of the cluster file with --cluster or QUARRY_CLUSTER";
@@ -203,7 +204,7 @@ mod tests {
 
     #[test]
     fn unreachable_foreign_and_mismatched_nodes_are_reported() {
-        let root = quarry::identity::Root::generate().unwrap();
+        let root = quarry_keys::identity::Root::generate().unwrap();
         let cluster = Cluster::new(root.cluster, root.public(), vec!["m:1".to_owned()]).unwrap();
         let reply = |uuid: &[u8], build: &str| v1::StatusReply {
             node: 1,

@@ -1,7 +1,8 @@
 //! Checks the data folder: free space, file system type and sync latency.
 
 use super::{finding::Finding, machine::file_system};
-use quarry::{identity::random, machine::size};
+use quarry_keys::identity::random;
+use quarry_tools_common::machine::size;
 use std::{
     fs::{self, File},
     io::{self, Write as _},

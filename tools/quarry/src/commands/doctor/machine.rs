@@ -1,8 +1,8 @@
 //! Checks resource limits, huge pages, kernel features, TCP settings and ports.
 
 use super::finding::Finding;
-use quarry::machine::size;
 use quarry_fabric::{CongestionControl, Memory, lock_limit};
+use quarry_tools_common::machine::size;
 use rustix::process::{Resource, getrlimit};
 use std::{
     fs,
@@ -26,7 +26,7 @@ pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
     // The provider's check reports an unusable choice.
     if software && let Ok(chosen) = CongestionControl::from_environment() {
         let chosen = chosen.map(|it| it.name().to_owned());
-        findings.push(congestion(chosen.or_else(quarry::machine::congestion_control).as_deref()));
+        findings.push(congestion(chosen.or_else(quarry_tools_common::machine::congestion_control).as_deref()));
     }
 }
 
@@ -114,7 +114,7 @@ fn port(address: SocketAddr) -> Finding {
 
 /// The type of the file system of `dir`, by the longest mount point above it.
 pub(super) fn file_system(dir: &Path) -> Option<String> {
-    quarry::machine::file_system(&dir.canonicalize().ok()?).ok()
+    quarry_tools_common::machine::file_system(&dir.canonicalize().ok()?).ok()
 }
 
 #[cfg(test)]

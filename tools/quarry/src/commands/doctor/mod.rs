@@ -12,10 +12,12 @@ mod finding;
 mod machine;
 mod reads;
 
-use crate::exit::{Failure, Format};
 use clap::Args;
 use finding::State;
-use quarry::stdout::line;
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    stdout::line,
+};
 use serde_json::json;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -44,7 +46,7 @@ pub(crate) struct DoctorArgs {
     #[arg(long, value_name = "IP")]
     bind: Option<IpAddr>,
     /// Deadline of each check.
-    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = quarry::span::deadline)]
+    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = quarry_tools_common::span::deadline)]
     timeout: Duration,
 }
 

@@ -2,12 +2,10 @@
 
 use super::finding::Finding;
 use futures::future::join_all;
-use quarry::{
-    admin::regions::{self, Known},
-    output::plural,
-};
+use quarry_admin::{regions, regions::Known};
 use quarry_client::{Client, Cluster, Options, PathError, PathProbe};
 use quarry_fabric::FabricAddress;
+use quarry_tools_common::output::plural;
 use quarry_trust::Trust;
 use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;

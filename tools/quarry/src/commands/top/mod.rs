@@ -5,22 +5,21 @@
 
 mod namespaces;
 
-use crate::{
-    cli::TopArgs,
-    exit::{Code, Failure, Format},
-    output::table,
-};
-use quarry::{
-    admin::{
-        self, ObjectCounts,
-        durable::{self, DurableShard},
-        scrape::{Scrape, quantile},
-    },
-    machine::size,
-    named::cluster,
-    stdout::line,
+use crate::cli::TopArgs;
+use quarry_admin as admin;
+use quarry_admin::{
+    ObjectCounts, durable,
+    durable::DurableShard,
+    scrape::{Scrape, quantile},
 };
 use quarry_proto::v1;
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    machine::size,
+    named::cluster,
+    output::table,
+    stdout::line,
+};
 use quarry_trust::Trust;
 use serde_json::{Value, json};
 use std::{

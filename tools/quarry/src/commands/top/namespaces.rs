@@ -1,8 +1,7 @@
 //! The namespaces in `quarry top`: who uses the memory, and whether the cache helps.
 
-use crate::output::table;
-use quarry::machine::size;
 use quarry_proto::v1;
+use quarry_tools_common::{machine::size, output::table};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
 

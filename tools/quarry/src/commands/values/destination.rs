@@ -6,8 +6,10 @@
 //!
 //! Devices, pipes and process descriptors (`/dev/stdout`) are written directly.
 
-use crate::exit::{Code, Failure};
-use quarry::stdout;
+use quarry_tools_common::{
+    exit::{Code, Failure},
+    stdout,
+};
 use rustix::{
     fs::{
         FallocateFlags, Gid, NFS_SUPER_MAGIC, Uid, XattrFlags, fallocate, fchown, fgetxattr, fremovexattr, fsetxattr,
@@ -29,14 +31,14 @@ const LINKS_MAX: usize = 40;
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
 /// Shares the temporary file's path with the signal handler, which removes the file.
-pub(super) trait SignalGate {
+pub(crate) trait SignalGate {
     /// Runs `step` with signal handling deferred. `step` may set or clear the path.
     fn defer_signals<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T;
 }
 
 /// Writes a value to `path`. With `sync` the data is synced before it replaces an existing file, so that a power cut
 /// leaves the old or the new contents. A sync takes milliseconds, which is too slow for thousands of files.
-pub(super) fn write(path: &Path, bytes: &[u8], sync: bool, gate: &impl SignalGate) -> Result<(), Failure> {
+pub(crate) fn write(path: &Path, bytes: &[u8], sync: bool, gate: &impl SignalGate) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => in_the_way(path, "a folder"),
         _ => Failure::of_file(path, &error),
@@ -55,7 +57,7 @@ pub(super) fn write(path: &Path, bytes: &[u8], sync: bool, gate: &impl SignalGat
 }
 
 /// Creates `folder` and its ancestors.
-pub(super) fn make_folders(folder: &Path) -> Result<(), Failure> {
+pub(crate) fn make_folders(folder: &Path) -> Result<(), Failure> {
     fs::create_dir_all(folder).map_err(|error| {
         let mut above: Vec<&Path> = folder.ancestors().filter(|it| !it.as_os_str().is_empty()).collect();
         above.reverse();
@@ -67,7 +69,7 @@ pub(super) fn make_folders(folder: &Path) -> Result<(), Failure> {
 }
 
 /// Removes `folder` and those below it, as far as they are empty. Fails if `folder` stays.
-pub(super) fn remove_empty_folders(folder: &Path) -> io::Result<()> {
+pub(crate) fn remove_empty_folders(folder: &Path) -> io::Result<()> {
     for entry in folder.read_dir()?.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             // A subfolder that stays makes the last step fail.
@@ -77,13 +79,13 @@ pub(super) fn remove_empty_folders(folder: &Path) -> io::Result<()> {
     fs::remove_dir(folder)
 }
 
-pub(super) fn in_the_way(path: &Path, kind: &str) -> Failure {
+pub(crate) fn in_the_way(path: &Path, kind: &str) -> Failure {
     Failure::new(Code::Conflict, format!("{} is in the way: it is {kind}", path.display()))
         .hint("remove or rename it, or write into another folder or file")
 }
 
 /// The target of a path after following symlinks.
-pub(super) enum Target {
+pub(crate) enum Target {
     StandardOutput,
     /// A device, a pipe, or a descriptor of a process.
     Stream(File),
@@ -94,7 +96,7 @@ pub(super) enum Target {
 }
 
 impl Target {
-    pub(super) fn of(path: &Path) -> io::Result<Self> {
+    pub(crate) fn of(path: &Path) -> io::Result<Self> {
         let stream = |path: &Path| OpenOptions::new().write(true).truncate(true).open(path).map(Self::Stream);
         let mut target = path.to_owned();
         for _ in 0..LINKS_MAX {
@@ -125,7 +127,7 @@ impl Target {
     }
 }
 
-pub(super) fn folder_of(file: &Path) -> &Path {
+pub(crate) fn folder_of(file: &Path) -> &Path {
     match file.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),
@@ -171,7 +173,7 @@ fn write_and_rename(
 }
 
 /// Creates a temporary file with a name that identifies it if it is left behind.
-pub(super) fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
+pub(crate) fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -190,13 +192,13 @@ pub(super) fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
 }
 
 /// Whether `path` has the name of a file from [`create`].
-pub(super) fn is_temporary(path: &Path) -> bool {
+pub(crate) fn is_temporary(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     name.starts_with(".quarry-get-") && name.ends_with(".partial")
 }
 
 /// Removes a temporary file unless its writer may still be running.
-pub(super) fn remove_abandoned(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
     match File::open(path).map(|file| file.try_lock_shared()) {
         Ok(Err(fs::TryLockError::WouldBlock)) => Ok(()),
         // It is another user's, whose download may be running.
@@ -217,7 +219,7 @@ fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<
 
 /// Like [`copy_permissions`], but the caller stays the owner if it may not give the file away. If the group changes
 /// too, the new one gets no more rights than other users had.
-pub(super) fn copy_allowed_permissions(file: &File, old: &File) -> io::Result<()> {
+pub(crate) fn copy_allowed_permissions(file: &File, old: &File) -> io::Result<()> {
     let metadata = old.metadata()?;
     let keeps_group = change_owner(file, metadata.uid(), metadata.gid())?
         || change_owner(file, file.metadata()?.uid(), metadata.gid())?;

@@ -1,15 +1,16 @@
 //! The rows of `ls quarry://NAMESPACE/PREFIX`: keys with their sizes and times, subfolders, and a total.
 
-use crate::{
-    cli::ListArgs,
-    exit::{Failure, Format},
-};
-use quarry::{output::plural, stdout};
+use crate::cli::ListArgs;
 use quarry_client::Key;
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    output::plural,
+    stdout,
+};
 use serde_json::json;
 use std::time::SystemTime;
 
-pub(super) enum Row {
+pub(crate) enum Row {
     Folder(Key),
     /// `row` is what `ls` prints without a URL.
     Key {
@@ -28,27 +29,27 @@ impl Row {
 }
 
 /// Prints the pages of a listing and counts them. Without a URL it prints the rows unchanged, and no total.
-pub(super) struct Printer<'a> {
+pub(crate) struct Printer<'a> {
     args: &'a ListArgs,
     format: Format,
     /// The rows that `--limit` still allows.
-    pub(super) left: usize,
+    pub(crate) left: usize,
     keys: usize,
     folders: usize,
     bytes: u64,
 }
 
 impl<'a> Printer<'a> {
-    pub(super) fn new(args: &'a ListArgs, format: Format) -> Self {
+    pub(crate) fn new(args: &'a ListArgs, format: Format) -> Self {
         Self { args, format, left: args.limit.unwrap_or(usize::MAX), keys: 0, folders: 0, bytes: 0 }
     }
 
-    pub(super) const fn is_by_folder(&self) -> bool {
+    pub(crate) const fn is_by_folder(&self) -> bool {
         self.args.is_url && !self.args.recursive
     }
 
     /// Prints one page in byte order. Returns `false` if the reader has closed the pipe.
-    pub(super) fn page(&mut self, mut rows: Vec<Row>) -> Result<bool, Failure> {
+    pub(crate) fn page(&mut self, mut rows: Vec<Row>) -> Result<bool, Failure> {
         rows.sort_by(|one, other| one.name().cmp(other.name()));
         rows.truncate(self.left);
         self.left -= rows.len();
@@ -80,7 +81,7 @@ impl<'a> Printer<'a> {
     }
 
     /// Prints the total of a complete listing. It leaves out the contents of subfolders.
-    pub(super) fn total(&self) -> Result<(), Failure> {
+    pub(crate) fn total(&self) -> Result<(), Failure> {
         let Self { keys, folders, bytes, .. } = *self;
         if !self.args.is_url || self.left == 0 {
             return Ok(());

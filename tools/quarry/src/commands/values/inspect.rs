@@ -3,14 +3,17 @@
 use super::{
     DeadlineScope, Opened, close,
     folder::{Printer, Row},
-    in_namespace, objects,
+    in_namespace,
 };
 use crate::{
     cli::{ExistsArgs, KeyForm, ListArgs},
-    exit::{Code, Failure, Format},
+    commands::objects,
 };
-use quarry::stdout;
 use quarry_client::{Key, Listed};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    stdout,
+};
 use quarry_wire::limits::{KEY_BYTES_MAX, KEYS_PER_CALL_MAX};
 use serde_json::{Value, json};
 

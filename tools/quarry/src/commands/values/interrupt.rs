@@ -18,7 +18,7 @@ const TERMINATION_SIGNALS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKin
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Installs handlers that call `cleanup` and terminate the process. A handler keeps `work` locked until the exit.
-pub(super) fn on_interrupt<T: Send + 'static>(work: &Arc<Mutex<T>>, cleanup: fn(&mut T)) -> io::Result<()> {
+pub(crate) fn on_interrupt<T: Send + 'static>(work: &Arc<Mutex<T>>, cleanup: fn(&mut T)) -> io::Result<()> {
     for (number, mut signals) in listen()? {
         let work = Arc::clone(work);
         tokio::spawn(async move {
@@ -34,7 +34,7 @@ pub(super) fn on_interrupt<T: Send + 'static>(work: &Arc<Mutex<T>>, cleanup: fn(
 
 /// Installs handlers that set `flag` at once and then pass the signal to the caller, which cleans up and calls [`end`].
 /// A second signal, or a cleanup that outlasts [`CLEANUP_TIMEOUT`], terminates the process.
-pub(super) fn interruption(flag: &Arc<AtomicBool>) -> io::Result<mpsc::UnboundedReceiver<c_int>> {
+pub(crate) fn interruption(flag: &Arc<AtomicBool>) -> io::Result<mpsc::UnboundedReceiver<c_int>> {
     let (sender, receiver) = mpsc::unbounded_channel();
     for (number, mut signals) in listen()? {
         signal_hook::flag::register(number, Arc::clone(flag))?;
@@ -59,7 +59,7 @@ fn listen() -> io::Result<Vec<(c_int, Signal)>> {
 }
 
 /// Terminates the process with `signal`.
-pub(super) fn end(signal: c_int) {
+pub(crate) fn end(signal: c_int) {
     if emulate_default_handler(signal).is_err() {
         std::process::abort();
     }

@@ -1,33 +1,28 @@
-//! The client commands: namespaces, values and objects.
+//! The client commands for namespaces and values, and what those for objects share with them.
 
-mod destination;
-mod folder;
-mod inspect;
-mod interrupt;
-mod namespaces;
-mod objects;
-mod progress;
-mod read;
-mod remove;
-mod sources;
-mod stat;
-mod tally;
-mod write;
+pub(super) mod destination;
+pub(super) mod folder;
+pub(super) mod inspect;
+pub(super) mod interrupt;
+pub(super) mod namespaces;
+pub(super) mod progress;
+pub(super) mod read;
+pub(super) mod remove;
+pub(super) mod sources;
+pub(super) mod stat;
+pub(super) mod tally;
+pub(super) mod write;
 
 pub(crate) use inspect::{exists, ls};
 pub(crate) use namespaces::namespace;
-pub(crate) use objects::{checkpoint, cp, multipart, mv, origin, persist, sync};
 pub(crate) use read::{cat, get};
 pub(crate) use remove::rm;
 pub(crate) use stat::stat;
 pub(crate) use write::put;
 
-use crate::{
-    cli::{Connect, InNamespace},
-    exit::Failure,
-};
-use quarry::{named::cluster, stderr};
+use crate::cli::{Connect, InNamespace};
 use quarry_client::{Class, Client, Locality, Namespace, Objects, Options};
+use quarry_tools_common::{exit::Failure, named::cluster, stderr};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,7 +45,11 @@ pub(crate) async fn connect(args: &Connect, scope: DeadlineScope) -> Result<Clie
     connect_with_timeout(args, args.timeout, scope).await
 }
 
-async fn connect_with_timeout(args: &Connect, timeout: Duration, scope: DeadlineScope) -> Result<Client, Failure> {
+pub(super) async fn connect_with_timeout(
+    args: &Connect,
+    timeout: Duration,
+    scope: DeadlineScope,
+) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
     let locality = Locality::new(&args.client_host, &args.client_zone)?.or_environment()?;
     Ok(Client::builder(cluster).options(options(timeout, scope, Instant::now())).locality(locality).connect().await?)
@@ -84,7 +83,7 @@ async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<Opened
 }
 
 /// Closes the client. The work is already done, so an error is printed but does not fail the command.
-async fn close(client: Client) {
+pub(super) async fn close(client: Client) {
     if let Err(error) = client.close().await {
         stderr::line(format_args!("quarry: {error}"));
     }

@@ -1,15 +1,19 @@
 //! The `namespace` commands.
 
-use super::{DeadlineScope, close, connect, objects::parse_origin};
+use super::{DeadlineScope, close, connect};
 use crate::{
     cli::{ClassArg, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
-    exit::{Failure, Format},
-    output::table,
+    commands::objects::parse_origin,
 };
-use quarry::{stderr, stdout::line};
 use quarry_client::{
     CallError, Class, Client, NamespaceChange, NamespaceInfo, NamespaceSpec, ObjectError, ObjectPolicy, ObjectsSpec,
     Unuploaded,
+};
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    output::table,
+    stderr,
+    stdout::line,
 };
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
@@ -30,7 +34,7 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
             let objects = (class == ClassArg::Objects).then(|| objects_spec(&spec, &policy)).transpose()?;
             if objects.is_none() && *policy != PolicyArgs::default() {
-                let options = "--origin, --upload, --hold, --upload-rate, --upload-parts, --overwrite and --revalidate";
+                let options = "--origin, --upload, --ttl, --upload-rate, --upload-parts, --overwrite and --revalidate";
                 return Err(Failure::usage(format!("{options} need --class objects")));
             }
             let client = connect(&to, DeadlineScope::One).await?;

@@ -3,9 +3,8 @@
 //! Progress appears only on a terminal. A summary is printed with `-v`, after a signal, or if some values already
 //! existed.
 
-use crate::output::plural;
-use crate::{cli::ProgressArgs, exit::Format};
-use quarry::stderr;
+use crate::cli::ProgressArgs;
+use quarry_tools_common::{exit::Format, output::plural, stderr};
 use serde_json::{Value, json};
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -15,14 +14,14 @@ use tokio::time::Instant;
 
 /// Delay before progress first appears.
 const INITIAL_DELAY: Duration = Duration::from_millis(700);
-pub(super) const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\u{1b}[K";
 
 /// Counts the transferred keys and bytes.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// What the user does after a signal.
-    pub(super) rerun_hint: &'static str,
+    pub(crate) rerun_hint: &'static str,
     enabled: bool,
     verbose: bool,
     format: Format,
@@ -43,7 +42,7 @@ struct Done {
 
 impl Progress {
     /// Starts tracking a command on `of` keys.
-    pub(super) fn new(watch: &ProgressArgs, format: Format, of: usize) -> Self {
+    pub(crate) fn new(watch: &ProgressArgs, format: Format, of: usize) -> Self {
         let began = Instant::now();
         Self {
             rerun_hint: "run the same command again to finish",
@@ -58,24 +57,24 @@ impl Progress {
     }
 
     /// Counts a transferred value.
-    pub(super) fn add(&mut self, bytes: u64) {
+    pub(crate) fn add(&mut self, bytes: u64) {
         self.done.keys += 1;
         self.done.bytes += bytes;
     }
 
     /// Sets the bytes so far, including those of unfinished transfers.
-    pub(super) fn set_bytes(&mut self, bytes: u64) {
+    pub(crate) fn set_bytes(&mut self, bytes: u64) {
         self.done.bytes = bytes;
     }
 
     /// Counts a key that already had the same value.
-    pub(super) fn already(&mut self) {
+    pub(crate) fn already(&mut self) {
         self.done.keys += 1;
         self.done.already += 1;
     }
 
     /// Redraws the progress line if it is due.
-    pub(super) fn show(&mut self) {
+    pub(crate) fn show(&mut self) {
         let now = Instant::now();
         if self.enabled && now >= self.next {
             self.shown = true;
@@ -86,14 +85,14 @@ impl Progress {
     }
 
     /// Erases the progress line before other output.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if std::mem::take(&mut self.shown) {
             let _ = write!(io::stderr().lock(), "{CLEAR_LINE}");
         }
     }
 
     /// Prints the final summary, if one applies.
-    pub(super) fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         self.clear();
         match self.format {
             Format::Text if self.verbose => stderr::line(self.done.summary(self.began.elapsed())),
@@ -107,7 +106,7 @@ impl Progress {
     }
 
     /// Prints the summary after a signal.
-    pub(super) fn interrupted(&mut self) {
+    pub(crate) fn interrupted(&mut self) {
         self.clear();
         let elapsed = self.began.elapsed();
         match self.format {

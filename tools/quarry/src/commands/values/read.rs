@@ -1,21 +1,23 @@
 //! `get` and `cat`: read values to standard output or into files.
 
 use super::{
-    DeadlineScope, Opened, close,
-    destination::{self, SignalGate, make_folders},
+    DeadlineScope, Opened, close, destination,
+    destination::{SignalGate, make_folders},
     in_namespace,
     interrupt::on_interrupt,
-    objects,
     progress::Progress,
     tally::{Tally, error_field, missing},
 };
 use crate::{
     cli::{CatArgs, GetArgs},
-    exit::{Failure, Format},
+    commands::objects,
 };
 use parking_lot::Mutex;
-use quarry::stdout;
 use quarry_client::{Key, Namespace, Version};
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    stdout,
+};
 use serde_json::json;
 use std::{
     ffi::OsStr,

@@ -1,26 +1,26 @@
 //! `rm`: deletes keys, or all keys in folders. It lists all folders before it deletes anything.
 
 use super::{
-    DeadlineScope, Opened, close, in_namespace, objects,
+    DeadlineScope, Opened, close, in_namespace,
     tally::{Tally, error_field, missing},
 };
-use crate::{
-    cli::RmArgs,
-    exit::{Failure, Format},
-};
-use quarry::stdout::line;
+use crate::{cli::RmArgs, commands::objects};
 use quarry_client::{Key, Namespace, Version};
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    stdout::line,
+};
 use quarry_wire::limits::KEYS_PER_CALL_MAX;
 use serde_json::json;
 use std::collections::BTreeSet;
 
 /// What one argument of `rm -r` covers.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Scope {
+pub(crate) struct Scope {
     /// The argument as a key of its own, unless it is spelled as a folder.
-    pub(super) key: Option<Key>,
+    pub(crate) key: Option<Key>,
     /// Empty, or ends with a slash.
-    pub(super) folder: Vec<u8>,
+    pub(crate) folder: Vec<u8>,
 }
 
 impl Scope {
@@ -36,12 +36,12 @@ impl Scope {
     }
 
     /// Whether the folder's name is short enough to be the prefix of a key.
-    pub(super) const fn has_room(&self) -> bool {
+    pub(crate) const fn has_room(&self) -> bool {
         self.folder.len() <= quarry_wire::limits::KEY_BYTES_MAX
     }
 
     /// The key to report as missing if the scope is empty.
-    pub(super) fn name(&self) -> Key {
+    pub(crate) fn name(&self) -> Key {
         self.key.clone().or_else(|| Key::new(&self.folder).ok()).unwrap_or_else(|| Key::new(".").expect("it is a key"))
     }
 }

@@ -3,9 +3,9 @@
 //! A `--files` argument that exists as a path is taken literally. Otherwise the text before its first `=` is the key.
 //! Unreadable folders and invalid keys become error entries, so that the other files are still written.
 
-use crate::{cli::PutArgs, exit::Failure};
-use quarry::stderr;
+use crate::cli::PutArgs;
 use quarry_client::Key;
+use quarry_tools_common::{exit::Failure, stderr};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,20 +18,20 @@ use std::{
 
 /// One value to write.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(crate) struct Source {
     /// The key, or the reason why this source cannot be written.
-    pub(super) key: Result<Key, Failure>,
+    pub(crate) key: Result<Key, Failure>,
     /// A file, `-`, or the folder that cannot be read.
-    pub(super) file: PathBuf,
+    pub(crate) file: PathBuf,
     /// Whether the command line names it, and not a folder above it.
-    pub(super) is_named: bool,
+    pub(crate) is_named: bool,
 }
 
 /// A path with its key bytes, or with the error from reading the folder.
 type Found = (Result<Vec<u8>, Failure>, PathBuf);
 
 /// Lists the sources, expanding folders. Duplicate keys are an error.
-pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
+pub(crate) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
     if let Some(key) = &args.key {
         return Ok(vec![Source { key: Ok(args.form.read(key)?), file: args.file.clone(), is_named: true }]);
     }
@@ -79,7 +79,7 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
 }
 
 /// The display name of a source: its key, or its path if it has no valid key.
-pub(super) fn name(args: &PutArgs, source: &Source) -> String {
+pub(crate) fn name(args: &PutArgs, source: &Source) -> String {
     match &source.key {
         Ok(key) => args.form.text(key),
         Err(_) => source.file.display().to_string(),
@@ -87,7 +87,7 @@ pub(super) fn name(args: &PutArgs, source: &Source) -> String {
 }
 
 /// A row of JSON about a source.
-pub(super) fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
+pub(crate) fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
     match &source.key {
         Ok(key) => args.form.json(key, about).to_string(),
         Err(_) => {
@@ -99,12 +99,12 @@ pub(super) fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
 }
 
 /// Whether `file` means standard input. Compares strings, because as a `Path` `-/` equals `-`.
-pub(super) fn is_input(file: &Path) -> bool {
+pub(crate) fn is_input(file: &Path) -> bool {
     file.as_os_str() == "-"
 }
 
 /// Fails if a regular file has changed since it had the metadata `before`.
-pub(super) fn check_unchanged(file: &File, before: &Metadata) -> io::Result<()> {
+pub(crate) fn check_unchanged(file: &File, before: &Metadata) -> io::Result<()> {
     let stamp = |about: &Metadata| (about.len(), about.modified().ok());
     if stamp(&file.metadata()?) == stamp(before) {
         return Ok(());
@@ -136,7 +136,7 @@ fn exists(path: &Path) -> bool {
 /// Collects the files under `folder` in name order, keyed by relative path. Symlinks to folders are not followed.
 /// `above` prefixes the keys. For each entry that is neither a file nor a folder, `other` gets the path and a
 /// description, and returns a failure to add to `found`, or `None` to skip the entry.
-pub(super) fn walk(
+pub(crate) fn walk(
     folder: &Path,
     above: &[u8],
     found: &mut Vec<Found>,
@@ -190,8 +190,8 @@ fn entries(folder: &Path) -> io::Result<Vec<(OsString, bool)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Code;
     use clap::Parser as _;
+    use quarry_tools_common::exit::Code;
 
     fn planned(line: &[&OsStr]) -> Result<Vec<(String, PathBuf)>, Failure> {
         let start = ["quarry", "put", "-n", "ns", "--cluster", "c"].map(OsStr::new);

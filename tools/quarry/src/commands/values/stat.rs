@@ -1,15 +1,15 @@
 //! `stat`: the state, metadata and holders of values.
 
 use super::{
-    DeadlineScope, Opened, close, in_namespace, objects,
+    DeadlineScope, Opened, close, in_namespace,
     tally::{Tally, error_field, missing},
 };
-use crate::{
-    cli::StatArgs,
-    exit::{Code, Failure, Format},
-};
-use quarry::stdout;
+use crate::{cli::StatArgs, commands::objects};
 use quarry_client::{Availability, Class, CopyStat, GetError, JournaledCopy, Key, Namespace, Stat, Status};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    stdout,
+};
 use quarry_wire::units::millis;
 use serde_json::{Value, json};
 

@@ -1,11 +1,11 @@
 //! Combines the per-key results of a command into one exit code.
 
-use crate::exit::{Code, Failure};
+use quarry_tools_common::exit::{Code, Failure};
 use serde_json::{Value, json};
 
 /// Counts failed keys and keeps the failure that determines the exit code.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(crate) struct Tally {
     keys: usize,
     failed: usize,
     /// Failed listings, which hide an unknown number of keys.
@@ -14,11 +14,11 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub(super) fn record_success(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         self.keys += 1;
     }
 
-    pub(super) fn record_failure(&mut self, key: String, failure: Failure) {
+    pub(crate) fn record_failure(&mut self, key: String, failure: Failure) {
         if failure.is_of_listing() {
             self.listings += 1;
         } else {
@@ -31,19 +31,19 @@ impl Tally {
         }
     }
 
-    pub(super) fn record(&mut self, key: String, result: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, key: String, result: Result<(), Failure>) {
         match result {
             Ok(()) => self.record_success(),
             Err(failure) => self.record_failure(key, failure),
         }
     }
 
-    pub(super) const fn has_failures(&self) -> bool {
+    pub(crate) const fn has_failures(&self) -> bool {
         self.worst.is_some()
     }
 
     /// The command's overall result.
-    pub(super) fn end(self) -> Result<(), Failure> {
+    pub(crate) fn end(self) -> Result<(), Failure> {
         match self.worst {
             None => Ok(()),
             Some((_, failure)) if self.keys + self.listings == 1 => Err(failure),
@@ -63,13 +63,13 @@ impl Tally {
 }
 
 /// The failure as a field of the key's row.
-pub(super) fn error_field(failure: &Failure) -> Value {
+pub(crate) fn error_field(failure: &Failure) -> Value {
     let mut error = failure.json();
     json!({ "error": error["error"].take() })
 }
 
 /// The failure for a missing key.
-pub(super) fn missing(key: &str) -> Failure {
+pub(crate) fn missing(key: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no key {key}"))
 }
 

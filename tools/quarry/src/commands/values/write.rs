@@ -3,20 +3,22 @@
 use super::{
     DeadlineScope, Opened, close, in_namespace,
     interrupt::on_interrupt,
-    objects::{self, Started},
     progress::Progress,
     sources::{Source, check_unchanged, is_input, name, row, sources},
     tally::{Tally, error_field},
 };
 use crate::{
     cli::{PutArgs, UploadArgs},
-    exit::{Code, Failure, Format},
+    commands::{objects, objects::Started},
 };
 use bytes::Bytes;
 use crc32c::crc32c;
 use parking_lot::Mutex;
-use quarry::stdout::line;
 use quarry_client::{Availability, Client, Key, Namespace, PutError, PutItem, PutMode, PutOptions, Status, Version};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    stdout::line,
+};
 use quarry_wire::{frame::header_bytes, limits::EXTENT_BYTES};
 use serde_json::json;
 use std::{
@@ -157,7 +159,7 @@ fn put_options(args: &PutArgs) -> Result<PutOptions, Failure> {
     }
     let options = PutOptions::new().bulk(args.bulk);
     let options = args.copies.map_or(options, |copies| options.copies(copies));
-    Ok(args.hold.map_or(options, |hold| options.hold(hold)))
+    Ok(args.hold.map_or(options, |hold| options.ttl(hold)))
 }
 
 async fn write(namespace: &Namespace, items: &[PutItem]) -> Vec<Result<Written, PutError>> {

@@ -2,10 +2,7 @@
 //! the doc comments of the sections the meanings.
 
 use super::{assert_current, files, read, root, row, table};
-use quarry::config::{
-    ConfigError, ConfigFile, DataNodeFile, EncryptionSection, JournalSection, MetaFile, ObjectsSection, OriginSection,
-    Overrides, ReadsSection, RepairSection, load, load_section,
-};
+use quarry_daemon::config::{ConfigError, ConfigFile, DataNodeFile, MetaFile, Overrides, load};
 use quarry_datanode::{OriginConfig, journal::JournalConfig};
 use quarry_meta::{ObjectsConfig, ReadsConfig, RepairConfig};
 use std::{collections::BTreeMap, fs, path::Path};
@@ -36,21 +33,14 @@ const PROBES: [&str; 5] = ["65535", "9223372036854775807", "1000years", "[1]", "
 type Load = fn(&Path, &Overrides) -> Result<(), ConfigError>;
 
 fn load_meta(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
-    load::<MetaFile>(path, flags)?;
-    load_section::<RepairSection>(path, flags)?;
-    load_section::<ReadsSection>(path, flags)?;
-    load_section::<EncryptionSection>(path, flags)?;
-    load_section::<ObjectsSection>(path, flags).map(drop)
+    load::<MetaFile>(path, flags).map(drop)
 }
 
 fn load_data_node(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
-    load::<DataNodeFile>(path, flags)?;
-    load_section::<JournalSection>(path, flags)?;
-    load_section::<EncryptionSection>(path, flags)?;
-    load_section::<OriginSection>(path, flags).map(drop)
+    load::<DataNodeFile>(path, flags).map(drop)
 }
 
-/// The defaults of the sections that are loaded separately. The daemons own them.
+/// The defaults of the sections that generated files omit. The daemons own them.
 fn daemon_defaults() -> BTreeMap<&'static str, String> {
     let size = |bytes: u64| if bytes < 1 << 30 { format!("{}MiB", bytes >> 20) } else { format!("{}GiB", bytes >> 30) };
     let span = |span| format!("`\"{}\"`", humantime::format_duration(span));
@@ -157,11 +147,8 @@ fn sections<T: ConfigFile>(name: &str, required: &str, load: Load) -> Vec<Vec<St
 
     let mut sections = Vec::new();
     for section in loader.keys("").into_iter().filter(|key| key != "version") {
-        let is_separate = T::SECTIONS.contains(&section.as_str());
-        let owner = match sources.field(name, &section) {
-            Some((_, owner)) => owner.to_owned(),
-            None => format!("{}{}Section", section[..1].to_uppercase(), &section[1..]),
-        };
+        let is_separate = defaults.get(&section).is_none();
+        let (_, owner) = sources.field(name, &section).unwrap();
         let mut rows = Vec::new();
         for key in loader.keys(&format!("{section}.")) {
             let setting = format!("{section}.{key}");
@@ -172,10 +159,10 @@ fn sections<T: ConfigFile>(name: &str, required: &str, load: Load) -> Vec<Vec<St
             } else {
                 defaults[&section].get(&key).map_or_else(|| "unset".to_owned(), |value| format!("`{value}`"))
             };
-            let (meaning, _) = sources.field(&owner, &key).unwrap_or_else(|| panic!("{owner} has no field {key}"));
+            let (meaning, _) = sources.field(owner, &key).unwrap_or_else(|| panic!("{owner} has no field {key}"));
             rows.push(row(&[&format!("`{setting}`"), &default, &loader.range(&setting), &meaning]));
         }
-        let introduction = last_doc_comment(sources.split_at_struct(&owner).0);
+        let introduction = last_doc_comment(sources.split_at_struct(owner).0);
         let table = table(&["setting", "default", "range", "meaning"], &rows);
         sections.push(vec![format!("### [{section}]"), introduction, table]);
     }

@@ -1,7 +1,7 @@
 //! Generates `metrics.md` from the metric catalogue. The catalogue has no labels, so they are kept from the page.
 
 use super::{assert_current, read, reference_page, row, table};
-use quarry::metrics::catalogue;
+use quarry_daemon::metrics::catalogue;
 use std::collections::BTreeMap;
 
 const INTRODUCTION: &str = "\

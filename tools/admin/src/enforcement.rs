@@ -1,0 +1,151 @@
+//! Finds the nodes that do not refuse revoked credentials.
+//!
+//! Each node reports the serials that it refuses. A list's number would prove less, because a restored cluster can use
+//! a number again.
+
+use crate::{CallError, check_permitted, encryption::Node, node_status, require_reply, status_of_present};
+use futures::future::join_all;
+use quarry_proto::v1;
+use quarry_tools_common::{exit::Failure, member::Member};
+use quarry_trust::{Identity, Trust, revoked::serial_of_name};
+use quarry_wire::{certificate::Role, ids::ClusterUuid};
+use std::{collections::BTreeSet, fmt, time::Duration};
+
+/// The most serials in one message.
+const SERIALS_SHOWN_MAX: usize = 8;
+
+/// Why a revocation is not in force on a node that answers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Gap {
+    /// The node asks for no credentials.
+    TlsIsOff,
+    /// The node's build cannot refuse revoked credentials.
+    OlderRelease,
+    /// The node's own credentials are revoked, so it learns of no further revocation.
+    IsRevoked,
+    /// The node still accepts the credentials with these serials.
+    Accepts(Vec<u64>),
+}
+
+impl Gap {
+    /// Judges a node's `status` against the serials of `revoked` credentials.
+    #[must_use]
+    pub fn of(status: Option<&v1::CredentialsStatus>, revoked: &BTreeSet<u64>) -> Option<Self> {
+        if revoked.is_empty() {
+            return None;
+        }
+        let Some(status) = status else { return Some(Self::TlsIsOff) };
+        let Some(refused) = &status.revoked else { return Some(Self::OlderRelease) };
+        if status.serials.iter().any(|serial| revoked.contains(serial)) {
+            return Some(Self::IsRevoked);
+        }
+        let refused = refused.serials.iter().copied().collect();
+        let accepted: Vec<u64> = revoked.difference(&refused).copied().collect();
+        (!accepted.is_empty()).then_some(Self::Accepts(accepted))
+    }
+}
+
+/// Completes a sentence that starts with the node.
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TlsIsOff => f.write_str("runs without TLS, so it accepts every caller"),
+            Self::OlderRelease => f.write_str("runs an older release, which accepts revoked credentials: update it"),
+            Self::IsRevoked => {
+                f.write_str("has revoked credentials: install new ones from quarry keys node, or remove the node")
+            }
+            Self::Accepts(serials) => {
+                f.write_str("lacks the newest revocation list, and accepts the revoked credentials")?;
+                serials.iter().take(SERIALS_SHOWN_MAX).try_for_each(|serial| write!(f, " {serial}"))?;
+                let more = serials.len().saturating_sub(SERIALS_SHOWN_MAX);
+                if more > 0 { write!(f, " and {more} more") } else { Ok(()) }
+            }
+        }
+    }
+}
+
+/// What a node says about credentials.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Report {
+    /// The node.
+    pub node: Node,
+    /// Its status; `None` without TLS.
+    pub answer: Result<Option<v1::CredentialsStatus>, CallError>,
+}
+
+impl Report {
+    /// Asks all meta nodes, and all data nodes that are not decommissioned.
+    ///
+    /// # Errors
+    /// No meta node answers, so the nodes are unknown.
+    pub async fn of_all(trust: &Trust, named: &[String], deadline: Duration) -> Result<Vec<Self>, Failure> {
+        let (metas, answers) = status_of_present(trust, named, deadline).await;
+        check_permitted(&answers)?;
+        require_reply(&answers)?;
+        let ask = async |node: Node| {
+            let answer = match metas.iter().zip(&answers).find(|(address, _)| **address == node.address) {
+                Some((_, answer)) if matches!(node.member, Member::Meta(_)) => {
+                    answer.clone().map(|reply| (reply.node, reply.credentials))
+                }
+                _ => node_status(trust, &node.address, deadline).await.map(|reply| (reply.node, reply.credentials)),
+            };
+            let answer = answer.and_then(|(found, status)| {
+                let why = format!("node {found} has its address");
+                let is_same = found == node.member.node().0;
+                is_same.then_some(status).ok_or_else(|| CallError::Unreachable { address: node.address.clone(), why })
+            });
+            Self { node, answer }
+        };
+        Ok(join_all(Node::all(&metas, &answers).into_iter().map(ask)).await)
+    }
+
+    /// Whether one of `serials` revokes the node's number, or the credentials that it uses.
+    #[must_use]
+    pub fn is_cut_off_by(&self, cluster: ClusterUuid, serials: &BTreeSet<u64>) -> bool {
+        // Both roles of a node give the same serial.
+        let number = Identity::node(cluster, Role::Meta, self.node.member.node()).map(|it| serial_of_name(&it).0);
+        let in_use = self.answer.iter().flatten().flat_map(|status| status.serials.iter().copied());
+        in_use.chain(number).any(|serial| serials.contains(&serial))
+    }
+
+    /// Why the node is not known to refuse all `revoked` credentials.
+    #[must_use]
+    pub fn problem(&self, revoked: &BTreeSet<u64>) -> Option<String> {
+        match &self.answer {
+            Ok(status) => Gap::of(status.as_ref(), revoked).map(|gap| format!("{} {gap}", self.node)),
+            Err(error) => Some(format!("{}: {error}", self.node)),
+        }
+    }
+
+    /// Whether the node may come to refuse them without an operator.
+    #[must_use]
+    pub fn is_pending(&self, revoked: &BTreeSet<u64>) -> bool {
+        match &self.answer {
+            Ok(status) => matches!(Gap::of(status.as_ref(), revoked), Some(Gap::Accepts(_))),
+            Err(error) => error.is_transient(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_reports_every_serial_enforces_a_revocation() {
+        let status = |refused: Option<&[u64]>| v1::CredentialsStatus {
+            serials: vec![1, 2],
+            revoked: refused.map(|it| v1::RevokedCredentials { serials: it.to_vec() }),
+            ..Default::default()
+        };
+        let revoked = BTreeSet::from([7, 8]);
+        assert_eq!(Gap::of(Some(&status(Some(&[7, 8, 9]))), &revoked), None);
+        assert_eq!(Gap::of(Some(&status(Some(&[7, 9]))), &revoked), Some(Gap::Accepts(vec![8])));
+        assert_eq!(Gap::of(Some(&status(None)), &revoked), Some(Gap::OlderRelease));
+        assert_eq!(Gap::of(None, &revoked), Some(Gap::TlsIsOff));
+        assert_eq!(Gap::of(Some(&status(Some(&[2]))), &[2].into()), Some(Gap::IsRevoked));
+        assert_eq!(Gap::of(Some(&status(None)), &BTreeSet::new()), None);
+    }
+}

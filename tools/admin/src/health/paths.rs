@@ -1,0 +1,88 @@
+//! Describes the failed paths that clients and data nodes have reported.
+
+use quarry_proto::v1::{self, PathFault};
+use quarry_tools_common::output::plural;
+
+/// One sentence per node and fault. A node that is dead or late has a finding of its own, which explains its paths.
+pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
+    let late_after = super::late_after_ms(directory);
+    let running = |id: u64| {
+        let node = directory.data_nodes.iter().find(|it| it.node == id);
+        node.filter(|it| it.alive && it.silent_ms <= late_after)
+    };
+    let mut problems = Vec::new();
+    for path in &directory.failed_paths {
+        let Some(node) = running(path.node) else { continue };
+        let at = format!("data node {} at {}", node.node, node.address);
+        if path.clients > 0 {
+            problems.push(format!("{at} {}", seen_by_clients(path)));
+        }
+        let peers: Vec<String> = path.peers.iter().filter(|it| running(**it).is_some()).map(u64::to_string).collect();
+        if !peers.is_empty() {
+            let nodes = if peers.len() == 1 { "node" } else { "nodes" };
+            problems.push(format!(
+                "{at} does not answer data {nodes} {}: they share no new values while other nodes can take the copies; check the route, firewall and MTU between them",
+                peers.join(", ")
+            ));
+        }
+    }
+    problems
+}
+
+fn seen_by_clients(path: &v1::FailedPathStatus) -> String {
+    let mut clients = plural(path.clients, "client");
+    if !path.hosts.is_empty() {
+        let mut hosts = path.hosts.clone();
+        hosts.sort_unstable();
+        let such_as = if hosts.len() < path.clients as usize { "such as " } else { "" };
+        clients += &format!(" ({such_as}at {})", hosts.join(", "));
+    }
+    match path.fault() {
+        PathFault::NoReply => {
+            format!("does not answer the calls of {clients}: check the route, firewall and MTU between them")
+        }
+        PathFault::NoData => format!(
+            "answers calls, but moves no data over the fabric for {clients}: check fabric.bind, the firewall for the fabric's ports, and the MTU"
+        ),
+        PathFault::NoWrites => {
+            format!(
+                "serves reads, but fails the writes of {clients}: check its log, its link, and the firewall for the fabric's ports"
+            )
+        }
+        PathFault::Slow => {
+            format!(
+                "is far slower than the other nodes for {clients}: check its link's speed and packet loss, and its load"
+            )
+        }
+        PathFault::Unspecified => format!("has a failed path to {clients}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_names_the_node_and_the_other_end_unless_the_node_is_down() {
+        let node = |node| v1::DataNodeStatus { node, address: format!("h:{node}"), alive: true, ..Default::default() };
+        let path = |node, fault: PathFault| v1::FailedPathStatus { node, fault: fault.into(), ..Default::default() };
+        let mut directory = v1::StatusReply {
+            data_nodes: vec![node(101), node(102)],
+            failed_paths: vec![
+                v1::FailedPathStatus { clients: 8, hosts: vec!["10.0.0.9".to_owned()], ..path(101, PathFault::NoData) },
+                v1::FailedPathStatus { peers: vec![101], ..path(102, PathFault::NoReply) },
+            ],
+            ..Default::default()
+        };
+        let found = problems(&directory);
+        assert_eq!(
+            found.iter().map(|it| it.split(": ").next().unwrap()).collect::<Vec<_>>(),
+            [
+                "data node 101 at h:101 answers calls, but moves no data over the fabric for 8 clients (such as at 10.0.0.9)",
+                "data node 102 at h:102 does not answer data node 101"
+            ]
+        );
+        directory.data_nodes[0].silent_ms = 5_000;
+        assert!(problems(&directory).is_empty());
+    }
+}

@@ -1,0 +1,41 @@
+//! Reads sizes and rates that are given as a number of bytes or as text with a unit.
+
+use quarry_tools_common::size;
+use serde::de::{Deserializer, Error, Unexpected, Visitor};
+use std::fmt;
+
+/// Reads `4096` or `"64GiB"`.
+pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    from.deserialize_any(Bytes { suffix: "", expected: "a size such as \"512MiB\", \"64GiB\" or \"2TiB\"" }).map(Some)
+}
+
+/// Reads a size per second. The suffix `/s` is optional.
+pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    from.deserialize_any(Bytes { suffix: "/s", expected: "a rate such as \"100MiB/s\", or 0" }).map(Some)
+}
+
+struct Bytes {
+    suffix: &'static str,
+    expected: &'static str,
+}
+
+impl Visitor<'_> for Bytes {
+    type Value = u64;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.expected)
+    }
+
+    fn visit_u64<E: Error>(self, bytes: u64) -> Result<u64, E> {
+        Ok(bytes)
+    }
+
+    fn visit_i64<E: Error>(self, bytes: i64) -> Result<u64, E> {
+        u64::try_from(bytes).map_err(|_| E::invalid_value(Unexpected::Signed(bytes), &self))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
+        let size = text.strip_suffix(self.suffix).unwrap_or(text);
+        size::parse(size).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+    }
+}

@@ -1,0 +1,13 @@
+//! The process around a meta or data node: its configuration, signals, logs, limits and the admin port.
+
+pub mod args;
+pub mod config;
+pub mod descriptors;
+pub mod http;
+pub mod http_limits;
+pub mod local;
+pub mod logs;
+pub mod metrics;
+mod page;
+pub mod serve;
+pub mod service_manager;

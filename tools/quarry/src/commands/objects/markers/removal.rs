@@ -1,0 +1,97 @@
+//! Deletes each marker before its parts, so that no reader finds a marker without them.
+
+use crate::commands::objects::{
+    markers::{
+        names::Paths,
+        sequence::{Needs, Sequence},
+    },
+    metadata::CALLS_MAX,
+    printable,
+};
+use futures::{StreamExt as _, stream};
+use quarry_client::{ObjectError, ObjectStat, Objects};
+use quarry_tools_common::exit::{Code, Failure};
+
+/// What a delete has left of a file or object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Left {
+    Nothing,
+    /// The cluster is still removing it from the origin.
+    InOrigin,
+    All,
+}
+
+/// The order of the deletes of one command.
+pub(crate) struct Removal {
+    pub(super) sequence: Sequence<Left>,
+    pub(super) names: Vec<String>,
+}
+
+impl Removal {
+    /// Plans to delete `paths`. `listed` returns the object of an index, if a listing has found it.
+    pub(crate) async fn plan<'a>(
+        paths: Vec<String>,
+        listed: impl Fn(usize) -> Option<(&'a Objects, &'a ObjectStat)>,
+    ) -> Result<Self, Failure> {
+        let by_path = Paths::new(paths.iter().map(String::as_str));
+        let has_list = |index| listed(index).is_some_and(|(_, stat)| stat.is_marker);
+        let mut needs = Needs::new();
+        for (marker, path) in paths.iter().enumerate() {
+            by_path.beside(path, has_list).into_iter().for_each(|part| needs.entry(part).or_default().push(marker));
+        }
+        let markers =
+            (0..paths.len()).filter(|index| has_list(*index)).filter_map(|index| Some((index, listed(index)?)));
+        let read = async |(marker, (objects, stat)): (usize, (&Objects, &ObjectStat))| {
+            (marker, objects.named_by(&stat.key).await)
+        };
+        let mut lists = stream::iter(markers).map(&read).buffered(CALLS_MAX);
+        while let Some((marker, list)) = lists.next().await {
+            let list = match list {
+                Err(ObjectError::Deleted { .. }) => None,
+                list => list?,
+            };
+            for (key, version) in list.unwrap_or_default() {
+                let is_named = |part: &usize| listed(*part).is_some_and(|(_, stat)| stat.version == Some(version));
+                if let Some(part) = by_path.find(key.as_str()).filter(is_named) {
+                    needs.entry(part).or_default().push(marker);
+                }
+            }
+        }
+        drop(lists);
+        Ok(Self { sequence: Sequence::new(needs), names: paths })
+    }
+
+    /// The order in which the deletes must start.
+    pub(crate) fn order(&self) -> Vec<usize> {
+        self.sequence.order(0..self.names.len())
+    }
+
+    /// Adds the markers that must go before `parts`.
+    pub(crate) fn with_markers(&self, parts: impl IntoIterator<Item = usize>) -> Vec<usize> {
+        self.sequence.with_needs(parts)
+    }
+
+    /// Runs `delete` once the markers of `index` are gone, or fails if one stays.
+    pub(crate) async fn run<T>(
+        &self,
+        index: usize,
+        delete: impl Future<Output = Result<T, Failure>>,
+        left: impl FnOnce(&Result<T, Failure>) -> Left,
+    ) -> Result<T, Failure> {
+        self.sequence.wait(index).await;
+        for marker in self.sequence.needs(index) {
+            let name = &self.names[*marker];
+            let found = *self.sequence.result(*marker).expect("the wait is over");
+            let (code, why) = match found {
+                Left::Nothing => continue,
+                Left::InOrigin => (Code::Unavailable, "is still being removed from the origin; repeat this later"),
+                Left::All => (Code::Error, "is not deleted"),
+            };
+            self.sequence.finish(index, || found);
+            return Err(Failure::new(code, printable(&format!("it stays, because its marker {name} {why}"))));
+        }
+        let result = delete.await;
+        self.sequence.finish(index, || left(&result));
+        result
+    }
+}

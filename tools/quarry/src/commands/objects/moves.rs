@@ -1,0 +1,290 @@
+//! `mv`: copies like `cp`, and then deletes each source whose copy is safe and which has not changed meanwhile.
+
+use crate::{
+    cli::{CopyArgs, MoveArgs},
+    commands::{
+        objects::{
+            copy::{Namespaces, Plan, plan, row, transfers},
+            delete::Deleter,
+            input::Source,
+            location::{Location, address},
+            markers::Left,
+            metadata::CALLS_MAX,
+            printable,
+            transfer::{Copied, Job, ORIGIN_TIMEOUT, Target},
+            warn,
+        },
+        values::{
+            close,
+            destination::{folder_of, remove_empty_folders},
+            tally::Tally,
+        },
+    },
+};
+use futures::{StreamExt as _, stream};
+use quarry_client::{ObjectKey, ObjectStat, Objects, OriginKind, UploadState};
+use quarry_tools_common::{
+    exit::{Code, Failure, Format},
+    stdout::line,
+};
+use quarry_wire::limits::KEY_BYTES_MAX;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File, Metadata},
+    io::{self, ErrorKind},
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    slice,
+    time::Duration,
+};
+use tokio::task::spawn_blocking;
+
+/// The source or the target of a move.
+enum End {
+    /// With its metadata before the copy, if it existed.
+    File(PathBuf, Option<Box<Metadata>>),
+    Object(Objects, ObjectKey),
+}
+
+pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
+    let MoveArgs { paths, recursive, no_target_directory, include_origin_only, transfer } = args;
+    let locations = paths.iter().map(|path| Location::parse(path)).collect::<Result<Vec<_>, _>>()?;
+    if locations.contains(&Location::Standard) {
+        return Err(Failure::usage("mv takes no standard input or output").hint("quarry cp does"));
+    }
+    let args = CopyArgs { paths, recursive, cluster_only: false, no_target_directory, range: None, transfer };
+    let Plan { client, namespaces, mut jobs, names, markers, progress, .. } = plan(&args, format).await?;
+    let ends: Vec<Option<(End, End)>> = jobs.iter_mut().map(ends_of).collect();
+    check_overlap(ends.iter().flatten().map(|(source, target)| (source.address(), target.address())))?;
+
+    let removal = markers.removal(&jobs);
+    let mut transfers = transfers(&args.transfer);
+    (transfers.is_move, transfers.markers) = (true, markers);
+    let mut results = BTreeMap::new();
+    let keep = |index, result: &Result<Copied, Failure>| {
+        results.insert(index, result.clone());
+        None
+    };
+    transfers.copy_all(&client, jobs, None, progress, &mut Tally::default(), keep).await?;
+
+    let stays = |failure: Failure| failure.about(|why| format!("it is copied, but not deleted: {why}"));
+    let ends = |index: usize| ends[index].as_ref().expect("a job that ran has its ends");
+    let timeout = args.transfer.upload.origin_timeout.unwrap_or(ORIGIN_TIMEOUT);
+    let secure = async |(index, result): (usize, Result<Copied, Failure>)| {
+        let mut copied = result?;
+        secure(&ends(index).0, &ends(index).1, &mut copied, timeout).await.map_err(stays)?;
+        Ok(copied)
+    };
+    let mut results: Vec<Result<Copied, Failure>> =
+        stream::iter(results).map(&secure).buffered(CALLS_MAX).collect().await;
+    // The source keeps a whole checkpoint unless all of its copy is safe.
+    for index in transfers.markers.order(results.len()) {
+        let mut parts = transfers.markers.parts(index).iter();
+        let failed = parts.find_map(|part| Some((&names[*part].0, results[*part].as_ref().err()?.code)));
+        if let Some((part, code)) = failed.filter(|_| results[index].is_ok()) {
+            results[index] = Err(stays(Failure::new(code, printable(&format!("its part {part} stays")))));
+        }
+    }
+
+    let deleter = Deleter { dry_run: false, include_origin_only, cluster_only: false };
+    let finish = async |index: usize| {
+        let copied = results[index].as_ref().map_err(Failure::clone);
+        let remove = async {
+            let copied = copied.clone()?;
+            remove(&ends(index).0, copied, deleter).await
+        };
+        let removed = removal.run(index, remove, |left| *left.as_ref().unwrap_or(&Left::All)).await;
+        (index, copied.clone().and_then(|copied| removed.map(|_| copied.clone()).map_err(stays)))
+    };
+    let mut finished = stream::iter(removal.order()).map(&finish).buffered(CALLS_MAX);
+    let mut tally = Tally::default();
+    while let Some((index, result)) = finished.next().await {
+        row(&names[index], &result, format, names.len()).map_or(Ok(()), line)?;
+        tally.record(printable(&names[index].0), result.map(drop));
+    }
+    let mut result = tally.end();
+    for source in locations.iter().rev().skip(1) {
+        if recursive && result.is_ok() {
+            result = remove_folders(source, &namespaces, format).await;
+        }
+    }
+    close(client).await;
+    result
+}
+
+/// Removes the folders that a move has emptied: local ones, or the objects by which S3 tools mark them.
+async fn remove_folders(source: &Location, namespaces: &Namespaces, format: Format) -> Result<(), Failure> {
+    match source {
+        Location::Local(folder) if folder.is_dir() => {
+            // `FOLDER/.` stays, and is empty.
+            let stays = remove_empty_folders(folder).is_err();
+            if stays && folder.read_dir().is_ok_and(|mut it| it.next().is_some()) {
+                warn(&format!("{} is not empty after the move: it may have new files", folder.display()), format);
+            }
+        }
+        Location::Remote { namespace, path, .. } if path.len() < KEY_BYTES_MAX => {
+            let prefix = if path.is_empty() { String::new() } else { format!("{path}/") };
+            namespaces[namespace].delete_folders(prefix).await?;
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Also fails a job that has a pipe or a device at one end.
+fn ends_of(job: &mut Job) -> Option<(End, End)> {
+    let file = |path: PathBuf| End::File(path.clone(), path.metadata().ok().map(Box::new));
+    let (source, target) = job.plan.as_ref().ok()?;
+    let source = match source {
+        Source::File(path) | Source::Started(path, _) => file(path.clone()),
+        Source::Object(objects, key) => End::Object(objects.clone(), key.clone()),
+    };
+    let target = match target {
+        Target::Object(objects, key) => End::Object(objects.clone(), key.clone()),
+        Target::File(path) => file(path.clone()),
+        Target::InFolder(root, relative) => file(root.join(relative)),
+        Target::Stdout => unreachable!("mv refuses standard output"),
+    };
+    for end in [&source, &target] {
+        if let End::File(path, Some(about)) = end
+            && !about.is_file()
+        {
+            job.plan = Err(Failure::usage(printable(&format!("{} is not a regular file", path.display()))));
+        }
+    }
+    Some((source, target))
+}
+
+impl End {
+    fn address(&self) -> String {
+        match self {
+            Self::File(path, _) => path.display().to_string(),
+            Self::Object(objects, key) => address(objects, key.as_str()),
+        }
+    }
+}
+
+/// A target that is also a source would count as copied, and then be deleted.
+fn check_overlap(moves: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
+    let (sources, targets): (BTreeSet<String>, BTreeSet<String>) = moves.unzip();
+    match sources.intersection(&targets).next() {
+        Some(both) => Err(Failure::usage(printable(&format!("{both} is both a source and a target")))),
+        None => Ok(()),
+    }
+}
+
+/// Whether an origin must have the copy before its source goes. The journals suffice unless the source is in an
+/// origin, a hold may end before the upload, or the journals do not have the copy.
+fn needs_origin(source: Option<Option<UploadState>>, copy: Option<UploadState>, has_hold: bool) -> bool {
+    let is_in_origin = |state| matches!(state, None | Some(UploadState::Uploaded));
+    source.is_some_and(is_in_origin) || is_in_origin(copy) || has_hold && copy != Some(UploadState::Never)
+}
+
+/// Waits until the copy is safe.
+async fn secure(source: &End, target: &End, copied: &mut Copied, timeout: Duration) -> Result<(), Failure> {
+    let same_file = || Failure::usage("the file is the object itself, in the origin's folder");
+    match target {
+        End::File(path, before) => {
+            if let (End::Object(objects, _), Some(before)) = (source, before)
+                && is_origins_file(objects, &copied.stat, before)
+            {
+                return Err(same_file());
+            }
+            let own = path.clone();
+            let synced = spawn_blocking(move || sync_with_folders(&own)).await.map_err(Failure::error)?;
+            synced.map_err(|error| Failure::of_file(path, &error))
+        }
+        End::Object(objects, key) => {
+            let copy = &copied.stat;
+            if needs_origin(copied.source.as_ref().map(|it| it.state), copy.state, copy.hold_left.is_some()) {
+                let found = objects.persist(slice::from_ref(key), timeout).await.remove(0)?;
+                if !is_same(&found, copy) {
+                    return Err(Failure::new(Code::Conflict, "its copy has been replaced"));
+                }
+                copied.stat = found;
+            }
+            match source {
+                End::File(_, Some(before)) if is_origins_file(objects, &copied.stat, before) => Err(same_file()),
+                _ => Ok(()),
+            }
+        }
+    }
+}
+
+/// The ETag of an object in a folder origin begins with its inode and time of modification.
+fn is_origins_file(objects: &Objects, stat: &ObjectStat, file: &Metadata) -> bool {
+    let start = format!("{:x}-{:x}.{:x}-", file.ino(), file.mtime(), file.mtime_nsec());
+    objects.policy().origin.as_ref().is_some_and(|origin| origin.kind() == OriginKind::Folder)
+        && stat.etag.as_ref().is_some_and(|etag| etag.starts_with(&start))
+}
+
+fn is_same(one: &ObjectStat, other: &ObjectStat) -> bool {
+    one.version == other.version && (one.version.is_some() || one.etag == other.etag)
+}
+
+/// Makes a file and its name survive a power cut. Any folder above it may be new.
+fn sync_with_folders(path: &Path) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let file = File::open(&path)?;
+    file.sync_all()?;
+    let device = file.metadata()?.dev();
+    // The copy has created no folder that it cannot open, or that is on another device.
+    let folders = folder_of(&path).ancestors().map_while(|folder| File::open(folder).ok());
+    folders.take_while(|it| it.metadata().is_ok_and(|it| it.dev() == device)).try_for_each(|it| it.sync_all())
+}
+
+async fn remove(source: &End, copied: &Copied, deleter: Deleter) -> Result<Left, Failure> {
+    match source {
+        End::File(path, before) => {
+            match path.metadata() {
+                Ok(now) if before.as_ref().is_some_and(|before| is_unchanged(before, &now)) => {}
+                Ok(_) => return Err(Failure::new(Code::Conflict, "it has changed meanwhile")),
+                // The link leads to another source, which is moved by now.
+                Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => {}
+                Err(error) => return Err(Failure::of_file(path, &error)),
+            }
+            fs::remove_file(path).map(|()| Left::Nothing).map_err(|error| Failure::of_file(path, &error))
+        }
+        End::Object(objects, _) => {
+            let read = copied.source.as_ref().expect("the copy of an object has its source");
+            let row = deleter.delete_unchanged(objects, read).await?;
+            Ok(deleter.left(&Ok(row)))
+        }
+    }
+}
+
+/// A writer can restore the time of modification, but not that of the last change. Removing another hard link moves
+/// that too.
+fn is_unchanged(before: &Metadata, now: &Metadata) -> bool {
+    let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
+    let changed = |it: &Metadata| (it.ctime(), it.ctime_nsec());
+    identity(before) == identity(now) && (changed(before) == changed(now) || before.nlink() != now.nlink())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use UploadState::{Manual, Never, Pending, Uploaded};
+
+    #[test]
+    fn a_move_never_leaves_an_object_less_safe_than_it_was() {
+        for (source, copy, has_hold, expected) in [
+            (None, Some(Pending), false, false),
+            (None, Some(Pending), true, true),
+            (None, Some(Never), true, false),
+            (None, None, false, true),
+            (Some(Some(Manual)), Some(Manual), false, false),
+            (Some(Some(Uploaded)), Some(Pending), false, true),
+            (Some(None), Some(Never), false, true),
+        ] {
+            assert_eq!(needs_origin(source, copy, has_hold), expected, "{source:?} to {copy:?}, {has_hold}");
+        }
+    }
+
+    #[test]
+    fn a_target_that_is_also_a_source_is_refused() {
+        let check = |moves: &[(&str, &str)]| check_overlap(moves.iter().map(|it| (it.0.into(), it.1.into()))).is_ok();
+        assert!(check(&[("a/x", "a/b/x")]));
+        assert!(!check(&[("a", "a")]) && !check(&[("a/x", "a/b/x"), ("a/b/x", "a/b/b/x")]));
+    }
+}

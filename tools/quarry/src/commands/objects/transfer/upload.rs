@@ -1,0 +1,208 @@
+//! Stores a source as an object, unless the object has its bytes.
+
+use crate::commands::objects::{
+    input::{Input, SAVED_MS, Source},
+    markers::delete_marker,
+    state_name,
+    transfer::{Copied, Step, Transfers, compare, compare::Hasher, existing::confirm},
+    warn,
+};
+use futures::future::OptionFuture;
+use quarry_client::{CallError, Metadata, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState};
+use quarry_proto::cause::Cause;
+use quarry_tools_common::exit::{Code, Failure};
+use quarry_wire::{object::is_content_type, units::millis};
+use std::{sync::atomic::Ordering, time::SystemTime};
+
+impl Transfers {
+    /// Where puts overwrite, only a source that can be read twice is compared first.
+    pub(super) async fn upload(
+        &self,
+        step: Step<'_>,
+        mut input: Input,
+        objects: &Objects,
+        key: &ObjectKey,
+    ) -> Result<Copied, Failure> {
+        if objects.overwrites()
+            && self.skip_same
+            && !self.is_conditional
+            && step.source.is_some()
+            && input.length.is_some()
+        {
+            let mut exists = false;
+            let options = self.options.clone().if_absent();
+            let failure = match self.create(step, input, objects, key, options, &mut exists).await {
+                Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
+                result => return result,
+            };
+            // No put replaces another program's object.
+            let own = objects.stat(key).await?.map(|stat| stat.version.map(|_| stat));
+            match own {
+                Some(Some(stat)) if self.dry_run => {
+                    return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
+                }
+                Some(Some(_)) => self.markers.release(step.job).await?,
+                _ if self.dry_run => return Err(failure),
+                _ => {}
+            }
+            input = self.reopen(step).await?;
+        }
+        self.create(step, input, objects, key, self.options.clone(), &mut false).await
+    }
+
+    /// Stores `input`, or compares it with the existing object. Sets `is_taken` in that case.
+    async fn create(
+        &self,
+        step: Step<'_>,
+        mut input: Input,
+        objects: &Objects,
+        key: &ObjectKey,
+        options: ObjectOptions,
+        is_taken: &mut bool,
+    ) -> Result<Copied, Failure> {
+        let source = input.stat.clone();
+        let stored = match self.dry_run {
+            true => Err(ObjectError::Exists { key: key.clone(), version: None }),
+            false => Box::pin(self.put(step, &mut input, objects, key, options)).await?,
+        };
+        let exists = match stored {
+            Ok(stat) => return Ok(Copied { bytes: stat.length, stat, source, already: false }),
+            Err(error @ ObjectError::Exists { .. }) => Failure::from(error),
+            Err(error) => return Err(error.into()),
+        };
+        *is_taken = true;
+        let Some(mut stat) = (if self.skip_same { objects.stat(key).await? } else { None }) else {
+            return Err(exists);
+        };
+        if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
+            return Err(exists.about(|_| format!("the object {key} exists already, in state {}", state_name(&stat))));
+        }
+        if !input.rewind() {
+            return Err(exists.about(|_| format!("another put has created the object {key} meanwhile")));
+        }
+        let is_same = match Box::pin(compare::by_record(&mut input, &stat)).await? {
+            Some(is_same) => is_same,
+            None => {
+                let mut theirs = Input::open(Source::Object(objects.clone(), key.clone()), None).await?;
+                stat = theirs.stat.clone().unwrap_or(stat);
+                Box::pin(compare::by_reading(&mut input, &mut theirs)).await?
+            }
+        };
+        if !is_same {
+            let message = format!("the object {key} exists with other bytes");
+            return Err(exists.about(|_| message));
+        }
+        let moved = source.as_ref().filter(|_| self.is_move);
+        if let Some(difference) = self.requested.difference(objects, &stat, moved, self.wait_origin.is_some()) {
+            let message = format!("the object {key} exists with the same bytes, but {difference}");
+            return Err(exists.about(|_| message));
+        }
+        // An outdated marker is never uploaded, and is put again.
+        if let Some(naming) = step.naming
+            && self.markers.is_outdated(objects, &stat, naming).await?
+        {
+            if self.is_conditional {
+                return Err(exists.about(|_| format!("the marker {key} exists, but names other objects")));
+            }
+            // Its bytes are those of the source, so this loses nothing, even where objects are created once.
+            delete_marker(objects, &stat).await?;
+            let stat =
+                Box::pin(self.put(step, &mut self.reopen(step).await?, objects, key, self.options.clone())).await??;
+            return Ok(Copied { bytes: stat.length, stat, source, already: false });
+        }
+        let confirmed = if self.dry_run { Ok(stat) } else { confirm(objects, stat, self.wait_origin).await };
+        let stat = match confirmed {
+            Err(error @ ObjectError::Changed { .. }) => return Err(exists.about(|it| format!("{it}, but {error}"))),
+            result => result?,
+        };
+        Ok(Copied { bytes: stat.length, stat, source, already: true })
+    }
+
+    /// Stores `input` with the attributes of its source. The outer error is that of the source.
+    async fn put(
+        &self,
+        step: Step<'_>,
+        input: &mut Input,
+        objects: &Objects,
+        key: &ObjectKey,
+        options: ObjectOptions,
+    ) -> Result<Result<ObjectStat, ObjectError>, Failure> {
+        let inherited = input.stat.as_ref().and_then(|stat| stat.content_type.as_ref());
+        let inherited = inherited.filter(|text| self.requested.content_type.is_none() && is_content_type(text));
+        let options = inherited.into_iter().fold(options, ObjectOptions::content_type);
+        let metadata = self.requested.metadata.as_ref().or_else(|| Some(&input.stat.as_ref()?.metadata));
+        let metadata = metadata.cloned().unwrap_or_default();
+        let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
+        let options = options.metadata(metadata.clone()).progress(self.stored.clone());
+        if let Some(naming) = step.naming.filter(|naming| !naming.parts.is_empty()) {
+            let dated = naming.saved.and_then(|saved| with_time(&metadata, saved)).unwrap_or(metadata);
+            let marking = options.clone().metadata(dated).after(naming.parts.clone());
+            match self.write(input, &objects.with_options(marking), key).await? {
+                Err(error) if lacks_markers(&error) && input.rewind() => {
+                    let text =
+                        format!("{key} may reach the origin before its parts: the cluster is too old for markers");
+                    warn(&text, self.markers.format);
+                }
+                result => return Ok(result),
+            }
+        }
+        self.write(input, &objects.with_options(options), key).await
+    }
+
+    async fn write(
+        &self,
+        input: &mut Input,
+        objects: &Objects,
+        key: &ObjectKey,
+    ) -> Result<Result<ObjectStat, ObjectError>, Failure> {
+        let known = compare::known_digest(input);
+        if let Some(bytes) = input.whole().cloned() {
+            return Ok(objects.put_with(key, bytes, known.unwrap_or_default()).await);
+        }
+        if let Some(window) = input.window().filter(|_| !self.hashes) {
+            return Ok(objects.put_file(key, &window.file, window.range.clone()).await);
+        }
+        let mut writer = match objects.create(key).await {
+            Ok(writer) => writer,
+            Err(error) => return Ok(Err(error)),
+        };
+        // The hash is of the very chunks that are stored, whatever happens to the file.
+        let mut hasher = (self.hashes && known.is_none()).then(Hasher::new);
+        let mut next = input.next().await?;
+        while let Some(chunk) = next {
+            let hash = OptionFuture::from(hasher.map(|hasher| hasher.add(chunk.clone())));
+            let write = async {
+                match writer.write(&chunk).await {
+                    Ok(()) => input.next().await.map(Ok),
+                    Err(error) => Ok(Err(error)),
+                }
+            };
+            let (hashed, read) = tokio::join!(hash, write);
+            hasher = hashed.transpose()?;
+            next = match read? {
+                Ok(next) => next,
+                Err(error) => return Ok(Err(error)),
+            };
+        }
+        // Ctrl-C also kills the writer of a pipe, and that end of input may arrive before the signal is handled.
+        if self.is_interrupted.load(Ordering::SeqCst) {
+            std::future::pending::<()>().await;
+        }
+        Ok(writer.finish_with(hasher.map(Hasher::finish).or(known).unwrap_or_default()).await)
+    }
+}
+
+/// Adds the time of the save, by which a run orders its checkpoints however they were copied. `None` without room.
+fn with_time(metadata: &Metadata, saved: SystemTime) -> Option<Metadata> {
+    let text = millis(saved.duration_since(SystemTime::UNIX_EPOCH).ok()?).to_string();
+    let stated = metadata.get(SAVED_MS).is_none().then_some((SAVED_MS, text.as_str()));
+    Metadata::new(metadata.iter().chain(stated)).ok()
+}
+
+/// Whether the cluster runs a release without markers, or has not finished the upgrade from one.
+fn lacks_markers(error: &ObjectError) -> bool {
+    match error {
+        ObjectError::Call(CallError::Refused(refusal)) => Cause::of(refusal) == Cause::StateVersion,
+        error => matches!(error, ObjectError::ClusterTooOld),
+    }
+}
