@@ -59,7 +59,8 @@ impl<M: Machine> Group<M> {
     ///
     /// # Errors
     /// [`RaftError::NotLeader`], also if a third node took over; [`RaftError::Membership`] if `to` is not a voter;
-    /// [`RaftError::DeadlinePassed`], after which the transfer may still complete.
+    /// [`RaftError::DeadlinePassed`], after which the transfer may still complete, or as soon as this node leads
+    /// again because `to` did not take over.
     pub async fn transfer_leader(&self, to: RaftNodeId, deadline: Instant) -> Result<(), RaftError> {
         let leads = |status: &GroupStatus, node: RaftNodeId| status.leader.as_ref().is_some_and(|(id, _)| *id == node);
         let status = self.status();
@@ -77,19 +78,20 @@ impl<M: Machine> Group<M> {
             .await?
             .map_err(|fatal| self.fatal(&fatal))?;
         let mut watch = self.watch();
-        // A different node may win the election, for instance if `to` is down.
-        let transferred = |status: &GroupStatus| status.leader.as_ref().is_some_and(|(id, _)| *id != self.inner.node);
+        // If `to` is down, another node wins an election, or this one does.
+        let term = status.term;
+        let transferred = |status: &GroupStatus| status.leader.is_some() && status.term > term;
+        let passed = || RaftError::DeadlinePassed { operation: format!("transfer of group {} to {to}", self.inner.id) };
         let done = watch.wait_for(|status| transferred(status) || status.fault.is_some());
         match timeout_at(deadline, done).await {
             Ok(Ok(status)) => match &status.fault {
                 None if leads(&status, to) => Ok(()),
+                None if leads(&status, self.inner.node) => Err(passed()),
                 None => Err(RaftError::NotLeader { leader: status.leader.clone() }),
                 Some(why) => Err(RaftError::Failed { why: why.clone() }),
             },
             Ok(Err(_)) => Err(RaftError::ShuttingDown),
-            Err(_) => {
-                Err(RaftError::DeadlinePassed { operation: format!("transfer of group {} to {to}", self.inner.id) })
-            }
+            Err(_) => Err(passed()),
         }
     }
 

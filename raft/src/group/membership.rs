@@ -45,7 +45,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Adds a node that receives the log and does not vote. Returns once the change is committed; the node may still
-    /// be catching up (see [`GroupStatus::matched`]).
+    /// be catching up (see [`matched`](crate::GroupStatus::matched)).
     ///
     /// # Errors
     /// [`RaftError::NotLeader`], [`RaftError::Membership`], [`RaftError::DeadlinePassed`].

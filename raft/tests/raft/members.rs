@@ -28,7 +28,7 @@ async fn a_transfer_returns_when_the_other_node_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_to_a_stopped_node_elects_another_voter() {
+async fn a_transfer_to_a_stopped_node_ends_with_an_election() {
     let mut cluster = Cluster::formed(3, |config| config).await;
     cluster.write(0, 10).await;
     // A follower that lacks an entry cannot win the election.
@@ -39,8 +39,15 @@ async fn a_transfer_to_a_stopped_node_elects_another_voter() {
     let window = cluster.config(from).timing.election_max;
     until("both followers reply", || cluster.group(from).answering(window) == others.iter().copied().collect()).await;
     cluster.stop(gone).await;
-    let refused = cluster.group(from).transfer_leader(gone, test_deadline()).await.unwrap_err();
-    assert!(matches!(refused, RaftError::NotLeader { leader: Some((id, _)) } if id == left), "{refused}");
+    let (term, deadline) = (cluster.group(from).status().term, test_deadline());
+    match cluster.group(from).transfer_leader(gone, deadline).await.unwrap_err() {
+        RaftError::NotLeader { leader: Some((id, _)) } => assert_eq!(id, left),
+        RaftError::DeadlinePassed { .. } => {
+            assert!(tokio::time::Instant::now() < deadline, "the transfer ends with the election");
+            assert!(cluster.group(from).leads().is_some_and(|(led, _)| led > term));
+        }
+        other => panic!("{other}"),
+    }
     cluster.write(1, 10).await;
     let leader = cluster.leader().await;
     until("the stopped node no longer replies", || cluster.group(leader).answering(window).len() == 1).await;
