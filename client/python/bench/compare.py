@@ -14,7 +14,7 @@ from shutil import which
 from statistics import median
 
 import quarry_store
-from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake, start_redis, output_file
+from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, output_file, start_mooncake, start_redis
 
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.

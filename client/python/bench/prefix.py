@@ -19,7 +19,7 @@ import numpy as np
 
 from compare import print_row, start_quarry
 from contenders import POOL_BYTES, Mooncake, Redis
-from processes import start_mooncake, start_redis, output_file
+from processes import output_file, start_mooncake, start_redis
 from quarry_store.blocks import BlockClient
 
 

@@ -31,7 +31,6 @@ use fetch::{
     Fetcher,
     records::{FailedRegions, RecordLookups},
 };
-use futures::future::BoxFuture;
 use journal::JournalReader;
 pub(crate) use journal::locate::Located;
 use parking_lot::Mutex;

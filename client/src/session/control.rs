@@ -24,7 +24,7 @@ use crate::{
     stats::Counters,
 };
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use quarry_cluster::{AttemptError, AttemptFailure, AttemptLimit, CallPolicy, Channels, LeaderSearch, Leaders, Link};
 use quarry_proto::{

@@ -5,6 +5,7 @@
 
 pub(crate) mod identity;
 pub(crate) mod meta_client;
+pub(crate) mod names;
 pub(crate) mod registration;
 pub(crate) mod revoked;
 pub(crate) mod view;

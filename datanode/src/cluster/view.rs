@@ -3,7 +3,7 @@
 //! Changes are accepted from any meta node, because the root signs certificates and revocations and the generation is
 //! monotonic.
 
-use crate::membership::names::Names;
+use crate::cluster::names::Names;
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
 use quarry_proto::v1;

@@ -4,7 +4,7 @@
 //! region and rotates its read key, and `re_sign` rotates the signing key. `peers` finds the data nodes that this one
 //! cannot reach.
 
-pub(crate) mod names;
+mod discover;
 pub(crate) mod peers;
 pub(crate) mod re_sign;
 pub(crate) mod regions;

@@ -295,7 +295,7 @@ fn encryption_takes_one_source_of_master_keys_from_the_file_or_the_environment()
         assert_eq!(read(&Overrides::default()).unwrap().master_key_command.unwrap(), [&program, "--key", "a, b"]);
         jail.create_file("meta.toml", &format!("{META}[encryption]\nmaster_key_file = 'master.key'"))?;
         assert!(read(&Overrides::default()).unwrap_err().to_string().contains("found both"));
-        assert!(load::<MetaFile>(&path, &Overrides::default()).is_ok());
+        assert!(is_encrypted(&path).unwrap());
         Ok(())
     });
 }

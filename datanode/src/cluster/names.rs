@@ -1,15 +1,8 @@
 //! Namespace names from the directory's feed. They authorize clients that are limited to certain namespaces.
 
-use crate::{calls::refusals::not_ready, membership::sync::ClusterSync};
-use quarry_proto::{refusal::Refusal, v1};
-use quarry_trust::NamespaceNames;
+use quarry_proto::v1;
 use quarry_wire::ids::{FeedNumber, Generation, NamespaceId};
-use std::{collections::BTreeMap, time::Duration};
-use tokio::time::{Instant, sleep};
-
-/// How long a call waits for the name of a new namespace.
-const DISCOVER_TIMEOUT: Duration = Duration::from_secs(1);
-const DISCOVER_PAUSE: Duration = Duration::from_millis(50);
+use std::collections::BTreeMap;
 
 /// The names of the namespaces that the feed has shown in its newest generation.
 #[derive(Default)]
@@ -32,25 +25,6 @@ impl Names {
 
     pub(crate) fn get(&self, generation: Generation, id: NamespaceId) -> Option<String> {
         self.by_id.get(&id).filter(|_| self.generation == Some(generation)).cloned()
-    }
-}
-
-#[tonic::async_trait]
-impl NamespaceNames for ClusterSync {
-    fn name(&self, id: NamespaceId) -> Option<String> {
-        self.view().namespace_name(id)
-    }
-
-    async fn discover(&self, id: NamespaceId) -> Result<String, Refusal> {
-        let deadline = Instant::now() + DISCOVER_TIMEOUT;
-        while Instant::now() < deadline {
-            self.refresh(deadline).await;
-            if let Some(name) = self.name(id) {
-                return Ok(name);
-            }
-            sleep(DISCOVER_PAUSE).await;
-        }
-        Err(not_ready(&format!("this data node does not know {id}"), 100))
     }
 }
 
