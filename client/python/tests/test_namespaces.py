@@ -81,3 +81,11 @@ def test_options_have_both_of_their_names(client: Client, ttl: str, min_copies: 
         client.create_namespace(uuid.uuid4().hex, copies=2, **{min_copies: 3})
     with pytest.raises(TypeError, match="only one"):
         objects.put("both", b"", ttl=1, hold=1)
+
+
+def test_invalid_options_are_refused_by_their_names(client: Client, namespace: Namespace) -> None:
+    with pytest.raises(TypeError, match="ttl must be a number of seconds"):
+        namespace.put("key", b"", ttl="1h")
+    for invalid in (0, "1"):
+        with pytest.raises(qs.InvalidArgumentError, match="min_copies must be 1 to 3"):
+            client.create_namespace(uuid.uuid4().hex, min_copies=invalid)

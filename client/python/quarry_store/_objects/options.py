@@ -126,6 +126,8 @@ def ttl_of(ttl: Seconds | None, hold: Seconds | None) -> Seconds | None:
     """Accepts either name of the setting."""
     if ttl is not None and hold is not None:
         raise TypeError("hold is another name for ttl: pass only one")
+    if isinstance(ttl, str):
+        raise TypeError(f"ttl must be a number of seconds or a timedelta, found {ttl!r}")
     return hold if ttl is None else ttl
 
 
@@ -133,6 +135,8 @@ def min_copies_of(min_copies: int | None, least: int | None) -> int | None:
     """Accepts either name of the setting."""
     if min_copies is not None and least is not None:
         raise TypeError("least is another name for min_copies: pass only one")
+    if min_copies is not None and min_copies not in (1, 2, 3):
+        raise InvalidArgumentError(f"min_copies must be 1 to 3, found {min_copies!r}")
     return least if min_copies is None else min_copies
 
 
