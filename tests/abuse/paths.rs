@@ -59,7 +59,7 @@ async fn unreachable(client: &Client, limit: Duration) -> Vec<(NodeId, PathError
     probes.into_iter().filter_map(|probe| Some((probe.node, probe.outcome.err()?))).collect()
 }
 
-/// Covers the probes of `client/src/endpoints`, the pings of `datanode/src/cluster/peers.rs`, and their reports.
+/// Covers the probes of `client/src/endpoints`, the pings of `datanode/src/membership/peers.rs`, and their reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_path_costs_only_its_own_values_and_health_names_it() {
     if std::env::var_os(INSIDE).is_none() {

@@ -72,7 +72,8 @@ impl Reader {
 }
 
 /// A restarted region has a new incarnation and new keys (`meta/state/src/directory/regions.rs`,
-/// `datanode/src/memory/regions.rs`). Readers skip unreachable and invalid copies (`client/src/read/fetch/plan.rs`).
+/// `datanode/src/membership/regions.rs`).
+/// Readers skip unreachable and invalid copies (`client/src/read/fetch/plan.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_node_restarts_fail_no_read_of_a_value_with_a_live_copy() {
     let mut cluster = TestCluster::start_small(2, 128 << 20).await;

@@ -81,7 +81,7 @@ async fn readers_skip_copies_signed_by_a_revoked_node() {
     client.close().await.unwrap();
 }
 
-/// A key rotation signs the node's attestations (`datanode/src/cluster/re_sign.rs`) and region records again.
+/// A key rotation signs the node's attestations (`datanode/src/membership/re_sign.rs`) and region records again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_stay_readable_after_key_rotation_and_revocation() {
     let cluster = TestCluster::start_small(2, 64 << 20).await;
