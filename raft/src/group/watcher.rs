@@ -17,7 +17,8 @@ use tokio::time::sleep;
 /// How long log progress may take to appear in the watched status. Elections and faults appear immediately.
 const STATUS_DEBOUNCE: Duration = Duration::from_millis(1);
 
-/// Starts the task that publishes the status, until the group stops or nobody watches it.
+/// Spawns a task that converts openraft's metrics to [`GroupStatus`], and returns the receiver of its watch channel.
+/// The task ends when the Raft core stops or the last receiver is dropped.
 pub(super) fn watch_status(
     id: GroupId,
     raft: &Node,
