@@ -16,7 +16,7 @@
 use crate::{
     Access, FabricAddress, FabricError,
     backend::raw::{BindAddress, Completion, CompletionError, Direction, Piece, PostRequest, strerror},
-    memory::copy_opaque,
+    memory::copy::copy_opaque,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::{

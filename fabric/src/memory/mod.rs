@@ -4,6 +4,7 @@
 //! them. A peer may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and
 //! validate the copy.
 
+pub(crate) mod copy;
 pub(crate) mod locked;
 pub(crate) mod pieces;
 pub(crate) mod pool;
@@ -11,6 +12,7 @@ pub(crate) mod registration;
 
 use crate::FabricError;
 use bytes::Bytes;
+use copy::copy_opaque;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 use std::{
     fmt,
@@ -237,99 +239,6 @@ impl fmt::Debug for Memory {
 
 fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
     FabricError::System { call, text: error.to_string(), hint: crate::error::errno_hint(error.raw_os_error()) }
-}
-
-/// Copies each byte once with inline assembly. The compiler can therefore neither reread the source after the copy was
-/// validated nor assume that it has no concurrent writers.
-///
-/// # Safety
-/// Both ranges are mapped for `length` bytes and do not overlap.
-#[cfg(target_arch = "x86_64")]
-pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
-    // On AMD processors `rep movsb` is many times slower if the destination lies just past the source, modulo 4096.
-    // That is the usual distance between a payload in its slot and in its journal record.
-    let is_slow = (1..BLOCK_BYTES).contains(&(to.addr().wrapping_sub(from.addr()) % 4096));
-    let done = if is_slow { length - length % BLOCK_BYTES } else { 0 };
-    if done > 0 {
-        // SAFETY: the caller guarantees both ranges, and `done` is a multiple of the block size within them.
-        unsafe { copy_blocks(from, to, done) };
-    }
-    let from = from.wrapping_add(done);
-    let to = to.wrapping_add(done);
-    let length = length - done;
-    // SAFETY: the caller guarantees both ranges, and the ABI guarantees that the direction flag is clear.
-    unsafe {
-        std::arch::asm!(
-            "rep movsb",
-            inout("rcx") length => _,
-            inout("rsi") from => _,
-            inout("rdi") to => _,
-            options(nostack, preserves_flags)
-        );
-    }
-}
-
-/// The bytes that one round of [`copy_blocks`] moves.
-#[cfg(target_arch = "x86_64")]
-const BLOCK_BYTES: usize = 64;
-
-/// Copies each byte once through SSE2 registers, which every x86-64 processor has.
-///
-/// # Safety
-/// As for [`copy_opaque`], and `length` is a positive multiple of [`BLOCK_BYTES`].
-#[cfg(target_arch = "x86_64")]
-unsafe fn copy_blocks(from: *const u8, to: *mut u8, length: usize) {
-    // SAFETY: the loop accesses exactly `length` bytes of each range, with instructions that need no alignment.
-    unsafe {
-        std::arch::asm!(
-            "2:",
-            "movdqu {a}, [{from} + {at}]",
-            "movdqu {b}, [{from} + {at} + 16]",
-            "movdqu {c}, [{from} + {at} + 32]",
-            "movdqu {d}, [{from} + {at} + 48]",
-            "movdqu [{to} + {at}], {a}",
-            "movdqu [{to} + {at} + 16], {b}",
-            "movdqu [{to} + {at} + 32], {c}",
-            "movdqu [{to} + {at} + 48], {d}",
-            "add {at}, 64",
-            "cmp {at}, {length}",
-            "jb 2b",
-            from = in(reg) from,
-            to = in(reg) to,
-            length = in(reg) length,
-            at = inout(reg) 0_usize => _,
-            a = out(xmm_reg) _,
-            b = out(xmm_reg) _,
-            c = out(xmm_reg) _,
-            d = out(xmm_reg) _,
-            options(nostack)
-        );
-    }
-}
-
-/// Copies each byte once with volatile accesses, by words where both sides are aligned.
-///
-/// # Safety
-/// Both ranges are mapped for `length` bytes and do not overlap.
-#[cfg(not(target_arch = "x86_64"))]
-pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
-    let mut done = 0;
-    if (from as usize | to as usize) % 8 == 0 {
-        while done + 8 <= length {
-            // SAFETY: done + 8 <= length, and both pointers are aligned for u64.
-            let word = unsafe { from.add(done).cast::<u64>().read_volatile() };
-            // SAFETY: as above.
-            unsafe { to.add(done).cast::<u64>().write_volatile(word) };
-            done += 8;
-        }
-    }
-    while done < length {
-        // SAFETY: done < length.
-        let byte = unsafe { from.add(done).read_volatile() };
-        // SAFETY: done < length.
-        unsafe { to.add(done).write_volatile(byte) };
-        done += 1;
-    }
 }
 
 #[cfg(test)]
