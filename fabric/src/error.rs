@@ -9,13 +9,16 @@ use std::net::IpAddr;
 pub enum FabricError {
     /// The provider is unavailable, or libfabric returned a different one.
     #[error(
-        "libfabric {version} has no provider `{asked}` for one-sided operations (found: {found}); install libfabric 1.17 or newer \
-         (Debian: apt install libfabric1) and check FI_PROVIDER"
+        "libfabric {version} has no provider `{asked}` for one-sided operations (found: {found}); the bundled library has `tcp` and \
+         `verbs`, QUARRY_LIBFABRIC=host selects the host's, and FI_PROVIDER restricts that one"
     )]
     NoProvider { asked: String, found: String, version: String },
     /// The library is missing or cannot be loaded.
     #[error("libfabric cannot be loaded: {why}; install libfabric 1.17 or newer (Debian: apt install libfabric1)")]
     LibraryMissing { why: String },
+    /// The bundled library cannot load the host's libraries for RDMA cards.
+    #[error("RDMA cards need rdma-core 28 or newer (Debian: apt install ibverbs-providers librdmacm1): {why}")]
+    NoRdmaCore { why: String },
     /// The provider found no usable RDMA card.
     #[error(
         "libfabric finds no card for the provider `{name}` on this host: check the output of ibv_devices, install the card's driver (Debian: apt \
@@ -130,6 +133,7 @@ impl FabricError {
             Self::Library { call, .. } => *call != "fi_av_insert",
             Self::LibraryMissing { .. }
             | Self::LibraryTooOld { .. }
+            | Self::NoRdmaCore { .. }
             | Self::NoCard { .. }
             | Self::ProviderTooOld { .. }
             | Self::RegistrationCache { .. }

@@ -36,8 +36,9 @@ pub use address::FabricAddress;
 #[cfg(feature = "fake")]
 pub use backend::fake::{FakeNetwork, Faults};
 pub use backend::{
-    library::{has_card, prepare_environment},
+    library::{bundled_library, has_card},
     provider::{Provider, library_version},
+    settings::prepare_environment,
 };
 pub use endpoint::{
     Endpoint, EndpointConfig, Peer,

@@ -31,7 +31,8 @@ const SOURCES: &[&str] = &[
 ];
 
 /// Subfolders that do not affect the binary.
-const EXCLUDED: [&str; 8] = ["target", "tests", "examples", "benches", "python", "go", "emulators", "__pycache__"];
+const EXCLUDED: [&str; 9] =
+    ["target", "bundle", "tests", "examples", "benches", "python", "go", "emulators", "__pycache__"];
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));

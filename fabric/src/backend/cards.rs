@@ -3,7 +3,7 @@
 //! The checks use only name, version and settings, so they can be tested without RDMA hardware. The rules for cards
 //! were run on Linux's software card, and never on hardware.
 
-use crate::{FabricError, backend::library::SHARED_RECEIVE};
+use crate::{FabricError, backend::settings::SHARED_RECEIVE};
 use std::fmt;
 
 /// The first `ofi_rxm` version (1.18.1) whose endpoints reconnect after a refused operation.

@@ -1,11 +1,13 @@
 //! Dispatches between the two backends: libfabric and the in-memory fake.
 
+mod bundle;
 pub(crate) mod cards;
 #[cfg(feature = "fake")]
 pub(crate) mod fake;
 pub(crate) mod library;
 pub(crate) mod provider;
 pub(crate) mod raw;
+pub(crate) mod settings;
 
 use crate::{Access, FabricAddress, FabricError, Provider, SharedDomains, memory::locked};
 use raw::{BindAddress, Completion, Piece, PostRequest, WaitObject};

@@ -7,7 +7,7 @@ use crate::{
     Access, CongestionControl, FabricError, Memory,
     backend::{
         cards::{self, ProviderVersion, Traits, VERBS},
-        library::{SHARED_RECEIVE, cache_monitor, library},
+        library::{cache_monitor, library, shared_receive, without_verbs},
         raw::{self, BindAddress, Info},
     },
     endpoint::poller::STRIPES_MAX,
@@ -53,7 +53,7 @@ impl Card {
     /// Checks libfabric's settings. It may have read them before this crate loaded it, so the environment does not tell
     /// whether it caches registrations. A cache gives two registrations of the same bytes the same key.
     fn inspect(name: &str, info: Info) -> Result<Self, FabricError> {
-        cards::check_shared_receive(std::env::var(SHARED_RECEIVE).ok().as_deref())?;
+        cards::check_shared_receive(shared_receive().as_deref())?;
         let card = Self { ip: info.source_ip(), buffer_bytes: buffer_bytes() };
         let memory = Memory::allocate(1)?;
         let domain = Arc::new(raw::Domain::open(info)?);
@@ -90,14 +90,15 @@ impl Provider {
         let (major, minor) = library_version();
         match (major, minor) {
             (0, _) | (1, 0..17) => Err(FabricError::LibraryTooOld { found: format!("{major}.{minor}") }),
-            (1, 17) => Self::named("net"),
             _ => Self::named("tcp"),
         }
     }
 
-    /// Returns the provider `name`, for example one for RDMA hardware. `verbs` is short for `verbs;ofi_rxm`.
+    /// Returns the provider `name`, for example one for RDMA hardware. `verbs` is short for `verbs;ofi_rxm`, and
+    /// both `net` and `tcp` name the default.
     ///
     /// # Errors
+    /// [`FabricError::NoRdmaCore`] if the bundled library cannot use cards on this host.
     /// [`FabricError::NoProvider`] or [`FabricError::NoCard`] if libfabric does not return exactly this provider.
     /// [`FabricError::ProviderUnsupported`], [`FabricError::ProviderTooOld`], [`FabricError::RegistrationCache`] or
     /// [`FabricError::UnsafeSetting`] if it cannot support fencing. [`FabricError::CongestionControl`] for a wrong
@@ -106,7 +107,13 @@ impl Provider {
         let name = if name == "verbs" { VERBS } else { name };
         let traits = cards::traits(name)?;
         library()?;
+        // A configuration keeps working when the library changes.
+        let sockets = if library_version() == (1, 17) { "net" } else { "tcp" };
+        let name = if ["net", "tcp"].contains(&name) { sockets } else { name };
         // Check the library first, so that its problems are reported even on a host without a card.
+        if let Some(why) = without_verbs().filter(|_| traits.is_card) {
+            return Err(FabricError::NoRdmaCore { why: why.to_owned() });
+        }
         cards::check(name, traits, ProviderVersion::latest_of(library_version()), cache_monitor())?;
         let loopback = BindAddress { ip: IpAddr::V4(Ipv4Addr::LOCALHOST), port: None };
         let found = raw::discover(name, (!traits.is_card).then_some(&loopback)).map_err(|error| match error {
@@ -263,6 +270,7 @@ mod tests {
         let provider = Provider::detect().unwrap();
         let expected = if library_version() == (1, 17) { "net" } else { "tcp" };
         assert_eq!(provider.name(), expected);
+        assert_eq!([Provider::named("net"), Provider::named("tcp")], [Ok(provider.clone()), Ok(provider)]);
     }
 
     #[test]
@@ -284,7 +292,9 @@ mod tests {
         assert!(matches!(Provider::named("net\0"), Err(FabricError::BadProviderName { .. })));
         if library_version() == (1, 17) {
             // 1.17 returns `tcp;ofi_rxm` for `tcp`.
-            let Err(FabricError::NoProvider { found, .. }) = Provider::named("tcp") else { panic!("tcp was taken") };
+            let Err(FabricError::NoProvider { found, .. }) = raw::discover("tcp", None) else {
+                panic!("tcp was taken")
+            };
             assert_eq!(found, "tcp;ofi_rxm");
         }
     }

@@ -17,7 +17,7 @@
 
 mod library;
 
-pub use library::{FILE, Library, OpenError};
+pub use library::{FILE, Library, Lookup, OpenError};
 
 include!(concat!(env!("OUT_DIR"), "/bindings.rs"));
 

@@ -11,7 +11,7 @@ use std::{
     fmt,
 };
 
-/// The library's file name for the dynamic linker.
+/// The host library's file name for the dynamic linker.
 pub const FILE: &CStr = c"libfabric.so.1";
 
 /// The exported libfabric functions that Quarry uses; the rest are inline. The library is never unloaded.
@@ -25,6 +25,9 @@ pub struct Library {
     pub fi_version: unsafe extern "C" fn() -> u32,
     pub fi_strerror: unsafe extern "C" fn(c_int) -> *const c_char,
 }
+
+/// Answers a library's lookup of an environment variable, like `getenv`.
+pub type Lookup = unsafe extern "C" fn(*const c_char) -> *const c_char;
 
 /// The dynamic linker's error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,12 +50,31 @@ impl Library {
     /// # Safety
     /// `file` must be libfabric, because this runs its initialisers and those of its dependencies.
     pub unsafe fn open(file: &CStr) -> Result<Self, OpenError> {
-        // Resolve all symbols now, so that a missing function fails here rather than during an operation.
-        // SAFETY: the name is NUL-terminated, and the caller guarantees that the file is safe to load.
-        let handle = unsafe { libc::dlopen(file.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL | libc::RTLD_NODELETE) };
-        if handle.is_null() {
-            return Err(last_error(&format!("{} cannot be loaded", file.to_string_lossy())));
+        // SAFETY: the caller guarantees that the file is libfabric.
+        unsafe { Self::of(load(file)?) }
+    }
+
+    /// Like [`open`](Self::open), for a library that `fabric/bundle/build` made. It reads its settings from `lookup`.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    ///
+    /// # Safety
+    /// `file` must be such a library, and not in use yet. The strings of `lookup` must stay valid.
+    pub unsafe fn open_bundled(file: &CStr, lookup: Lookup) -> Result<Self, OpenError> {
+        // SAFETY: the caller guarantees the file, and the function's type matches `fabric/bundle/settings.c`.
+        unsafe {
+            let handle = load(file)?;
+            let use_settings: unsafe extern "C" fn(Lookup) =
+                std::mem::transmute(find(handle, c"quarry_use_settings", c"QUARRY_1")?);
+            use_settings(lookup);
+            Self::of(handle)
         }
+    }
+
+    /// # Safety
+    /// `handle` must be an open libfabric.
+    unsafe fn of(handle: *mut c_void) -> Result<Self, OpenError> {
         // SAFETY: the function types match the headers and are the same in all versions since 1.17.
         unsafe {
             Ok(Self {
@@ -65,6 +87,18 @@ impl Library {
             })
         }
     }
+}
+
+/// # Safety
+/// `file` must be safe to load.
+unsafe fn load(file: &CStr) -> Result<*mut c_void, OpenError> {
+    // Resolve all symbols now, so that a missing function fails here rather than during an operation.
+    // SAFETY: the name is NUL-terminated, and the caller guarantees that the file is safe to load.
+    let handle = unsafe { libc::dlopen(file.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL | libc::RTLD_NODELETE) };
+    if handle.is_null() {
+        return Err(last_error(&format!("{} cannot be loaded", file.to_string_lossy())));
+    }
+    Ok(handle)
 }
 
 /// # Safety

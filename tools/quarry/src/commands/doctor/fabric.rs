@@ -2,8 +2,8 @@
 
 use super::finding::Finding;
 use quarry_fabric::{
-    Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan, has_card,
-    library_version,
+    Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan,
+    bundled_library, has_card, library_version,
 };
 use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
@@ -31,7 +31,8 @@ pub(super) async fn check(
         return true;
     }
     let (major, minor) = library_version();
-    let version = format!("version {major}.{minor}");
+    let source = bundled_library().map_or_else(|| "the host's".to_owned(), |it| format!("bundled as {}", it.display()));
+    let version = format!("version {major}.{minor}, {source}");
     findings.push(if (major, minor) >= (1, 17) {
         Finding::ok("libfabric", version)
     } else {
@@ -74,14 +75,15 @@ pub(super) async fn check(
 fn remedy(error: &FabricError) -> &'static str {
     match error {
         FabricError::ProviderTooOld { .. } => {
-            "install a newer libfabric (Debian 13 and conda-forge have one), and name its folder in LD_LIBRARY_PATH"
+            "use Quarry's release files, which bring a newer libfabric, or name the folder of one in LD_LIBRARY_PATH"
         }
+        FabricError::NoRdmaCore { .. } => "install it, or leave out --provider to use TCP",
         FabricError::NoCard { .. } => WITHOUT_CARD,
         FabricError::CongestionControl { .. } => "change or unset QUARRY_CONGESTION_CONTROL",
         FabricError::RegistrationCache { .. } | FabricError::UnsafeSetting { .. } => {
             "unset the variable; Quarry then sets it"
         }
-        _ => "look at what fi_info lists, unset FI_PROVIDER, or choose another with --provider",
+        _ => "choose another with --provider",
     }
 }
 
