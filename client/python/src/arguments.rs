@@ -42,7 +42,7 @@ pub(crate) fn keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Key>> {
 
 pub(crate) fn seconds(name: &str, seconds: f64) -> Result<Duration, Exception> {
     let duration = Duration::try_from_secs_f64(seconds).ok().filter(|it| !it.is_zero() && *it <= DURATION_MAX);
-    let problem = if seconds > 1.0 { "is longer than a year" } else { "must be above 0 s" };
+    let problem = if seconds > 1.0 { "is too long" } else { "must be above 0 s" };
     duration.ok_or_else(|| Exception::invalid(format!("{name} {problem}: found {seconds}")))
 }
 

@@ -89,7 +89,11 @@ impl MissingDisks {
         let read = |it: &Directory| (it.node(node).is_some(), is_registered(it, node, instance), it.feed_position());
         let (is_known, has_joined, feed) = groups.directory.read_linearized(deadline, |it, _| read(it)).await?;
         if !is_known {
-            return Err(Refusal::node_refused(Reason::Unknown, node.0, format_args!("there is no data node {node}")));
+            return Err(Refusal::node_refused(
+                Reason::Unknown,
+                node.0,
+                format_args!("there is no data node {}", node.0),
+            ));
         }
         if has_joined && instance != 0 {
             let mut done = true;

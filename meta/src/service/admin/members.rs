@@ -410,7 +410,11 @@ fn check_data_node(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
             return Err(removed(node));
         }
         if directory.node(node).is_none() || !directory.is_certified(node, Role::DataNode) {
-            return Err(Refusal::node_refused(Reason::Unknown, node.0, format_args!("there is no data node {node}")));
+            return Err(Refusal::node_refused(
+                Reason::Unknown,
+                node.0,
+                format_args!("there is no data node {}", node.0),
+            ));
         }
         Ok(())
     })

@@ -163,8 +163,7 @@ pub fn check_region_bytes(bytes: u64) -> Option<String> {
     let unit = if bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { REGION_BYTES_MIN };
     let fits = (REGION_BYTES_MIN..=REGION_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(unit);
     (!fits).then(|| {
-        format!(
-            "{REGION_BYTES_MIN} to {REGION_BYTES_MAX} bytes each, in multiples of {REGION_BYTES_MIN}, from {REGION_BYTES_FULL} on of {EXTENT_BYTES}"
-        )
+        let (least, most, large, step) = (REGION_BYTES_MIN >> 20, REGION_BYTES_MAX >> 30, REGION_BYTES_FULL >> 30, EXTENT_BYTES >> 20);
+        format!("{least} MiB to {most} GiB each, as a multiple of {least} MiB, or of {step} MiB if it is {large} GiB or more")
     })
 }
