@@ -3,6 +3,7 @@
 mod arrows;
 mod bare;
 mod deploy;
+mod dist;
 mod execute;
 mod figures;
 mod libfabric;
@@ -32,6 +33,9 @@ enum Command {
     /// Test the manifests, units and compose file in deploy/. Needs python3 with venv, PyPI, kubectl, root, podman with
     /// runc, and mmdebstrap.
     Deploy(deploy::DeployArgs),
+    /// Make the files of a release in target/release-files: a wheel, an archive of the commands, and checksums. Needs
+    /// micromamba, python3 with venv, and PyPI.
+    Dist(dist::DistArgs),
     /// Measure a release build, and write the tables and plots of docs/performance.md and the README. Needs python3 with
     /// venv and pip, PyPI, and redis-server or root to install it.
     Figures(figures::FiguresArgs),
@@ -54,6 +58,7 @@ fn main() -> ExitCode {
         Command::Sim(args) => sim::run(&root, &args).map_err(Into::into),
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
+        Command::Dist(args) => dist::run(&root, &args).map_err(Into::into),
         Command::Upgrade => upgrade::run(&root).map_err(Into::into),
         Command::Screenshot => screenshot::run(&root).map_err(Into::into),
         Command::Bare(args) => bare::run(&root, &args).map_err(Into::into),
