@@ -3,6 +3,7 @@
 //! This crate does not depend on the daemons or their configuration, so a change there does not rebuild the benchmarks.
 #![warn(missing_docs)]
 
+pub mod completions;
 pub mod exit;
 pub mod fabric_args;
 pub mod key_form;

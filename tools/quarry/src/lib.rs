@@ -112,6 +112,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::BenchTarget(args) => bench::target::run(&args),
         Command::Demo(args) => demo::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
+        Command::Completions(args) => Ok(args.print(PROGRAM, &Cli::command())?),
         Command::DemoVerify(args) => {
             let client =
                 commands::values::connect(&args.namespace.connect, commands::values::DeadlineScope::Series).await?;

@@ -18,11 +18,12 @@ mod snapshot;
 mod survey;
 mod trust;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use quarry_admin as admin;
 use quarry_admin::{BootstrapPlan, Checkup, State};
 use quarry_build_id::VERSION;
 use quarry_tools_common::{
+    completions::CompletionsArgs,
     exit,
     exit::{CODES_HELP, Code, Failure, Format},
     named,
@@ -124,6 +125,8 @@ enum Command {
     /// Check whether a machine is suitable for a meta node.
     #[command(subcommand)]
     Check(check::CheckCommand),
+    /// Print the script that completes this command in a shell.
+    Completions(CompletionsArgs),
 }
 
 #[derive(Args, Debug)]
@@ -182,6 +185,7 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
         Command::Hash(args) => hash::run(args, format).await,
         Command::Log(command) => log::run(command, format),
         Command::Check(command) => check::run(command, format).await,
+        Command::Completions(args) => Ok(args.print(PROGRAM, &Cli::command()).map(|()| ExitCode::SUCCESS)?),
     }
 }
 

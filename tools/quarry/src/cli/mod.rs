@@ -29,6 +29,7 @@ use quarry_build_id::VERSION;
 use quarry_daemon::args::{DaemonArgs, LogFormat};
 pub(crate) use quarry_tools_common::key_form::KeyForm;
 use quarry_tools_common::{
+    completions::CompletionsArgs,
     exit::{CODES_HELP, Format},
     size,
 };
@@ -43,6 +44,7 @@ Environment:
   QUARRY_NAMESPACE           namespace of put, get, cat, stat, exists, ls, rm and persist
   QUARRY_HOST, QUARRY_ZONE   where a client runs, as in the data nodes' labels; it reads the nearest copy
   QUARRY_CONGESTION_CONTROL  TCP congestion control of the fabric, for example reno; by default the host's
+  QUARRY_LIBFABRIC           host uses the host's libfabric instead of the one that a release brings
   QUARRY_LOG                 what is logged to stderr, for example info or quarry_meta=debug; without it
                              daemons log info and commands nothing
   QUARRY_LOG_FORMAT          text or json
@@ -137,6 +139,8 @@ pub(crate) enum Command {
     /// Run the reader process of the demo.
     #[command(hide = true)]
     DemoVerify(VerifyArgs),
+    /// Print the script that completes this command in a shell.
+    Completions(CompletionsArgs),
 }
 
 #[derive(Args, Debug)]
