@@ -105,3 +105,14 @@ async fn python_needs_no_variable_and_reports_a_library_that_was_initialised_bef
     let refused = run("preloaded").await;
     assert!(refused.contains("FI_MR_CACHE_MONITOR=disabled") && refused.contains("already used"), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an RDMA card: run tools/test-verbs"]
+async fn the_bundled_library_works_beside_another_that_is_configured_for_efa() {
+    let cluster = cluster(2, |_| {}).await;
+    let python = std::env::var("QUARRY_TEST_PYTHON").unwrap();
+    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/python/tests/on_verbs.py");
+    let script = format!("QUARRY_LIBFABRIC=$LD_LIBRARY_PATH/quarry '{python}' '{program}' bundled $QUARRY_CLUSTER");
+    let output = shell(&cluster.cluster_file(), &script).await;
+    assert!(output.succeeded(), "{output:?}");
+}

@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -35,6 +36,18 @@ def after_another_user_of_libfabric(cluster: str) -> None:
             print(error)
 
 
+def bundled_beside_another(cluster: str) -> None:
+    theirs = {"FI_PROVIDER": "efa", "FI_MR_CACHE_MONITOR": "userfaultfd"}
+    os.environ.update(theirs)
+    # The global scope offers that library's symbols to every library that is loaded later.
+    other = ctypes.CDLL("libfabric.so.1", ctypes.RTLD_GLOBAL)
+    assert other.fi_getparams(ctypes.byref(ctypes.c_void_p()), ctypes.byref(ctypes.c_int())) == 0
+    transfers(cluster)
+    inherited = subprocess.run(["env"], capture_output=True, text=True, check=True).stdout.splitlines()
+    assert dict(line.split("=") for line in inherited if line.startswith("FI_")) == theirs
+
+
 if __name__ == "__main__":
     assert not [name for name in os.environ if name.startswith("FI_")]
-    {"transfers": transfers, "preloaded": after_another_user_of_libfabric}[sys.argv[1]](sys.argv[2])
+    cases = {"transfers": transfers, "preloaded": after_another_user_of_libfabric, "bundled": bundled_beside_another}
+    cases[sys.argv[1]](sys.argv[2])
