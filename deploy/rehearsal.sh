@@ -3,7 +3,8 @@
 #
 # Needs root, podman, runc, netavark, aardvark-dns, iptables and iproute2. BINARIES is the folder with the two binaries.
 # BASE_ARCHIVE is a Debian 12 root, so that nothing is downloaded (mmdebstrap --variant=minbase
-# --include=libfabric1,systemd,systemd-sysv bookworm FILE). `cargo xtask deploy` sets both.
+# --include=ca-certificates,ibverbs-providers,librdmacm1,libfabric1,systemd,systemd-sysv bookworm FILE).
+# `cargo xtask deploy` sets both.
 set -euo pipefail
 : "${BINARIES:?the folder of quarry and raft-admin}" "${BASE_ARCHIVE:?an archive of a Debian 12 root with libfabric1 and systemd}"
 for tool in podman runc ip iptables nsenter "$@"; do

@@ -81,7 +81,8 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
         if !archive.exists() {
             let temporary = args.dir.join("base.new.tar");
             let mut make = Command::new("mmdebstrap");
-            make.args(["--variant=minbase", "--include=libfabric1,systemd,systemd-sysv", "bookworm"]).arg(&temporary);
+            let packages = "--include=ca-certificates,ibverbs-providers,librdmacm1,libfabric1,systemd,systemd-sysv";
+            make.args(["--variant=minbase", packages, "bookworm"]).arg(&temporary);
             execute("mmdebstrap", &mut make)?;
             fs::rename(&temporary, &archive).map_err(io(&archive))?;
         }

@@ -1,9 +1,8 @@
 # The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card, huge
-# pages and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. Debian 12's
-# libfabric is too old, so build the image with BASE=docker.io/library/debian:13-slim PACKAGES=ibverbs-providers. The
-# host's address must be the card's. Adapt the resource names of the card and of huge pages to your device plugin and
-# kernel. The container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not
-# lift that limit for a non-root user.
+# pages and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. The host's address
+# must be the card's. Adapt the resource names of the card and of huge pages to your device plugin and kernel. The
+# container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not lift that
+# limit for a non-root user.
 #
 # Network policies cannot select host-network pods by label. The meta nodes therefore admit the hosts by address
 # (replace 10.0.0.0/16), and the quarry-datanode policy does not apply. Protect the data nodes' ports, including the
