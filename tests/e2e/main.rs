@@ -10,6 +10,7 @@ mod commands;
 mod commits;
 mod drops;
 mod eviction;
+mod examples;
 mod health;
 mod hints;
 mod leases;
