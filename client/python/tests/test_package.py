@@ -1,6 +1,5 @@
 """The docs' examples and the type stubs."""
 
-import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -12,14 +11,20 @@ from quarry_store import LocalCluster
 from support import ROOT, code_blocks, run_python
 
 
-def test_the_first_commands_print_a_stored_value() -> None:
-    _, _, script = shlex.split(code_blocks("docs/use/python.md", "sh")[0].splitlines()[2])
-    assert run_python(script) == "<Value b'hello', 5 bytes>\n"
+def test_the_readme_prints_a_stored_value() -> None:
     assert run_python(*code_blocks("README.md", "python")) == "b'hello'\n"
 
 
 @pytest.mark.parametrize(
-    "page", ["docs/start/tutorial.md", "docs/use/python.md", "docs/use/python-metrics.md", "docs/use/engines/README.md"]
+    "page",
+    [
+        "docs/start/tutorial.md",
+        "docs/use/objects.md",
+        "docs/use/python.md",
+        "docs/use/python-metrics.md",
+        "docs/use/tuning.md",
+        "docs/use/values.md",
+    ],
 )
 def test_the_examples_of_a_page_run_in_order(
     page: str, own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
@@ -28,8 +33,18 @@ def test_the_examples_of_a_page_run_in_order(
     assert run_python("\n".join([*code_blocks(page, "python"), "print('end')"])) == "end\n"
 
 
+def test_two_processes_share_blocks_as_the_manual_says(
+    own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
+    prefill, decode, adapter = code_blocks("docs/use/engines/README.md", "python")
+    assert run_python(prefill) == "stored [True, True, True]\n"
+    assert run_python(decode) == "found [True, True, True, False] loaded [0, 1, 2]\n"
+    assert run_python(adapter) == ""
+
+
 def test_the_manual_names_every_error() -> None:
-    manual = (ROOT / "docs/use/python.md").read_text()
+    manual = (ROOT / "docs/reference/python.md").read_text()
     assert [name for name in quarry_store.__all__ if name.endswith("Error") and f"`{name}`" not in manual] == []
 
 
