@@ -316,7 +316,7 @@ async fn health(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{CommandFactory as _, error::ErrorKind};
+    use clap::error::ErrorKind;
 
     #[test]
     fn the_command_line_is_consistent() {
