@@ -169,13 +169,22 @@ pub struct RepairConfig {
     pub holder_grace: Duration,
     /// The copy rate of each shard that this node leads. 0 disables repair.
     pub bytes_per_second: u64,
+    /// Whether that rate is for four data nodes per shard, and grows with more.
+    pub follows_nodes: bool,
     /// Whether `cache` values also regain their copies, after the durable ones.
     pub cache: bool,
 }
 
 impl Default for RepairConfig {
     fn default() -> Self {
-        Self { holder_grace: Duration::from_secs(60), bytes_per_second: 100 << 20, cache: true }
+        Self { holder_grace: Duration::from_secs(60), bytes_per_second: 100 << 20, follows_nodes: true, cache: true }
+    }
+}
+
+impl RepairConfig {
+    /// By how much a shard multiplies its rate and its number of jobs.
+    pub(crate) fn scale(&self, data_nodes: usize, shards: usize) -> usize {
+        if self.follows_nodes { (data_nodes / (4 * shards)).max(1) } else { 1 }
     }
 }
 

@@ -57,7 +57,7 @@ impl Groups {
 
     /// The data nodes that have registered a region, including dead ones.
     pub(crate) fn data_nodes(&self) -> BTreeSet<NodeId> {
-        self.directory.read(|directory| directory.regions().map(|region| region.state.region.node).collect())
+        self.directory.read(|directory| directory.data_nodes().collect())
     }
 
     /// The counts of each namespace, with its memory in the shards that this node leads. Also updates their gauges.

@@ -28,11 +28,11 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Maximum extents lent in one round, and also the maximum taken back.
-const LENDINGS_AT_ONCE: usize = 64;
+/// Maximum extents lent in one round, and also the maximum taken back. They fit into one log entry or two.
+pub(crate) const LENDINGS_AT_ONCE: usize = 1024;
 /// Minimum pause of the lender after a round that proposed nothing.
 const LEND_PAUSE: Duration = Duration::from_millis(5);
-/// Scanning large shards blocks applies, so the pause is also at least this multiple of the scan time.
+/// A round visits every node of every shard, so the pause is also at least this multiple of the scan time.
 pub(crate) const PAUSE_FACTOR: u32 = 20;
 /// How long a grant waits for a requested extent.
 const LEND_TIMEOUT: Duration = Duration::from_secs(2);

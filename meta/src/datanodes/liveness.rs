@@ -163,11 +163,11 @@ impl NodeLiveness {
     /// The data nodes that new grants must avoid: silent, revoked, or unreachable for the caller.
     pub(crate) fn unusable_nodes(&self, directory: &Hosted<Directory>, unreachable: &[u64]) -> BTreeSet<NodeId> {
         let mut avoided = directory.read(|directory| {
-            let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+            let up = directory.live_data_nodes();
             let mut avoided = self.avoided(up, Instant::now());
             if directory.revocations().is_some() {
                 // A node without a valid certificate cannot attest a commit.
-                let nodes = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+                let nodes = directory.live_data_nodes();
                 avoided.extend(nodes.filter(|node| !directory.is_certified(*node, Role::DataNode)));
             }
             avoided
@@ -193,7 +193,7 @@ impl NodeLiveness {
 
     /// The silence at `now` of each node that is up. It is zero for a node that was heard later, or is registering.
     pub(crate) fn silences(&self, directory: &Directory, now: Instant) -> Silences {
-        let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+        let up = directory.live_data_nodes();
         up.map(|node| (node.0, self.silence_of(node, now))).collect()
     }
 

@@ -246,7 +246,7 @@ pub(crate) struct ShardGauges {
 }
 
 impl ShardGauges {
-    /// Measures `state` at the leader's clock `now`. Visits every slot.
+    /// Measures `state` at the leader's clock `now`.
     pub(crate) fn measure(state: &Shard, now: LogTime) -> Self {
         Self {
             space: state.space().total,

@@ -88,7 +88,7 @@ impl MetaProbe {
         members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)).collect()
     }
 
-    /// The node's `Status` reply. Scans all slots, so call it on a blocking thread.
+    /// The node's `Status` reply. It has a row per region and shard, so call it on a blocking thread.
     #[must_use]
     pub fn status(&self) -> v1::StatusReply {
         self.status.status()
@@ -104,7 +104,7 @@ impl MetaProbe {
         maps.finish()
     }
 
-    /// Updates the node's gauges; call it before each scrape. Scans all slots at most once per second.
+    /// Updates the node's gauges; call it before each scrape. Those of the shards change at most once per second.
     pub fn record_metrics(&self) {
         self.config.trust.record_metrics();
         let timeout = self.config.timing.election_max;

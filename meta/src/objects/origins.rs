@@ -247,10 +247,7 @@ impl Origins {
 
     /// The data nodes that are up, certified and not silent.
     pub(super) fn live_nodes(&self) -> Vec<NodeId> {
-        let up: BTreeSet<NodeId> = self
-            .groups
-            .directory
-            .read(|directory| directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect());
+        let up: BTreeSet<NodeId> = self.groups.directory.read(|directory| directory.live_data_nodes().collect());
         up.difference(&self.silent_nodes()).copied().collect()
     }
 

@@ -28,6 +28,7 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
             })
         });
         if let Some(slice) = behind {
+            let slice = shard.read(|state| state.first_part(slice));
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             match shard.propose(ShardCommand::ApplyFeed(slice), deadline).await.map(|done| done.outcome) {
                 Ok(ShardOutcome::Feed(Ok(_))) => continue,

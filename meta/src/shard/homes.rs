@@ -5,11 +5,11 @@
 
 use super::eviction::Rate;
 use parking_lot::Mutex;
-use quarry_meta_state::shard::home::{Member, Survey, Turn, seed};
+use quarry_meta_state::shard::home::{Cycle, Member, Survey, Turn, seed};
 use quarry_proto::v1;
 use quarry_wire::{grant::Grant, ids::NodeId, units::LogTime};
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Grants share one survey for this long, because a survey visits all extents.
+/// Grants share one survey for this long, because a survey visits all regions.
 const SURVEY_TTL: Duration = Duration::from_millis(250);
 /// A home set counts as in use for this long after a grant.
 const HOME_TTL: Duration = Duration::from_secs(60);
@@ -27,9 +27,26 @@ const HOME_TTL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Homes {
     history: Mutex<History>,
-    survey: Mutex<Option<(Instant, Arc<Survey>)>>,
+    survey: Mutex<Option<(Instant, Arc<SharedSurvey>)>>,
     /// The turns of all writers that fill one slab at a time.
     shared_turns: AtomicU64,
+}
+
+/// A home set's seed, and the nodes that a grant avoids.
+type CycleKey = (Option<u64>, BTreeSet<NodeId>);
+
+/// A survey, with the cycles that grants have drawn from it.
+pub(crate) struct SharedSurvey {
+    pub(crate) survey: Survey,
+    cycles: Mutex<BTreeMap<CycleKey, Cycle>>,
+}
+
+impl SharedSurvey {
+    /// The members of the home set outside `avoid`, beginning with those whose turn it is.
+    pub(crate) fn order(&self, turn: Turn, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let mut cycles = self.cycles.lock();
+        cycles.entry((turn.home, avoid.clone())).or_insert_with(|| self.survey.cycle(turn.home, avoid)).order(turn)
+    }
 }
 
 #[derive(Default)]
@@ -58,7 +75,7 @@ impl Homes {
     }
 
     /// A recent survey, or else a new one of `members` at log time `now`.
-    pub(crate) fn survey(&self, now: LogTime, members: impl FnOnce() -> BTreeMap<NodeId, Member>) -> Arc<Survey> {
+    pub(crate) fn survey(&self, now: LogTime, members: impl FnOnce() -> BTreeMap<NodeId, Member>) -> Arc<SharedSurvey> {
         if let Some((at, survey)) = &*self.survey.lock()
             && at.elapsed() < SURVEY_TTL
         {
@@ -72,7 +89,8 @@ impl Homes {
         for (node, member) in &mut nodes {
             member.victim_age = history.victims.get(node).map(|last_used| now.since(*last_used));
         }
-        let survey = Arc::new(Survey { nodes, homes: history.homes.len() });
+        let survey =
+            Arc::new(SharedSurvey { survey: Survey { nodes, homes: history.homes.len() }, cycles: Mutex::default() });
         drop(history);
         *self.survey.lock() = Some((Instant::now(), Arc::clone(&survey)));
         survey
@@ -133,7 +151,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_survey_ages_the_oldest_victim_of_the_latest_round() {
         let (homes, node) = (Homes::default(), NodeId(1));
-        let age = |now| homes.survey(LogTime(now), || [(node, Member::default())].into()).nodes[&node].victim_age;
+        let age =
+            |now| homes.survey(LogTime(now), || [(node, Member::default())].into()).survey.nodes[&node].victim_age;
         assert_eq!(age(5_000), None);
         homes.record_victims([(node, LogTime(1_000))]);
         homes.record_victims([(node, LogTime(3_000)), (node, LogTime(2_000))]);

@@ -4,7 +4,7 @@
 
 pub(crate) mod drains;
 pub(crate) mod eviction;
-mod homes;
+pub(crate) mod homes;
 pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;

@@ -19,12 +19,11 @@ use quarry_wire::{
     ids::{GrantId, Ordinal},
     units::LogTime,
 };
-use std::{
-    collections::{BTreeMap, HashMap},
-    mem,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, time::Duration};
 use tokio::sync::{Notify, futures::Notified};
+
+/// The records that one call of [`SlabLeases::prune`] examines.
+const PRUNE_STEP: usize = 4096;
 
 /// The leases on the slabs of one shard.
 #[derive(Default)]
@@ -42,7 +41,10 @@ struct Ledger {
     term: Option<Term>,
     /// The bounds that apply to every slab: the start of the term, and the horizon at that time.
     inherited: SlabUse,
-    slabs: HashMap<Ordinal, SlabUse>,
+    /// Not a hash map, whose growth would block readers, and with them apply.
+    slabs: BTreeMap<Ordinal, SlabUse>,
+    /// Where [`SlabLeases::prune`] continues.
+    pruned: Ordinal,
     /// The number of pending evictions of each victim.
     blocked: BTreeMap<Ordinal, u32>,
     /// Victims of proposals that failed, and may still be applied.
@@ -113,6 +115,11 @@ impl SlabLeases {
         }
     }
 
+    /// The use of every slab that has not been used in the current term.
+    pub(crate) fn inherited(&self) -> SlabUse {
+        self.ledger.lock().inherited
+    }
+
     pub(crate) fn of(&self, slab: Ordinal) -> SlabUse {
         self.ledger.lock().of(slab)
     }
@@ -166,9 +173,22 @@ impl SlabLeases {
         self.unblocked.notified()
     }
 
-    /// Drops the records of slabs that are gone.
+    /// Drops some records of slabs that are gone, if there are many of those. `state` may be a copy.
     pub(crate) fn prune(&self, state: &Shard) {
-        self.ledger.lock().slabs.retain(|slab, _| state.has_slab(*slab));
+        let mut examined: Vec<Ordinal> = {
+            let mut ledger = self.ledger.lock();
+            if ledger.slabs.len() <= state.slab_count() + state.slab_count() / 8 {
+                return;
+            }
+            let next = Vec::from_iter(ledger.slabs.range(ledger.pruned..).take(PRUNE_STEP).map(|(slab, _)| *slab));
+            ledger.pruned = next.get(PRUNE_STEP - 1).copied().unwrap_or_default();
+            next
+        };
+        examined.retain(|slab| state.has_removed(*slab));
+        let mut ledger = self.ledger.lock();
+        for slab in examined {
+            ledger.slabs.remove(&slab);
+        }
     }
 }
 

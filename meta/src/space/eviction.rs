@@ -28,8 +28,9 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     lending::IncomingExtent,
-    shard::{Need, Pace, REACTION, Shortage, SlotRef, Victim},
+    shard::{Ages, Need, Pace, REACTION, Shortage, SlotRef, Victim},
 };
+use quarry_raft::Term;
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId},
     limits::{COMMAND_BYTES_MAX, LEASE_MAX, QUARANTINE},
@@ -44,12 +45,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Minimum pause between two scans of a shard, unless a writer reports a shortage.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Scanning a large shard takes milliseconds, so the pause is also at least this multiple of the scan time.
+/// A scan can take milliseconds, so the pause is also at least this multiple of the scan time.
 const PAUSE_FACTOR: u32 = 20;
 /// The pause before a shortage is served, as a multiple of the scan time.
 const SHORTAGE_PAUSE_FACTOR: u32 = 2;
-/// Interval at which the last-use times of removed slabs are pruned.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum slots evicted by one command, so that it applies within a few milliseconds.
 const SLOTS_MAX: u32 = 16_384;
 /// A value that was leased within this time is likely to be read again.
@@ -137,7 +136,7 @@ impl Evictor {
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut watch = shard.hosted.watch();
-        let mut prune_at = Instant::now() + PRUNE_INTERVAL;
+        let mut ages: Option<(Term, Ages)> = None;
         let mut recent = RecentShortages::default();
         let mut waits = ReclaimWaits::default();
         loop {
@@ -148,17 +147,16 @@ impl Evictor {
             let Ok(term) = shard.hosted.leads() else {
                 // The writers retry at the new leader.
                 shard.eviction.take_shortages();
+                ages = None;
                 continue;
             };
             shard.settle_leases(term).await;
+            ages.take_if(|(known, _)| *known != term);
+            let (_, ages) = ages.get_or_insert_with(|| (term, Ages::new(shard.leases.inherited())));
             let reported = shard.eviction.take_shortages();
             recent.record(&reported, Instant::now());
             let shortages = &reported.memory | &reported.quota;
-            let scan_time = self.make_room(shard, &shortages, &recent, &mut waits).await;
-            if prune_at <= Instant::now() {
-                shard.hosted.read(|state| shard.leases.prune(state));
-                prune_at = Instant::now() + PRUNE_INTERVAL;
-            }
+            let scan_time = self.make_room(shard, &shortages, &recent, &mut waits, ages).await;
             let shortest = scan_time * SHORTAGE_PAUSE_FACTOR;
             sleep(shortest).await;
             if timeout(PAUSE.max(scan_time * PAUSE_FACTOR) - shortest, shard.eviction.reported()).await.is_ok() {
@@ -174,17 +172,20 @@ impl Evictor {
         shortages: &BTreeSet<Shortage>,
         recent: &RecentShortages,
         waits: &mut ReclaimWaits,
+        ages: &mut Ages,
     ) -> Duration {
         let watermarks = self.watermarks;
         let lendable = self.groups.lendable();
         let began = Instant::now();
-        // Selection may visit every slot, so it uses a copy and does not block applies.
+        // Selection may visit many slabs, so it uses a copy and does not block applies.
         let state: Shard = shard.hosted.frozen();
+        shard.leases.prune(&state);
+        shard.eviction.leased_values.fit(state.values());
         let wanted = recent.wanted.map(|(size, _)| size);
         let at_quota = recent.at_quota.keys().copied().collect();
         let Ok(pace) = shard.hosted.log_now().map(|now| shard.eviction.take_pace(now)) else { return Duration::ZERO };
-        let select_victims = |incoming: &BTreeMap<NodeId, u64>| {
-            victims(shard, &state, pace, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming })
+        let mut select_victims = |incoming: &BTreeMap<NodeId, u64>| {
+            victims(shard, &state, pace, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming }, ages)
         };
         let mut victims = select_victims(&lendable);
         if victims.is_empty() {
@@ -213,6 +214,8 @@ impl Evictor {
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));
         let uses = for_memory.flat_map(|(grant, used)| grant.holders.iter().map(move |it| (it.region.node, used)));
         shard.homes.record_victims(uses);
+        // While the copy exists, apply must copy whatever it changes.
+        drop(state);
         let scan_time = began.elapsed();
         if shortages.is_empty() && !victims.is_empty() {
             self.move_leased_values(shard, &victims).await;
@@ -258,11 +261,13 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 }
 
 /// The slabs to evict, in order.
-fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>) -> Vec<Victim> {
+fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages: &mut Ages) -> Vec<Victim> {
     if need.watermarks.low == 0 {
         Vec::new()
     } else if state.has_version_9() {
-        state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
+        state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), ages, |slab| {
+            shard.leases.of(slab)
+        })
     } else {
         state.victims(need, |slab| shard.leases.of(slab).last_used)
     }

@@ -3,14 +3,14 @@
 //! The timers and the drains in progress are local, and a new leader restarts them.
 
 use crate::{
-    lending::{EXTENT_PROPOSAL_TIMEOUT, PAUSE_FACTOR, shard_memory},
+    lending::{EXTENT_PROPOSAL_TIMEOUT, LENDINGS_AT_ONCE, PAUSE_FACTOR, shard_memory},
     metrics,
     replica::hosted::Hosted,
     shard::{HostedShard, reclaim::DrainingExtent},
 };
 use futures::future::{join_all, select_all};
 use quarry_meta_state::{
-    Directory,
+    Directory, Shard,
     lending::{ReclaimAction, ShardMemory, eviction_rank, plan_reclaim, prelent_extents, wanted},
     shard::{DropRefusal, ShardCommand, ShardOutcome},
 };
@@ -32,6 +32,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RANK_DELAY: Duration = Duration::from_secs(3);
 /// If compaction frees no extent for a starved shard within this time, the donor evicts instead.
 const COMPACTING_MAX: Duration = Duration::from_secs(10);
+
+/// The empty extents of a shard and node that a round considers. It returns at most one of them.
+const IDLE_CHOICES: usize = 32;
 
 /// An extent and the number of its current lending.
 type Lent = (ExtentId, LendNumber);
@@ -137,23 +140,27 @@ struct Round<'a> {
 
 impl Round<'_> {
     fn plan_shard(&mut self, shard: &HostedShard, own: &ShardMemory) -> Plan {
-        let (idle, dead): (Vec<Lent>, Vec<Lent>) =
-            shard.hosted.read(|state| (state.idle_extents().collect(), state.dead_extents().collect()));
+        let dead = shard.hosted.read(|state| state.dead_extents().take(LENDINGS_AT_ONCE).collect());
+        let mut plan = Plan { drops: dead, ..Plan::default() };
+        if self.all.len() == 1 {
+            // No other shard could use an extent.
+            return plan;
+        }
         // Copy the set instead of holding its lock: waiting grants take that lock while they read the state.
         let draining = shard.reclaim.draining();
         let gone: BTreeSet<ExtentId> =
             shard.hosted.read(|state| draining.into_iter().filter(|extent| state.held(*extent).is_none()).collect());
         shard.reclaim.draining.lock().retain(|extent, drain| self.now < drain.until && !gone.contains(extent));
 
-        let mut by_node: BTreeMap<NodeId, Vec<(Instant, Lent)>> = BTreeMap::new();
-        for lent in idle.into_iter().filter(|lent| !dead.contains(lent)) {
-            let since = self.previous.empty.get(&(shard.id, lent)).copied().unwrap_or(self.now);
-            self.timers.empty.insert((shard.id, lent), since);
-            by_node.entry(lent.0.region.node).or_default().push((since, lent));
-        }
-        let mut plan = Plan { drops: dead, ..Plan::default() };
+        let draining = shard.reclaim.draining();
         for node in own.nodes.keys() {
-            self.plan_node(shard, own, *node, by_node.remove(node).unwrap_or_default(), &mut plan);
+            let with_time = |lent: Lent| {
+                let since = self.previous.empty.get(&(shard.id, lent)).copied().unwrap_or(self.now);
+                self.timers.empty.insert((shard.id, lent), since);
+                (since, lent)
+            };
+            let idle = shard.hosted.read(|state| idle_on(state, *node, &draining)).into_iter().map(with_time).collect();
+            self.plan_node(shard, own, *node, idle, &mut plan);
         }
         plan
     }
@@ -234,6 +241,13 @@ impl Round<'_> {
     }
 }
 
+/// The empty extents on `node` that are draining, and some of those that the planner would use last.
+fn idle_on(state: &Shard, node: NodeId, draining: &BTreeSet<ExtentId>) -> BTreeSet<Lent> {
+    let idle = |extent: ExtentId| Some((extent, state.idle(extent)?));
+    let drained = draining.iter().copied().filter(|extent| extent.region.node == node).filter_map(idle);
+    drained.chain(state.reclaimable_on(node, 0).filter_map(idle).take(IDLE_CHOICES)).collect()
+}
+
 /// Starts draining a reclaimable extent of at least `least` bytes on `node`, unless one that large is already draining.
 fn drain_reclaimable(shard: &HostedShard, node: NodeId, least: u64) {
     let draining = shard.reclaim.draining();
@@ -242,7 +256,7 @@ fn drain_reclaimable(shard: &HostedShard, node: NodeId, least: u64) {
             extent.region.node == node && state.bytes_of(*extent).is_some_and(|bytes| bytes >= least)
         };
         let is_draining = draining.iter().any(is_candidate);
-        state.reclaimable_extents().find(|extent| !is_draining && is_candidate(extent))
+        state.reclaimable_on(node, least).next().filter(|_| !is_draining)
     });
     if let Some(extent) = reclaimable {
         shard.reclaim.start_drain(extent);
@@ -252,8 +266,7 @@ fn drain_reclaimable(shard: &HostedShard, node: NodeId, least: u64) {
 /// The number of extents on `node` that a shard keeps even if unused: its pre-lent share, and at least one.
 fn spare(directory: &Hosted<Directory>, node: NodeId) -> u32 {
     let (total, shards) = directory.read(|directory| {
-        let own = directory.extents().filter(|(extent, ..)| extent.region.node == node).count();
-        (u32::try_from(own).unwrap_or(u32::MAX), directory.shards())
+        (directory.regions_of(node).map(|it| directory.extent_count(it.state.region)).sum(), directory.shards())
     });
     prelent_extents(total, shards).max(1)
 }
@@ -289,7 +302,7 @@ async fn evict_extent(shard: &HostedShard, node: NodeId, least: u64) {
         return;
     }
     let last_used = |slab| shard.leases.of(slab).last_used;
-    let victims = shard.hosted.read(|state| state.victims_of_an_extent(node, least, last_used));
+    let victims = shard.hosted.frozen().victims_of_an_extent(node, least, last_used);
     let Some((extent, victims)) = victims else {
         return;
     };

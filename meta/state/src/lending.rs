@@ -33,10 +33,10 @@ use crate::{
     invariant::{Invariant, Violation},
 };
 use quarry_wire::{
-    ids::{ExtentId, Generation, NodeId, RegionId, ShardId},
+    ids::{Generation, NodeId, RegionId, ShardId},
     limits::extent_bytes,
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, iter, sync::Arc};
 
 /// A shard is low on a node when its headroom is below 1/N of its memory there.
 const LOW_DIVISOR: u64 = 4;
@@ -367,10 +367,10 @@ impl Directory {
     #[must_use]
     pub fn lent_to(&self) -> LentTo {
         let mut lent = LentTo::default();
-        for (extent, shard, bytes) in self.extents_up() {
-            if let Some(shard) = shard {
-                let (count, largest) = lent.0.entry(shard).or_default().entry(extent.region.node).or_default();
-                (*count, *largest) = (*count + 1, bytes.max(*largest));
+        for (region, bytes) in self.live_data_nodes().flat_map(|node| self.lendable_regions(node)) {
+            for (shard, held) in self.borrowers(region) {
+                let (count, largest) = lent.0.entry(shard).or_default().entry(region.node).or_default();
+                (*count, *largest) = (*count + held, bytes.max(*largest));
             }
         }
         lent.1 = self.generation();
@@ -387,51 +387,52 @@ impl Directory {
     /// comes from the local replicas.
     #[must_use]
     pub fn plan_lending(&self, shards: &[ShardMemory], max: usize) -> Vec<DirectoryCommand> {
-        let mut nodes: BTreeMap<NodeId, Vec<(ExtentId, Option<ShardId>, u64)>> = BTreeMap::new();
-        for (extent, shard, bytes) in self.extents_up() {
-            nodes.entry(extent.region.node).or_default().push((extent, shard, bytes));
-        }
         let mut commands = Vec::new();
-        for (node, extents) in nodes {
-            let prelent = prelent_extents(u32::try_from(extents.len()).unwrap_or(u32::MAX), self.shards());
-            let mut unlent: Vec<(ExtentId, u64)> = (extents.iter())
-                .filter(|(_, shard, _)| shard.is_none())
-                .map(|(extent, _, bytes)| (*extent, *bytes))
-                .collect();
+        for node in self.nodes_with_unlent() {
+            if commands.len() >= max {
+                break;
+            }
+            let mut regions: Vec<(RegionId, u64)> = self.lendable_regions(node).collect();
+            let total = regions.iter().map(|(region, _)| self.extent_count(*region)).sum();
+            let prelent = prelent_extents(total, self.shards());
             let present = shards.iter().filter(|held| held.generation == self.generation());
-            let mut candidates: Vec<LendCandidate> =
-                present.map(|held| LendCandidate::of(held, node, &extents)).collect();
-            while commands.len() < max && !unlent.is_empty() {
+            let mut candidates: Vec<LendCandidate> = present.map(|held| self.candidate(held, node, &regions)).collect();
+            // Best fit keeps the larger extents available for larger slots.
+            regions.sort_by_key(|(region, bytes)| (*bytes, *region));
+            let mut unlent = Vec::from_iter(regions.iter().map(|(region, bytes)| (*bytes, self.unlent_in(*region))));
+            while commands.len() < max {
                 let ranked = candidates.iter_mut().filter_map(|candidate| Some((candidate.rank(prelent)?, candidate)));
                 let Some((_, candidate)) = ranked.min_by_key(|(rank, _)| *rank) else { break };
                 let least = candidate.held.wanted.filter(|_| candidate.in_transit == 0).unwrap_or(0);
-                // Best fit keeps the larger extents available for larger slots.
-                let large = unlent.iter().enumerate().filter(|(_, (_, bytes))| *bytes >= least);
-                let Some((at, _)) = large.min_by_key(|(at, (_, bytes))| (*bytes, *at)) else {
+                let mut large = unlent.iter_mut().filter(|(bytes, _)| *bytes >= least);
+                match large.find_map(|(bytes, extents)| Some((extents.next()?, *bytes))) {
+                    Some((extent, bytes)) => {
+                        candidate.take(bytes);
+                        commands.push(DirectoryCommand::LendExtent { extent, shard: candidate.shard });
+                    }
+                    None if least == 0 => break,
                     // No remaining extent fits the wanted slot.
-                    candidate.held.wanted = None;
-                    continue;
-                };
-                let (extent, bytes) = unlent.remove(at);
-                candidate.take(bytes);
-                commands.push(DirectoryCommand::LendExtent { extent, shard: candidate.shard });
+                    None => candidate.held.wanted = None,
+                }
             }
         }
         commands
     }
+
+    /// `regions` has the lendable regions of `node`, each with the size of its extents.
+    fn candidate(&self, memory: &ShardMemory, node: NodeId, regions: &[(RegionId, u64)]) -> LendCandidate {
+        let ShardMemory { shard, is_written, .. } = *memory;
+        let mut candidate = LendCandidate { shard, held: memory.on(node), in_transit: 0, is_written };
+        let lent = regions.iter().flat_map(|(region, bytes)| {
+            let own = self.borrowers(*region).find(|(borrower, _)| *borrower == shard);
+            iter::repeat_n(*bytes, own.map_or(0, |(_, count)| count as usize))
+        });
+        lent.skip(candidate.held.extents as usize).for_each(|bytes| candidate.take(bytes));
+        candidate
+    }
 }
 
 impl LendCandidate {
-    fn of(memory: &ShardMemory, node: NodeId, extents: &[(ExtentId, Option<ShardId>, u64)]) -> Self {
-        let ShardMemory { shard, is_written, .. } = *memory;
-        let mut candidate = Self { shard, held: memory.on(node), in_transit: 0, is_written };
-        let lent = extents.iter().filter(|(_, shard, _)| *shard == Some(memory.shard));
-        let seen = usize::try_from(candidate.held.extents).unwrap_or(usize::MAX);
-        for (_, _, bytes) in lent.skip(seen) {
-            candidate.take(*bytes);
-        }
-        candidate
-    }
     const fn take(&mut self, bytes: u64) {
         self.held.extents += 1;
         self.held.bytes += bytes;

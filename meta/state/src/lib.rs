@@ -10,9 +10,16 @@
 #![warn(missing_docs)]
 #![deny(clippy::wildcard_enum_match_arm, clippy::float_arithmetic)]
 
+// The rig of `costs` also serves a benchmark, and so names this crate as its users do.
+#[cfg(test)]
+extern crate self as quarry_meta_state;
+
+#[cfg(test)]
+mod costs;
 mod cow_arc;
 pub mod directory;
 pub mod entry;
+mod ids;
 mod invariant;
 pub mod lending;
 pub mod map;

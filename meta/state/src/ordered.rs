@@ -30,6 +30,18 @@ const NODE_MERGED_MAX: usize = NODE_MAX * 3 / 4;
 /// Capacity increment of a node; small to avoid wasting memory.
 const NODE_STEP: usize = 2;
 
+#[cfg(test)]
+thread_local! {
+    /// The lookups and the steps of iterators in this thread. Everything that grows with a cluster is in a [`Map`], so
+    /// tests take this for the cost of an operation.
+    pub(crate) static STEPS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+fn count_step() {
+    #[cfg(test)]
+    STEPS.set(STEPS.get() + 1);
+}
+
 /// An ordered map; see the [module](self).
 pub(crate) struct Map<K, V> {
     root: Arc<Node<K, V>>,
@@ -93,6 +105,9 @@ impl<K, V> Map<K, V> {
     pub(crate) fn first_key_value(&self) -> Option<(&K, &V)> {
         self.root.first()
     }
+    pub(crate) fn last_key_value(&self) -> Option<(&K, &V)> {
+        self.root.last_where(&|_| true)
+    }
 }
 
 impl<K: Ord, V> Map<K, V> {
@@ -100,6 +115,7 @@ impl<K: Ord, V> Map<K, V> {
     where
         K: Borrow<Q>,
     {
+        count_step();
         let mut node = &*self.root;
         loop {
             match node {
@@ -113,6 +129,7 @@ impl<K: Ord, V> Map<K, V> {
     }
     /// The entry with the highest key below `key`.
     pub(crate) fn before(&self, key: &K) -> Option<(&K, &V)> {
+        count_step();
         self.root.last_where(&|found| found < key)
     }
     /// The entry with the highest key that is `key` or below it.
@@ -142,6 +159,7 @@ impl<K: Ord, V> Map<K, V> {
 
 impl<K: Ord + Clone, V: Clone> Map<K, V> {
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        count_step();
         let mut node = Arc::make_mut(&mut self.root);
         loop {
             match node {
@@ -159,6 +177,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 
     /// Returns the previous value.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
+        count_step();
         match Arc::make_mut(&mut self.root).insert(key, value, true) {
             Inserted::Replaced(old) => return Some(old),
             Inserted::Added => {}
@@ -193,15 +212,6 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         let key = self.first_key_value()?.0.clone();
         let value = self.remove(&key)?;
         Some((key, value))
-    }
-
-    /// Keeps the entries for which `wanted` returns true.
-    pub(crate) fn retain(&mut self, mut wanted: impl FnMut(&K, &V) -> bool) {
-        let unwanted: Vec<K> =
-            self.iter().filter(|(key, value)| !wanted(key, value)).map(|(key, _)| key.clone()).collect();
-        for key in unwanted {
-            self.remove(&key);
-        }
     }
 
     /// The value of `key`, inserting the default if absent.
@@ -423,6 +433,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
+        count_step();
         loop {
             if let Some((key, value)) = self.leaf.next() {
                 return Some((key, value));
@@ -538,6 +549,12 @@ impl<T> Set<T> {
     pub(crate) fn first(&self) -> Option<&T> {
         self.0.first_key_value().map(|(key, ())| key)
     }
+    pub(crate) fn last(&self) -> Option<&T> {
+        self.0.last_key_value().map(|(key, ())| key)
+    }
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.0.keys()
+    }
 }
 
 impl<T: Ord + Clone> Set<T> {
@@ -546,6 +563,13 @@ impl<T: Ord + Clone> Set<T> {
     }
     pub(crate) fn remove(&mut self, one: &T) {
         self.0.remove(one);
+    }
+    pub(crate) fn contains(&self, one: &T) -> bool {
+        self.0.contains_key(one)
+    }
+    /// The members from the highest down. Each costs a lookup.
+    pub(crate) fn descending(&self) -> impl Iterator<Item = &T> {
+        std::iter::successors(self.last(), |one| self.0.before(one).map(|(key, ())| key))
     }
     pub(crate) fn pop_first(&mut self) -> Option<T> {
         self.0.pop_first().map(|(key, ())| key)
@@ -632,10 +656,7 @@ mod tests {
                     4 => keys.rev().for_each(|key| assert_same(map.insert(key, value), expected.insert(key, value))),
                     5 | 6 => keys.for_each(|key| assert_same(map.remove(&key), expected.remove(&key))),
                     7 => keys.step_by(3).for_each(|key| assert_same(map.remove(&key), expected.remove(&key))),
-                    8 => {
-                        map.retain(|key, _| key % count != 0);
-                        expected.retain(|key, _| key % count != 0);
-                    }
+                    8 => assert_same(map.last_key_value(), expected.last_key_value()),
                     9 => (0..count).for_each(|_| assert_same(map.pop_first(), expected.pop_first())),
                     10 => keys.for_each(|key| {
                         *map.or_default(key) += 1;

@@ -119,6 +119,9 @@ impl RepairPlanner {
                 sleep(POLL).await;
                 continue;
             };
+            let data_nodes = self.groups.directory.read(|it| it.live_data_nodes().count());
+            pacer.set_scale(self.config.scale(data_nodes, self.groups.shards.len()));
+            progress.schedule.set_scale(pacer.scale());
             if shard.hosted.read(Shard::is_durable_enabled) {
                 self.plan(&mut progress, pacer.job_bytes()).await;
                 self.run_jobs(&mut progress, pacer, Instant::now() + POLL).await;

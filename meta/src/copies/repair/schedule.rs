@@ -10,7 +10,7 @@ use std::{
 use tokio::time::Instant;
 
 const JOB_PAGES_MAX: usize = 256;
-/// Maximum jobs in flight between responsive nodes.
+/// Maximum jobs in flight between responsive nodes, at the configured rate.
 const JOBS_MAX: usize = 8;
 /// Two jobs overlap the transfer with the sync. More would let one slow node occupy all jobs.
 const JOBS_PER_ROUTE_MAX: usize = 2;
@@ -56,6 +56,8 @@ pub(super) struct Schedule {
     /// The versions whose new copy the shard may not list yet. They get no second job.
     attempts: BTreeMap<VersionId, Attempt>,
     pauses: NodePauses,
+    /// The jobs beyond [`JOBS_MAX`] that a larger cluster runs.
+    further_jobs: usize,
 }
 
 struct Attempt {
@@ -66,6 +68,11 @@ struct Attempt {
 impl Schedule {
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
+    }
+
+    /// Allows `scale` times as many jobs at once.
+    pub(super) fn set_scale(&mut self, scale: usize) {
+        self.further_jobs = JOBS_MAX * scale.saturating_sub(1);
     }
 
     /// Drops the waiting jobs.
@@ -112,7 +119,7 @@ impl Schedule {
     /// Takes the first job that may start, without the pages that are no longer current.
     pub(super) fn start(&mut self, silent: &BTreeSet<NodeId>, is_current: impl Fn(&Page) -> bool) -> Option<Job> {
         let is_responsive = |route: &&Route| !silent.contains(&route.source) && !silent.contains(&route.target);
-        if self.running.iter().filter(is_responsive).count() >= JOBS_MAX {
+        if self.running.iter().filter(is_responsive).count() >= JOBS_MAX + self.further_jobs {
             return None;
         }
         loop {

@@ -18,7 +18,7 @@ use crate::{
         messages,
         validate::{check_not_deleted, holds_objects, request_id},
     },
-    shard::HostedShard,
+    shard::{HostedShard, homes::SharedSurvey},
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
@@ -27,7 +27,7 @@ use quarry_meta_state::{
     shard::{
         Advance, GrantRequest, ShardOutcome, Shortage,
         durable::Terms,
-        home::{Member, Survey, Turn},
+        home::{Member, Turn},
         plan::{Bounds, Preference},
     },
 };
@@ -85,7 +85,7 @@ impl Order {
 /// The input for choosing holders from a writer's home set.
 #[derive(Clone)]
 struct Placement {
-    survey: Arc<Survey>,
+    survey: Arc<SharedSurvey>,
     turn: Turn,
 }
 
@@ -197,7 +197,7 @@ impl Allocator {
     ) -> Result<Option<Placement>, Refusal> {
         let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(shard));
         // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
-        let takes_turns = survey.has_several_links() || is_full_cache && survey.nodes.len() > 1;
+        let takes_turns = survey.survey.has_several_links() || is_full_cache && survey.survey.nodes.len() > 1;
         if !takes_turns {
             return Ok(None);
         }
@@ -231,7 +231,7 @@ impl Allocator {
         let usable = || {
             let unusable = self.liveness.unusable_nodes(&self.groups.directory, &request.avoid);
             self.groups.directory.read(|directory| {
-                let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+                let up = directory.live_data_nodes();
                 let serves = |node| directory.node(node).is_none_or(|it| it.standing == Standing::Serving);
                 up.filter(|node| serves(*node) && !unusable.contains(node)).collect()
             })

@@ -26,10 +26,7 @@ const RIVALS_TTL: Duration = Duration::from_secs(5);
 impl Journals {
     /// The data nodes that may receive pages of `shard`.
     pub(crate) fn serving(&self, shard: &HostedShard) -> BTreeSet<NodeId> {
-        let up: BTreeSet<NodeId> = self
-            .groups
-            .directory
-            .read(|directory| directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect());
+        let up: BTreeSet<NodeId> = self.groups.directory.read(|directory| directory.live_data_nodes().collect());
         let mut nodes = &up - &self.liveness.unusable_nodes(&self.groups.directory, &[]);
         shard.hosted.read(|state| nodes.retain(|node| !state.is_drained(*node)));
         nodes

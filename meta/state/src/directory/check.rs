@@ -31,21 +31,26 @@ impl Directory {
             + self.regions.len()
             + self.regions.values().filter(|stored| stored.record.is_some()).count()
             + self.extents.len();
-        Violation::unless(index.len() == items, Invariant::IndexAgrees, || "two changes share a number".to_owned())?;
+        Violation::unless(index.all.len() == items, Invariant::IndexAgrees, || {
+            "two changes share a number".to_owned()
+        })?;
         Violation::unless(index == self.index, Invariant::IndexAgrees, || {
             "the feed index differs from the state".to_owned()
         })?;
-        let newest = self.index.last_key_value().map_or_else(FeedNumber::default, |(number, _)| *number);
+        Violation::unless(self.memory == self.memory_of_state(), Invariant::IndexAgrees, || {
+            "extents by region".to_owned()
+        })?;
+        let newest = self.index.all.last_key_value().map_or_else(FeedNumber::default, |(number, _)| *number);
         Violation::unless(newest <= self.last, Invariant::LogTimeMonotonic, || {
             format!("{newest} is above the last number {}", self.last)
         })?;
-        let oldest = self.index.first_key_value();
+        let oldest = self.index.all.first_key_value();
         Violation::unless(
             oldest.is_none_or(|(number, _)| number.0.generation == self.generation()),
             Invariant::EpochsMonotonic,
             || format!("{oldest:?} was not renumbered in {}", self.generation()),
         )?;
-        let generation = self.index.values().filter(|topic| **topic == Topic::Generation).count();
+        let generation = self.index.all.values().filter(|topic| **topic == Topic::Generation).count();
         Violation::unless(generation == usize::from(self.cluster.is_some()), Invariant::IndexAgrees, || {
             format!("{generation} generation entries in the feed")
         })?;

@@ -4,12 +4,13 @@
 //! extent (*Nothing leaks*). [`crate::lending`] plans the lendings.
 
 use super::{Directory, feed::Topic, nodes::Standing};
+use crate::ids::extents_of;
 use quarry_wire::{
-    ids::{ExtentId, ExtentIndex, FeedNumber, LendNumber, NodeId, RegionId, ShardId},
+    ids::{ExtentId, FeedNumber, LendNumber, NodeId, RegionId, ShardId},
     limits::extent_bytes,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter, ops::Bound};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Lending {
@@ -94,7 +95,7 @@ impl Directory {
         let lend = LendNumber::new(self.generation(), lending.lend.0.number + 1);
         assert!(lend > lending.lend, "lend numbers increase");
         let changed = self.touch(Topic::Extent(extent), Some(lending.changed));
-        self.extents.insert(extent, Lending { lend, shard: Some(shard), changed });
+        self.set_lending(extent, Some(Lending { lend, shard: Some(shard), changed }));
         Ok(lend)
     }
 
@@ -109,7 +110,7 @@ impl Directory {
             return Err(ReturnRefusal::NotLent { extent, shard, lend: lending.lend, found });
         }
         let changed = self.touch(Topic::Extent(extent), Some(lending.changed));
-        self.extents.insert(extent, Lending { shard: None, changed, ..lending });
+        self.set_lending(extent, Some(Lending { shard: None, changed, ..lending }));
         Ok(())
     }
 
@@ -124,35 +125,53 @@ impl Directory {
         self.extents.iter().map(|(extent, lending)| (*extent, lending.shard, lending.lend))
     }
 
-    /// The extents of live regions on serving nodes, each with its shard and size in bytes.
-    pub(crate) fn extents_up(&self) -> impl Iterator<Item = (ExtentId, Option<ShardId>, u64)> {
-        let mut region = None;
-        self.extents.iter().filter_map(move |(extent, lending)| {
-            if region.is_none_or(|(known, _, _)| known != extent.region) {
-                let state = self.regions.get(&extent.region)?.state;
-                let serves = self.nodes.get(&extent.region.node).is_none_or(|node| node.standing == Standing::Serving);
-                region = Some((extent.region, state.up && serves, extent_bytes(state.bytes)));
-            }
-            region.filter(|(_, up, _)| *up).map(|(_, _, bytes)| (*extent, lending.shard, bytes))
-        })
+    /// The live regions of `node`, each with the size of its extents. None count unless the node serves.
+    pub(crate) fn lendable_regions(&self, node: NodeId) -> impl Iterator<Item = (RegionId, u64)> {
+        let serves = self.nodes.get(&node).is_none_or(|node| node.standing == Standing::Serving);
+        let live = self.regions_of(node).map(|region| region.state).filter(move |state| serves && state.up);
+        live.map(|state| (state.region, extent_bytes(state.bytes)))
+    }
+
+    /// The nodes that have an unlent extent, even if it is not lendable.
+    pub(crate) fn nodes_with_unlent(&self) -> impl Iterator<Item = NodeId> {
+        let after = |node: &NodeId| {
+            let mut later = self.memory.unlent.range((Bound::Excluded(*extents_of(*node).end()), Bound::Unbounded));
+            later.next().map(|extent| extent.region.node)
+        };
+        iter::successors(self.memory.unlent.first().map(|extent| extent.region.node), after)
+    }
+
+    /// The unlent extents of `region`, in order.
+    pub(crate) fn unlent_in(&self, region: RegionId) -> impl Iterator<Item = ExtentId> {
+        self.memory.unlent_in(region)
+    }
+
+    /// The shards that hold extents of `region`, each with their number.
+    pub(crate) fn borrowers(&self, region: RegionId) -> impl Iterator<Item = (ShardId, u32)> {
+        self.memory.holders(region)
+    }
+
+    /// The number of extents in `region`.
+    #[must_use]
+    pub fn extent_count(&self, region: RegionId) -> u32 {
+        let bytes = self.regions.get(&region).map_or(0, |stored| stored.state.bytes);
+        u32::try_from(bytes.checked_div(extent_bytes(bytes)).unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
     /// Size in bytes of each node's largest lendable extent. Omits nodes that have none.
     #[must_use]
     pub fn unlent(&self) -> BTreeMap<NodeId, u64> {
-        let mut unlent = BTreeMap::new();
-        for (extent, _, bytes) in self.extents_up().filter(|(_, shard, _)| shard.is_none()) {
-            let largest = unlent.entry(extent.region.node).or_insert(bytes);
-            *largest = bytes.max(*largest);
-        }
-        unlent
+        let largest = |node: NodeId| {
+            let unlent = self.lendable_regions(node).filter(|(region, _)| self.memory.count(*region, None) > 0);
+            Some((node, unlent.map(|(_, bytes)| bytes).max()?))
+        };
+        self.nodes_with_unlent().filter_map(largest).collect()
     }
 
     /// Unlent bytes of `region`.
     #[must_use]
     pub fn unlent_bytes(&self, region: RegionId) -> u64 {
-        let whole = ExtentId { region, index: ExtentIndex(0) }..=ExtentId { region, index: ExtentIndex(u32::MAX) };
-        let unlent = self.extents.range(whole).filter(|(_, lending)| lending.shard.is_none()).count() as u64;
+        let unlent = u64::from(self.memory.count(region, None));
         self.regions.get(&region).map_or(0, |stored| unlent * extent_bytes(stored.state.bytes))
     }
 }

@@ -8,7 +8,7 @@
 //! A shard may miss intermediate states, which the current state supersedes. It cannot miss a lending, because a
 //! lending ends only when the shard returns the extent.
 
-use super::{Directory, Removal, labels::Labels, namespaces::Namespace, nodes::Standing};
+use super::{Directory, Removal, index::FeedIndex, labels::Labels, namespaces::Namespace, nodes::Standing};
 use quarry_wire::{
     certificate::{Certificate, Revocations, Role},
     ids::{
@@ -150,7 +150,7 @@ impl Directory {
     pub fn feed_since(&self, from: FeedNumber, max: usize) -> FeedSlice {
         let max = max.clamp(1, FEED_SLICE_ENTRIES_MAX);
         let mut entries = Vec::new();
-        for (number, topic) in self.index.range((Bound::Excluded(from), Bound::Unbounded)) {
+        for (number, topic) in self.index.all.range((Bound::Excluded(from), Bound::Unbounded)) {
             let Some(change) = self.change(*topic) else { continue };
             if entries.len() == max {
                 let to = entries.last().map_or(from, |entry: &FeedEntry| entry.number);
@@ -206,7 +206,7 @@ impl Directory {
             deleted_namespaces: Vec::new(),
             at: self.last.max(from),
         };
-        for topic in self.index.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, topic)| *topic) {
+        for topic in self.index.for_clients.range((Bound::Excluded(from), Bound::Unbounded)).map(|(_, topic)| *topic) {
             match topic {
                 Topic::Generation | Topic::Extent(_) => {}
                 Topic::Certificate(serial) => {
@@ -242,10 +242,10 @@ impl Directory {
     }
 
     /// Recomputes the feed index from the state.
-    pub(super) fn index_of_state(&self) -> std::collections::BTreeMap<FeedNumber, Topic> {
-        let mut index = std::collections::BTreeMap::new();
+    pub(super) fn index_of_state(&self) -> FeedIndex {
+        let mut index = Vec::new();
         if let Some(cluster) = &self.cluster {
-            index.insert(cluster.changed, Topic::Generation);
+            index.push((cluster.changed, Topic::Generation));
         }
         index.extend(self.certificates.iter().map(|(serial, stored)| (stored.changed, Topic::Certificate(*serial))));
         index.extend(self.revocations.iter().map(|stored| (stored.changed, Topic::Revocations)));
@@ -257,6 +257,9 @@ impl Directory {
             index.extend(stored.record.iter().map(|record| (record.changed, Topic::Record(*id))));
         }
         index.extend(self.extents.iter().map(|(id, stored)| (stored.changed, Topic::Extent(*id))));
-        index
+        index.sort_unstable_by_key(|(number, _)| *number);
+        let mut built = FeedIndex::default();
+        index.into_iter().for_each(|(number, topic)| built.insert(number, topic));
+        built
     }
 }

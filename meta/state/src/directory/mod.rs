@@ -9,6 +9,7 @@
 mod check;
 pub mod extents;
 pub mod feed;
+mod index;
 pub mod labels;
 mod lifecycle;
 pub mod members;
@@ -19,12 +20,14 @@ pub mod regions;
 
 use crate::{
     invariant::Violation,
+    ordered::Map,
     requests::{RequestId, Requests},
     snapshot::{self, Machine, SnapshotError, StateHash},
 };
 use extents::{LendRefusal, Lending, ReturnRefusal};
 use feed::Topic;
 pub use feed::{Changes, FEED_SLICE_ENTRIES_MAX, FeedChange, FeedEntry, FeedSlice, RegionState};
+use index::{FeedIndex, MemoryIndex};
 pub use labels::{Labels, SharedDomain};
 use lifecycle::Removals;
 pub use lifecycle::{NamespaceCommand, Remains, Removal, SettingsChange};
@@ -291,14 +294,15 @@ pub struct Directory {
     /// The highest namespace ID assigned.
     namespace_last: NamespaceId,
     regions: BTreeMap<RegionId, RegionEntry>,
-    extents: BTreeMap<ExtentId, Lending>,
+    extents: Map<ExtentId, Lending>,
     requests: Requests<Result<NamespaceId, NamespaceRefusal>>,
     /// Namespace IDs by name, until the namespace is gone.
     #[serde(skip)]
     names: BTreeMap<String, NamespaceId>,
-    /// The item that each feed number refers to.
     #[serde(skip)]
-    index: BTreeMap<FeedNumber, Topic>,
+    index: FeedIndex,
+    #[serde(skip)]
+    memory: MemoryIndex,
     #[serde(skip)]
     keyring: Option<Keyring>,
     /// `None` before state version 8. Snapshots store this field separately.
@@ -372,10 +376,11 @@ impl Directory {
             namespaces: BTreeMap::new(),
             namespace_last: NamespaceId(0),
             regions: BTreeMap::new(),
-            extents: BTreeMap::new(),
+            extents: Map::new(),
             requests: Requests::new(),
             names: BTreeMap::new(),
-            index: BTreeMap::new(),
+            index: FeedIndex::default(),
+            memory: MemoryIndex::default(),
             keyring: None,
             object_policies: None,
             has_version_9: false,
@@ -481,8 +486,8 @@ impl Directory {
             keyring.see_generation(generation);
         }
         self.abandon_change();
-        for lending in self.extents.values_mut() {
-            lending.shard = None;
+        for (extent, lending) in &self.extents.clone() {
+            self.set_lending(*extent, Some(Lending { shard: None, ..*lending }));
         }
         let regions: Vec<_> = self.regions.keys().copied().collect();
         for region in regions {
@@ -490,7 +495,7 @@ impl Directory {
         }
         let old = std::mem::take(&mut self.index);
         let begun = self.touch(Topic::Generation, None);
-        for topic in old.into_values() {
+        for topic in old.all.values().copied() {
             self.renumber(topic, begun);
         }
         Ok(())
@@ -604,6 +609,7 @@ impl Directory {
         let named = self.namespaces.iter().filter(|(id, _)| !self.removals.gone.contains(id));
         self.names = named.map(|(_, stored)| (stored.namespace.name.clone(), stored.namespace.id)).collect();
         self.index = self.index_of_state();
+        self.memory = self.memory_of_state();
         self.keyring = self.keyring_of_state()?;
         Ok(())
     }

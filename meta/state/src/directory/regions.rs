@@ -9,6 +9,7 @@ use super::{
     feed::{RegionState, Topic},
     nodes::{Numbered, Standing},
 };
+use crate::ids;
 use quarry_wire::{
     certificate::Role,
     ids::{ExtentId, ExtentIndex, FeedNumber, Incarnation, LendNumber, NodeId, RegionEpoch, RegionId, RegionIndex},
@@ -180,8 +181,9 @@ impl Directory {
             for index in (0..extents).map(ExtentIndex) {
                 let extent = ExtentId { region, index };
                 let changed = self.touch(Topic::Extent(extent), None);
-                self.extents.insert(extent, Lending { lend: LendNumber::default(), shard: None, changed });
+                self.set_lending(extent, Some(Lending { lend: LendNumber::default(), shard: None, changed }));
             }
+            self.index_node(node);
             return Ok(incarnation);
         };
         if stored.state.bytes != bytes {
@@ -211,6 +213,7 @@ impl Directory {
         stored.boot_id = boot_id.unwrap_or(stored.boot_id);
         stored.record = None;
         stored.changed = changed;
+        self.index_node(region.node);
         incarnation
     }
 
@@ -224,13 +227,14 @@ impl Directory {
             if let Some(record) = stored.record {
                 self.index.remove(&record.changed);
             }
-            let all = ExtentId { region, index: ExtentIndex(0) }..=ExtentId { region, index: ExtentIndex(u32::MAX) };
-            let extents: Vec<ExtentId> = self.extents.range(all).map(|(extent, _)| *extent).collect();
+            let extents: Vec<ExtentId> =
+                self.extents.range(ids::extents_in(region)).map(|(extent, _)| *extent).collect();
             for extent in extents {
-                let lending = self.extents.remove(&extent).expect("the key was just read from this map");
+                let lending = self.set_lending(extent, None).expect("the key was just read from this map");
                 self.index.remove(&lending.changed);
             }
         }
+        self.index_node(node);
     }
 
     pub(super) fn record_region(&mut self, signed: &Signed<RegionRecord>) -> Result<FeedNumber, RegionRefusal> {
@@ -297,8 +301,7 @@ impl Directory {
 
     /// The regions of `node`.
     pub fn regions_of(&self, node: NodeId) -> impl Iterator<Item = Region<'_>> {
-        let all = RegionId { node, index: RegionIndex(0) }..=RegionId { node, index: RegionIndex(u32::MAX) };
-        self.regions.range(all).map(|(_, stored)| stored.view())
+        self.regions.range(ids::regions_of(node)).map(|(_, stored)| stored.view())
     }
 
     /// The boot IDs that registered the live regions of `node`.

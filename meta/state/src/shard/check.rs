@@ -78,6 +78,15 @@ impl Shard {
                 format!("{id}: no owner at {next}")
             })?;
         }
+        Violation::unless(self.index == self.index_of_state(), Invariant::IndexAgrees, || {
+            "totals or free ranges".to_owned()
+        })?;
+        Violation::unless(self.occupancy == self.occupancy_of_state(), Invariant::IndexAgrees, || {
+            "slabs by region".to_owned()
+        })?;
+        Violation::unless(self.knows_all_short_slabs(), Invariant::IndexAgrees, || {
+            "slabs that lack copies".to_owned()
+        })?;
         Violation::unless(self.used == self.used_of_state(), Invariant::IndexAgrees, || {
             "bytes per namespace".to_owned()
         })?;

@@ -3,7 +3,7 @@
 //! The leader derives them, so they are not replicated. They only rank nodes: the planner (`plan.rs`) goes on to other
 //! nodes when the members lack room or share a failure domain.
 
-use super::{Shard, plan::score};
+use super::{Shard, memory::index::NodeSpace, plan::score};
 use quarry_wire::{
     grant::Grant,
     ids::{GrantId, NodeId},
@@ -27,6 +27,9 @@ const BONUS_DIVISOR: u64 = 2;
 const TURNS_MAX: u64 = 8;
 /// The members that share a slab change after this many turns.
 const TURNS_PER_SHIFT: u64 = 64;
+
+/// A grant prefers at most this many nodes. Only the pages of objects have more members.
+const PREFERRED_MAX: usize = 4 * HOME_NODES;
 
 /// A data node that can take slabs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -92,23 +95,37 @@ impl Survey {
         addresses.next().is_some_and(|first| addresses.any(|other| other != first))
     }
 
-    /// The members outside `avoid`, beginning with those whose turn it is.
+    /// The turns of the members of `home` outside `avoid`. It ranks all nodes, so the grants of a home set share one.
     #[must_use]
-    pub fn order(&self, turn: Turn, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    pub fn cycle(&self, home: Option<u64>, avoid: &BTreeSet<NodeId>) -> Cycle {
         let usable = self.nodes.iter().filter(|(node, _)| !avoid.contains(node)).map(|(node, it)| (*node, it));
-        let members = match turn.home {
+        let members = match home {
             Some(seed) => home_set(usable.collect(), seed, self.homes),
             None => usable.collect(),
         };
-        let mut cycle = cycle(&interleaved(members));
+        Cycle { members: members.len(), turns: cycle(&interleaved(members)) }
+    }
+}
+
+/// The turns of one home set.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cycle {
+    members: usize,
+    turns: Vec<NodeId>,
+}
+
+impl Cycle {
+    /// The members, beginning with those whose turn it is.
+    #[must_use]
+    pub fn order(&self, turn: Turn) -> Vec<NodeId> {
         // Without the shift, some members might never be the first holder, and failure domains could rule them out.
         let shift = if turn.copies > 1 { turn.number / TURNS_PER_SHIFT } else { 0 };
         let position = turn.number.wrapping_mul(turn.copies.into()).wrapping_add(shift);
-        let start = position.checked_rem(cycle.len() as u64).and_then(|at| usize::try_from(at).ok());
-        cycle.rotate_left(start.unwrap_or(0));
+        let start = position.checked_rem(self.turns.len() as u64).and_then(|at| usize::try_from(at).ok());
+        let (last, first) = self.turns.split_at(start.unwrap_or(0));
         let mut seen = BTreeSet::new();
-        cycle.retain(|node| seen.insert(*node));
-        cycle
+        let distinct = first.iter().chain(last).copied().filter(|node| seen.insert(*node));
+        distinct.take(self.members.min(PREFERRED_MAX)).collect()
     }
 }
 
@@ -170,16 +187,13 @@ impl Shard {
     /// The nodes that can take slabs, with what the shard knows of them: zone, capacity and its own free bytes.
     #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, Member> {
-        let mut members: BTreeMap<NodeId, Member> = BTreeMap::new();
-        for state in self.regions.values().filter(|state| self.is_open(state.region)) {
-            members.entry(state.region.node).or_default().capacity += state.bytes;
-        }
-        let rooms = self.room();
-        for (node, member) in &mut members {
-            member.free = rooms.get(node).map_or(0, |room| room.free);
-            member.zone = self.labels.get(node).map(|labels| labels.zone.clone()).unwrap_or_default();
-        }
-        members
+        let member = |node: NodeId, space: &NodeSpace| Member {
+            zone: self.labels.get(&node).map(|labels| labels.zone.clone()).unwrap_or_default(),
+            capacity: space.capacity,
+            free: space.totals.free,
+            ..Member::default()
+        };
+        self.open_nodes().map(|(node, space)| (node, member(node, space))).collect()
     }
 
     /// The grant of a slab, even if its outcomes are forgotten.
@@ -208,12 +222,12 @@ mod tests {
 
     /// The holders of consecutive slabs.
     fn holders(survey: &Survey, home: Option<u64>, turns: std::ops::Range<u64>, copies: u8) -> Vec<u64> {
-        let order = |number| survey.order(Turn { home, number, copies }, &BTreeSet::new());
+        let order = |number| survey.cycle(home, &BTreeSet::new()).order(Turn { home, number, copies });
         turns.flat_map(|number| order(number).into_iter().take(copies.into())).map(|node| node.0).collect()
     }
 
     fn home(survey: &Survey, seed: u64) -> BTreeSet<u64> {
-        let order = survey.order(Turn { home: Some(seed), number: 0, copies: 1 }, &BTreeSet::new());
+        let order = survey.cycle(Some(seed), &BTreeSet::new()).order(Turn { home: Some(seed), number: 0, copies: 1 });
         order.into_iter().map(|node| node.0).collect()
     }
 
@@ -234,10 +248,10 @@ mod tests {
         let survey = full(32, 32);
         let before = home(&survey, 1);
         let avoid = BTreeSet::from([NodeId(*before.first().unwrap())]);
-        let after = survey.order(Turn { home: Some(1), number: 0, copies: 1 }, &avoid);
+        let after = survey.cycle(Some(1), &avoid).order(Turn { home: Some(1), number: 0, copies: 1 });
         assert_eq!((after.len(), after.iter().filter(|node| before.contains(&node.0)).count()), (8, 7));
         let all = survey.nodes.keys().copied().collect();
-        assert_eq!(survey.order(Turn { home: Some(1), number: 9, copies: 2 }, &all), []);
+        assert_eq!(survey.cycle(Some(1), &all).order(Turn { home: Some(1), number: 9, copies: 2 }), []);
     }
 
     #[test]

@@ -58,12 +58,15 @@ pub use copies::replenish;
 use copies::replenish::Losses;
 pub use copies::revoked::RevokedValue;
 use durable::{Durable, History, Terms};
+pub use eviction::ages::Ages;
 pub use eviction::candidates::SlabUse;
 use eviction::cold::Cold;
 pub use eviction::cold::{ColdCommand, ColdVictim};
 pub use eviction::demand::Advance;
 pub use eviction::headroom::{Pace, REACTION};
 pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
+use memory::index::SpaceIndex;
+use memory::occupancy::Occupancy;
 use memory::quarantine::Deadline;
 use memory::space::Extent;
 pub use memory::space::{Space, SpaceOf};
@@ -176,7 +179,7 @@ pub struct Shard {
     batch_last: u64,
     /// Deleted ones stay, as in the directory.
     namespaces: BTreeMap<NamespaceId, Namespace>,
-    regions: BTreeMap<RegionId, RegionState>,
+    regions: Map<RegionId, RegionState>,
     /// Nodes that receive no new grants.
     drained: BTreeSet<NodeId>,
     /// Failure domains of the data nodes that have labels.
@@ -199,6 +202,12 @@ pub struct Shard {
     /// Number of the last pin; not reset by a new generation.
     pin_last: u64,
     pins: Map<PinId, CowArc<Pin>>,
+    /// Totals of the extents, and their free ranges by length.
+    #[serde(skip)]
+    index: SpaceIndex,
+    /// The slabs and slots of each region.
+    #[serde(skip)]
+    occupancy: Occupancy,
     /// Pending deadlines, earliest first.
     #[serde(skip)]
     deadlines: Set<(LogTime, Deadline)>,
@@ -223,7 +232,7 @@ pub struct Shard {
     /// Ranges that the planner avoids when possible.
     #[serde(skip)]
     warm: Warm,
-    /// Counts the events that left `cache` values short of copies.
+    /// The slabs that may have `cache` values that are short of copies.
     #[serde(skip)]
     losses: Losses,
     /// Snapshots store this field separately, and only from version 7.
@@ -297,7 +306,7 @@ impl Shard {
             sequence_last: 0,
             batch_last: 0,
             namespaces: BTreeMap::new(),
-            regions: BTreeMap::new(),
+            regions: Map::new(),
             drained: BTreeSet::new(),
             labels: BTreeMap::new(),
             extents: Map::new(),
@@ -310,6 +319,8 @@ impl Shard {
             requests: Requests::new(),
             pin_last: 0,
             pins: Map::new(),
+            index: SpaceIndex::default(),
+            occupancy: Occupancy::default(),
             deadlines: Set::default(),
             used: BTreeMap::new(),
             unused: Unused::default(),
@@ -449,6 +460,9 @@ impl Shard {
     pub fn decode_from(input: impl io::Read) -> Result<Self, SnapshotError> {
         let mut state: Self = snapshot::decode_from(Machine::Shard, input)?;
         state.share_keys();
+        state.index = state.index_of_state();
+        state.occupancy = state.occupancy_of_state();
+        state.find_short_slabs();
         state.deadlines = state.deadlines_of_state();
         state.used = state.used_of_state();
         state.unused = state.unused_of_state();

@@ -3,24 +3,29 @@
 //! The planner ranks the nodes of a [`Preference`] first, and the others by rendezvous hashing of the grant number,
 //! weighted by free bytes. Within a node it uses first fit and prefers ranges that are not warm (see `warm.rs`), or best
 //! fit in a full cache. It spreads a grant's holders across zones, then hosts, but accepts a shared failure domain if
-//! there is no alternative. It uses only integer arithmetic.
+//! there is no alternative. It uses only integer arithmetic, and visits no extent of a node that it does not choose.
 
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
     durable::{DurableCommand, Terms},
-    memory::{space::Ranges, unused::slab_bytes_max},
+    memory::{
+        fit::Vacancy,
+        index::{FreeRange, NodeSpace},
+        space::Ranges,
+        unused::slab_bytes_max,
+    },
     writes::grants::{SLOT_BYTES_MIN, Slab, slab_bytes},
 };
 use crate::{
-    cow_arc::CowArc,
     directory::{RegionState, SharedDomain},
+    ids::extents_of,
     requests::RequestRefusal,
 };
 use quarry_wire::{
     grant::Grant,
     ids::{ExtentId, NamespaceId, NodeId},
     limits::extent_bytes,
-    units::{LogTime, Offset, SlotCount},
+    units::{LogTime, SlotCount},
 };
 use sha2::{Digest, Sha256};
 use std::{
@@ -64,6 +69,7 @@ pub struct Preference {
 const EXTENT_PARTS: u64 = 128;
 
 static NONE_LENDABLE: BTreeMap<NodeId, u64> = BTreeMap::new();
+static NONE_DRAINING: BTreeSet<ExtentId> = BTreeSet::new();
 
 /// Plans the grants of one log entry, reserving space so that they do not overlap.
 #[derive(Debug)]
@@ -78,10 +84,11 @@ pub struct Planner<'a> {
     /// See [`Bounds::cap_slab_size`].
     cap_slab_size: bool,
     preference: Preference,
+    draining: &'a BTreeSet<ExtentId>,
     /// Remaining free ranges of the extents that planned grants use.
     left: BTreeMap<ExtentId, Ranges>,
-    /// The nodes that can be used.
-    nodes: BTreeMap<NodeId, Room>,
+    /// Bytes planned per node.
+    taken: BTreeMap<NodeId, u64>,
     /// Bytes planned per namespace.
     planned: BTreeMap<NamespaceId, u64>,
     /// Grants planned.
@@ -89,12 +96,7 @@ pub struct Planner<'a> {
 }
 
 impl Shard {
-    /// The narrowest failure domain that `place` shares with any of `others`.
-    fn shared(&self, place: &Proposed, others: &[Proposed]) -> SharedDomain {
-        let nodes = others.iter().map(|other| other.extent.region.node);
-        self.shared_by(place.extent.region.node, nodes)
-    }
-
+    /// The narrowest failure domain that `node` shares with any of `others`.
     pub(super) fn shared_by(&self, node: NodeId, others: impl Iterator<Item = NodeId>) -> SharedDomain {
         let own = self.labels.get(&node);
         let with = |other: NodeId| Some(own?.shared(self.labels.get(&other)?));
@@ -112,65 +114,46 @@ impl Shard {
     /// A planner for one log entry that skips the unreachable nodes in `avoid`.
     #[must_use]
     pub fn planner<'a>(&'a self, at: LogTime, avoid: &'a BTreeSet<NodeId>) -> Planner<'a> {
-        self.plan_grants(at, avoid, &NONE_LENDABLE, |_| false)
+        Planner {
+            shard: self,
+            at,
+            avoid,
+            lendable: &NONE_LENDABLE,
+            eviction_disabled: false,
+            cap_slab_size: false,
+            preference: Preference::default(),
+            draining: &NONE_DRAINING,
+            left: BTreeMap::new(),
+            taken: BTreeMap::new(),
+            planned: BTreeMap::new(),
+            grants: 0,
+        }
     }
 
     /// A planner constrained by `bounds`.
     #[must_use]
     pub fn planner_within<'a>(&'a self, at: LogTime, bounds: &'a Bounds) -> Planner<'a> {
-        let is_draining = |extent| bounds.draining_extents.contains(&extent);
-        let Bounds { eviction_disabled, cap_slab_size, .. } = *bounds;
         Planner {
-            eviction_disabled,
-            cap_slab_size,
-            ..self.plan_grants(at, &bounds.avoid, &bounds.lendable, is_draining)
+            lendable: &bounds.lendable,
+            eviction_disabled: bounds.eviction_disabled,
+            cap_slab_size: bounds.cap_slab_size,
+            draining: &bounds.draining_extents,
+            ..self.planner(at, &bounds.avoid)
         }
-    }
-
-    fn plan_grants<'a>(
-        &'a self,
-        at: LogTime,
-        avoid: &'a BTreeSet<NodeId>,
-        lendable: &'a BTreeMap<NodeId, u64>,
-        is_draining: impl Fn(ExtentId) -> bool,
-    ) -> Planner<'a> {
-        let mut planner = Planner {
-            shard: self,
-            at,
-            avoid,
-            lendable,
-            eviction_disabled: false,
-            cap_slab_size: false,
-            preference: Preference::default(),
-            left: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            planned: BTreeMap::new(),
-            grants: 0,
-        };
-        let mut nodes: BTreeMap<NodeId, Room> = BTreeMap::new();
-        let open = |extent: ExtentId| planner.is_usable(extent) && !is_draining(extent);
-        for (extent, held) in self.extents.iter().filter(|(extent, _)| open(**extent)) {
-            let room = nodes.entry(extent.region.node).or_default();
-            room.bytes += held.free.total();
-            room.extents.push(*extent);
-        }
-        for (node, room) in &mut nodes {
-            room.unused = self.unused.of_node(*node);
-        }
-        planner.nodes = nodes;
-        planner
     }
 }
 
 /// A node's space for new slabs.
-#[derive(Debug, Default)]
-struct Room {
+#[derive(Clone, Copy, Debug)]
+struct Room<'a> {
+    node: NodeId,
+    space: &'a NodeSpace,
+    /// The bytes of its extents.
+    lent: u64,
     /// Free bytes, excluding planned grants.
     bytes: u64,
     /// Granted or planned bytes that hold no value yet.
     unused: u64,
-    /// Its extents, in order.
-    extents: Vec<ExtentId>,
 }
 
 /// Node availability, used to classify an allocation failure.
@@ -220,12 +203,9 @@ impl Planner<'_> {
     /// Whether this shard uses more than half of its memory on `node`. While the node has unlent extents, the shard's
     /// memory is its even share of the node.
     fn is_half_full(&self, node: NodeId) -> bool {
-        let shard = self.shard;
-        let room = &self.nodes[&node];
-        let lent: u64 = room.extents.iter().map(|extent| shard.extents[extent].bytes).sum();
-        let total: u64 = shard.regions.values().filter(|it| it.region.node == node).map(|it| it.bytes).sum();
-        let memory = if self.lendable.contains_key(&node) { total / u64::from(shard.settings.shards) } else { lent };
-        lent - room.bytes > memory / 2
+        let room = self.room(node).expect("planned locations are on usable nodes");
+        let share = room.space.capacity / u64::from(self.shard.settings.shards);
+        room.lent - room.bytes > if self.lendable.contains_key(&node) { share } else { room.lent } / 2
     }
 
     /// Returns the request with the slot count that fits, and the slab's locations.
@@ -284,11 +264,13 @@ impl Planner<'_> {
         if found < least {
             let one = u64::from(requested.slot_size.0);
             // Regions of forgotten nodes have length zero.
-            let most = shard.regions.values().map(|region| extent_bytes(region.bytes)).max().filter(|most| *most > 0);
-            if let Some(most) = most.filter(|most| *most < one) {
+            let sizes = || shard.regions.values().map(|region| extent_bytes(region.bytes));
+            if sizes().all(|bytes| bytes < one)
+                && let Some(most) = sizes().max().filter(|most| *most > 0)
+            {
                 return Err(GrantRefusal::SlotSize { least: SLOT_BYTES_MIN, most, found: requested.slot_size });
             }
-            let found = u8::try_from(self.places(one, usize::MAX).len()).unwrap_or(u8::MAX);
+            let found = u8::try_from(self.nodes_with_place(one).count()).unwrap_or(u8::MAX);
             let NodeCounts { live, silent } = self.count_nodes(one, usize::from(least));
             let would_suffice = silent > 0 && found.saturating_add(silent) >= least;
             if would_suffice || live == 0 || live < usize::from(least) && shard.drained().next().is_some() {
@@ -301,9 +283,7 @@ impl Planner<'_> {
         for Proposed { extent, base } in &holders {
             let left = self.left.entry(*extent).or_insert_with(|| shard.extents[extent].free.clone());
             assert!(left.take(base.0, bytes), "the planned range is free");
-            let room = self.nodes.get_mut(&extent.region.node).expect("planned locations are on usable nodes");
-            room.bytes -= bytes;
-            room.unused += bytes;
+            *self.taken.entry(extent.region.node).or_default() += bytes;
         }
         *self.planned.entry(requested.namespace).or_default() += bytes * u64::from(found);
         self.grants += 1;
@@ -311,19 +291,18 @@ impl Planner<'_> {
     }
 
     /// The slab size cap on this node, in bytes. Callers allow a single slot regardless.
-    fn slab_cap(&self, room: &Room) -> u64 {
+    fn slab_cap(&self, room: &Room<'_>) -> u64 {
         if !self.cap_slab_size {
             return u64::MAX;
         }
-        let largest = room.extents.iter().map(|extent| self.shard.extents[extent].bytes).max().unwrap_or(0);
+        let largest = room.space.largest_extent();
         let needed = self.preference.needed_bytes.min(room.bytes / if self.shard.is_evicting() { 1 } else { 2 });
         slab_bytes_max(room.bytes, room.unused).max(largest / EXTENT_PARTS).max(needed)
     }
 
     /// The bytes of the largest slab that this node can take, if a slot has `one` bytes.
-    fn largest_slab(&self, room: &Room, one: u64) -> u64 {
-        let piece = room.extents.iter().map(|extent| self.free(*extent).largest()).max().unwrap_or(0);
-        piece.min(self.slab_cap(room).max(one))
+    fn largest_slab(&self, room: &Room<'_>, one: u64) -> u64 {
+        self.vacancy(room).longest().min(self.slab_cap(room).max(one))
     }
 
     /// Lowers the slot count to what the preferred holders can take. Otherwise a node with large free ranges would get
@@ -333,17 +312,16 @@ impl Planner<'_> {
             return;
         }
         let one = u64::from(requested.slot_size.0);
-        for place in self.places(one, copies.into()) {
-            let fitting = self.largest_slab(&self.nodes[&place.extent.region.node], one) / one;
+        for room in self.choose(one, copies.into(), |_| true) {
+            let fitting = self.largest_slab(&room, one) / one;
             requested.slots.0 = requested.slots.0.min(u32::try_from(fitting).unwrap_or(u32::MAX));
         }
     }
 
     /// Fails with `NotLentYet` if a slot fits on fewer than `needed` nodes and another node has memory to lend.
     fn waits_for_memory(&self, one: u64, needed: u8) -> Result<(), GrantRefusal> {
-        let placed: BTreeSet<NodeId> =
-            self.places(one, usize::MAX).iter().map(|place| place.extent.region.node).collect();
-        let is_known_up = |node: NodeId| self.shard.regions.keys().any(|it| it.node == node && self.shard.is_open(*it));
+        let placed: BTreeSet<NodeId> = self.nodes_with_place(one).collect();
+        let is_known_up = |node: NodeId| self.shard.open_space(node).is_some();
         let more = self.lendable.iter().any(|(node, largest)| {
             *largest >= one && !placed.contains(node) && !self.avoid.contains(node) && is_known_up(*node)
         });
@@ -357,7 +335,7 @@ impl Planner<'_> {
         let places = Some(self.slab_places(requested, usize::from(most))).filter(enough);
         places.unwrap_or_else(|| {
             let one = u64::from(requested.slot_size.0);
-            let mut largest: Vec<u64> = self.nodes.values().map(|room| self.largest_slab(room, one)).collect();
+            let mut largest: Vec<u64> = self.rooms().map(|room| self.largest_slab(&room, one)).collect();
             largest.sort_unstable_by_key(|bytes| Reverse(*bytes));
             let on_all = usize::from(least).checked_sub(1).and_then(|last| largest.get(last)).copied().unwrap_or(0);
             let slots = u32::try_from(on_all / one).unwrap_or(u32::MAX).min(requested.slots.0);
@@ -369,81 +347,98 @@ impl Planner<'_> {
     /// Locations for the requested slab, on nodes where it is within the size cap.
     fn slab_places(&self, requested: &GrantRequest, most: usize) -> Vec<Proposed> {
         let bytes = slab_bytes(requested);
-        self.places_where(bytes, most, |room| requested.slots.0 <= 1 || bytes <= self.slab_cap(room))
+        let rooms = self.choose(bytes, most, |room| requested.slots.0 <= 1 || bytes <= self.slab_cap(room));
+        rooms.iter().map(|room| self.place(room, bytes).expect("a chosen node has a range that fits")).collect()
     }
 
-    /// Locations for `bytes`, ignoring the size cap.
-    fn places(&self, bytes: u64, most: usize) -> Vec<Proposed> {
-        self.places_where(bytes, most, |_| true)
-    }
-
-    /// Locations for `bytes` on up to `most` nodes. Each pick is the best-ranked node among those that share the least
-    /// with the earlier picks' failure domains.
-    fn places_where(&self, bytes: u64, most: usize, may_take: impl Fn(&Room) -> bool) -> Vec<Proposed> {
-        let number = self.shard.grants_issued() + 1 + self.grants;
-        let with_space = self.nodes.iter().filter(|(_, room)| room.bytes >= bytes && may_take(room));
-        let mut ranked: Vec<_> =
-            with_space.map(|(node, room)| (score(number, *node, room.bytes), *node, room)).collect();
-        let preferred = |node: &NodeId| self.preference.nodes.iter().position(|it| it == node).unwrap_or(usize::MAX);
-        ranked.sort_by_cached_key(|(score, node, _)| (preferred(node), Reverse((*score, *node))));
-        let mut placed: Vec<Proposed> = ranked.into_iter().filter_map(|(_, _, room)| self.place(room, bytes)).collect();
-        if self.shard.labels.is_empty() || most >= placed.len() {
-            placed.truncate(most);
-            return placed;
+    /// The space of `node`, unless the planner must not use it.
+    fn room(&self, node: NodeId) -> Option<Room<'_>> {
+        let space = self.shard.open_space(node).filter(|_| !self.avoid.contains(&node))?;
+        let taken = self.taken.get(&node).copied().unwrap_or(0);
+        let (lent, bytes, unused) =
+            (space.totals.lent, space.totals.free - taken, self.shard.unused.of_node(node) + taken);
+        let mut room = Room { node, space, lent, bytes, unused };
+        for held in self.shard.indexed_among(node, self.draining) {
+            room.lent -= held.bytes;
+            room.bytes -= held.free.total();
         }
-        let mut chosen: Vec<Proposed> = Vec::with_capacity(most);
-        while chosen.len() < most && !placed.is_empty() {
-            let near = |it: &Proposed| self.shard.shared(it, &chosen);
-            let (at, _) = placed
-                .iter()
-                .enumerate()
-                .min_by_key(|(at, it)| (near(it), *at))
-                .expect("the loop condition ensures a candidate");
-            chosen.push(placed.remove(at));
+        Some(room)
+    }
+
+    fn rooms(&self) -> impl Iterator<Item = Room<'_>> {
+        self.shard.open_nodes().filter_map(|(node, _)| self.room(node))
+    }
+
+    /// The free ranges of a node, excluding planned grants.
+    fn vacancy<'a>(&'a self, room: &Room<'a>) -> Vacancy<'a, impl Fn(ExtentId) -> bool> {
+        let planned = self.left.range(extents_of(room.node));
+        let others =
+            planned.flat_map(|(extent, left)| left.iter().map(|range| FreeRange::new(*extent, range))).collect();
+        let is_usable = |extent| !self.draining.contains(&extent) && !self.left.contains_key(&extent);
+        Vacancy { space: room.space, is_usable, others }
+    }
+
+    fn fits(&self, room: &Room<'_>, bytes: u64) -> bool {
+        room.bytes >= bytes && self.vacancy(room).longest() >= bytes
+    }
+
+    fn nodes_with_place(&self, bytes: u64) -> impl Iterator<Item = NodeId> {
+        self.rooms().filter(move |room| self.fits(room, bytes)).map(|room| room.node)
+    }
+
+    /// Up to `most` nodes on which `bytes` fit. Each pick is the best-ranked node among those that share the least with
+    /// the earlier picks' failure domains. The nodes outside the preference are ranked only if one of them may win.
+    fn choose(&self, bytes: u64, most: usize, may_take: impl Fn(&Room<'_>) -> bool) -> Vec<Room<'_>> {
+        let usable = |room: &Room<'_>| may_take(room) && self.fits(room, bytes);
+        let mut chosen: Vec<Room<'_>> = Vec::new();
+        let mut ranked: Option<Vec<Room<'_>>> = None;
+        while chosen.len() < most {
+            let is_new = |node: NodeId| chosen.iter().all(|room| room.node != node);
+            let shared = |node: NodeId| self.shard.shared_by(node, chosen.iter().map(|room| room.node));
+            let preferred = self.preference.nodes.iter().copied();
+            let apart = preferred.filter(|node| is_new(*node) && shared(*node) == SharedDomain::Nothing);
+            let pick = apart.filter_map(|node| self.room(node)).find(usable).or_else(|| {
+                let mut left =
+                    Vec::from_iter(ranked.get_or_insert_with(|| self.ranked()).iter().filter(|it| is_new(it.node)));
+                left.sort_by_cached_key(|room| shared(room.node));
+                left.into_iter().copied().find(usable)
+            });
+            let Some(pick) = pick else { break };
+            chosen.push(pick);
         }
         chosen
+    }
+
+    /// All usable nodes, the best first.
+    fn ranked(&self) -> Vec<Room<'_>> {
+        let number = self.shard.grants_issued() + 1 + self.grants;
+        let preferred = |node: NodeId| self.preference.nodes.iter().position(|it| *it == node).unwrap_or(usize::MAX);
+        let mut rooms = Vec::from_iter(self.rooms());
+        rooms.sort_by_cached_key(|it| (preferred(it.node), Reverse((score(number, it.node, it.bytes), it.node))));
+        rooms
     }
 
     /// First fit on one node, preferring ranges that cannot have an open lane.
     ///
     /// A full cache soon reuses every free range anyway. It takes the smallest that fits, which leaves smaller fragments
     /// and saves large ranges for large slots.
-    fn place(&self, room: &Room, bytes: u64) -> Option<Proposed> {
+    fn place(&self, room: &Room<'_>, bytes: u64) -> Option<Proposed> {
+        let vacancy = self.vacancy(room);
         if self.shard.is_evicting() {
-            let ranges = |extent: &ExtentId| {
-                let extent = *extent;
-                self.free(extent).iter().map(move |(base, length)| (length, Proposed { extent, base: Offset(base) }))
-            };
-            return room.extents.iter().flat_map(ranges).filter(|(length, _)| *length >= bytes).min().map(|it| it.1);
+            vacancy.best_fit(bytes)
+        } else {
+            self.shard.cold_fit(&vacancy, bytes, self.at, |place| place)
         }
-        let cold = |extent: &ExtentId| {
-            let base = self.shard.warm.first_cold_fit(*extent, self.free(*extent), bytes, self.at)?;
-            Some(Proposed { extent: *extent, base: Offset(base) })
-        };
-        let any =
-            |extent: &ExtentId| Some(Proposed { extent: *extent, base: Offset(self.free(*extent).first_fit(bytes)?) });
-        room.extents.iter().find_map(cold).or_else(|| room.extents.iter().find_map(any))
-    }
-
-    /// The free ranges of `extent`, excluding planned grants.
-    fn free(&self, extent: ExtentId) -> &Ranges {
-        self.left.get(&extent).unwrap_or_else(|| &self.shard.extents[&extent].free)
     }
 
     /// Counts the undrained nodes whose extents have at least `bytes`.
     fn count_nodes(&self, bytes: u64, least: usize) -> NodeCounts {
-        let drained = |region: &RegionState| self.shard.drained.contains(&region.region.node);
-        let is_large = |region: &&RegionState| extent_bytes(region.bytes) >= bytes && !drained(region);
-        let mut all = BTreeSet::new();
-        let mut up = BTreeSet::new();
-        for region in self.shard.regions.values().filter(is_large) {
-            all.insert(region.region.node);
-            if region.up {
-                up.insert(region.region.node);
-            }
-        }
+        let up = self.shard.open_nodes().filter(|(_, space)| space.extent_bytes_max >= bytes);
+        let up: BTreeSet<NodeId> = up.map(|(node, _)| node).collect();
         let live = up.difference(self.avoid).count();
-        let known = if live < least { all.len() } else { up.len() };
+        let is_large = |it: &&RegionState| extent_bytes(it.bytes) >= bytes && !self.shard.is_drained(it.region.node);
+        let all = || BTreeSet::from_iter(self.shard.regions.values().filter(is_large).map(|it| it.region.node)).len();
+        let known = if live < least { all() } else { up.len() };
         NodeCounts { live, silent: u8::try_from(known - live).unwrap_or(u8::MAX) }
     }
 
@@ -452,19 +447,15 @@ impl Planner<'_> {
         if self.eviction_disabled
             && let GrantRefusal::Quota { limit, used, asked: requested, comes_back: true } = refusal
         {
-            let is_open = |slab: &CowArc<Slab>| slab.grant.namespace == namespace && slab.phase.is_live();
+            let is_open = |slab: &Slab| slab.grant.namespace == namespace;
             return GrantRefusal::Quota {
                 limit,
                 used,
                 asked: requested,
-                comes_back: self.shard.slabs.values().any(is_open),
+                comes_back: self.shard.live_slabs().any(is_open),
             };
         }
         refusal
-    }
-
-    fn is_usable(&self, extent: ExtentId) -> bool {
-        !self.avoid.contains(&extent.region.node) && self.shard.is_open(extent.region)
     }
 
     /// When space for a slot of `bytes` may become free. Uses the next quarantine expiry on a usable node, else the
@@ -472,17 +463,18 @@ impl Planner<'_> {
     /// nothing can be freed.
     fn retry_after(&self, bytes: u64) -> Option<std::time::Duration> {
         let shard = self.shard;
-        let usable = || shard.extents.iter().filter(|(extent, held)| self.is_usable(**extent) && held.bytes >= bytes);
+        let usable = || self.rooms().filter(|room| room.space.largest_extent() >= bytes).map(|room| room.node);
         usable().next()?;
-        let released = usable().flat_map(|(_, held)| held.quarantined.values().map(|range| range.until)).min();
-        let live = shard.slabs.values().filter(|slab| slab.phase.is_live());
-        let ended = live.map(|slab| slab.expires_at.after(shard.settings.quarantine)).min();
+        let resting =
+            usable().flat_map(|node| shard.resting_on(node, &NONE_DRAINING)).filter(|held| held.bytes >= bytes);
+        let released = resting.flat_map(|held| held.quarantined.values().map(|range| range.until)).min();
+        let ended = || shard.live_slabs().map(|slab| slab.expires_at.after(shard.settings.quarantine)).min();
         let evicted = || {
             let at = shard.horizon.max(self.at).after(shard.settings.quarantine);
-            let can_evict = !self.eviction_disabled && shard.has_evictable_slab(bytes, |extent| self.is_usable(extent));
+            let can_evict = !self.eviction_disabled && usable().any(|node| shard.has_evictable_slab(node, bytes));
             can_evict.then_some(at)
         };
-        released.or(ended).or_else(evicted).map(|free_at| free_at.since(self.at))
+        released.or_else(ended).or_else(evicted).map(|free_at| free_at.since(self.at))
     }
 }
 

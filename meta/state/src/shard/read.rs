@@ -1,7 +1,7 @@
 //! Read-only queries, which a leader serves once its read index is applied. Issuing a lease needs no log entry.
 
 use super::{
-    BatchRef, Shard, SpaceOf, ValueRef,
+    BatchRef, Shard, ValueRef,
     writes::grants::{Row, Slab, Slot},
 };
 use crate::{
@@ -277,17 +277,16 @@ impl Shard {
 
     /// The live data nodes that an operator has drained.
     pub fn drained(&self) -> impl Iterator<Item = NodeId> {
-        let is_up = |node: &NodeId| self.regions.values().any(|region| region.up && region.region.node == *node);
-        self.drained.iter().copied().filter(is_up)
+        self.drained.iter().copied().filter(|node| self.index.node(*node).is_some())
     }
 
-    /// Counts the current values with a copy on `node`, and those with their only copy there. Scans all slots.
+    /// Counts the current values with a copy on `node`, and those with their only copy there.
     #[must_use]
     pub fn copies_on(&self, node: NodeId) -> (u64, u64) {
         let durable = self.pages_on(node);
         let mut copies = durable.pages;
         let mut last = durable.last;
-        for slab in self.slabs.values().filter(|slab| !self.is_durable(slab.grant.namespace)) {
+        for slab in self.slabs_on([node]).filter(|slab| !self.is_durable(slab.grant.namespace)) {
             let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
             let is_copy = |holder: usize, slot: usize| matches!(slab.slots[holder][slot], Slot::Committed { .. });
             for slot in (0..slab.slots[own].len()).filter(|slot| is_copy(own, *slot)) {
@@ -320,55 +319,5 @@ impl Shard {
                 }
             }
         }
-    }
-
-    /// Memory usage of this shard, for metrics. Scans all slots, so keep it off the request path.
-    #[must_use]
-    pub fn space(&self) -> SpaceOf {
-        let mut space = SpaceOf::default();
-        for (extent, held) in &self.extents {
-            let of = space.regions.entry(extent.region).or_default();
-            of.extents += 1;
-            of.bytes += held.bytes;
-            of.free_bytes += held.free.total();
-            of.resting_bytes += held.quarantined.values().map(|range| range.bytes).sum::<u64>();
-        }
-        for slab in self.slabs.values() {
-            let bytes = u64::from(slab.grant.slot_size.0);
-            for (holder, slots) in slab.grant.holders.iter().zip(&slab.slots) {
-                let of = space.regions.entry(holder.region).or_default();
-                for slot in slots {
-                    match slot {
-                        Slot::Granted => {
-                            of.granted_slots += 1;
-                            of.granted_bytes += bytes;
-                        }
-                        Slot::Committed { .. } => {
-                            of.committed_slots += 1;
-                            of.committed_bytes += bytes;
-                        }
-                        Slot::Pinned { .. } => {
-                            of.pinned_slots += 1;
-                            of.pinned_bytes += bytes;
-                        }
-                        Slot::Gone => {}
-                    }
-                }
-            }
-        }
-        for of in space.regions.values() {
-            let total = &mut space.total;
-            total.extents += of.extents;
-            total.bytes += of.bytes;
-            total.free_bytes += of.free_bytes;
-            total.granted_bytes += of.granted_bytes;
-            total.granted_slots += of.granted_slots;
-            total.committed_bytes += of.committed_bytes;
-            total.committed_slots += of.committed_slots;
-            total.pinned_bytes += of.pinned_bytes;
-            total.pinned_slots += of.pinned_slots;
-            total.resting_bytes += of.resting_bytes;
-        }
-        space
     }
 }

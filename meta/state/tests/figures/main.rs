@@ -9,7 +9,9 @@
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "measuring needs a clock and a second thread")]
 #![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
+mod fleet;
 mod lending;
+mod rig;
 
 use quarry_meta_state::{
     RequestId, Shard,

@@ -5,8 +5,8 @@ use quarry_meta_state::{
     Directory, SNAPSHOT_COLD, Shard,
     directory::DirectoryCommand,
     shard::{
-        Advance, ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need, Pace,
-        Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Watermarks, durable::DurableCommand,
+        Advance, Ages, ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need,
+        Pace, Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Watermarks, durable::DurableCommand,
     },
 };
 use quarry_wire::{
@@ -70,7 +70,7 @@ fn victims(
     };
     bench
         .shard
-        .cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), uses)
+        .cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), &mut Ages::default(), uses)
         .into_iter()
         .map(|victim| victim.grant)
         .collect()
@@ -187,7 +187,10 @@ fn a_busy_node_keeps_more_headroom_than_its_share_of_the_rate() {
     let victims = |node| {
         let rates = BTreeMap::from([(NodeId(node), 100 * SLOTS * u64::from(SLOT))]);
         let pace = Pace { now: LogTime(bench.at), ..Pace::default() };
-        bench.shard.cold_victims(need, pace, &rates, &BTreeSet::new(), |_| SlabUse::default()).len()
+        bench
+            .shard
+            .cold_victims(need, pace, &rates, &BTreeSet::new(), &mut Ages::default(), |_| SlabUse::default())
+            .len()
     };
     assert_eq!((victims(1), victims(2)), (25, 1));
 }
@@ -213,7 +216,7 @@ fn a_large_slot_gets_adjacent_victims_and_the_old_slabs_between_others_stay() {
         SlabUse { last_used, leased_until: None }
     };
     let pace = Pace { now: LogTime(bench.at + 60_000), ..Pace::default() };
-    let victims = bench.shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), uses);
+    let victims = bench.shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), &mut Ages::default(), uses);
     let cleared = BTreeSet::from_iter(victims.iter().map(|victim| places[&victim.grant.sequence]));
     assert!((8..=16).contains(&cleared.len()) && cleared.iter().all(|place| *place >= 64), "{cleared:?}");
     victims.iter().for_each(|victim| assert!(evict(&mut bench, victim.grant, None).is_ok()));
@@ -234,7 +237,10 @@ fn a_waiting_writer_gets_cold_slabs_despite_many_fragments_and_a_range_in_a_long
     let (at_quota, incoming) = (&BTreeSet::new(), &BTreeMap::new());
     let need = Need { watermarks: Watermarks::default(), shortages, wanted: Some(slot_size), at_quota, incoming };
     let pace = Pace { now: LogTime(bench.at), ..Pace::default() };
-    let victims = bench.shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), |_| SlabUse::default());
+    let victims =
+        bench
+            .shard
+            .cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), &mut Ages::default(), |_| SlabUse::default());
     assert!((1..=8).contains(&victims.len()), "{victims:?}");
     victims.iter().for_each(|victim| assert!(evict(&mut bench, victim.grant, None).is_ok()));
     let request = GrantRequest { slot_size, ..bench.grant_request(1) };

@@ -59,7 +59,8 @@ pub struct RepairSection {
     /// How long a data node may be away before its pages are copied elsewhere.
     #[serde(deserialize_with = "span::deserialize")]
     pub holder_grace: Option<Duration>,
-    /// Bytes per second that each shard copies, to repair values or to even out journals; 0 disables both.
+    /// Bytes per second that each shard copies, to repair values or to even out journals; 0 disables both. Unless
+    /// it is set, it grows by as much again for every further four data nodes per shard.
     #[serde(deserialize_with = "units::rate")]
     pub rate: Option<u64>,
     /// Whether `cache` values get their lost copies back too.
@@ -81,6 +82,7 @@ impl From<RepairSection> for RepairConfig {
         let mut config = Self::default();
         config.holder_grace = section.holder_grace.unwrap_or(config.holder_grace);
         config.bytes_per_second = section.rate.unwrap_or(config.bytes_per_second);
+        config.follows_nodes = section.rate.is_none();
         config.cache = section.cache.unwrap_or(config.cache);
         config
     }

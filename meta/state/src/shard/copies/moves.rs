@@ -11,11 +11,12 @@
 //! The leader plans moves outside apply, with [`Shard::plan_move`] and [`Shard::sparse_extent`].
 
 use crate::{
-    cow_arc::CowArc,
+    ids::extents_of,
     shard::{
         CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
         ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
-        writes::grants::{Phase, Slab, Slot},
+        memory::{fit::Vacancy, index::NodeSpace},
+        writes::grants::{Slab, Slot},
     },
 };
 use quarry_wire::{
@@ -23,7 +24,7 @@ use quarry_wire::{
     ids::{ExtentId, GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
     key::Key,
     limits::{COMMAND_BYTES_MAX, COPIES_MAX, GRANT_TTL_MAX, SLOTS_PER_SLAB_MAX},
-    units::{LogTime, Offset, SlotCount, SlotSize},
+    units::{LogTime, SlotCount, SlotSize},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +34,8 @@ const MOVE_BYTES_MAX: u64 = 8 << 20;
 const MOVE_ENTRIES_BYTES: usize = COMMAND_BYTES_MAX * 3 / 4;
 /// Encoded size of an entry, excluding its key.
 const MOVE_ENTRY_BYTES: usize = 112;
+/// The extents of a node that compaction examines in one round, and of all nodes whose contents it examines.
+const SPARSE_CHOICES: usize = 64;
 
 /// A value and its slot.
 pub(in crate::shard) type Movable = (SlotRef, Resolved);
@@ -225,85 +228,64 @@ impl Shard {
     }
 
     fn move_place(&self, at: LogTime, bytes: u64, node: NodeId, excluded: &BTreeSet<ExtentId>) -> Option<Proposed> {
-        let is_usable = |extent: &ExtentId| {
-            extent.region.node == node
-                && !excluded.contains(extent)
-                && self.regions.get(&extent.region).is_some_and(|region| region.up)
-        };
-        let mut fullest: Vec<_> = self.extents.iter().filter(|(extent, _)| is_usable(extent)).collect();
-        fullest.sort_by_key(|(extent, held)| (held.free.total(), **extent));
-        let place = |extent: ExtentId, base: u64| Proposed { extent, base: Offset(base) };
-        let cold = fullest.iter().find_map(|(extent, held)| {
-            Some(place(**extent, self.warm.first_cold_fit(**extent, &held.free, bytes, at)?))
-        });
-        cold.or_else(|| fullest.iter().find_map(|(extent, held)| Some(place(**extent, held.free.first_fit(bytes)?))))
+        let is_usable = |extent| !excluded.contains(&extent);
+        let vacancy = Vacancy { space: self.index.node(node)?, is_usable, others: Vec::new() };
+        self.cold_fit(&vacancy, bytes, at, |place| (self.extents[&place.extent].free.total(), place))
     }
 
     /// Chooses the next extent to compact.
     ///
     /// A node without a reclaimable extent needs compaction if its free space adds up to two extents, another shard
     /// needs an extent there, or fragmentation made an allocation fail. The chosen extent has the fewest live bytes
-    /// among those with no open grant or pinned value whose contents fit in the node's other extents.
-    ///
-    /// Scans all slabs when compaction is needed, so keep it off the request path.
+    /// among those with no open grant or pinned value whose contents fit in the node's other extents. On a large node,
+    /// only some extents compete.
     #[must_use]
     pub fn sparse_extent(&self, request: &CompactionRequest) -> Option<Sparse> {
         let CompactionRequest { wanted, reclaim_nodes, avoid, stuck, draining_extents } = request;
-        let mut nodes: BTreeMap<NodeId, Vec<ExtentId>> = BTreeMap::new();
-        for extent in self.extents.keys().filter(|extent| !avoid.contains(&extent.region.node)) {
-            if self.regions.get(&extent.region).is_some_and(|region| region.up) {
-                nodes.entry(extent.region.node).or_default().push(*extent);
+        let mut candidates: BTreeSet<(u64, ExtentId)> = BTreeSet::new();
+        for (node, space) in self.index.nodes().filter(|(node, _)| !avoid.contains(node)) {
+            if !needs_extent(space, *wanted, reclaim_nodes.contains(&node)) {
+                continue;
+            }
+            let drained: u64 = self.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
+            // The extents with the longest free ranges are likely the emptiest. A small node has no others than the first.
+            let emptiest = space.longest_ranges().take(SPARSE_CHOICES / 2).map(|range| range.at.extent);
+            let first = self.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
+            for extent in emptiest.chain(first).filter(|extent| self.is_up(*extent) && !stuck.contains(extent)) {
+                let held = &self.extents[&extent];
+                let own = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
+                let live = held.live_bytes();
+                if live > 0 && space.totals.free - drained - own >= live {
+                    candidates.insert((live, extent));
+                }
             }
         }
-        let mut candidates: Vec<(u64, ExtentId)> = Vec::new();
-        let needs = |(node, extents): &(&NodeId, &Vec<ExtentId>)| {
-            self.needs_extent(extents, *wanted, reclaim_nodes.contains(node))
-        };
-        for (_, extents) in nodes.iter().filter(needs) {
-            let free_in = |extent: &ExtentId| {
-                if draining_extents.contains(extent) { 0 } else { self.extents[extent].free.total() }
-            };
-            let free: u64 = extents.iter().map(free_in).sum();
-            candidates.extend(extents.iter().filter_map(|extent| {
-                let held = &self.extents[extent];
-                let live = held.live_bytes();
-                let fits = live > 0 && free - free_in(extent) >= live && !stuck.contains(extent);
-                fits.then_some((live, *extent))
-            }));
-        }
-        if candidates.is_empty() {
-            return None;
-        }
-        let unmovable_extents = self.unmovable_extents();
-        let (live_bytes, extent) =
-            candidates.into_iter().filter(|(_, extent)| !unmovable_extents.contains(extent)).min()?;
-        let holder_in_extent =
-            |slab: &Slab| slab.grant.holders.iter().position(|holder| Slab::extent(holder) == extent);
-        let values =
-            self.slabs.values().filter_map(|slab| Some((slab, holder_in_extent(slab)?))).flat_map(|(slab, holder)| {
-                let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
-                let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
-                current.map(|(slot, _)| SlotRef { grant: slab.grant.id, slot })
-            });
-        Some(Sparse { extent, live_bytes, values: values.collect() })
+        let written: BTreeSet<ExtentId> =
+            self.live_slabs().flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect();
+        let mut movable = candidates.into_iter().filter(|(_, extent)| !written.contains(extent)).take(SPARSE_CHOICES);
+        movable.find_map(|(live_bytes, extent)| Some(Sparse { extent, live_bytes, values: self.movable_in(extent)? }))
     }
 
-    fn needs_extent(&self, extents: &[ExtentId], wanted: Option<u64>, is_requested: bool) -> bool {
-        let held = || extents.iter().map(|extent| &self.extents[extent]);
-        let has_reclaimable = held().any(|held| held.live_bytes() == 0);
-        let free: u64 = held().map(|held| held.free.total()).sum();
-        let largest = held().map(|held| held.bytes).max().unwrap_or(0);
-        let misses = |bytes: u64| free >= bytes && held().all(|held| held.free.first_fit(bytes).is_none());
-        !has_reclaimable && (is_requested || free >= 2 * largest || wanted.is_some_and(misses))
+    /// The values with a copy in `extent`, or `None` if a slab there has a pinned value.
+    fn movable_in(&self, extent: ExtentId) -> Option<Vec<SlotRef>> {
+        let mut values = Vec::new();
+        for slab in self.occupancy.slabs_in(extent.region).map(|id| &self.slabs[&id]) {
+            let Some(holder) = slab.grant.holders.iter().position(|it| Slab::extent(it) == extent) else { continue };
+            if self.has_pinned_values(slab.grant.id.sequence) {
+                return None;
+            }
+            let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
+            let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
+            values.extend(current.map(|(slot, _)| SlotRef { grant: slab.grant.id, slot }));
+        }
+        Some(values)
     }
+}
 
-    /// Extents that contain a slab with an open grant or a pinned value.
-    fn unmovable_extents(&self) -> BTreeSet<ExtentId> {
-        let is_unmovable = |slab: &&CowArc<Slab>| {
-            matches!(slab.phase, Phase::Open | Phase::Sealed) || self.has_pinned_values(slab.grant.id.sequence)
-        };
-        self.slabs.values().filter(is_unmovable).flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect()
-    }
+fn needs_extent(space: &NodeSpace, wanted: Option<u64>, is_requested: bool) -> bool {
+    let free = space.totals.free;
+    let misses = |bytes: u64| free >= bytes && space.largest_range() < bytes;
+    space.reclaimable.is_empty() && (is_requested || free >= 2 * space.largest_extent() || wanted.is_some_and(misses))
 }
 
 /// How many values with these keys fit in one move or load grant.

@@ -7,6 +7,7 @@
 //! One scan builds a [`Backlog`], which the plans then consume. [`Shard::copy_losses`] shows when a new scan is due.
 
 use super::moves::{most_slots, move_entry};
+use crate::ordered::Set;
 use crate::shard::{
     MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
     memory::unused::slab_bytes_max,
@@ -29,13 +30,23 @@ const CANDIDATES_MAX: usize = 256;
 /// A shard with more than 1/N of its memory on a node in quarantine waits for that memory instead of borrowing.
 const QUARANTINED_DIVISOR: u64 = 4;
 
-/// See [`Shard::copy_losses`]. This is only a planning hint: snapshots omit it and state equality ignores it.
-#[derive(Clone, Copy, Debug, Default)]
-pub(in crate::shard) struct Losses(u64);
+/// Where copies were lost. This is only a planning hint: snapshots omit it and state equality ignores it.
+#[derive(Clone, Debug, Default)]
+pub(in crate::shard) struct Losses {
+    /// See [`Shard::copy_losses`].
+    count: u64,
+    /// Includes every slab whose grant has ended and that has a value that is short of copies.
+    slabs: Set<Ordinal>,
+}
 
 impl Losses {
     pub(in crate::shard) const fn record(&mut self) {
-        self.0 += 1;
+        self.count += 1;
+    }
+
+    /// Drops a slab that no longer exists.
+    pub(in crate::shard) fn forget(&mut self, slab: Ordinal) {
+        self.slabs.remove(&slab);
     }
 }
 
@@ -152,27 +163,54 @@ impl Shard {
     /// restarts when a snapshot is loaded.
     #[must_use]
     pub const fn copy_losses(&self) -> u64 {
-        self.losses.0
+        self.losses.count
     }
 
     /// Records a loss if the slab has a value that is short of copies.
     pub(in crate::shard) fn note_short_values(&mut self, id: Ordinal) {
-        if self.slabs.get(&id).is_some_and(|slab| self.short_slots(slab).next().is_some()) {
+        if self.slabs.get(&id).is_some_and(|slab| self.has_short_values(slab)) {
+            self.losses.slabs.insert(id);
             self.losses.record();
         }
     }
 
-    /// The number of `cache` values with fewer copies than their namespace wants. Scans all slots.
-    #[must_use]
-    pub fn short_values(&self) -> usize {
-        self.slabs.values().map(|slab| self.short_slots(slab).count()).sum()
+    /// Recomputes the slabs that have such values. Scans all slots.
+    pub(in crate::shard) fn find_short_slabs(&mut self) {
+        let mut short = Set::default();
+        short.extend(self.slabs.iter().filter(|(_, slab)| self.has_short_values(slab)).map(|(id, _)| *id));
+        self.losses.slabs = short;
     }
 
-    /// Collects the values that are short of copies. Scans all slots.
+    pub(in crate::shard) fn knows_all_short_slabs(&self) -> bool {
+        let mut ended = self.slabs.iter().filter(|(_, slab)| !slab.phase.is_live());
+        ended.all(|(id, slab)| self.losses.slabs.contains(id) || !self.has_short_values(slab))
+            && self.losses.slabs.iter().all(|id| self.slabs.contains_key(id))
+    }
+
+    /// Unlike `short_slots`, this includes a namespace that is being deleted, because the delete may be called off.
+    fn has_short_values(&self, slab: &Slab) -> bool {
+        let policy = self.namespaces.get(&slab.grant.namespace).map(|known| known.policy);
+        let wanted = policy.filter(|policy| policy.class == Class::Cache).map_or(0, |policy| policy.copies);
+        slots_short_of(slab, wanted.into()).next().is_some()
+    }
+
+    /// The slabs that may have values that are short of copies, in the order of their grants.
+    fn short_slabs(&self) -> impl Iterator<Item = &Slab> {
+        let live = self.live_slabs().map(|slab| slab.grant.id.sequence);
+        BTreeSet::from_iter(self.losses.slabs.iter().copied().chain(live)).into_iter().map(|id| &*self.slabs[&id])
+    }
+
+    /// The number of `cache` values with fewer copies than their namespace wants.
+    #[must_use]
+    pub fn short_values(&self) -> usize {
+        self.short_slabs().map(|slab| self.short_slots(slab).count()).sum()
+    }
+
+    /// Collects the values that are short of copies.
     #[must_use]
     pub fn replenish_backlog(&self) -> Backlog {
         let mut backlog = Backlog::default();
-        for slab in self.slabs.values() {
+        for slab in self.short_slabs() {
             for slot in self.short_slots(slab) {
                 match Group::of(slab, slot) {
                     Some(group) => {
@@ -202,10 +240,14 @@ impl Shard {
     }
 
     fn short_slots(&self, slab: &Slab) -> impl Iterator<Item = SlotIndex> {
-        let too_few = 1..self.cache_copies(slab.grant.namespace);
-        let slots = if too_few.is_empty() { 0 } else { slab.grant.slots.0 };
-        (0..slots).map(SlotIndex).filter(move |slot| too_few.contains(&slab.copies(*slot)))
+        slots_short_of(slab, self.cache_copies(slab.grant.namespace))
     }
+}
+
+/// The slots whose values have fewer than `wanted` copies.
+fn slots_short_of(slab: &Slab, wanted: usize) -> impl Iterator<Item = SlotIndex> {
+    let slots = if wanted > 1 { slab.grant.slots.0 } else { 0 };
+    (0..slots).map(SlotIndex).filter(move |slot| (1..wanted).contains(&slab.copies(*slot)))
 }
 
 impl Group {
@@ -279,7 +321,7 @@ impl Planner<'_> {
 
     /// The best-ranked node with room among those that share the least with the holders' failure domains.
     fn target(&self, group: &Group) -> Option<NodeId> {
-        let open = self.shard.regions.keys().filter(|region| self.shard.is_open(**region)).map(|region| region.node);
+        let open = self.shard.open_nodes().map(|(node, _)| node);
         open.filter(|node| self.limits.capable.contains(node) && !self.limits.avoid.contains(node))
             .filter(|node| !group.holders.contains(node))
             .filter(|node| self.spare_slots(*node, group) > 0 || self.can_borrow(*node, group.slot_size))

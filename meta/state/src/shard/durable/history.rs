@@ -8,6 +8,7 @@
 //! retirement of the witness ends that.
 
 use super::{holders::Inventory, names::FormerNames};
+use crate::ids::regions_of;
 use crate::{
     Invariant, Violation,
     ordered::Map,
@@ -248,7 +249,7 @@ impl Shard {
     }
 
     fn is_retired(&self, node: NodeId) -> bool {
-        self.regions.values().any(|it| it.region.node == node && it.bytes == 0)
+        self.regions.range(regions_of(node)).any(|(_, it)| it.bytes == 0)
     }
 
     /// The current position; `None` before the first branch.

@@ -115,8 +115,8 @@ impl Shard {
 
     /// The number of slots that fit on `node`. Free bytes would include fragments that no writer of this size can use.
     fn free_slots(&self, node: NodeId, slot_size: SlotSize) -> u64 {
-        let extents = self.extents.iter().filter(|(extent, _)| extent.region.node == node);
-        extents.flat_map(|(_, held)| held.free.iter()).map(|(_, bytes)| bytes / u64::from(slot_size.0)).sum()
+        let slot = u64::from(slot_size.0);
+        self.index.node(node).map_or(0, |space| space.slot_bytes(slot, u64::MAX) / slot)
     }
 }
 

@@ -9,12 +9,10 @@
 //! A move is no use: its slab has the age that the leader carries over from its sources. A new leader knows no earlier
 //! uses, and orders those slabs by the versions of their values.
 
-use crate::{
-    cow_arc::CowArc,
-    shard::{
-        Shard,
-        writes::grants::{Phase, Row, Slab},
-    },
+use super::ages::{Scope, Window};
+use crate::shard::{
+    Shard,
+    writes::grants::{Phase, Slab},
 };
 use quarry_wire::{
     grant::Purpose,
@@ -28,7 +26,7 @@ use std::{collections::BTreeMap, time::Duration};
 /// The newest 1/N of a namespace's bytes count as new.
 const NEW_DIVISOR: u64 = 8;
 /// A slab is new at most for as long as a read right after its writing would have protected it.
-const NEW_FOR: Duration = LEASE_MAX.saturating_add(QUARANTINE);
+pub(super) const NEW_FOR: Duration = LEASE_MAX.saturating_add(QUARANTINE);
 
 /// The leader's record of the reads of a slab.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -51,9 +49,16 @@ pub(in crate::shard) struct Candidate<'a> {
     pub(in crate::shard) slab: &'a Slab,
     /// Bytes of copies per holder.
     bytes: Vec<u64>,
+    /// The scopes in which it is older than every slab that is not a candidate. `None` if all slabs are candidates.
+    scopes: Option<Vec<Scope>>,
 }
 
 impl Candidate<'_> {
+    /// Whether it may be evicted for the sake of `scope`, without passing over an older slab.
+    pub(in crate::shard) fn serves(&self, scope: Scope) -> bool {
+        self.scopes.as_ref().is_none_or(|scopes| scopes.contains(&scope))
+    }
+
     pub(in crate::shard) fn total(&self) -> u64 {
         self.bytes.iter().sum()
     }
@@ -66,9 +71,13 @@ impl Candidate<'_> {
 }
 
 impl Shard {
-    /// All evictable slabs, least recently used first.
-    pub(in crate::shard) fn candidates_by_use(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
-        let mut candidates = self.evictable_slabs();
+    /// The evictable ones of `slabs`, least recently used first.
+    pub(in crate::shard) fn candidates_by_use<'a>(
+        &self,
+        slabs: impl Iterator<Item = &'a Slab>,
+        leased: impl Fn(Ordinal) -> LogTime,
+    ) -> Vec<Candidate<'a>> {
+        let mut candidates = Vec::from_iter(slabs.filter_map(|slab| self.candidate(slab, None)));
         for candidate in &mut candidates {
             candidate.last_used = candidate.last_used.max(leased(candidate.id));
         }
@@ -76,21 +85,24 @@ impl Shard {
         candidates
     }
 
-    /// All evictable slabs, in the order of state version 9. Those that are free within `soon` rank by age alone.
-    pub(in crate::shard) fn candidates_by_wait(
+    /// The evictable slabs of `windows`, in the order of state version 9. Those that are free within `soon` rank by age
+    /// alone.
+    pub(super) fn candidates_by_wait(
         &self,
+        windows: &BTreeMap<Scope, Window>,
         now: LogTime,
         soon: Duration,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Candidate<'_>> {
-        let mut candidates = self.evictable_slabs();
-        let mut new_bytes: BTreeMap<NamespaceId, u64> =
-            self.used.iter().map(|(namespace, bytes)| (*namespace, bytes / NEW_DIVISOR)).collect();
+        let mut listed = Vec::from_iter(windows.iter().flat_map(|(scope, it)| it.slabs.iter().map(|id| (*id, *scope))));
+        listed.sort_unstable();
+        let candidate = |same: &[(Ordinal, Scope)]| {
+            self.candidate(self.slabs.get(&same[0].0)?, Some(same.iter().map(|(_, scope)| *scope).collect()))
+        };
+        let mut candidates = Vec::from_iter(listed.chunk_by(|one, next| one.0 == next.0).filter_map(candidate));
+        let mut new_bytes = self.new_bytes(windows);
         for candidate in candidates.iter_mut().rev() {
-            let written = match candidate.slab.phase {
-                Phase::Closed { at } => at,
-                Phase::Open | Phase::Sealed | Phase::Expired { .. } | Phase::Forgotten => candidate.last_used,
-            };
+            let written = candidate.slab.filled_at();
             if candidate.slab.grant.purpose != Purpose::Move {
                 let left = new_bytes.entry(candidate.slab.grant.namespace).or_default();
                 candidate.is_new = candidate.total() <= *left && now < written.after(NEW_FOR);
@@ -110,20 +122,30 @@ impl Shard {
         self.slabs.get(&slab).map_or(LogTime(0), |slab| slab.first_use())
     }
 
-    /// The evictable slabs in the order of their grants, each as if it was never read.
-    fn evictable_slabs(&self) -> Vec<Candidate<'_>> {
-        let is_evictable = |(id, slab): &(&Ordinal, &CowArc<Slab>)| {
-            self.has_evictable_class(slab) && !slab.phase.is_live() && !self.has_pinned_values(**id)
+    /// The bytes of each namespace that count as new. Only whole windows have new slabs, so this is their share.
+    fn new_bytes(&self, windows: &BTreeMap<Scope, Window>) -> BTreeMap<NamespaceId, u64> {
+        let is_whole = |scope| windows.get(&scope).is_some_and(|window| window.rest.is_none());
+        let whole = self.index.nodes().filter(|(node, _)| is_whole(Scope::Node(*node)));
+        let (seen, lent) = (whole.map(|(_, space)| space.totals.lent).sum::<u64>(), self.lent_bytes().max(1));
+        let share = |namespace, bytes: u64| {
+            let seen = if is_whole(Scope::Namespace(namespace)) { lent } else { seen };
+            u64::try_from(u128::from(bytes / NEW_DIVISOR) * u128::from(seen) / u128::from(lent)).unwrap_or(u64::MAX)
         };
-        (self.slabs.iter().filter(is_evictable))
-            .map(|(id, slab)| {
-                let granted = slab.first_use();
-                let copies = |slots: &Row| slots.iter().filter(|slot| slot.is_copy()).count() as u64;
-                let bytes = slab.slots.iter().map(|slots| copies(slots) * u64::from(slab.grant.slot_size.0)).collect();
-                Candidate { id: *id, last_used: granted, wait: Duration::ZERO, is_new: false, slab, bytes }
-            })
-            .filter(|candidate| candidate.total() > 0)
-            .collect()
+        self.used.iter().map(|(namespace, bytes)| (*namespace, share(*namespace, *bytes))).collect()
+    }
+
+    pub(super) fn is_evictable(&self, slab: &Slab) -> bool {
+        self.has_evictable_class(slab) && !slab.phase.is_live() && !self.has_pinned_values(slab.grant.id.sequence)
+    }
+
+    /// The slab as if it was never read, if it is evictable and has a copy.
+    fn candidate<'a>(&self, slab: &'a Slab, scopes: Option<Vec<Scope>>) -> Option<Candidate<'a>> {
+        if !slab.has_copies() || !self.is_evictable(slab) {
+            return None;
+        }
+        let bytes = (0..slab.slots.len()).map(|holder| slab.copy_bytes(holder)).collect();
+        let (id, last_used) = (slab.grant.id.sequence, slab.first_use());
+        Some(Candidate { id, last_used, wait: Duration::ZERO, is_new: false, slab, bytes, scopes })
     }
 }
 
@@ -133,6 +155,19 @@ impl Slab {
             return LogTime(0);
         }
         LogTime(self.expires_at.0.saturating_sub(millis(self.grant.ttl)))
+    }
+
+    /// When its grant closed, or else when it was granted.
+    pub(super) fn filled_at(&self) -> LogTime {
+        match self.phase {
+            Phase::Closed { at } => at,
+            Phase::Open | Phase::Sealed | Phase::Expired { .. } | Phase::Forgotten => self.first_use(),
+        }
+    }
+
+    /// The bytes of the copies at one holder.
+    pub(super) fn copy_bytes(&self, holder: usize) -> u64 {
+        self.slots[holder].iter().filter(|slot| slot.is_copy()).count() as u64 * u64::from(self.grant.slot_size.0)
     }
 
     /// When its first value was written, on the writer's clock. Unlike the grant, this outlasts a move.

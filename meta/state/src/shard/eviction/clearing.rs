@@ -4,16 +4,25 @@
 //! and then all of them are chosen. With slots of one size, every offered slab is chosen at once.
 
 use super::candidates::Candidate;
-use crate::shard::memory::space::Ranges;
-use quarry_wire::ids::{ExtentId, NodeId, Ordinal};
+use crate::shard::{Shard, memory::space::Ranges};
+use quarry_wire::{
+    ids::{ExtentId, NodeId, Ordinal},
+    units::LogTime,
+};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::Range,
 };
 
-/// The free ranges of some extents, as they will be after the evictions chosen so far.
+/// The free ranges of some nodes, as they will be after the evictions chosen so far.
 pub(super) struct Clearing<'a> {
+    shard: &'a Shard,
     slot: u64,
+    /// Quarantines that end by this time count as over.
+    time: LogTime,
+    /// Writers cannot use these extents.
+    draining: &'a BTreeSet<ExtentId>,
+    /// The extents that have had an offer or a victim.
     extents: BTreeMap<ExtentId, Extent<'a>>,
     /// The bytes in whole slots on each node.
     usable: BTreeMap<NodeId, u64>,
@@ -37,14 +46,28 @@ fn put(ranges: &mut Ranges, start: u64, bytes: u64, slot: u64) -> (u64, Range<u6
 }
 
 impl<'a> Clearing<'a> {
-    pub(super) fn new(slot: u64, free: impl IntoIterator<Item = (ExtentId, Ranges)>) -> Self {
-        let mut clearing = Self { slot, extents: BTreeMap::new(), usable: BTreeMap::new() };
-        for (id, clear) in free {
-            let usable: u64 = clear.iter().map(|(_, bytes)| bytes / slot * slot).sum();
-            *clearing.usable.entry(id.region.node).or_default() += usable;
-            clearing.extents.insert(id, Extent { reach: clear.clone(), clear, waiting: BTreeMap::new() });
+    /// `usable` has the nodes that take part, each with its [`Shard::slot_bytes_now`].
+    pub(super) fn new(
+        shard: &'a Shard,
+        slot: u64,
+        time: LogTime,
+        draining: &'a BTreeSet<ExtentId>,
+        mut usable: BTreeMap<NodeId, u64>,
+    ) -> Self {
+        usable.iter_mut().for_each(|(node, bytes)| *bytes += shard.slot_bytes_gained(*node, slot, draining, time));
+        Self { shard, slot, time, draining, extents: BTreeMap::new(), usable }
+    }
+
+    fn extent(&mut self, id: ExtentId) -> Option<&mut Extent<'a>> {
+        match self.extents.entry(id) {
+            Entry::Occupied(known) => Some(known.into_mut()),
+            Entry::Vacant(new) => {
+                let is_usable = self.usable.contains_key(&id.region.node) && !self.draining.contains(&id);
+                let clear =
+                    self.shard.extents.get(&id).filter(|_| is_usable && self.shard.is_up(id))?.free_by(self.time);
+                Some(new.insert(Extent { reach: clear.clone(), clear, waiting: BTreeMap::new() }))
+            }
         }
-        clearing
     }
 
     pub(super) fn usable(&self, node: NodeId) -> u64 {
@@ -54,11 +77,12 @@ impl<'a> Clearing<'a> {
     /// Counts the memory of a slab that is chosen. Each slab may be cleared once.
     pub(super) fn clear(&mut self, victim: &Candidate<'_>) {
         for (id, start, bytes) in victim.slab.spans_of_copies() {
-            let Some(extent) = self.extents.get_mut(&id) else { continue };
+            let slot = self.slot;
+            let Some(extent) = self.extent(id) else { continue };
             if extent.waiting.remove(&start).is_none() {
                 extent.reach.put(start, bytes);
             }
-            let (gained, _) = put(&mut extent.clear, start, bytes, self.slot);
+            let (gained, _) = put(&mut extent.clear, start, bytes, slot);
             *self.usable.entry(id.region.node).or_default() += gained * self.slot;
         }
     }
@@ -68,9 +92,10 @@ impl<'a> Clearing<'a> {
     pub(super) fn offer(&mut self, slab: &'a Candidate<'a>, lacks: &BTreeSet<NodeId>) -> Vec<&'a Candidate<'a>> {
         let mut victims: BTreeMap<Ordinal, &Candidate<'_>> = BTreeMap::new();
         for (id, start, bytes) in slab.slab.spans_of_copies() {
-            let Some(extent) = self.extents.get_mut(&id).filter(|_| lacks.contains(&id.region.node)) else { continue };
+            let slot = self.slot;
+            let Some(extent) = lacks.contains(&id.region.node).then(|| self.extent(id)).flatten() else { continue };
             extent.waiting.insert(start, slab);
-            let (gained, range) = put(&mut extent.reach, start, bytes, self.slot);
+            let (gained, range) = put(&mut extent.reach, start, bytes, slot);
             if gained > 0 {
                 victims.extend(extent.waiting.range(range).map(|(_, victim)| (victim.id, *victim)));
             }

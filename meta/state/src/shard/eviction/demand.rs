@@ -51,10 +51,10 @@ impl Shard {
     #[must_use]
     pub fn advance_at(&self, pace: Pace, slot_size: SlotSize) -> Advance {
         let of_cluster = pace.bytes_in(SLAB_TIME).saturating_mul(self.settings.shards.into());
-        let written = || self.recent_grants().filter(|grant| grant.purpose == Purpose::Write);
-        let sizes = BTreeSet::from_iter(written().map(|grant| grant.slot_size).chain([slot_size])).len() as u64;
+        let written = Vec::from_iter(self.recent_grants().filter(|grant| grant.purpose == Purpose::Write));
+        let sizes = BTreeSet::from_iter(written.iter().map(|grant| grant.slot_size).chain([slot_size])).len() as u64;
         let slab_bytes = if self.is_evicting() {
-            let writers = BTreeSet::from_iter(written().map(|grant| grant.writer)).len().max(1) as u64;
+            let writers = BTreeSet::from_iter(written.iter().map(|grant| grant.writer)).len().max(1) as u64;
             let of_writer = (of_cluster / writers).max(self.lent_bytes() / FULL_DIVISOR).max(FULL_BYTES_MIN);
             (of_writer / sizes).min(EXTENT_BYTES)
         } else {

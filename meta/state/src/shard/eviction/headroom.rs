@@ -5,22 +5,24 @@
 //! out before those leases and their quarantine end. `victims.rs` handles quotas and failed allocations.
 //!
 //! Headroom counts in whole slots (`clearing.rs`): of the typical size for the rate, and two of the largest size.
+//!
+//! A round considers only a window of the oldest slabs of each node (`ages.rs`). If that leaves a node short, it starts
+//! again with a deeper window.
 
 use super::{
-    candidates::{Candidate, SlabUse},
+    ages::{Ages, Depth, Scope, Window},
+    candidates::{Candidate, NEW_FOR, SlabUse},
     clearing::Clearing,
     victims::{HEADROOM_SLOTS, part, victims_among},
 };
-use crate::shard::{
-    Need, Shard, Victim, Watermarks,
-    memory::space::{Extent, Ranges},
-};
+use crate::shard::{Need, Shard, Victim, Watermarks, memory::space::AFTER_QUARANTINE};
 use quarry_wire::{
-    ids::{ExtentId, NodeId, Ordinal},
+    ids::{ExtentId, NamespaceId, NodeId, Ordinal},
     units::{LogTime, millis},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     time::Duration,
 };
 
@@ -33,6 +35,10 @@ const LEAD: Duration = Duration::from_millis(75);
 const FALL_DIVISOR: u16 = 30;
 /// One slot is being granted while the next is freed.
 const HEADROOM_SLOTS_MIN: u64 = 2;
+/// The windows of a round have at least this many slabs together, which corrects the queues of a small cluster at once.
+const WINDOW_SLABS_MIN: usize = 256;
+/// A window that was too short grows by this factor.
+const DEEPENING: u64 = 4;
 
 /// The leader's view of the load on a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -66,11 +72,17 @@ struct Supply {
     soon: u64,
     /// Bytes that stay in quarantine for longer.
     later: u64,
+    /// The free bytes that whole slots can use, for each of the round's targets.
+    usable: [u64; 2],
+    /// The bytes of the cold slabs that are not candidates.
+    unlisted: u64,
 }
 
 /// Room to keep on each node.
 #[derive(Clone, Copy)]
 struct Target {
+    /// Its position in [`Supply::usable`].
+    index: usize,
     slot: u64,
     /// The least room, unless the configured watermark is lower.
     bytes: u64,
@@ -78,20 +90,32 @@ struct Target {
     is_paced: bool,
 }
 
-/// One round of selection.
+/// What all attempts of a round have in common.
+struct Round<'a> {
+    need: Need<'a>,
+    near_quota: Vec<NamespaceId>,
+    targets: Vec<Target>,
+    /// See [`Ages::is_settled`].
+    is_settled: bool,
+}
+
+/// One attempt at selection.
+#[derive(Clone)]
 struct Plan<'a> {
     shard: &'a Shard,
     /// The configured watermarks.
     most: Watermarks,
     /// The end of [`REACTION`].
     soon: LogTime,
-    /// The extents in which writers can get slabs.
-    extents: Vec<(ExtentId, &'a Extent)>,
+    /// Writers cannot get slabs in these extents.
+    draining: &'a BTreeSet<ExtentId>,
     /// The nodes that may lack memory.
     nodes: BTreeMap<NodeId, Supply>,
     /// Whether a writer has found no slot.
     is_short: bool,
     chosen: BTreeSet<Ordinal>,
+    /// The nodes that lacked room after the last slab that was offered to them.
+    lacking: BTreeSet<NodeId>,
 }
 
 impl<'a> Plan<'a> {
@@ -112,9 +136,35 @@ impl<'a> Plan<'a> {
         })
     }
 
-    fn clearing(&self, target: Target, free: impl Fn(&Extent) -> Ranges) -> Clearing<'a> {
-        let extents = self.extents.iter().filter(|(id, _)| self.nodes.contains_key(&id.region.node));
-        Clearing::new(target.slot, extents.map(|(id, extent)| (*id, free(extent))))
+    fn clearing(&self, target: Target, time: LogTime) -> Clearing<'a> {
+        let usable = self.nodes.iter().map(|(node, supply)| (*node, supply.usable[target.index])).collect();
+        Clearing::new(self.shard, target.slot, time, self.draining, usable)
+    }
+
+    /// The first window of a node. It has the bytes that the node lacks, and the node needs young slabs too if its cold
+    /// ones would not outlast their leases.
+    fn depth(&self, supply: &Supply, targets: &[Target]) -> Depth {
+        let lacks = |target: &Target| {
+            let ([low, high], usable) = (self.watermarks(*target, supply), supply.usable[target.index]);
+            if usable < low { high.saturating_sub(usable) } else { 0 }
+        };
+        let low = targets.iter().map(|target| self.watermarks(*target, supply)[0]).max().unwrap_or(0);
+        let reserve = low.saturating_add(supply.pace.bytes_in(NEW_FOR)).min(part(supply.lent, self.most.high));
+        Depth { bytes: targets.iter().map(lacks).max().unwrap_or(0), slabs: 0, reserve }
+    }
+
+    /// Chooses among `candidates`. Returns the victims, and the scopes that needed more candidates.
+    fn run(mut self, round: &Round<'_>, candidates: &'a [Candidate<'a>]) -> (Vec<Victim>, BTreeSet<Scope>) {
+        let (required, mut unserved) = self.shard.victims_for_shortages(&round.need, &round.near_quota, candidates);
+        candidates.iter().filter(|it| required.contains(&it.id)).for_each(|victim| self.choose(victim));
+        for target in &round.targets {
+            self.evict_cold(*target, candidates);
+            // Until the leases of earlier leaders have ended, no slab is cold, however deep it lies.
+            unserved.extend(mem::take(&mut self.lacking).into_iter().filter(|_| round.is_settled).map(Scope::Node));
+            self.evict_leased(*target, candidates);
+            unserved.extend(mem::take(&mut self.lacking).into_iter().map(Scope::Node));
+        }
+        (victims_among(candidates, &self.chosen), unserved)
     }
 
     /// Offers `slab` on those of its nodes that are below their `watermark`.
@@ -124,24 +174,33 @@ impl<'a> Plan<'a> {
         slab: &'a Candidate<'a>,
         watermark: impl Fn(&Self, NodeId, &Supply) -> u64,
     ) {
-        // Deleted values do not justify emptying the cache, and fragments count as room unless a writer waits.
-        let may_evict = |supply: &Supply| {
-            let soon = if self.is_short { 0 } else { supply.soon };
-            soon < part(supply.lent, self.most.high) && soon + supply.later < part(supply.lent, self.most.high.max(500))
+        let lacks = |plan: &Self, clearing: &Clearing<'_>, node: NodeId| {
+            let supply = plan.nodes.get(&node).filter(|supply| plan.may_evict(supply));
+            supply.is_some_and(|supply| clearing.usable(node) < watermark(plan, node, supply))
         };
-        let lacks = |node: &NodeId| {
-            let supply = self.nodes.get(node).filter(|supply| may_evict(supply));
-            supply.is_some_and(|supply| clearing.usable(*node) < watermark(self, *node, supply))
-        };
-        let lacking: BTreeSet<NodeId> = slab.on_nodes().map(|(node, _)| node).filter(lacks).collect();
+        let served = || slab.on_nodes().map(|(node, _)| node).filter(|node| slab.serves(Scope::Node(*node)));
+        let lacking: BTreeSet<NodeId> = served().filter(|node| lacks(self, clearing, *node)).collect();
         if !lacking.is_empty() && !self.chosen.contains(&slab.id) {
             clearing.offer(slab, &lacking).into_iter().for_each(|victim| self.choose(victim));
         }
+        for node in served() {
+            if lacking.contains(&node) && lacks(self, clearing, node) {
+                self.lacking.insert(node);
+            } else {
+                self.lacking.remove(&node);
+            }
+        }
+    }
+
+    /// Deleted values do not justify emptying the cache, and fragments count as room unless a writer waits.
+    fn may_evict(&self, supply: &Supply) -> bool {
+        let soon = if self.is_short { 0 } else { supply.soon };
+        soon < part(supply.lent, self.most.high) && soon + supply.later < part(supply.lent, self.most.high.max(500))
     }
 
     /// Raises the nodes below their low watermark to their high one, with cold slabs.
     fn evict_cold(&mut self, target: Target, candidates: &'a [Candidate<'a>]) {
-        let mut clearing = self.clearing(target, |extent| extent.free_by(self.soon));
+        let mut clearing = self.clearing(target, self.soon);
         let cold = || candidates.iter().filter(|it| it.wait <= REACTION);
         cold().filter(|it| self.chosen.contains(&it.id)).for_each(|victim| clearing.clear(victim));
         let high_if_short = |(node, supply): (&NodeId, &Supply)| {
@@ -156,10 +215,10 @@ impl<'a> Plan<'a> {
 
     /// Evicts leased slabs on the nodes whose cold ones are too scattered for a slot, or will run out.
     fn evict_leased(&mut self, target: Target, candidates: &'a [Candidate<'a>]) {
-        let mut clearing = self.clearing(target, Extent::free_after_quarantine);
+        let mut clearing = self.clearing(target, AFTER_QUARANTINE);
         let (victims, others): (Vec<_>, Vec<_>) = candidates.iter().partition(|it| self.chosen.contains(&it.id));
         victims.into_iter().for_each(|victim| clearing.clear(victim));
-        let mut cold: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut cold: BTreeMap<NodeId, u64> = self.nodes.iter().map(|(node, it)| (*node, it.unlisted)).collect();
         for slab in others.into_iter().filter(|it| !it.is_new) {
             let is_cold = slab.wait <= REACTION;
             self.offer(&mut clearing, slab, |plan, node, supply| {
@@ -169,7 +228,9 @@ impl<'a> Plan<'a> {
                 needed.saturating_sub(cold.get(&node).copied().unwrap_or(0)).max(low)
             });
             if is_cold && !self.chosen.contains(&slab.id) {
-                slab.on_nodes().for_each(|(node, bytes)| *cold.entry(node).or_default() += bytes);
+                slab.on_nodes()
+                    .filter(|(node, _)| slab.serves(Scope::Node(*node)))
+                    .for_each(|(node, bytes)| *cold.entry(node).or_default() += bytes);
             }
         }
     }
@@ -193,16 +254,16 @@ impl Shard {
 
     /// This shard's even share of the live regions, lent or not.
     pub(in crate::shard) fn share_of_memory(&self) -> u64 {
-        let memory: u64 = self.regions.values().filter(|region| region.up).map(|region| region.bytes).sum();
-        memory / u64::from(self.settings.shards)
+        self.index.nodes().map(|(_, space)| space.capacity).sum::<u64>() / u64::from(self.settings.shards)
     }
 
+    /// The bytes of the extents in live regions.
     pub(super) fn lent_bytes(&self) -> u64 {
-        self.extents.values().map(|held| held.bytes).sum()
+        self.index.nodes().map(|(_, space)| space.totals.lent).sum()
     }
 
     /// The slabs to evict by [`crate::shard::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
-    /// writers. Scans all slabs unless every node is above the configured low watermark.
+    /// writers.
     ///
     /// `rates` has the bytes per second granted on single nodes. A node's watermarks follow its own rate if that exceeds
     /// its share of `pace`.
@@ -213,49 +274,89 @@ impl Shard {
         pace: Pace,
         rates: &BTreeMap<NodeId, u64>,
         draining: &BTreeSet<ExtentId>,
+        ages: &mut Ages,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Victim> {
         let demand = self.demand(need.wanted);
         let least = |slot: u64| slot * HEADROOM_SLOTS_MIN;
         let bytes = demand.slab.clamp(least(demand.typical), demand.typical * HEADROOM_SLOTS);
-        let typical = Target { slot: demand.typical, bytes, is_paced: true };
-        let largest = Target { slot: demand.largest, bytes: least(demand.largest), is_paced: false };
+        let largest = Target { index: 0, slot: demand.largest, bytes: least(demand.largest), is_paced: false };
+        let typical = Target { index: 1, slot: demand.typical, bytes, is_paced: true };
         let mut plan = self.plan_round(&need, pace, rates, draining);
-        let now = plan.clearing(largest, |extent| extent.free_by(plan.soon));
-        plan.nodes.retain(|node, supply| now.usable(*node) < part(supply.lent, plan.most.low));
+        plan.nodes.retain(|node, supply| {
+            let low = part(supply.lent, plan.most.low);
+            let usable = self.slot_bytes_now(*node, largest.slot, draining, low);
+            supply.usable = [usable; 2];
+            usable < low && usable + self.slot_bytes_gained(*node, largest.slot, draining, plan.soon) < low
+        });
         let near_quota = self.near_quota(&need);
         if plan.nodes.is_empty() && need.shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
-        let candidates = self.candidates_by_wait(pace.now, REACTION, uses);
-        let required = self.victims_for_shortages(&need, &near_quota, &candidates);
-        candidates.iter().filter(|it| required.contains(&it.id)).for_each(|victim| plan.choose(victim));
-        for target in Some(largest).filter(|it| it.slot > typical.slot).into_iter().chain([typical]) {
-            plan.evict_cold(target, &candidates);
-            plan.evict_leased(target, &candidates);
+        let mut targets = vec![typical];
+        if largest.slot > typical.slot {
+            targets.insert(0, largest);
+            for (node, supply) in &mut plan.nodes {
+                supply.usable[typical.index] = self.slot_bytes_now(*node, typical.slot, draining, u64::MAX);
+            }
         }
-        victims_among(&candidates, &plan.chosen)
+        let round = Round { need, near_quota, targets, is_settled: ages.is_settled(self, pace.now) };
+        ages.follow(self, need.at_quota);
+        let mut depths = self.first_depths(&round, &plan);
+        let mut windows: BTreeMap<Scope, Window> = BTreeMap::new();
+        loop {
+            windows.extend(depths.iter().map(|(scope, it)| (*scope, ages.window(self, *scope, *it, pace.now, &uses))));
+            for (node, supply) in plan.nodes.iter_mut().filter(|_| round.is_settled) {
+                supply.unlisted = windows[&Scope::Node(*node)].rest.map_or(0, |rest| rest.bytes);
+            }
+            let candidates = self.candidates_by_wait(&windows, pace.now, REACTION, &uses);
+            let (victims, unserved) = plan.clone().run(&round, &candidates);
+            let deeper = |scope: Scope| {
+                let rest = windows.get(&scope)?.rest?;
+                Some((scope, Depth { bytes: (rest.after * DEEPENING).max(1), ..Depth::default() }))
+            };
+            depths = unserved.into_iter().filter_map(deeper).collect();
+            if depths.is_empty() {
+                return victims;
+            }
+        }
+    }
+
+    /// The scopes of a round, with their first windows.
+    fn first_depths(&self, round: &Round<'_>, plan: &Plan<'_>) -> BTreeMap<Scope, Depth> {
+        let Round { need, near_quota, targets, .. } = round;
+        let mut depths = BTreeMap::new();
+        if !need.shortages.is_empty() {
+            depths.extend(self.open_nodes().map(|(node, _)| (Scope::Node(node), Depth::default())));
+        }
+        depths.extend(plan.nodes.iter().map(|(node, supply)| (Scope::Node(*node), plan.depth(supply, targets))));
+        let over_quota = need.shortages.iter().filter(|it| self.lacks_quota(**it).is_some()).map(|it| it.namespace);
+        depths.extend(over_quota.chain(near_quota.iter().copied()).map(|it| (Scope::Namespace(it), Depth::default())));
+        let slabs = WINDOW_SLABS_MIN.div_ceil(depths.len().max(1));
+        depths.values_mut().for_each(|depth| depth.slabs = slabs);
+        depths
     }
 
     /// A plan without victims, for the live nodes that keep headroom.
-    fn plan_round(
-        &self,
+    fn plan_round<'a>(
+        &'a self,
         need: &Need<'_>,
         pace: Pace,
         rates: &BTreeMap<NodeId, u64>,
-        draining: &BTreeSet<ExtentId>,
-    ) -> Plan<'_> {
+        draining: &'a BTreeSet<ExtentId>,
+    ) -> Plan<'a> {
         let soon = pace.now.after(REACTION);
-        let is_usable =
-            |id: &ExtentId| self.is_up(*id) && !draining.contains(id) && self.needs_headroom(id.region.node, need);
-        let extents = Vec::from_iter(self.extents.iter().filter(|(id, _)| is_usable(id)).map(|(id, it)| (*id, it)));
         let mut nodes: BTreeMap<NodeId, Supply> = BTreeMap::new();
-        for (id, extent) in &extents {
-            let supply = nodes.entry(id.region.node).or_default();
-            let free = extent.free_by(soon).total();
-            supply.lent += extent.bytes;
-            supply.soon += free;
-            supply.later += extent.bytes - extent.live_bytes() - free;
+        for (node, space) in self.index.nodes().filter(|(node, _)| self.needs_headroom(*node, need)) {
+            let mut supply = Supply { lent: space.totals.lent, soon: space.totals.free, ..Supply::default() };
+            for held in self.indexed_among(node, draining) {
+                supply.lent -= held.bytes;
+                supply.soon -= held.free.total();
+            }
+            for range in self.resting_on(node, draining).flat_map(|held| held.quarantined.values()) {
+                *if range.until <= soon { &mut supply.soon } else { &mut supply.later } += range.bytes;
+            }
+            nodes.insert(node, supply);
         }
         let lent = u128::from(self.lent_bytes().max(1));
         for (node, supply) in &mut nodes {
@@ -264,6 +365,7 @@ impl Shard {
             supply.pace = Pace { now: pace.now, bytes_per_second, unmet_bytes: share(pace.unmet_bytes) };
         }
         let is_short = need.shortages.iter().any(|shortage| self.lacks_quota(*shortage).is_none());
-        Plan { shard: self, most: self.watermarks_now(need), soon, extents, nodes, is_short, chosen: BTreeSet::new() }
+        let (chosen, lacking) = Default::default();
+        Plan { shard: self, most: self.watermarks_now(need), soon, draining, nodes, is_short, chosen, lacking }
     }
 }

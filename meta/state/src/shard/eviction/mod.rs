@@ -5,8 +5,10 @@
 //! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
 //! | `cold` | a quarantine that counts from the slab's own last lease | *Leases hold* |
 //! | `victims`, `headroom`, `candidates`, `clearing` | choosing the slabs to evict | |
+//! | `ages` | the leader's queues of slabs by age | |
 //! | `demand` | the slot sizes in use, and the size of new slabs | |
 
+pub(super) mod ages;
 pub(super) mod candidates;
 mod clearing;
 pub(super) mod cold;

@@ -10,12 +10,17 @@
 //! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
 //! counts, up to the planner's limit (`unused.rs`).
 
-use super::candidates::Candidate;
+use super::{ages::Scope, candidates::Candidate};
 use crate::{
+    ids::extents_of,
     lending::{DONOR_DIVISOR, SHORT_DIVISOR},
     shard::{
         Shard,
-        memory::{space::Ranges, unused::headroom},
+        memory::{
+            index::Totals,
+            space::{AFTER_QUARANTINE, Ranges},
+            unused::headroom,
+        },
         writes::grants::Slab,
     },
 };
@@ -136,24 +141,16 @@ impl Shard {
     /// This shard's space on each live node.
     #[must_use]
     pub fn room(&self) -> BTreeMap<NodeId, Room> {
-        let mut rooms: BTreeMap<NodeId, Room> = BTreeMap::new();
-        for (extent, held) in self.extents.iter().filter(|(extent, _)| self.is_up(**extent)) {
-            let room = rooms.entry(extent.region.node).or_default();
-            room.lent += held.bytes;
-            room.free += held.free.total();
-            room.quarantined += held.quarantined.values().map(|range| range.bytes).sum::<u64>();
-        }
-        rooms
+        let room = |Totals { lent, free, quarantined, .. }| Room { lent, free, quarantined, contiguous: 0 };
+        self.index.nodes().filter(|(_, it)| it.totals.extents > 0).map(|(node, it)| (node, room(it.totals))).collect()
     }
 
     /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
     fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
-        let slot_bytes = u64::from(slot_size.0).max(1);
-        for (extent, held) in self.extents.iter().filter(|(extent, _)| self.is_up(**extent)) {
-            if let Some(room) = rooms.get_mut(&extent.region.node) {
-                room.contiguous +=
-                    held.free_after_quarantine().iter().map(|(_, bytes)| bytes / slot_bytes * slot_bytes).sum::<u64>();
-            }
+        let (slot, none) = (u64::from(slot_size.0).max(1), BTreeSet::new());
+        for (node, room) in rooms {
+            room.contiguous += self.slot_bytes_now(*node, slot, &none, u64::MAX);
+            room.contiguous += self.slot_bytes_gained(*node, slot, &none, AFTER_QUARANTINE);
         }
     }
 
@@ -185,8 +182,8 @@ impl Shard {
         if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
-        let candidates = self.candidates_by_use(leased);
-        let mut chosen = self.victims_for_shortages(&need, &near_quota, &candidates);
+        let candidates = self.candidates_by_use(self.slabs.values().map(|slab| &**slab), leased);
+        let (mut chosen, _) = self.victims_for_shortages(&need, &near_quota, &candidates);
         let credit = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
             for (node, bytes) in candidate.on_nodes() {
                 if let Some(room) = rooms.get_mut(&node) {
@@ -225,25 +222,32 @@ impl Shard {
         need.at_quota.iter().copied().filter(is_near).collect()
     }
 
-    /// Chooses the slabs that quotas and failed allocations require.
+    /// Chooses the slabs that quotas and failed allocations require. Also returns the scopes whose candidates did not
+    /// suffice.
     pub(in crate::shard) fn victims_for_shortages(
         &self,
         need: &Need<'_>,
         near_quota: &[NamespaceId],
         candidates: &[Candidate<'_>],
-    ) -> BTreeSet<Ordinal> {
+    ) -> (BTreeSet<Ordinal>, BTreeSet<Scope>) {
         let watermarks = self.watermarks_now(need);
-        let mut chosen = BTreeSet::new();
+        let (mut chosen, mut unserved) = (BTreeSet::new(), BTreeSet::new());
         for namespace in near_quota {
-            self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen);
+            unserved.extend(self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen));
         }
         for shortage in need.shortages {
             if let Some(value_bytes) = self.lacks_quota(*shortage) {
-                self.victims_for_quota(shortage.namespace, watermarks, value_bytes, candidates, &mut chosen);
+                unserved.extend(self.victims_for_quota(
+                    shortage.namespace,
+                    watermarks,
+                    value_bytes,
+                    candidates,
+                    &mut chosen,
+                ));
             }
-            self.victims_for_contiguous(*shortage, candidates, need.incoming, &mut chosen);
+            unserved.extend(self.victims_for_contiguous(*shortage, candidates, need.incoming, &mut chosen));
         }
-        chosen
+        (chosen, unserved)
     }
 
     /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
@@ -271,7 +275,7 @@ impl Shard {
             slabs: Vec<GrantId>,
         }
         let mut evictable: BTreeMap<ExtentId, Evictable> = BTreeMap::new();
-        for candidate in self.candidates_by_use(leased) {
+        for candidate in self.candidates_by_use(self.slabs_on([node]), leased) {
             for (extent, _, bytes) in candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| here(extent)) {
                 let it = evictable.entry(extent).or_default();
                 it.bytes += bytes;
@@ -286,18 +290,29 @@ impl Shard {
         large.min_by_key(|(extent, it)| (it.last_used, *extent)).map(|(extent, it)| (extent, it.slabs))
     }
 
+    /// The number of slabs, including those that hold only outcomes.
+    #[must_use]
+    pub const fn slab_count(&self) -> usize {
+        self.slabs.len()
+    }
+
+    /// Whether the grant was made, and its slab has been removed since.
+    #[must_use]
+    pub fn has_removed(&self, grant: Ordinal) -> bool {
+        grant.number <= self.sequence_last && !self.has_slab(grant)
+    }
+
     /// Whether the grant's slab exists, even if it holds only outcomes.
     #[must_use]
     pub fn has_slab(&self, grant: Ordinal) -> bool {
         self.slabs.contains_key(&grant)
     }
 
-    /// Whether a usable extent of at least `bytes` holds a slab that is evictable now or after its grant and
-    /// pins end.
-    pub(in crate::shard) fn has_evictable_slab(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
-        let is_there =
-            |extent: ExtentId| is_usable(extent) && self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
-        self.slabs.values().any(|slab| {
+    /// Whether an extent of `node` of at least `bytes` holds a slab that is evictable now or after its grant and pins end.
+    pub(in crate::shard) fn has_evictable_slab(&self, node: NodeId, bytes: u64) -> bool {
+        let is_large = |extent: ExtentId| self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
+        let is_there = |extent: ExtentId| extent.region.node == node && self.is_up(extent) && is_large(extent);
+        self.occupancy.slabs_on(node).map(|id| &self.slabs[&id]).any(|slab| {
             self.has_evictable_class(slab)
                 && slab.grant.holders.iter().map(Slab::extent).any(is_there)
                 && slab.has_copies()
@@ -324,7 +339,7 @@ impl Shard {
     }
 
     /// Chooses slabs of `namespace` until its remaining quota reaches both `value_bytes` and the high watermark.
-    /// `value_bytes` is 0 when evicting in advance.
+    /// `value_bytes` is 0 when evicting in advance. Returns the namespace if its candidates did not suffice.
     fn victims_for_quota(
         &self,
         namespace: NamespaceId,
@@ -332,8 +347,9 @@ impl Shard {
         value_bytes: u64,
         candidates: &[Candidate<'_>],
         chosen: &mut BTreeSet<Ordinal>,
-    ) {
-        let Some((left, high)) = self.quota_left(namespace, watermarks.high) else { return };
+    ) -> Option<Scope> {
+        let scope = Scope::Namespace(namespace);
+        let (left, high) = self.quota_left(namespace, watermarks.high)?;
         // When evicting in advance, skip a slab larger than the target: it may be all that the namespace has.
         let is_evictable = |candidate: &&Candidate<'_>| value_bytes > 0 || candidate.total() <= high;
         let own =
@@ -341,93 +357,100 @@ impl Shard {
         let already_chosen = own().filter(|candidate| chosen.contains(&candidate.id)).map(Candidate::total);
         let mut left = left.saturating_add(already_chosen.sum());
         let unused = self.unused.of_namespace(namespace);
-        for candidate in own() {
-            if left >= value_bytes && headroom(left, unused) >= high {
+        let is_enough = |left: u64| left >= value_bytes && headroom(left, unused) >= high;
+        for candidate in own().filter(|candidate| candidate.serves(scope)) {
+            if is_enough(left) {
                 break;
             }
             if chosen.insert(candidate.id) {
                 left = left.saturating_add(candidate.total());
             }
         }
+        (!is_enough(left)).then_some(scope)
     }
 
     /// Chooses the least recently used slabs that clear one slot on enough nodes. Chooses none if quarantined memory
-    /// and incoming extents already suffice.
+    /// and incoming extents already suffice. If too few nodes have such slabs among the candidates, it returns the others.
     fn victims_for_contiguous(
         &self,
         shortage: Shortage,
         candidates: &[Candidate<'_>],
         incoming: &BTreeMap<NodeId, u64>,
         chosen: &mut BTreeSet<Ordinal>,
-    ) {
-        let Some(namespace) = self.namespaces.get(&shortage.namespace) else { return };
+    ) -> Vec<Scope> {
+        let Some(namespace) = self.namespaces.get(&shortage.namespace) else { return Vec::new() };
         let bytes = u64::from(shortage.slot_size.0);
-        let nodes_needed = usize::from(namespace.policy.least.max(1));
-        let has_open_region = |node: &NodeId| self.regions.keys().any(|it| it.node == *node && self.is_open(*it));
-        let supplied: BTreeSet<NodeId> = incoming
-            .iter()
-            .filter(|(node, largest)| **largest >= bytes && has_open_region(node))
-            .map(|(node, _)| *node)
-            .collect();
-        let mut nodes = self.free_after_eviction(bytes, candidates, chosen);
-        nodes.retain(|node, _| !supplied.contains(node));
-        let fits = |own: &BTreeMap<ExtentId, Ranges>| own.values().any(|free| free.first_fit(bytes).is_some());
-        let (with_space, lacking): (Vec<_>, Vec<_>) = nodes.into_values().partition(|own| fits(own));
-        let mut options: Vec<(LogTime, Vec<Ordinal>)> =
-            lacking.into_iter().filter_map(|own| cheapest_victims(own, bytes, candidates, chosen)).collect();
-        options.sort();
-        let missing = nodes_needed.saturating_sub(with_space.len() + supplied.len());
-        if options.len() >= missing {
-            chosen.extend(options.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
-        }
-    }
-
-    /// Each node's open extents of at least `bytes`, with the ranges that are free once the `chosen` slabs are evicted
-    /// and all quarantines have ended.
-    fn free_after_eviction(
-        &self,
-        bytes: u64,
-        candidates: &[Candidate<'_>],
-        chosen: &BTreeSet<Ordinal>,
-    ) -> BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> {
-        let mut nodes: BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> = BTreeMap::new();
-        let may_hold = |extent: &ExtentId| self.is_open(extent.region);
-        for (extent, held) in self.extents.iter().filter(|(extent, held)| held.bytes >= bytes && may_hold(extent)) {
-            nodes.entry(extent.region.node).or_default().insert(*extent, held.free_after_quarantine());
-        }
+        let mut freed = BTreeMap::new();
         for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
-            for (extent, start, bytes) in candidate.slab.spans_of_copies() {
-                if let Some(free) = nodes.get_mut(&extent.region.node).and_then(|own| own.get_mut(&extent)) {
-                    free.put(start, bytes);
-                }
+            for (extent, start, length) in candidate.slab.spans_of_copies().into_iter().filter(|it| self.is_up(it.0)) {
+                self.free_later(&mut freed, extent).put(start, length);
             }
         }
-        nodes
-    }
-}
-
-/// The least recently used slabs whose eviction frees `bytes` contiguously in one of `extents`, with their latest use.
-fn cheapest_victims(
-    mut extents: BTreeMap<ExtentId, Ranges>,
-    bytes: u64,
-    candidates: &[Candidate<'_>],
-    chosen: &BTreeSet<Ordinal>,
-) -> Option<(LogTime, Vec<Ordinal>)> {
-    for (index, candidate) in candidates.iter().enumerate().filter(|(_, it)| !chosen.contains(&it.id)) {
-        for (extent, start, length) in candidate.slab.spans_of_copies() {
-            let Some(free) = extents.get_mut(&extent) else { continue };
-            free.put(start, length);
-            let Some((from, _)) = free.run(start).filter(|(_, length)| *length >= bytes) else { continue };
-            let overlaps = |it: &&Candidate<'_>| {
-                !chosen.contains(&it.id)
-                    && (it.slab.spans_of_copies().into_iter())
-                        .any(|(at, start, length)| at == extent && start < from + bytes && start + length > from)
-            };
-            let slabs = candidates[..=index].iter().filter(overlaps).map(|it| it.id).collect();
-            return Some((candidate.last_used, slabs));
+        let freed_on = |node: NodeId| freed.range(extents_of(node));
+        let none = BTreeSet::new();
+        let (mut missing, mut lacking) = (usize::from(namespace.policy.least.max(1)), Vec::new());
+        for (node, space) in self.open_nodes() {
+            let has_room = incoming.get(&node).is_some_and(|largest| *largest >= bytes)
+                || space.largest_range() >= bytes
+                || freed_on(node).any(|(_, free)| free.first_fit(bytes).is_some())
+                || self.resting_on(node, &none).any(|held| held.free_after_quarantine().first_fit(bytes).is_some());
+            if has_room {
+                missing -= 1;
+            } else if space.largest_extent() >= bytes {
+                lacking.push(node);
+            }
+            if missing == 0 {
+                return Vec::new();
+            }
         }
+        let (mut options, mut unserved) = (Vec::new(), Vec::new());
+        for node in lacking {
+            let is_own = |it: &&Candidate<'_>| it.serves(Scope::Node(node)) && !chosen.contains(&it.id);
+            let freed = freed_on(node).map(|(extent, free)| (*extent, free.clone())).collect();
+            match self.cheapest_victims(node, freed, bytes, &Vec::from_iter(candidates.iter().filter(is_own))) {
+                Some(option) => options.push(option),
+                None => unserved.push(Scope::Node(node)),
+            }
+        }
+        if options.len() < missing {
+            return unserved;
+        }
+        options.sort();
+        chosen.extend(options.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
+        Vec::new()
     }
-    None
+
+    /// The entry of `extent` in `freed`, which begins as what is free once all quarantines have ended.
+    fn free_later<'a>(&self, freed: &'a mut BTreeMap<ExtentId, Ranges>, extent: ExtentId) -> &'a mut Ranges {
+        freed.entry(extent).or_insert_with(|| self.extents[&extent].free_after_quarantine())
+    }
+
+    /// The first of `candidates` whose eviction frees `bytes` contiguously on `node`, with their latest use.
+    fn cheapest_victims(
+        &self,
+        node: NodeId,
+        mut freed: BTreeMap<ExtentId, Ranges>,
+        bytes: u64,
+        candidates: &[&Candidate<'_>],
+    ) -> Option<(LogTime, Vec<Ordinal>)> {
+        for (index, candidate) in candidates.iter().enumerate() {
+            let spans = candidate.slab.spans_of_copies().into_iter();
+            for (extent, start, length) in
+                spans.filter(|(extent, ..)| extent.region.node == node && self.is_up(*extent))
+            {
+                let free = self.free_later(&mut freed, extent);
+                free.put(start, length);
+                let Some((from, _)) = free.run(start).filter(|(_, length)| *length >= bytes) else { continue };
+                let overlaps = |it: &&&Candidate<'_>| {
+                    (it.slab.spans_of_copies().into_iter())
+                        .any(|(at, start, length)| at == extent && start < from + bytes && start + length > from)
+                };
+                let slabs = candidates[..=index].iter().filter(overlaps).map(|it| it.id).collect();
+                return Some((candidate.last_used, slabs));
+            }
+        }
+        None
+    }
 }
 
 /// The `chosen` candidates, in order.

@@ -7,7 +7,8 @@
 
 use super::{quarantine::Deadline, space::Extent};
 use crate::{
-    directory::{FeedChange, FeedSlice, Labels, RegionState, Standing},
+    directory::{FeedChange, FeedEntry, FeedSlice, Labels, RegionState, Standing},
+    ids::{extents_in, extents_of, regions_of},
     lending::{NodeMemory, ShardMemory},
     shard::{
         DropRefusal, FeedRefusal, Shard,
@@ -17,14 +18,34 @@ use crate::{
 use quarry_wire::{
     grant::{Class, Grant},
     ids::{ExtentId, FeedNumber, Generation, LendNumber, NodeId, Ordinal, RegionId, SlotIndex, WriterId},
-    limits::extent_bytes,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
+/// A slice of the feed ends once it has discarded this many slots, so that its entry is applied in milliseconds.
+const VOIDED_SLOTS_MAX: u64 = 4096;
+
 impl Shard {
+    /// The start of `slice` that this shard should apply with one entry. A node's death discards all its regions, which
+    /// would block every other call for too long.
+    #[must_use]
+    pub fn first_part(&self, mut slice: FeedSlice) -> FeedSlice {
+        let mut slots = 0;
+        let is_last = |entry: &FeedEntry| {
+            if let FeedChange::Region(state) = &entry.change {
+                slots += self.occupancy.slots_in(state.region);
+            }
+            slots >= VOIDED_SLOTS_MAX
+        };
+        if let Some(last) = slice.entries.iter().position(is_last).filter(|last| last + 1 < slice.entries.len()) {
+            slice.to = slice.entries[last].number;
+            slice.entries.truncate(last + 1);
+        }
+        slice
+    }
+
     pub(in crate::shard) fn apply_feed(&mut self, slice: FeedSlice) -> Result<FeedNumber, FeedRefusal> {
         if slice.from > self.feed {
             return Err(FeedRefusal::Gap { position: self.feed, found: slice.from });
@@ -60,6 +81,7 @@ impl Shard {
                     self.history.record_change();
                 }
                 if self.namespaces.insert(namespace.id, namespace).is_some_and(|old| old.policy.copies < copies) {
+                    self.find_short_slabs();
                     self.losses.record();
                 }
             }
@@ -71,14 +93,16 @@ impl Shard {
                     return;
                 }
                 self.lends_seen.insert(extent, lend);
-                self.void(&BTreeSet::from([extent]));
-                self.extents.remove(&extent);
+                if self.extents.contains_key(&extent) {
+                    self.void(&BTreeSet::from([extent]));
+                    self.remove_extent(extent);
+                }
                 if let Some(held) = Extent::new(lend, extent.index, region_bytes) {
                     let node = extent.region.node;
                     if self.wants.get(&node).is_some_and(|wanted| *wanted <= held.bytes) {
                         self.wants.remove(&node);
                     }
-                    self.extents.insert(extent, held);
+                    self.insert_extent(extent, held);
                 }
             }
             FeedChange::Unlent { extent, lend } => self.follow_return(extent, lend),
@@ -116,10 +140,10 @@ impl Shard {
             return;
         }
         let same_incarnation = held.is_some_and(|held| held.incarnation == state.incarnation);
-        self.regions.insert(state.region, state);
+        self.set_region(state);
         if !same_incarnation {
             self.doubt_journal(state.region.node);
-            let own = self.extents.keys().filter(|extent| extent.region == state.region).copied().collect();
+            let own = self.extents.range(extents_in(state.region)).map(|(extent, _)| *extent).collect();
             self.void(&own);
         }
     }
@@ -127,15 +151,11 @@ impl Shard {
     /// Invalidates a retired node's memory, because the feed may have skipped its death. Keeps the lend numbers and
     /// incarnations seen so far.
     fn follow_retirement(&mut self, node: NodeId) {
-        let own: BTreeSet<ExtentId> =
-            self.extents.keys().filter(|extent| extent.region.node == node).copied().collect();
-        self.void(&own);
-        self.extents.retain(|extent, _| extent.region.node != node);
+        self.discard(&self.extents.range(extents_of(node)).map(|(extent, _)| *extent).collect());
         self.returned.retain(|extent, _| extent.region.node != node);
-        for region in self.regions.values_mut().filter(|region| region.region.node == node) {
-            region.up = false;
+        for region in Vec::from_iter(self.regions.range(regions_of(node)).map(|(_, region)| *region)) {
             // A zero length stops the planner from waiting for this memory.
-            region.bytes = 0;
+            self.set_region(RegionState { up: false, bytes: 0, ..region });
         }
         self.abandon_journal(node);
         self.drained.remove(&node);
@@ -147,23 +167,31 @@ impl Shard {
     fn begin_generation(&mut self, generation: Generation) {
         self.generation = generation;
         self.drop_pins();
-        let all = self.extents.keys().copied().collect();
-        self.void(&all);
-        self.extents.clear();
+        self.discard(&self.extents.keys().copied().collect());
         self.returned.clear();
         self.wants.clear();
-        for region in self.regions.values_mut() {
-            region.up = false;
+        for region in Vec::from_iter(self.regions.values().copied()) {
+            self.set_region(RegionState { up: false, ..region });
         }
         self.begin_object_generation();
         self.history.begin_generation();
+    }
+
+    /// Gives up `extents` with their contents.
+    fn discard(&mut self, extents: &BTreeSet<ExtentId>) {
+        self.void(extents);
+        for extent in extents {
+            self.remove_extent(*extent);
+        }
     }
 
     /// Discards the contents of `extents`: frees their slots immediately and removes keys that have no other copy.
     fn void(&mut self, extents: &BTreeSet<ExtentId>) {
         let mut touched = BTreeSet::new();
         let mut leaving: Vec<(Ordinal, usize)> = Vec::new();
-        for (id, slab) in &self.slabs {
+        let regions: BTreeSet<RegionId> = extents.iter().map(|extent| extent.region).collect();
+        for id in &BTreeSet::from_iter(regions.into_iter().flat_map(|region| self.occupancy.slabs_in(region))) {
+            let slab = &self.slabs[id];
             for (holder, at) in slab.grant.holders.iter().enumerate() {
                 // An extent has one lending at a time, so its live slots need no lend number check.
                 if extents.contains(&Slab::extent(at)) && slab.slots[holder].iter().any(|slot| *slot != Slot::Gone) {
@@ -182,11 +210,12 @@ impl Shard {
             }
         }
         for extent in extents {
-            if let Some(held) = self.extents.get_mut(extent) {
+            if let Some(mut held) = self.remove_extent(*extent) {
                 for (start, range) in &held.quarantined {
                     self.deadlines.remove(&(range.until, Deadline::Free(*extent, *start)));
                 }
                 held.void();
+                self.insert_extent(*extent, held);
                 // Lanes do not outlive their region's incarnation.
                 self.warm.forget(*extent);
             }
@@ -222,7 +251,7 @@ impl Shard {
         if !held.is_all_free() {
             return Err(DropRefusal::InUse { extent, free: held.free.total(), bytes: held.bytes });
         }
-        self.extents.remove(&extent);
+        self.remove_extent(extent);
         self.warm.forget(extent);
         self.returned.insert(extent, lend);
         Ok(())
@@ -245,16 +274,22 @@ impl Shard {
         self.extents.get(&extent).map(|held| held.bytes)
     }
 
-    /// The entirely free extents, which can be dropped.
+    /// The entirely free extents, which can be dropped. Visits all extents.
     pub fn idle_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
         self.extents.iter().filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
     }
 
-    /// The allocatable extents that are entirely free or quarantined.
-    pub fn reclaimable_extents(&self) -> impl Iterator<Item = ExtentId> {
-        let is_reclaimable =
-            |(extent, held): &(&ExtentId, &Extent)| held.live_bytes() == 0 && self.is_open(extent.region);
-        self.extents.iter().filter(is_reclaimable).map(|(extent, _)| *extent)
+    /// The allocatable extents of `node` that are entirely free or quarantined and have at least `least` bytes, in the
+    /// reverse of the order in which the planner uses them.
+    pub fn reclaimable_on(&self, node: NodeId, least: u64) -> impl Iterator<Item = ExtentId> {
+        let all = self.open_space(node).into_iter().flat_map(|space| space.reclaimable.descending());
+        all.take_while(move |(bytes, _)| *bytes >= least).map(|(_, extent)| *extent)
+    }
+
+    /// The lend number of `extent`, if it is held and entirely free, and so can be dropped.
+    #[must_use]
+    pub fn idle(&self, extent: ExtentId) -> Option<LendNumber> {
+        self.extents.get(&extent).filter(|held| held.is_all_free()).map(|held| held.lend)
     }
 
     /// The highest lend number ever seen for `extent`.
@@ -265,7 +300,9 @@ impl Shard {
 
     /// The entirely free extents of down regions or drained nodes. They are unusable and should be returned.
     pub fn dead_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
-        self.idle_extents().filter(|(extent, _)| !self.is_open(extent.region))
+        let closed = self.index.regions.iter().filter(|(region, totals)| totals.free > 0 && !self.is_open(**region));
+        let extents = closed.flat_map(|(region, _)| self.extents.range(extents_in(*region)));
+        extents.filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
     }
 
     /// Whether new slabs may be allocated in `region`.
@@ -274,8 +311,7 @@ impl Shard {
     }
 
     pub(in crate::shard) fn want(&mut self, nodes: &[NodeId], bytes: u64) {
-        let known: BTreeSet<NodeId> = self.regions.keys().map(|region| region.node).collect();
-        for node in nodes.iter().filter(|node| known.contains(node)) {
+        for node in nodes.iter().filter(|node| self.regions.range(regions_of(**node)).next().is_some()) {
             let wanted = self.wants.entry(*node).or_insert(bytes);
             *wanted = bytes.max(*wanted);
         }
@@ -302,17 +338,17 @@ impl Shard {
     #[must_use]
     pub fn memory(&self) -> ShardMemory {
         let mut nodes: BTreeMap<NodeId, NodeMemory> = BTreeMap::new();
-        for (extent, it) in self.extents.iter().filter(|(extent, _)| self.is_open(extent.region)) {
-            let live = it.live_bytes();
-            let held = nodes.entry(extent.region.node).or_default();
-            held.extents += 1;
-            held.bytes += it.bytes;
-            held.largest = it.bytes.max(held.largest);
-            held.room += it.bytes - live;
-            if live == 0 {
-                held.reclaimable += 1;
-                held.reclaimable_largest = it.bytes.max(held.reclaimable_largest);
-            }
+        for (node, space) in self.open_nodes().filter(|(_, space)| space.totals.extents > 0) {
+            let held = NodeMemory {
+                extents: space.totals.extents,
+                bytes: space.totals.lent,
+                largest: space.largest_extent(),
+                room: space.totals.free + space.totals.quarantined,
+                reclaimable: u32::try_from(space.reclaimable.len()).unwrap_or(u32::MAX),
+                reclaimable_largest: space.reclaimable.last().map_or(0, |(bytes, _)| *bytes),
+                wanted: None,
+            };
+            nodes.insert(node, held);
         }
         for (node, bytes) in &self.wants {
             // Ignore demand that fits by now: its writer may have allocated elsewhere or left.
@@ -333,37 +369,9 @@ impl Shard {
         }
     }
 
-    /// Whether a slot of `bytes` fits on `node`, outside `draining_extents`.
-    #[must_use]
-    pub fn has_place_on(&self, node: NodeId, bytes: u64, draining_extents: &BTreeSet<ExtentId>) -> bool {
-        let here = self.extents.iter().filter(|(extent, _)| extent.region.node == node && self.is_open(extent.region));
-        here.into_iter()
-            .any(|(extent, held)| !draining_extents.contains(extent) && held.free.first_fit(bytes).is_some())
-    }
-
     /// Whether any writer has an open grant.
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.writers.range(..).any(|(writer, _)| *writer != WriterId::HOLDERS)
-    }
-
-    /// The members of `extents` with space for a slot of `bytes`.
-    pub fn with_place(&self, extents: &BTreeSet<ExtentId>, bytes: u64) -> impl Iterator<Item = ExtentId> {
-        let held = extents.iter().filter_map(|extent| Some((*extent, self.extents.get(extent)?)));
-        held.filter(move |(_, held)| held.free.first_fit(bytes).is_some()).map(|(extent, _)| extent)
-    }
-
-    /// The usable nodes outside `avoid` where a slot of `bytes` does not fit now but would fit in a new extent.
-    #[must_use]
-    pub fn lacks_place(&self, bytes: u64, avoid: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let usable = |region: &RegionState| self.is_open(region.region) && !avoid.contains(&region.region.node);
-        let large = self.regions.values().filter(|region| usable(region) && extent_bytes(region.bytes) >= bytes);
-        let mut nodes: BTreeSet<NodeId> = large.map(|region| region.region.node).collect();
-        for (extent, held) in self.extents.iter().filter(|(extent, _)| self.is_open(extent.region)) {
-            if held.free.first_fit(bytes).is_some() {
-                nodes.remove(&extent.region.node);
-            }
-        }
-        nodes
     }
 }

@@ -8,7 +8,7 @@
 use super::space::QuarantinedRange;
 use crate::{
     ordered::Set,
-    shard::{GrantPhase, Phase, Shard},
+    shard::{GrantPhase, Phase, Shard, Slab},
 };
 use quarry_wire::{
     ids::{ExtentId, Generation, Ordinal, PinId, WriterId},
@@ -33,6 +33,11 @@ impl Shard {
     #[must_use]
     pub fn live_grants(&self) -> usize {
         self.writers.len()
+    }
+
+    /// The slabs of the open and sealed grants.
+    pub(in crate::shard) fn live_slabs(&self) -> impl Iterator<Item = &Slab> {
+        self.writers.iter().map(|(_, id)| &*self.slabs[id])
     }
 
     /// The earliest pending deadline. The leader proposes an entry at that time.
@@ -68,7 +73,7 @@ impl Shard {
 
     /// Quarantines a range, merging it with adjacent ranges that have the same deadline.
     pub(in crate::shard) fn quarantine_range(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
-        let held = self.extents.get_mut(&extent).expect("the shard holds the extent of a live slot");
+        let held = self.extents.get(&extent).expect("the shard holds the extent of a live slot");
         let mut from = start;
         let mut total = bytes;
         if let Some((before, range)) = held.quarantined.before(&start)
@@ -80,18 +85,11 @@ impl Shard {
         }
         let after = start + bytes;
         if let Some(range) = held.quarantined.get(&after).copied().filter(|range| range.until == until) {
-            held.quarantined.remove(&after);
             self.deadlines.remove(&(until, Deadline::Free(extent, after)));
             total += range.bytes;
         }
-        held.quarantined.insert(from, QuarantinedRange { bytes: total, until });
+        self.put_quarantined(extent, from, QuarantinedRange { bytes: total, until }, bytes);
         self.deadlines.insert((until, Deadline::Free(extent, from)));
-    }
-
-    fn release_quarantined(&mut self, extent: ExtentId, start: u64) {
-        let held = self.extents.get_mut(&extent).expect("an extent with quarantined memory is not dropped");
-        let range = held.quarantined.remove(&start).expect("a Free deadline refers to a quarantined range");
-        held.free.put(start, range.bytes);
     }
 
     /// Recomputes the deadline index.

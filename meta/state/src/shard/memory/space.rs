@@ -11,6 +11,9 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// A time at which every quarantine has ended.
+pub(in crate::shard) const AFTER_QUARANTINE: LogTime = LogTime(u64::MAX);
+
 /// Disjoint, non-adjacent ranges of region offsets, with their total length.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(in crate::shard) struct Ranges {
@@ -46,9 +49,9 @@ impl Ranges {
         let (from, to) = self.around(at, 1)?;
         Some((from, to - from))
     }
-    /// Bytes of the largest range.
-    pub(in crate::shard) fn largest(&self) -> u64 {
-        self.iter().map(|(_, bytes)| bytes).max().unwrap_or(0)
+    /// The bytes that whole slots can use.
+    pub(in crate::shard) fn slot_bytes(&self, slot: u64) -> u64 {
+        self.iter().map(|(_, bytes)| bytes / slot * slot).sum()
     }
     pub(in crate::shard) fn contains(&self, start: u64, bytes: u64) -> bool {
         self.around(start, bytes).is_some()
@@ -124,11 +127,14 @@ impl Extent {
     }
     /// Bytes that are granted or hold copies.
     pub(in crate::shard) fn live_bytes(&self) -> u64 {
-        self.bytes - self.free.total() - self.quarantined.values().map(|range| range.bytes).sum::<u64>()
+        self.bytes - self.free.total() - self.quarantined_bytes()
+    }
+    pub(in crate::shard) fn quarantined_bytes(&self) -> u64 {
+        self.quarantined.values().map(|range| range.bytes).sum()
     }
     /// The union of the free and quarantined ranges.
     pub(in crate::shard) fn free_after_quarantine(&self) -> Ranges {
-        self.free_by(LogTime(u64::MAX))
+        self.free_by(AFTER_QUARANTINE)
     }
     /// The ranges that are free at `time`.
     pub(in crate::shard) fn free_by(&self, time: LogTime) -> Ranges {

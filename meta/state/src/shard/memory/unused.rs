@@ -1,4 +1,4 @@
-//! Counts the granted bytes that hold no value yet, per region and per namespace.
+//! Counts the granted bytes that hold no value yet, per node and per namespace.
 //!
 //! Writers soon fill or release these bytes. The planner therefore shrinks new slabs while many are outstanding
 //! ([`slab_bytes_max`]), and eviction counts them as headroom ([`headroom`]).
@@ -7,7 +7,7 @@ use crate::shard::{
     Shard,
     writes::grants::{Slab, Slot},
 };
-use quarry_wire::ids::{NamespaceId, NodeId, RegionId};
+use quarry_wire::ids::{NamespaceId, NodeId};
 use std::collections::BTreeMap;
 
 /// The largest slab that can be granted without the unused bytes exceeding the free bytes. A grant moves its bytes from
@@ -25,7 +25,7 @@ pub(in crate::shard) const fn headroom(free: u64, unused: u64) -> u64 {
 /// Bytes that are granted and hold no value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::shard) struct Unused {
-    regions: BTreeMap<RegionId, u64>,
+    nodes: BTreeMap<NodeId, u64>,
     namespaces: BTreeMap<NamespaceId, u64>,
 }
 
@@ -38,21 +38,21 @@ fn subtract<K: Ord>(counted: &mut BTreeMap<K, u64>, key: &K, bytes: u64) {
 }
 
 impl Unused {
-    pub(in crate::shard) fn add(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
-        *self.regions.entry(region).or_default() += bytes;
+    pub(in crate::shard) fn add(&mut self, node: NodeId, namespace: NamespaceId, bytes: u64) {
+        *self.nodes.entry(node).or_default() += bytes;
         *self.namespaces.entry(namespace).or_default() += bytes;
     }
 
     /// Subtracts slots that were committed or released.
-    pub(in crate::shard) fn remove(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
+    pub(in crate::shard) fn remove(&mut self, node: NodeId, namespace: NamespaceId, bytes: u64) {
         if bytes > 0 {
-            subtract(&mut self.regions, &region, bytes);
+            subtract(&mut self.nodes, &node, bytes);
             subtract(&mut self.namespaces, &namespace, bytes);
         }
     }
 
     pub(in crate::shard) fn of_node(&self, node: NodeId) -> u64 {
-        self.regions.iter().filter(|(region, _)| region.node == node).map(|(_, bytes)| bytes).sum()
+        self.nodes.get(&node).copied().unwrap_or(0)
     }
 
     pub(in crate::shard) fn of_namespace(&self, namespace: NamespaceId) -> u64 {
@@ -69,7 +69,7 @@ impl Shard {
             for (holder, slots) in grant.holders.iter().zip(slots) {
                 let granted = slots.iter().filter(|slot| **slot == Slot::Granted).count() as u64;
                 if granted > 0 {
-                    unused.add(holder.region, grant.namespace, granted * u64::from(grant.slot_size.0));
+                    unused.add(holder.region.node, grant.namespace, granted * u64::from(grant.slot_size.0));
                 }
             }
         }

@@ -3,7 +3,6 @@
 //!
 //! This is only a planning hint: apply never reads it, snapshots omit it and state equality ignores it.
 
-use super::space::Ranges;
 use crate::{
     ordered::Map,
     shard::{
@@ -12,7 +11,7 @@ use crate::{
     },
 };
 use quarry_wire::{ids::ExtentId, limits::LANE_LIFE_MAX, units::LogTime};
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 /// Expiry times are rounded up to this step, so that adjacent ranges with similar times merge.
 const STEP: Duration = Duration::from_secs(2);
@@ -20,7 +19,7 @@ const STEP_MS: u64 = STEP.as_secs() * 1000;
 
 /// The warm ranges of all extents.
 #[derive(Clone, Debug, Default)]
-pub(in crate::shard) struct Warm(BTreeMap<ExtentId, Places>);
+pub(in crate::shard) struct Warm(Map<ExtentId, Places>);
 
 impl PartialEq for Warm {
     fn eq(&self, _: &Self) -> bool {
@@ -46,22 +45,21 @@ impl Warm {
         let cold_at = LogTime(at.after(LANE_LIFE_MAX).0.next_multiple_of(STEP_MS));
         for holder in &slab.grant.holders {
             let span = slab.grant.span(holder);
-            self.0.entry(Slab::extent(holder)).or_default().note(span.start, Place { end: span.end, cold_at }, at);
+            self.0.or_default(Slab::extent(holder)).note(span.start, Place { end: span.end, cold_at }, at);
         }
     }
 
-    /// The offset of the first free range of `bytes` that is cold at `at`.
-    pub(in crate::shard) fn first_cold_fit(
+    /// The first offset within a free range at which `bytes` are cold at `at`.
+    pub(in crate::shard) fn cold_fit(
         &self,
         extent: ExtentId,
-        free: &Ranges,
+        (start, length): (u64, u64),
         bytes: u64,
         at: LogTime,
     ) -> Option<u64> {
         match self.0.get(&extent) {
-            None => free.first_fit(bytes),
-            Some(_) if free.total() < bytes => None,
-            Some(places) => free.iter().find_map(|(start, length)| places.cold_fit(start, start + length, bytes, at)),
+            None => (length >= bytes).then_some(start),
+            Some(places) => places.cold_fit(start, start + length, bytes, at),
         }
     }
 

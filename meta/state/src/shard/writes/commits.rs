@@ -121,7 +121,7 @@ impl Shard {
             publish.entries.iter().enumerate().map(|(index, entry)| self.commit(id, index, entry, &accepted));
         let outcomes = outcomes.collect();
         for signed in accepted {
-            self.release_leaf(signed.batch);
+            self.release_leaves(signed.batch, 1);
         }
         self.close_if_done(id);
         outcomes
@@ -275,12 +275,8 @@ impl Shard {
 
     fn make_copies(&mut self, id: Ordinal, slot: SlotIndex, valid_copies: &[(usize, BatchRef, u32)]) {
         for (holder, batch, leaf) in valid_copies.iter().copied() {
-            let slab = self.slabs.get_mut(&id).expect("the committed slot's slab exists");
-            let place = &mut slab.slots[holder][slot.0 as usize];
-            let was = std::mem::replace(place, Slot::Committed { batch, leaf });
-            assert!(was == Slot::Granted, "only a granted slot takes a value");
-            let region = slab.grant.holders[holder].region;
-            self.unused.remove(region, slab.grant.namespace, slab.grant.slot_size.0.into());
+            let check = |was| assert!(was == Slot::Granted, "only a granted slot takes a value");
+            self.replace_slots(id, holder, &[slot.0], Slot::Committed { batch, leaf }, check);
             self.batches.get_mut(&batch).expect("the Publish holds a reference to its batch").live += 1;
         }
     }
@@ -297,10 +293,10 @@ impl Shard {
         self.drop_if_empty(id);
     }
 
-    /// Drops one reference to `batch`, and removes the batch with the last one.
-    pub(in crate::shard) fn release_leaf(&mut self, batch: BatchRef) {
+    /// Drops `count` references to `batch`, and removes the batch with the last one.
+    pub(in crate::shard) fn release_leaves(&mut self, batch: BatchRef, count: usize) {
         let held = self.batches.get_mut(&batch).expect("a committed slot or a Publish keeps its batch");
-        held.live -= 1;
+        held.live -= u32::try_from(count).expect("a batch has few leaves");
         if held.live == 0 {
             self.batches.remove(&batch);
         }

@@ -243,11 +243,7 @@ impl Shard {
     pub(in crate::shard) fn allocate_grant(&mut self, grant: Grant) -> Grant {
         self.sequence_last = grant.id.sequence.number;
         for holder in &grant.holders {
-            let extent = self.extents.get_mut(&Slab::extent(holder)).expect("the grant's locations were validated");
-            assert!(
-                extent.free.take(holder.base.0, grant.slab_bytes()),
-                "Fresh space: the grant's locations were validated as free"
-            );
+            self.take_free(Slab::extent(holder), holder.base.0, grant.slab_bytes());
         }
         if grant.writer != WriterId::HOLDERS {
             self.clear_wants(&grant);
@@ -261,7 +257,7 @@ impl Shard {
         let expires_at = self.now.after(grant.ttl);
         *self.used.entry(grant.namespace).or_default() += grant.slab_bytes() * grant.holders.len() as u64;
         for holder in &grant.holders {
-            self.unused.add(holder.region, grant.namespace, grant.slab_bytes());
+            self.unused.add(holder.region.node, grant.namespace, grant.slab_bytes());
         }
         self.writers.insert((grant.writer, id));
         self.deadlines.insert((expires_at, Deadline::Expire(id)));
@@ -269,7 +265,9 @@ impl Shard {
         let slots = vec![row; grant.holders.len()];
         let fill = grant.slots;
         let records = CowArc::new(Records::default());
-        self.slabs.insert(id, CowArc::new(Slab { grant, expires_at, phase: Phase::Open, fill, slots, records }));
+        let slab = Slab { grant, expires_at, phase: Phase::Open, fill, slots, records };
+        self.occupancy.add(&slab);
+        self.slabs.insert(id, CowArc::new(slab));
     }
 
     /// Validates the slab parameters and returns the namespace's policy.
@@ -422,22 +420,14 @@ impl Shard {
 
     /// Releases a run of adjacent live slots at one holder. The caller updates keys, records and the grant's phase.
     pub(in crate::shard) fn release_run(&mut self, id: Ordinal, holder: usize, run: &[u32], to: SlotRelease) {
-        let slab = self.slabs.get_mut(&id).expect("the released slots' slab exists");
-        let mut unused = 0;
-        let leaves = run.iter().filter_map(|slot| {
-            match std::mem::replace(&mut slab.slots[holder][*slot as usize], Slot::Gone) {
-                Slot::Committed { batch, .. } | Slot::Pinned { batch, .. } => Some(batch),
-                Slot::Granted => {
-                    unused += u64::from(slab.grant.slot_size.0);
-                    None
-                }
-                Slot::Gone => None,
+        let mut leaves = Vec::new();
+        self.replace_slots(id, holder, run, Slot::Gone, |was| {
+            if let Slot::Committed { batch, .. } | Slot::Pinned { batch, .. } = was {
+                leaves.push(batch);
             }
         });
-        let leaves: Vec<BatchRef> = leaves.collect();
-        self.unused.remove(slab.grant.holders[holder].region, slab.grant.namespace, unused);
-        for batch in leaves {
-            self.release_leaf(batch);
+        for same in leaves.chunk_by(PartialEq::eq) {
+            self.release_leaves(same[0], same.len());
         }
         let slab = &self.slabs[&id];
         let at = slab.grant.holders[holder];
@@ -452,10 +442,7 @@ impl Shard {
     fn put(&mut self, extent: ExtentId, start: u64, bytes: u64, to: SlotRelease) {
         match to {
             SlotRelease::Quarantine(until) => self.quarantine_range(extent, start, bytes, until),
-            SlotRelease::Free => {
-                let held = self.extents.get_mut(&extent);
-                held.expect("the shard holds the extent of a live slot").free.put(start, bytes);
-            }
+            SlotRelease::Free => self.put_free(extent, start, bytes),
             SlotRelease::Void => {}
         }
     }
@@ -475,7 +462,8 @@ impl Shard {
     pub(in crate::shard) fn drop_if_empty(&mut self, id: Ordinal) {
         if self.slabs.get(&id).is_some_and(|slab| slab.phase == Phase::Forgotten && !slab.has_copies()) {
             let occupied = self.occupied_bytes(id);
-            self.slabs.remove(&id);
+            self.occupancy.remove(&self.slabs.remove(&id).expect("it was just looked up"));
+            self.losses.forget(id);
             self.record_shrunk(id, occupied);
             self.cold.unpinned.remove(&id);
         }
@@ -483,20 +471,9 @@ impl Shard {
 
     /// Releases one slot at one holder. The caller updates keys, records and the grant's phase.
     pub(in crate::shard) fn release_slot(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: SlotRelease) {
-        let slab = self.slabs.get_mut(&id).expect("the released slot's slab exists");
-        let place = &mut slab.slots[holder][slot.0 as usize];
-        let was = std::mem::replace(place, Slot::Gone);
-        let at = slab.grant.holders[holder];
-        let bytes = u64::from(slab.grant.slot_size.0);
-        let Offset(start) = slab.grant.offset(&at, slot).expect("the slab has this slot");
-        let namespace = slab.grant.namespace;
-        match was {
-            Slot::Gone => return,
-            Slot::Granted => self.unused.remove(at.region, namespace, bytes),
-            Slot::Committed { batch, .. } | Slot::Pinned { batch, .. } => self.release_leaf(batch),
+        if self.slabs[&id].slots[holder][slot.0 as usize] != Slot::Gone {
+            self.release_run(id, holder, &[slot.0], to);
         }
-        self.release_quota(namespace, bytes);
-        self.put(Slab::extent(&at), start, bytes, to);
     }
 
     fn release_quota(&mut self, namespace: NamespaceId, bytes: u64) {
@@ -522,12 +499,11 @@ impl Shard {
 
     /// Marks a superseded copy as pinned. Returns false if the slot holds no copy.
     fn retain_pinned(&mut self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
-        let slab = self.slabs.get_mut(&id).expect("the pinned copy's slab exists");
-        let place = &mut slab.slots[holder][slot.0 as usize];
-        if let Slot::Committed { batch, leaf } = *place {
-            *place = Slot::Pinned { batch, leaf };
+        let state = self.slabs[&id].slots[holder][slot.0 as usize];
+        if let Slot::Committed { batch, leaf } = state {
+            self.replace_slots(id, holder, &[slot.0], Slot::Pinned { batch, leaf }, drop);
         }
-        place.is_copy()
+        state.is_copy()
     }
 
     /// The grant with this ID, while its outcomes are retained.

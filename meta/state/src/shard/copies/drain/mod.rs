@@ -82,11 +82,11 @@ pub struct Remaining {
 }
 
 impl Shard {
-    /// Counts what `node` still holds. A copy on a `silent` node does not keep a value. Scans all slabs.
+    /// Counts what `node` still holds. A copy on a `silent` node does not keep a value.
     #[must_use]
     pub fn remaining_on(&self, node: NodeId, silent: &BTreeSet<NodeId>) -> Remaining {
         let mut remaining = Remaining::default();
-        for (id, slab) in &self.slabs {
+        for slab in self.slabs_on([node]) {
             let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
             remaining.grants += u64::from(slab.phase.is_live() && self.is_present(&slab.grant.holders[own]));
             if slab.grant.class != Class::Cache {
@@ -99,7 +99,8 @@ impl Shard {
                         remaining.values += 1;
                         remaining.bytes += u64::from(slab.grant.slot_size.0);
                         remaining.last += u64::from(is_last);
-                        remaining.pinned += u64::from(is_last && self.is_pinned(ValueRef::new(*id, slot)));
+                        remaining.pinned +=
+                            u64::from(is_last && self.is_pinned(ValueRef::new(slab.grant.id.sequence, slot)));
                     }
                     Slot::Pinned { .. } => remaining.pinned += 1,
                     Slot::Granted | Slot::Gone => {}
@@ -110,11 +111,11 @@ impl Shard {
     }
 
     /// Collects the `cache` values on draining nodes. `last_used` returns a slab's last use as known to the leader.
-    /// Scans all slabs.
+    /// If one of them has no other copy, this also ranks all slabs of the shard, as victims that could make room.
     #[must_use]
     pub fn drain_backlog(&self, silent: &BTreeSet<NodeId>, last_used: impl Fn(Ordinal) -> LogTime) -> Backlog {
         let mut backlog = Backlog::default();
-        for slab in self.slabs.values().filter(|slab| slab.grant.class == Class::Cache) {
+        for slab in self.slabs_on(self.drained()).filter(|slab| slab.grant.class == Class::Cache) {
             let present = slab.grant.holders.iter().filter(|holder| self.is_present(holder));
             let draining: Vec<NodeId> = present.map(|it| it.region.node).filter(|it| self.is_drained(*it)).collect();
             if draining.is_empty() {
@@ -134,7 +135,7 @@ impl Shard {
             sources.sort_by_key(|source| source.recency);
         }
         if backlog.groups.keys().any(|group| group.is_last) {
-            let candidates = self.candidates_by_use(last_used);
+            let candidates = self.candidates_by_use(self.slabs.values().map(|slab| &**slab), last_used);
             let recencies = candidates.iter().rev().map(|it| Recency::of(it.slab, |_| it.last_used));
             backlog.victims = recencies.collect();
         }

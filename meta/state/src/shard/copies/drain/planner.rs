@@ -9,13 +9,13 @@ use crate::shard::{
     MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
     copies::moves::{Movable, most_slots, move_entry},
     eviction::victims::HEADROOM_SLOTS,
-    memory::space::{Extent, Ranges},
+    memory::space::AFTER_QUARANTINE,
     plan::score,
     writes::grants::Slab,
 };
 use quarry_wire::{
-    ids::{ExtentId, ExtentIndex, GrantId, NodeId, Ordinal, RegionId, RegionIndex, SlotIndex},
-    limits::{GRANT_TTL_MAX, extent_bytes},
+    ids::{ExtentId, GrantId, NodeId, Ordinal, SlotIndex},
+    limits::GRANT_TTL_MAX,
     units::{LogTime, SlotSize},
 };
 use std::{
@@ -216,9 +216,8 @@ impl Planner<'_> {
         if shard.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len()) {
             return Err(Obstacle::NoTarget);
         }
-        let regions = shard.regions.values().filter(|it| shard.is_open(it.region));
         let large: BTreeSet<NodeId> =
-            regions.filter(|it| extent_bytes(it.bytes) >= self.slot()).map(|it| it.region.node).collect();
+            shard.open_nodes().filter(|(_, it)| it.extent_bytes_max >= self.slot()).map(|(node, _)| node).collect();
         let others = large.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
         let (failing, candidates): (Vec<NodeId>, Vec<NodeId>) = others.partition(fails);
         if candidates.is_empty() {
@@ -245,7 +244,7 @@ impl Planner<'_> {
             ranked.sort_by_cached_key(|it| (shard.shared_by(*it, holders.iter().copied()), Reverse(self.rank(*it))));
             holders.push(ranked.into_iter().find(|node| self.has_room(*node))?);
         }
-        let by_room = holders.iter().map(|node| self.spare_slots(*node, free_now)).min()?;
+        let by_room = holders.iter().map(|node| self.spare_slots(*node, LogTime(0))).min()?;
         let by_size = most_slots(group.slot_size, values.iter().map(|((_, found), _)| &found.key));
         let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
         let (slots, places) =
@@ -354,21 +353,19 @@ impl Planner<'_> {
     }
 
     fn has_room(&self, node: NodeId) -> bool {
-        self.spare_slots(node, free_now) > 0
+        self.spare_slots(node, LogTime(0)) > 0
     }
 
     fn has_room_after_quarantine(&self, node: NodeId) -> bool {
-        self.room(node).quarantined > 0 && self.spare_slots(node, Extent::free_after_quarantine) > 0
+        self.room(node).quarantined > 0 && self.spare_slots(node, AFTER_QUARANTINE) > 0
     }
 
-    /// How many slots a move may take of the `free` ranges on `node`. It stays above the watermark, because the evictor
+    /// How many slots a move may take of what is free on `node` by `time`. It stays above the watermark, because the evictor
     /// would otherwise make room for it regardless of its age. Like the evictor, it counts only whole slots.
-    fn spare_slots(&self, node: NodeId, free: fn(&Extent) -> Ranges) -> u64 {
-        let first = ExtentId { region: RegionId { node, index: RegionIndex(0) }, index: ExtentIndex(0) };
-        let extents = self.shard.extents.range(first..).take_while(|(extent, _)| extent.region.node == node);
-        let usable = extents.filter(|(it, _)| self.shard.is_up(**it) && !self.limits.draining_extents.contains(it));
-        let slots: u64 =
-            usable.map(|(_, held)| free(held).iter().map(|(_, bytes)| bytes / self.slot()).sum::<u64>()).sum();
+    fn spare_slots(&self, node: NodeId, time: LogTime) -> u64 {
+        let draining = &self.limits.draining_extents;
+        let usable = self.shard.slot_bytes_now(node, self.slot(), draining, u64::MAX);
+        let slots = (usable + self.shard.slot_bytes_gained(node, self.slot(), draining, time)) / self.slot();
         let (room, Limits { configured, watermarks, .. }) = (self.room(node), self.limits);
         let keeps_headroom = self.shard.settings.shards == 1 || self.shard.is_written();
         let reserve = if self.can_borrow(node) || self.shard.is_drained(node) {
@@ -382,10 +379,6 @@ impl Planner<'_> {
         };
         slots.saturating_sub(reserve.div_ceil(self.slot()))
     }
-}
-
-fn free_now(extent: &Extent) -> Ranges {
-    extent.free.clone()
 }
 
 /// The slabs of one eviction.

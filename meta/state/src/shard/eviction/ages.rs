@@ -1,0 +1,253 @@
+//! The leader's queues of slabs by age, from which a round of eviction takes only the oldest (decision 0073).
+//!
+//! There is a queue for each node that is nearly full, and for each namespace at its quota. A slab that was used lately
+//! waits in the queue's *young* part until it may have gone cold, and then joins the *old* part in the order of its last
+//! use. Reads do not touch the queues. An entry is checked when it reaches the front, and queued again if its slab was
+//! used meanwhile, so a slab costs a few steps each time that it goes cold.
+
+use super::{
+    candidates::{NEW_FOR, SlabUse},
+    headroom::REACTION,
+};
+use crate::shard::{Shard, writes::grants::Slab};
+use quarry_wire::{
+    ids::{Generation, NamespaceId, NodeId, Ordinal},
+    limits::COPIES_MAX,
+    units::LogTime,
+    version::HybridClock,
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    ops::Bound,
+    time::Duration,
+};
+
+/// How soon a slab with an open grant or a pin is examined again.
+const RECHECK: Duration = Duration::from_secs(1);
+/// The queues start anew when they have this many entries per slab, because most then belong to deleted ones.
+const ENTRIES_PER_SLAB_MAX: usize = 2 * (COPIES_MAX + 1);
+
+/// The slabs that compete for the same room.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(in crate::shard) enum Scope {
+    Node(NodeId),
+    Namespace(NamespaceId),
+}
+
+impl Scope {
+    fn all_of(slab: &Slab) -> impl Iterator<Item = Self> {
+        slab.grant.holders.iter().map(|it| Self::Node(it.region.node)).chain([Self::Namespace(slab.grant.namespace)])
+    }
+
+    /// The bytes of the slab's copies that count here.
+    fn bytes_of(self, slab: &Slab) -> u64 {
+        let counts = |node| matches!(self, Self::Namespace(_)) || self == Self::Node(node);
+        let holders = slab.grant.holders.iter().enumerate().filter(|(_, holder)| counts(holder.region.node));
+        holders.map(|(index, _)| slab.copy_bytes(index)).sum()
+    }
+}
+
+/// How much of a queue a round needs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Depth {
+    pub(super) bytes: u64,
+    pub(super) slabs: usize,
+    /// With fewer old bytes than this, the round needs the young slabs too.
+    pub(super) reserve: u64,
+}
+
+/// The slabs of one scope that a round considers.
+pub(super) struct Window {
+    pub(super) slabs: Vec<Ordinal>,
+    /// What is known of the other slabs, which are all younger. `None` if there are no others.
+    pub(super) rest: Option<Rest>,
+}
+
+/// The old slabs behind a [`Window`].
+#[derive(Clone, Copy)]
+pub(super) struct Rest {
+    /// Their bytes. This counts too many if some were deleted or read since they went cold.
+    pub(super) bytes: u64,
+    /// The bytes of the window before them.
+    pub(super) after: u64,
+}
+
+/// An entry of the old part. The fields are in the order of eviction, and the slab's ID is flattened to save memory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Old {
+    last_used: LogTime,
+    written: HybridClock,
+    generation: Generation,
+    number: u64,
+    bytes: u32,
+}
+
+const _: () = assert!(size_of::<Old>() == 32);
+
+impl Old {
+    const fn slab(&self) -> Ordinal {
+        Ordinal { generation: self.generation, number: self.number }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// Each slab with the time before which it cannot be old.
+    young: BinaryHeap<Reverse<(LogTime, Ordinal)>>,
+    old: BinaryHeap<Reverse<Old>>,
+    old_bytes: u64,
+}
+
+/// The part of its queue in which a slab belongs.
+enum Part {
+    /// Neither, because it has no copy left in the scope.
+    None,
+    Young(LogTime),
+    Old(Old),
+}
+
+impl Queue {
+    fn push(&mut self, slab: Ordinal, part: Part) {
+        match part {
+            Part::None => {}
+            Part::Young(until) => self.young.push(Reverse((until, slab))),
+            Part::Old(entry) => {
+                self.old_bytes += u64::from(entry.bytes);
+                self.old.push(Reverse(entry));
+            }
+        }
+    }
+
+    fn window(&mut self, now: LogTime, depth: Depth, part_of: impl Fn(Ordinal) -> Part) -> Window {
+        while let Some(Reverse((until, slab))) = self.young.peek().copied()
+            && until <= now
+        {
+            self.young.pop();
+            self.push(slab, part_of(slab));
+        }
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while (bytes < depth.bytes || taken.len() < depth.slabs)
+            && bytes + self.old_bytes >= depth.reserve
+            && let Some(Reverse(queued)) = self.old.pop()
+        {
+            self.old_bytes -= u64::from(queued.bytes);
+            match part_of(queued.slab()) {
+                Part::Old(entry) if entry.last_used <= queued.last_used => {
+                    bytes += u64::from(entry.bytes);
+                    taken.push(entry);
+                }
+                part @ (Part::None | Part::Young(_) | Part::Old(_)) => self.push(queued.slab(), part),
+            }
+        }
+        let is_whole = self.old.is_empty() || bytes + self.old_bytes < depth.reserve;
+        let rest = (!is_whole).then_some(Rest { bytes: self.old_bytes, after: bytes });
+        let mut slabs = Vec::from_iter(taken.iter().map(Old::slab));
+        if is_whole {
+            slabs.extend(self.old.iter().map(|it| it.0.slab()).chain(self.young.iter().map(|it| it.0.1)));
+        }
+        taken.into_iter().for_each(|entry| self.push(entry.slab(), Part::Old(entry)));
+        Window { slabs, rest }
+    }
+}
+
+/// The queues of one leader's term. They cache what the state and the leader's record of uses say, so a new one gives
+/// the same victims, at the cost of visiting each slab once.
+#[derive(Debug, Default)]
+pub struct Ages {
+    inherited: SlabUse,
+    /// The newest slab that the queues have seen.
+    seen: Option<Ordinal>,
+    queues: BTreeMap<Scope, Queue>,
+}
+
+impl Ages {
+    /// Empty queues. `inherited` is the use of every slab that has not been used in this term.
+    #[must_use]
+    pub fn new(inherited: SlabUse) -> Self {
+        Self { inherited, ..Self::default() }
+    }
+
+    /// Whether the leases of earlier leaders no longer delay an eviction, so that all old slabs are cold.
+    pub(super) fn is_settled(&self, shard: &Shard, now: LogTime) -> bool {
+        shard.free_at(shard.next_grant().sequence, self.inherited.leased_until) <= now.after(REACTION)
+    }
+
+    /// Queues the slabs that are new in `shard`, and drops the queues of nodes that are down and of other namespaces than
+    /// `at_quota`.
+    pub(super) fn follow(&mut self, shard: &Shard, at_quota: &BTreeSet<NamespaceId>) {
+        self.queues.retain(|scope, _| match scope {
+            Scope::Node(node) => shard.index.node(*node).is_some(),
+            Scope::Namespace(namespace) => at_quota.contains(namespace),
+        });
+        let entries: usize = self.queues.values().map(|queue| queue.young.len() + queue.old.len()).sum();
+        if entries > ENTRIES_PER_SLAB_MAX * shard.slabs.len() {
+            self.queues.clear();
+        }
+        if !self.queues.is_empty() {
+            for (id, slab) in shard.slabs.range((self.seen.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+            {
+                for scope in Scope::all_of(slab) {
+                    if let Some(queue) = self.queues.get_mut(&scope) {
+                        queue.push(*id, Part::Young(slab.first_use().after(NEW_FOR)));
+                    }
+                }
+            }
+        }
+        self.seen = self.seen.max(shard.slabs.last_key_value().map(|(id, _)| *id));
+    }
+
+    /// The oldest slabs of `scope`. The caller must have called [`Self::follow`] with this state.
+    pub(super) fn window(
+        &mut self,
+        shard: &Shard,
+        scope: Scope,
+        depth: Depth,
+        now: LogTime,
+        uses: &impl Fn(Ordinal) -> SlabUse,
+    ) -> Window {
+        let inherited = self.inherited;
+        let part_of =
+            |id| shard.slabs.get(&id).map_or(Part::None, |slab| shard.part_of(slab, scope, now, uses(id), inherited));
+        let queue = self.queues.entry(scope).or_insert_with(|| {
+            let mut queue = Queue::default();
+            let add = |id| queue.push(id, part_of(id));
+            match scope {
+                Scope::Node(node) => shard.occupancy.slabs_on(node).for_each(add),
+                Scope::Namespace(namespace) => {
+                    shard
+                        .slabs
+                        .iter()
+                        .filter(|(_, it)| it.grant.namespace == namespace)
+                        .map(|(id, _)| *id)
+                        .for_each(add);
+                }
+            }
+            queue
+        });
+        queue.window(now, depth, part_of)
+    }
+}
+
+impl Shard {
+    fn part_of(&self, slab: &Slab, scope: Scope, now: LogTime, used: SlabUse, inherited: SlabUse) -> Part {
+        let id = slab.grant.id.sequence;
+        let bytes = scope.bytes_of(slab);
+        if bytes == 0 && !slab.phase.is_live() {
+            return Part::None;
+        }
+        if !self.is_evictable(slab) {
+            return Part::Young(now.after(RECHECK));
+        }
+        let last_used = slab.first_use().max(used.last_used);
+        // What a leader inherits holds for all slabs alike, and so makes none younger than another.
+        let own = if used == inherited { SlabUse::default() } else { used };
+        let unused_from = slab.filled_at().max(own.last_used).after(NEW_FOR);
+        let old_from = unused_from.max(self.free_at(id, own.leased_until));
+        if now < old_from {
+            return Part::Young(old_from);
+        }
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        Part::Old(Old { last_used, written: slab.written(), generation: id.generation, number: id.number, bytes })
+    }
+}
