@@ -69,7 +69,7 @@ pub struct HostConfig {
     pub dir: PathBuf,
     /// Heartbeats and elections.
     pub timing: Timing,
-    /// A group writes a snapshot after this many entries.
+    /// A group writes a snapshot after this many entries, or after a multiple of it if its state is large.
     pub snapshot_after_entries: u64,
     /// Entries retained before a snapshot, so that slightly lagging followers can catch up from the log.
     pub entries_kept: u64,

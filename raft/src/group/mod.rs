@@ -1,6 +1,7 @@
 //! The handle to one Raft group on this node: proposals, reads, status and membership changes.
 //! It translates between openraft's API and this crate's, and does not interpret the state.
 
+mod cadence;
 mod divergence;
 pub(crate) mod election_order;
 pub(crate) mod fault;
@@ -144,6 +145,7 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].
     pub async fn trigger_snapshot(&self) -> Result<(), RaftError> {
+        self.inner.cell.request_snapshot();
         self.with_deadline(self.inner.raft.trigger().snapshot(), "snapshot").await?.map_err(|fatal| self.fatal(&fatal))
     }
 

@@ -12,6 +12,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 
+use crate::group::cadence::Cadence;
 use crate::group::fault::{Fault, FaultCause, Faults};
 use crate::ids::LogIndex;
 use crate::machine::{Machine, SnapshotWriter};
@@ -51,6 +52,7 @@ pub(crate) struct Cell {
     applied: watch::Sender<u64>,
     /// The state machine fault that stopped the group, if any.
     faults: Arc<Faults>,
+    cadence: Arc<Mutex<Cadence>>,
 }
 
 struct State {
@@ -78,7 +80,13 @@ impl Cell {
             term_began: None,
             awaited: Vec::new(),
         };
-        Arc::new(Self { state: RwLock::new(state), applied: watch::Sender::new(0), faults: Arc::default() })
+        let applied = watch::Sender::new(0);
+        Arc::new(Self { state: RwLock::new(state), applied, faults: Arc::default(), cadence: Arc::default() })
+    }
+
+    /// Keeps the next snapshot from being deferred.
+    pub(crate) fn request_snapshot(&self) {
+        self.cadence.lock().request();
     }
 
     pub(crate) fn with<M: Machine, R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
@@ -179,6 +187,7 @@ impl RaftStateMachine<Types> for Replica {
                     EntryPayload::Normal(command) => {
                         let index = LogIndex(entry.log_id.index());
                         let operation = || format!("apply entry {index}");
+                        self.cell.cadence.lock().record_entry(command.0.len());
                         self.cell.faults.record_panics(operation, || state.machine.apply(index, &command.0))
                     }
                     EntryPayload::Membership(members) => {
@@ -198,7 +207,13 @@ impl RaftStateMachine<Types> for Replica {
         Ok(())
     }
 
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        let is_due = force || self.cell.cadence.lock().is_due();
+        if is_due { Some(self.get_snapshot_builder().await) } else { None }
+    }
+
     async fn get_snapshot_builder(&mut self) -> Builder {
+        self.cell.cadence.lock().restart();
         let state = self.cell.state.read();
         Builder {
             snapshots: Arc::clone(&self.snapshots),
@@ -206,6 +221,7 @@ impl RaftStateMachine<Types> for Replica {
             members: state.members.clone(),
             frozen: Mutex::new(Some(state.machine.snapshot())),
             faults: Arc::clone(&self.cell.faults),
+            cadence: Arc::clone(&self.cell.cadence),
         }
     }
 
@@ -239,6 +255,7 @@ impl RaftStateMachine<Types> for Replica {
                 }
                 old
             };
+            cell.cadence.lock().record_snapshot(snapshot.length());
             // Freeing a large state is slow, so do it outside the lock.
             drop(old);
             Ok(())
@@ -260,6 +277,7 @@ pub(crate) struct Builder {
     members: StoredMembership,
     frozen: Mutex<Option<Box<dyn SnapshotWriter>>>,
     faults: Arc<Faults>,
+    cadence: Arc<Mutex<Cadence>>,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
@@ -276,6 +294,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             faults.record_panics(operation, || snapshots.write(last.as_ref(), &members, frozen))
         };
         let file = blocking(write).await?;
+        self.cadence.lock().record_snapshot(file.length());
         Ok(Snapshot { meta: file.meta().clone(), snapshot: file })
     }
 }

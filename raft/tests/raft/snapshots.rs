@@ -100,6 +100,41 @@ async fn a_snapshot_transfer_survives_disconnects_and_corruption() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_state_keeps_enough_log_for_a_follower_to_catch_up_after_one_snapshot() {
+    let mut cluster = Cluster::formed(1, small_snapshots).await;
+    let (leader, late) = (RaftNodeId(1), RaftNodeId(2));
+    let group = cluster.group(leader).clone();
+    let write = async |numbers: std::ops::Range<u64>, bytes| {
+        for first in numbers.step_by(50) {
+            let results = group.propose_many((first..first + 50).map(|number| command(number, bytes)).collect()).await;
+            assert!(results.iter().all(Result::is_ok));
+        }
+    };
+    // Twenty megabytes.
+    write(0..1200, 17_000).await;
+    let (last, deadline) = (group.status().applied, test_deadline());
+    while group.status().snapshot < Some(LogIndex(1200)).max(last) {
+        assert!(tokio::time::Instant::now() < deadline, "the leader wrote no snapshot of all entries");
+        group.trigger_snapshot().await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    // A request that came during that snapshot is still open.
+    write(1200..1300, 50).await;
+    cluster.add(late).await;
+    let joins = group.add_learner(late, cluster.addrs[&late].to_string(), test_deadline());
+    // This is 25 times the entries after which a small state takes a snapshot.
+    let (joined, ()) = tokio::join!(joins, write(1300..2300, 50));
+    joined.unwrap();
+    until("the follower has caught up", || cluster.group(late).with(|ledger, _| ledger.lines.len() == 2300)).await;
+    assert!(group.status().snapshot < Some(LogIndex(1400)), "{:?}", group.status().snapshot);
+    assert!(cluster.nodes[&late].restored.load(Ordering::SeqCst) <= 2);
+
+    write(2300..3050, 17_000).await;
+    until("a log of half the state's size", || group.status().snapshot > Some(LogIndex(2300))).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restart_applies_only_entries_after_the_snapshot() {
     let mut cluster = Cluster::formed(1, small_snapshots).await;
     let node = RaftNodeId(1);
