@@ -69,11 +69,11 @@ impl PortRange {
 
     /// Describes the ranges that are large enough, unless this is one of them.
     #[must_use]
-    pub fn check_size(self, regions: usize, lanes_max: usize) -> Option<String> {
+    pub fn check_size(self, lanes_max: usize) -> Option<String> {
         let stripes = Provider::STRIPES_MAX;
-        let needed = stripes * regions + lanes_max;
+        let needed = stripes + lanes_max;
         (self.count() < needed)
-            .then(|| format!("at least {needed} ports: {stripes} per region, and {lanes_max} for fabric.lanes_max"))
+            .then(|| format!("at least {needed} ports: {stripes} for readers, and {lanes_max} for fabric.lanes_max"))
     }
 
     /// The port at `position`, which wraps around.
@@ -186,7 +186,7 @@ impl DataNodeConfig {
             return invalid("lanes_max", "1 to 256", self.lanes_max.to_string());
         }
         if let Some(ports) = self.fabric_ports
-            && let Some(expected) = ports.check_size(self.region_bytes.len(), self.lanes_max)
+            && let Some(expected) = ports.check_size(self.lanes_max)
         {
             return invalid("fabric_ports", &expected, ports.to_string());
         }
@@ -234,7 +234,7 @@ mod tests {
         }
         let range = PortRange::parse("65524-65535").unwrap();
         assert_eq!([0, 11, 12].map(|position| range.nth(position)), [65524, 65535, 65524]);
-        assert_eq!(range.check_size(2, 4), None);
-        assert!(range.check_size(2, 5).unwrap().starts_with("at least 13 ports"));
+        assert_eq!(range.check_size(8), None);
+        assert!(range.check_size(9).unwrap().starts_with("at least 13 ports"));
     }
 }

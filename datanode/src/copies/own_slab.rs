@@ -14,7 +14,7 @@ use crate::{
         confirm::{Attestor, EntryRefusal, confirm_refusal},
     },
     membership::sync::ClusterSync,
-    memory::{arm_refusals::arm_refusal, store::Store},
+    memory::{arm_refusals::arm_refusal, holdings::Writes, store::Store},
 };
 use bytes::Bytes;
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -88,9 +88,9 @@ impl OwnSlab<'_> {
         let Grant { id, writer, .. } = *self.grant;
         let mut holdings = self.store.lock();
         // This node has written the frames itself, so none is in flight.
-        let is_drained = true;
-        let claim =
-            holdings.close(self.store.now(), id, writer, is_drained).and_then(|()| holdings.confirmable(id, writer));
+        let claim = holdings
+            .close(self.store.now(), id, writer, Writes::Drained)
+            .and_then(|()| holdings.confirmable(id, writer));
         drop(holdings);
         let claim = claim.map_err(|why| confirm_refusal(&why))?;
         let mut attestations = Vec::with_capacity(frames.len());

@@ -6,7 +6,9 @@
 //! - An incarnation's endpoints close before the next is requested, so no old key reaches memory that is lent again.
 //! - An epoch's read endpoint closes before the next record is signed, so the old key is invalid by the time the
 //!   directory acknowledges that record.
-//! - A record is sent after its read endpoint opens, so every published record is usable.
+//! - A record is sent after its read endpoint opens, so a published record is usable until that closes.
+//!
+//! The regions share their read endpoints. When one closes them, the others start their next epochs too.
 //!
 //! Between two epochs the region is unreadable until the directory stores the record, however long that takes. Writes
 //! continue meanwhile. After a crash the region gets a new incarnation.
@@ -24,6 +26,7 @@ use crate::{
     metrics::Meters,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quarry_cluster::DIRECTORY;
 use quarry_proto::{convert, refusal::Refusal, rpc, v1};
 use quarry_wire::{
@@ -44,7 +47,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 pub(crate) struct Registrar {
     identity: Identity,
     /// Lifetime of a read key. With `None`, keys rotate only on request.
-    rotate_every: Option<Duration>,
+    key_lifetime: Option<Duration>,
+    /// Why the read endpoints were last rotated.
+    last_cause: Mutex<Cause>,
     store: Arc<Store>,
     journal: Journal,
     cluster: Arc<ClusterSync>,
@@ -60,7 +65,8 @@ impl Registrar {
         cluster: Arc<ClusterSync>,
         meters: Arc<Meters>,
     ) -> Self {
-        Self { identity, rotate_every, store, journal, cluster, meters }
+        let key_lifetime = rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
+        Self { identity, key_lifetime, last_cause: Mutex::new(Cause::Command), store, journal, cluster, meters }
     }
 
     /// Keeps the region at `index` registered, until cancelled.
@@ -103,6 +109,7 @@ impl Registrar {
                     let _ = waiter.send(Rotated { incarnation, epoch });
                 }
                 let Some(cause) = self.wait_for_rotation(region, incarnation).await else { break };
+                *self.last_cause.lock() = cause;
                 waiting.append(&mut region.rotations.take());
                 let Some(next) = self.rotate(region, incarnation, &mut retries).await else { break };
                 self.meters.rotated(matches!(cause, Cause::Schedule));
@@ -116,14 +123,16 @@ impl Registrar {
 
     /// Waits until the region needs a new key. Returns `None` if the incarnation ends first.
     async fn wait_for_rotation(&self, region: &RegionHandle, incarnation: Incarnation) -> Option<Cause> {
-        let lifetime = self.rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
-        let due = lifetime.map(|lifetime| Instant::now() + lifetime);
+        let due = self.key_lifetime.map(|lifetime| Instant::now() + lifetime);
         loop {
             if !self.store.lock().incarnations().contains(&(region.id, incarnation)) {
                 return None;
             }
             if region.rotations.is_requested() {
                 return Some(Cause::Command);
+            }
+            if self.store.lock().reader(region.id.index).is_none() {
+                return Some(*self.last_cause.lock());
             }
             tokio::select! {
                 () = region.wake.notified() => {}

@@ -7,11 +7,11 @@ use crate::{
     PortRange,
     memory::{
         claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
-        holdings::{ArmError, Holdings},
+        holdings::{ArmError, Holdings, Writes},
         lanes::{Lanes, WriteRegion},
         mappings,
         ports::Ports,
-        readers::{Previous, Reader},
+        readers::Readers,
     },
 };
 use quarry_fabric::{
@@ -85,9 +85,13 @@ fn ports(network: &FakeNetwork, range: &str) -> Arc<Ports> {
 }
 
 fn begun_on(ports: &Arc<Ports>, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    begun_with(ports, &Readers::new(Arc::clone(ports)), memory)
+}
+
+fn begun_with(ports: &Arc<Ports>, readers: &Readers, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
     let mut holdings = Holdings::new(Claims::new(REGION.node, 8), Arc::clone(ports));
     holdings.add_region(REGION, Arc::clone(memory));
-    let reader = Reader::open(ports, memory, &Previous::default()).unwrap();
+    let reader = readers.open(memory, None).unwrap();
     let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
     (holdings, record)
 }
@@ -235,9 +239,10 @@ async fn lands_after_a_regrant(is_drained: bool) -> bool {
     // One port for the reader, and two for lanes.
     let (mut holdings, _) = begun_on(&ports(&network, "7600-7602"), &memory);
     let old = arm(&mut holdings, 1);
-    holdings.close(at(10), grant(1).id, grant(1).writer, is_drained).unwrap();
+    let writes = if is_drained { Writes::Drained } else { Writes::Unfinished };
+    holdings.close(at(10), grant(1).id, grant(1).writer, writes).unwrap();
     arm(&mut holdings, 10);
-    holdings.close(at(20), grant(10).id, grant(10).writer, true).unwrap();
+    holdings.close(at(20), grant(10).id, grant(10).writer, Writes::Drained).unwrap();
     assert_eq!(arm(&mut holdings, 20).key, old.key, "the card repeats the key");
     // A write to a closed port ends only at its deadline.
     let time = if is_drained { Duration::from_secs(30) } else { Duration::from_millis(100) };
@@ -262,8 +267,8 @@ async fn a_lane_is_refused_rather_than_opened_on_the_port_of_an_undrained_claim(
             let mut beside = Grant { writer: grant(1).writer, ..(*grant(2)).clone() };
             beside.holders[0].base = Offset(SLAB_BYTES as u64);
             holdings.arm(at(2), &Arc::new(beside), grant(1).writer).unwrap().open().unwrap();
-            holdings.close(at(2), grant(1).id, grant(1).writer, false).unwrap();
-            holdings.close(at(2), grant(2).id, grant(1).writer, true).unwrap();
+            holdings.close(at(2), grant(1).id, grant(1).writer, Writes::Unfinished).unwrap();
+            holdings.close(at(2), grant(2).id, grant(1).writer, Writes::Drained).unwrap();
         }
         let opening = holdings.arm(at(3), &grant(3), grant(3).writer).unwrap();
         let refused = holdings.issue(at(3), &opening, opening.open()).unwrap_err().to_string();
@@ -305,18 +310,43 @@ fn no_epoch_repeats_the_port_and_key_of_an_earlier_one() {
     for (network, ports_used) in [(FakeNetwork::new(1), 1), (FakeNetwork::of_cards(1), 6)] {
         let ports = ports(&network.unwrap(), "7600-7607");
         let memory = Memory::allocate(REGION_BYTES).unwrap();
-        let (mut holdings, first) = begun_on(&ports, &memory);
+        let readers = Readers::new(Arc::clone(&ports));
+        let (mut holdings, first) = begun_with(&ports, &readers, &memory);
         let mut records = vec![first];
         for _ in 0..5 {
-            let (previous, closed) = holdings.end_epoch(REGION.index, INCARNATION).unwrap();
-            drop(closed);
-            let reader = Reader::open(&ports, &memory, &previous).unwrap();
+            let old_key = holdings.end_epoch(REGION.index, INCARNATION).unwrap().map(|closed| closed.key());
+            let reader = readers.open(&memory, old_key).unwrap();
             records.extend(holdings.begin_epoch(REGION.index, INCARNATION, reader).unwrap());
         }
         assert!(records.windows(2).all(|pair| pair[0].read_key != pair[1].read_key));
         let pairs: BTreeSet<_> = records.iter().map(|it| (it.address.as_bytes(), it.read_key)).collect();
         let addresses: BTreeSet<_> = pairs.iter().map(|(address, _)| address).collect();
         assert_eq!((pairs.len(), addresses.len()), (6, ports_used));
+    }
+}
+
+#[test]
+fn regions_share_an_endpoint_and_none_repeats_a_key_on_its_port() {
+    for network in [FakeNetwork::new(1), FakeNetwork::of_cards(1)] {
+        let readers = Readers::new(ports(&network.unwrap(), "7600-7607"));
+        let memories = [(); 3].map(|()| Memory::allocate(REGION_BYTES).unwrap());
+        let mut open = Vec::from(memories.each_ref().map(|memory| readers.open(memory, None).unwrap()));
+        let mut pairs = BTreeSet::new();
+        for rotated in [0, 2, 1, 1, 0] {
+            assert!(open.iter().all(|reader| reader.address() == open[0].address() && !reader.is_closed()));
+            assert!(open.iter().all(|reader| pairs.insert((reader.address().port(), reader.key()))));
+            open[rotated].close();
+            for (index, memory) in memories.iter().enumerate() {
+                let old = open.remove(index);
+                assert!(old.is_closed());
+                // A region that follows does not close the endpoints of those before it.
+                old.close();
+                let old_key = old.key();
+                drop(old);
+                open.insert(index, readers.open(memory, Some(old_key)).unwrap());
+                assert_ne!(open[index].key(), old_key);
+            }
+        }
     }
 }
 
@@ -360,5 +390,5 @@ async fn a_read_in_flight_fails_when_its_epoch_ends() {
         kept = holdings.end_epoch(REGION.index, INCARNATION);
     });
     assert!(late.await.is_err(), "the read survived the rotation");
-    assert!(matches!(kept, Some((_, Some(_)))));
+    assert!(matches!(kept, Some(Some(_))));
 }

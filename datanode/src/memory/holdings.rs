@@ -9,11 +9,11 @@ use crate::{
         claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
         lanes::{Lanes, Opening, WriteRegion},
         ports::Ports,
-        readers::{Previous, Reader},
+        readers::Reader,
         slot_ledger::SlotLedger,
     },
 };
-use quarry_fabric::{FabricAddress, FabricError, Memory};
+use quarry_fabric::{FabricError, Memory};
 use quarry_wire::{
     frame::header_bytes,
     grant::{Class, Grant, Purpose},
@@ -69,13 +69,33 @@ struct ActiveIncarnation {
     incarnation: Incarnation,
     /// The latest epoch. Monotonic.
     epoch: RegionEpoch,
-    /// `None` between two epochs.
+    /// `None` or closed between two epochs.
     reader: Option<Reader>,
-    previous: Previous,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
     /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
     recorded: Option<FeedNumber>,
+}
+
+impl ActiveIncarnation {
+    fn open_reader(&self) -> Option<&Reader> {
+        self.reader.as_ref().filter(|reader| !reader.is_closed())
+    }
+
+    fn usable_record(&self) -> Option<&Signed<RegionRecord>> {
+        self.open_reader().and(self.record.as_ref())
+    }
+}
+
+/// What is known of the writes under a claim that its writer closes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Writes {
+    /// Some may still land.
+    Unfinished,
+    /// All have completed.
+    Drained,
+    /// A writer that is limited to namespaces says that all have completed.
+    Doubted,
 }
 
 /// Why a grant could not be armed.
@@ -107,7 +127,12 @@ impl Holdings {
 
     /// How often the node's CPU has served the current readers.
     pub(crate) fn reader_wake_ups(&self) -> u64 {
-        self.regions.values().filter_map(|region| region.active.as_ref()?.reader.as_ref()).map(Reader::wake_ups).sum()
+        self.regions.values().find_map(|region| region.active.as_ref()?.open_reader()).map_or(0, Reader::wake_ups)
+    }
+
+    /// The reader of a region, unless it is between two epochs.
+    pub(crate) fn reader(&mut self, index: RegionIndex) -> Option<&mut Reader> {
+        self.regions.get_mut(&index)?.active.as_mut()?.reader.as_mut().filter(|reader| !reader.is_closed())
     }
 
     /// Starts an incarnation with a new `reader`. Returns the record to sign.
@@ -122,27 +147,18 @@ impl Holdings {
         let record = record(region, incarnation, epoch, &reader, &self.ports)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
         let reader = Some(reader);
-        let previous = Previous::default();
-        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, previous, record: None, recorded: None });
+        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, record: None, recorded: None });
         Ok(record)
     }
 
-    /// Ends the current epoch: closes the read endpoints, which ends reads in flight.
+    /// Ends the current epoch: closes the read endpoints, which ends reads in flight and the other regions' epochs.
     ///
     /// Returns `None` if the incarnation has ended. Otherwise the caller drops the old reader outside the lock, and
     /// retries until [`Holdings::begin_epoch`] succeeds.
-    pub(crate) fn end_epoch(
-        &mut self,
-        index: RegionIndex,
-        incarnation: Incarnation,
-    ) -> Option<(Previous, Option<Reader>)> {
+    pub(crate) fn end_epoch(&mut self, index: RegionIndex, incarnation: Incarnation) -> Option<Option<Reader>> {
         let active = self.regions.get_mut(&index)?.active.as_mut().filter(|it| it.incarnation == incarnation)?;
         active.record = None;
-        let reader = active.reader.take();
-        if let Some(reader) = &reader {
-            active.previous = reader.close(&self.ports);
-        }
-        Some((active.previous.clone(), reader))
+        Some(active.reader.take().inspect(Reader::close))
     }
 
     /// Starts the next epoch with `reader`. Returns the record to sign, or `None` if the incarnation has ended.
@@ -163,22 +179,6 @@ impl Holdings {
         Ok(Some(record))
     }
 
-    /// Opens up to `wanted` stripes of a region's reader. Returns the addresses of all but the first.
-    pub(crate) fn open_stripes(&mut self, index: RegionIndex, wanted: usize) -> Vec<FabricAddress> {
-        let Some(Region { memory, active: Some(ActiveIncarnation { reader: Some(reader), .. }), .. }) =
-            self.regions.get_mut(&index)
-        else {
-            return Vec::new();
-        };
-        reader.open_stripes(&self.ports, memory, wanted, &[]);
-        reader.addresses().skip(1).collect()
-    }
-
-    /// The reader of the first region, which also serves the staging area.
-    pub(crate) fn first_reader(&mut self) -> Option<&mut Reader> {
-        self.regions.get_mut(&RegionIndex(0))?.active.as_mut()?.reader.as_mut()
-    }
-
     /// Notes that the directory has stored `record`. Returns false if its incarnation has ended.
     pub(crate) fn recorded(&mut self, index: RegionIndex, record: Signed<RegionRecord>, feed: FeedNumber) -> bool {
         let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
@@ -190,14 +190,14 @@ impl Holdings {
         true
     }
 
-    /// Ends `incarnation` if it is current. Its lanes and read endpoint are closed on return.
+    /// Ends `incarnation` if it is current. Its lanes and the read endpoints are closed on return.
     pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
         let Some(region) = self.regions.get_mut(&index) else { return false };
         let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
         let closing = self.claims.void(at, index);
         self.apply(&closing);
         if let Some(reader) = active.reader {
-            reader.close(&self.ports);
+            reader.close();
         }
         true
     }
@@ -229,12 +229,12 @@ impl Holdings {
     /// A region's current incarnation, and the record of its latest epoch once the directory has stored it.
     pub(crate) fn current_record(&self, index: RegionIndex) -> Option<(Incarnation, Option<&Signed<RegionRecord>>)> {
         let active = self.regions.get(&index)?.active.as_ref()?;
-        Some((active.incarnation, active.record.as_ref()))
+        Some((active.incarnation, active.usable_record()))
     }
 
     /// The encoded records that the directory has stored.
     pub(crate) fn records(&self) -> Vec<Vec<u8>> {
-        let record = |region: &Region| Some(region.active.as_ref()?.record.as_ref()?.encode());
+        let record = |region: &Region| Some(region.active.as_ref()?.usable_record()?.encode());
         self.regions.values().filter_map(record).collect()
     }
 
@@ -325,11 +325,14 @@ impl Holdings {
         at: NodeTime,
         grant: GrantId,
         writer: WriterId,
-        is_drained: bool,
+        writes: Writes,
     ) -> Result<(), ConfirmRefusal> {
-        let close = if is_drained { Claims::close_drained } else { Claims::close };
-        let closing = close(&mut self.claims, at, grant, writer)?;
-        if is_drained {
+        let closing = match writes {
+            Writes::Unfinished => self.claims.close(at, grant, writer),
+            Writes::Drained => self.claims.close_drained(at, grant, writer),
+            Writes::Doubted => self.claims.close_doubted(at, grant, writer),
+        }?;
+        if writes != Writes::Unfinished {
             self.lanes.drain(&closing.claims);
         }
         self.apply(&closing);

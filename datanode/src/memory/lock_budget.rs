@@ -44,9 +44,9 @@ impl LockBudget<'_> {
         wanted.min(spare - spare % STAGING_UNIT_BYTES)
     }
 
-    /// The regions and their readers.
+    /// The regions, and the endpoint of their readers.
     fn idle(&self) -> u64 {
-        self.region_bytes.iter().map(|bytes| bytes + self.endpoint_bytes).sum()
+        self.region_bytes.iter().sum::<u64>() + self.endpoint_bytes
     }
 }
 

@@ -15,12 +15,12 @@ use crate::{
         lanes,
         lanes::WriteRegion,
         ports::Ports,
-        readers::{Previous, Reader, StagingAccess},
+        readers::{Reader, Readers, StagingAccess},
         rotations::{Rotated, Rotations},
     },
 };
 use parking_lot::{Mutex, MutexGuard};
-use quarry_fabric::{Access, FabricError, Memory};
+use quarry_fabric::{Access, FabricAddress, FabricError, Memory};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
@@ -42,10 +42,14 @@ use tokio::{
 /// How often expired claims are closed. Expiry only frees resources, so it need not be exact.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The region whose reader also serves the staging area.
+const STAGING_REGION: RegionIndex = RegionIndex(0);
+
 /// The regions of this node and the claims on them.
 pub(crate) struct Store {
     holdings: Mutex<Holdings>,
     ports: Arc<Ports>,
+    readers: Arc<Readers>,
     clock: Clock,
     regions: Vec<RegionHandle>,
     registration: watch::Sender<RegistrationStatus>,
@@ -59,7 +63,7 @@ pub(crate) struct RegionHandle {
     pub(crate) length: u64,
     memory: Arc<Memory>,
     pub(crate) rotations: Rotations,
-    /// Wakes the region's task when the incarnation ends or a rotation is requested.
+    /// Wakes the region's task when its incarnation or epoch ends, or a rotation is requested.
     pub(crate) wake: Notify,
 }
 
@@ -83,6 +87,7 @@ impl Store {
 
         Self {
             holdings: Mutex::new(holdings),
+            readers: Arc::new(Readers::new(Arc::clone(&ports))),
             ports,
             clock: Clock::start(),
             regions,
@@ -122,7 +127,7 @@ impl Store {
         region: &RegionHandle,
         incarnation: Incarnation,
     ) -> Result<RegionRecord, FabricError> {
-        let reader = self.open_reader(region, Previous::default(), None).await?;
+        let reader = self.open_reader(region, None).await?;
         self.lock().begin(region.id.index, incarnation, reader)
     }
 
@@ -133,39 +138,51 @@ impl Store {
         region: &RegionHandle,
         incarnation: Incarnation,
     ) -> Result<Option<RegionRecord>, FabricError> {
-        let Some((previous, closed)) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
-        let reader = self.open_reader(region, previous, closed).await?;
+        let Some(closed) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
+        self.wake_regions();
+        let reader = self.open_reader(region, closed).await?;
         self.lock().begin_epoch(region.id.index, incarnation, reader)
     }
 
-    async fn open_reader(
-        &self,
-        region: &RegionHandle,
-        previous: Previous,
-        closed: Option<Reader>,
-    ) -> Result<Reader, FabricError> {
-        let ports = Arc::clone(&self.ports);
+    async fn open_reader(&self, region: &RegionHandle, closed: Option<Reader>) -> Result<Reader, FabricError> {
+        let readers = Arc::clone(&self.readers);
         let memory = Arc::clone(&region.memory);
-        self.registering(move || {
+        let opened = self.registering(move || {
+            let old_key = closed.as_ref().map(Reader::key);
             // Both registrations would count against the limit of locked memory.
             drop(closed);
-            Reader::open(&ports, &memory, &previous)
-        })
-        .await
+            readers.open(&memory, old_key)
+        });
+        let opened = opened.await;
+        // A key that a card has repeated ends the epochs of the other regions.
+        self.wake_regions();
+        opened
+    }
+
+    fn wake_regions(&self) {
+        self.regions.iter().for_each(|region| region.wake.notify_one());
+    }
+
+    /// Opens up to `wanted` stripes of a region's reader. Returns the addresses of all but the first.
+    pub(crate) fn open_stripes(&self, index: RegionIndex, wanted: usize) -> Vec<FabricAddress> {
+        let mut holdings = self.lock();
+        let Some(reader) = holdings.reader(index) else { return Vec::new() };
+        reader.open_stripes(wanted);
+        reader.further_addresses()
     }
 
     /// How peers read the staging area, if it is registered in this epoch.
     pub(crate) fn staging_access(&self) -> Option<StagingAccess> {
-        self.lock().first_reader()?.staging_access(self.ports.provider().name())
+        self.lock().reader(STAGING_REGION)?.staging_access(self.ports.provider().name())
     }
 
     /// Registers the staging area for the current epoch of the first region. Does nothing between epochs. Blocks.
     pub(crate) fn register_staging(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
-        let Some((endpoint, key)) = self.lock().first_reader().map(|it| (it.endpoint(), it.key())) else {
+        let Some((endpoint, key)) = self.lock().reader(STAGING_REGION).map(|it| (it.endpoint(), it.key())) else {
             return Ok(());
         };
         let registered = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead);
-        match self.lock().first_reader().filter(|reader| reader.key() == key && !endpoint.is_closed()) {
+        match self.lock().reader(STAGING_REGION).filter(|reader| reader.key() == key && !endpoint.is_closed()) {
             Some(reader) => reader.set_staging(registered?),
             None => Ok(()),
         }
@@ -236,9 +253,7 @@ impl Store {
                 self.registration.send_modify(|registration| {
                     registration.recorded.remove(&region.index);
                 });
-                if let Some(handle) = self.regions.iter().find(|handle| handle.id == *region) {
-                    handle.wake.notify_one();
-                }
+                self.wake_regions();
             }
         }
     }
@@ -266,8 +281,9 @@ impl Store {
         for handle in handles {
             tracing::info!(region = %handle.id, why = request.why, "read key rotation requested");
             done.push((handle.id, handle.rotations.request()));
-            handle.wake.notify_one();
         }
+        // Only now, so that all requests share one closing of the endpoints.
+        self.wake_regions();
         let mut regions = Vec::with_capacity(done.len());
         for (region, done) in done {
             let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {

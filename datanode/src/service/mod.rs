@@ -23,7 +23,7 @@ use crate::{
     entropy,
     journal::Journal,
     membership::{re_sign::KeyRotator, sync::ClusterSync},
-    memory::{arm_refusals::arm_refusal, store::Store},
+    memory::{arm_refusals::arm_refusal, holdings::Writes, store::Store},
     origins::OriginService,
     service::probe::DataProbe,
     staging::Staging,
@@ -220,7 +220,12 @@ impl DataNode for Service {
         let grant = convert::grant_id(request.grant)?;
         let writer = convert::writer_id(&request.writer)?;
         caller.is_writer(writer, "Close")?;
-        let closed = self.store.lock().close(self.store.now(), grant, writer, request.drained);
+        let writes = match caller {
+            _ if !request.drained => Writes::Unfinished,
+            Caller::Known(identity) if identity.is_limited() => Writes::Doubted,
+            _ => Writes::Drained,
+        };
+        let closed = self.store.lock().close(self.store.now(), grant, writer, writes);
         closed.map_err(|why| confirm_refusal(&why))?;
         Ok(Response::new(v1::CloseReply {}))
     }
@@ -272,7 +277,7 @@ impl Stripes for Service {
         request: Request<v1::OpenStripesRequest>,
     ) -> Result<Response<v1::OpenStripesReply>, Status> {
         let v1::OpenStripesRequest { region, stripes } = request.into_inner();
-        let addresses = self.store.lock().open_stripes(RegionIndex(region), stripes as usize);
+        let addresses = self.store.open_stripes(RegionIndex(region), stripes as usize);
         let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
         Ok(Response::new(v1::OpenStripesReply { addresses }))
     }

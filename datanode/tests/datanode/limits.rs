@@ -61,6 +61,7 @@ async fn calls_over_the_client_limit_are_refused_except_admin_calls() {
                 }
             }
         };
+        assert!(refused.to_string().contains("limits.calls_per_client_max"), "{refused}");
         assert_eq!(too_many(refused), ("calls of one client in flight".to_owned(), 1, 2));
         meta.state.lock().publish_mode = PublishMode::Apply;
     }

@@ -3,6 +3,8 @@
 //! A writer fills one slab and closes its claim. The close says whether all writes have completed. A write that the
 //! writer gave up on, after an error or a cancellation, may still land while the lane is open. Another writer then arms
 //! the same memory.
+//!
+//! A writer that is limited to namespaces may lie in its close. It can then damage only its own namespace.
 
 use crate::{Model, check, require};
 
@@ -19,6 +21,7 @@ enum Rules {
     EveryCloseIsDrained,
     FailedWriteCountsAsEnded,
     KeyStaysValid,
+    BelievesLimitedWriters,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -31,6 +34,9 @@ struct State {
     has_given_up: bool,
     /// `Some` once the claim is closed: whether it was drained.
     closed: Option<bool>,
+    /// Whether the close came from a limited writer, which claimed that it was drained.
+    is_doubted: bool,
+    /// Whether the memory holds a value that this writer could not replace anyway.
     is_reused: bool,
     is_lane_closed: bool,
     violation: Option<&'static str>,
@@ -43,7 +49,12 @@ enum Action {
     GiveUp,
     LandStray,
     Close,
+    /// A limited writer says that all its writes have completed, whether that is true or not.
+    CloseLimited,
+    /// A grant of the writer's own namespace takes the memory.
     Reuse,
+    /// A grant of another namespace takes it.
+    ReuseElsewhere,
 }
 
 impl Model for Rules {
@@ -55,7 +66,8 @@ impl Model for Rules {
     }
 
     fn actions(&self) -> Vec<Action> {
-        vec![Action::Post, Action::Complete, Action::GiveUp, Action::LandStray, Action::Close, Action::Reuse]
+        use Action::*;
+        vec![Post, Complete, GiveUp, LandStray, Close, CloseLimited, Reuse, ReuseElsewhere]
     }
 
     fn step(&self, before: &State, action: Action) -> Option<State> {
@@ -89,7 +101,16 @@ impl Model for Rules {
                 };
                 state.closed = Some(is_drained);
             }
-            Action::Reuse => {
+            Action::CloseLimited => {
+                require(before.closed.is_none())?;
+                (state.closed, state.is_doubted) = (Some(true), true);
+            }
+            Action::Reuse if before.is_doubted => {}
+            Action::ReuseElsewhere if before.is_doubted => {
+                state.is_reused = true;
+                state.is_lane_closed = *self != Self::BelievesLimitedWriters;
+            }
+            Action::Reuse | Action::ReuseElsewhere => {
                 require(!before.is_reused)?;
                 state.is_reused = true;
                 state.is_lane_closed = before.closed != Some(true) || *self == Self::AlwaysFences;
@@ -120,4 +141,9 @@ fn a_claim_with_an_unfinished_write_needs_the_fence() {
     for rules in [Rules::EveryCloseIsDrained, Rules::FailedWriteCountsAsEnded, Rules::KeyStaysValid] {
         assert_eq!(check(&rules).unwrap_err().violation, OVERWRITTEN);
     }
+}
+
+#[test]
+fn memory_that_leaves_the_namespace_of_a_limited_writer_needs_the_fence() {
+    assert_eq!(check(&Rules::BelievesLimitedWriters).unwrap_err().violation, OVERWRITTEN);
 }

@@ -23,7 +23,7 @@ impl Claims {
         if let Some(claim) = self.claim(grant.id) {
             return claim.rearm(grant, &holder);
         }
-        let older = self.fence_set(location, token, &span)?;
+        let older = self.fence_set(location, token, &span, grant.namespace)?;
         let lane = self.choose_lane(at, grant, &older.lanes)?;
         let closing = self.fence(at, older);
         let opens = lane.is_none();
@@ -50,7 +50,7 @@ impl Claims {
         if self.claim(grant.id).is_some() {
             return Err(ArmRefusal::Closed { grant: grant.id });
         }
-        let older = self.fence_set((holder.region.index, holder.extent), token, &span)?;
+        let older = self.fence_set((holder.region.index, holder.extent), token, &span, grant.namespace)?;
         let closing = self.fence(at, older);
         let state = State::Open { closes_at: at.after(grant.ttl) };
         self.insert_claim(Claim { grant: Arc::clone(grant), holder, token, span, lane: None, state });

@@ -1,12 +1,12 @@
 //! Closing claims and lanes: by their writer, by time, and to fence them for a newer grant.
 
 use super::{
-    CLOSED_KEPT, Claim, Claims, Closing, ExtentClaims, FAST_REUSE, FenceSet, LaneId, NodeTime, State, overlap,
+    CLOSED_KEPT, Claim, Claims, Closing, Doubt, ExtentClaims, FAST_REUSE, FenceSet, LaneId, NodeTime, State, overlap,
     refusal::{ArmRefusal, ConfirmRefusal},
 };
 use quarry_wire::{
     grant::Class,
-    ids::{ExtentIndex, GrantId, RegionIndex, Token, WriterId},
+    ids::{ExtentIndex, GrantId, NamespaceId, RegionIndex, Token, WriterId},
     limits::LANE_LIFE_MAX,
 };
 use std::ops::Range;
@@ -18,13 +18,16 @@ impl Claims {
         location: (RegionIndex, ExtentIndex),
         token: Token,
         span: &Range<u64>,
+        namespace: NamespaceId,
     ) -> Result<FenceSet, ArmRefusal> {
         let claims = match self.extent(location) {
             Some(extent) => extent.older_than(token, span)?,
             None => Vec::new(),
         };
-        let lanes = claims.iter().filter_map(|id| self.claim(*id)?.lane).collect();
-        Ok(FenceSet { claims, lanes })
+        let doubts = self.extent(location).into_iter().flat_map(|extent| &extent.doubts);
+        let doubted = doubts.filter(|it| it.namespace != namespace && overlap(&it.span, span)).map(|it| it.lane);
+        let lanes = claims.iter().filter_map(|id| self.claim(*id)?.lane).chain(doubted).collect();
+        Ok(FenceSet { namespace, claims, lanes })
     }
 
     pub(super) fn fence(&mut self, at: NodeTime, older: FenceSet) -> Closing {
@@ -33,8 +36,11 @@ impl Claims {
             claim.grant.class == Class::Cache
                 && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) < FAST_REUSE)
         };
-        if older.claims.iter().filter_map(|id| self.claim(*id)).any(is_recent) {
+        let claims = older.claims.iter().filter_map(|id| self.claim(*id));
+        let crosses = claims.filter(|it| is_recent(it)).map(|it| it.grant.namespace != older.namespace).max();
+        if let Some(crosses) = crosses {
             self.reused_at = Some(at);
+            self.crossed_at = crosses.then_some(at).or(self.crossed_at);
         }
         for id in older.claims {
             self.close_claim(at, id, &mut closing);
@@ -74,6 +80,25 @@ impl Claims {
         self.close_claim(at, grant, &mut closing);
         self.claim_mut(grant).expect("a closed claim is retained").lane = None;
         Ok(closing)
+    }
+
+    /// Like [`Claims::close_drained`], for a writer that must not reach other namespaces even if it lies.
+    ///
+    /// # Errors
+    /// As for [`Claims::close`].
+    pub fn close_doubted(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
+        if self.crossed_at.is_some_and(|crossed| at.since(crossed) < LANE_LIFE_MAX) {
+            // The fence is likely, and would cut off the writer's next slab on that lane.
+            return self.close(at, grant, writer);
+        }
+        let claim = self.owned(grant, writer)?;
+        let doubt = claim.lane.map(|lane| Doubt { span: claim.span.clone(), namespace: claim.grant.namespace, lane });
+        let (region, extent) = self.locations[&grant];
+        let extent = self.regions.get_mut(&region).and_then(|region| region.extents.get_mut(&extent));
+        let doubts = &mut extent.expect("every location has a claim").doubts;
+        doubts.retain(|doubt| self.lanes.contains_key(&doubt.lane));
+        doubts.extend(doubt);
+        self.close_drained(at, grant, writer)
     }
 
     /// Closes expired claims and lanes, and removes closed claims after their retention period.

@@ -8,6 +8,8 @@
 //!   that lane would otherwise continue. All other claims on those lanes close too (*Fenced writers*).
 //! - A claim that its writer closed as *drained*, with all its writes completed, has left its lane. Its bytes are reused
 //!   without a fence (`tests/models/src/drain.rs`).
+//! - A writer that is limited to namespaces is believed only within the claim's namespace. A grant of another one over
+//!   those bytes still closes the lane.
 //! - While `cache` memory is reused within seconds, any other close retires the lane: it takes no new slabs, so it ends
 //!   before the fence comes. Writers that never report a drained claim rely on this.
 //! - A closed claim never reopens. Each of its slots can be confirmed until a higher token claims the slot's bytes.
@@ -33,7 +35,9 @@ pub use refusal::{ArmRefusal, ConfirmRefusal};
 
 use quarry_wire::{
     grant::{Grant, GrantHolder},
-    ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NodeId, RegionIndex, SlotIndex, Token, WriterId},
+    ids::{
+        ExtentIndex, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionIndex, SlotIndex, Token, WriterId,
+    },
     limits::{GRANT_TTL_MAX, LANE_LIFE_MAX, LANE_OPEN_TO_NEW, OUTCOME_KEPT},
     units::Offset,
 };
@@ -150,6 +154,8 @@ pub struct Claims {
     next_lane: u64,
     /// When a grant last reused `cache` memory whose claim had just closed.
     reused_at: Option<NodeTime>,
+    /// When such memory last went to another namespace.
+    crossed_at: Option<NodeTime>,
 }
 
 /// The claims of a region's current incarnation.
@@ -168,6 +174,16 @@ struct ExtentClaims {
     /// Highest token of the claims removed after their retention period. Monotonic.
     floor: Option<Token>,
     claims: BTreeMap<GrantId, Claim>,
+    /// These outlast their claims, and matter for as long as their lanes are open.
+    doubts: Vec<Doubt>,
+}
+
+/// Bytes that a limited writer has called drained.
+#[derive(Clone, Debug)]
+struct Doubt {
+    span: Range<u64>,
+    namespace: NamespaceId,
+    lane: LaneId,
 }
 
 #[derive(Clone, Debug)]
@@ -189,6 +205,8 @@ enum State {
 
 /// The older claims and lanes that a new claim closes.
 struct FenceSet {
+    /// The namespace of the new claim.
+    namespace: NamespaceId,
     claims: Vec<GrantId>,
     /// The open lanes that these claims used.
     lanes: BTreeSet<LaneId>,
@@ -235,6 +253,7 @@ impl Claims {
             lanes: BTreeMap::new(),
             next_lane: 0,
             reused_at: None,
+            crossed_at: None,
         }
     }
 
@@ -259,7 +278,8 @@ impl Claims {
         let Some(removed) = self.regions.get(&region) else { return closing };
         let on_lanes = removed.extents.values().flat_map(|extent| extent.claims.values());
         let idle = self.lanes.iter().filter(|(_, lane)| lane.is_idle()).map(|(id, _)| *id);
-        let lanes: BTreeSet<LaneId> = on_lanes.filter_map(|claim| claim.lane).chain(idle).collect();
+        let doubted = removed.extents.values().flat_map(|extent| &extent.doubts).map(|doubt| doubt.lane);
+        let lanes: BTreeSet<LaneId> = on_lanes.filter_map(|claim| claim.lane).chain(idle).chain(doubted).collect();
         for lane in lanes {
             self.close_lane(at, lane, &mut closing);
         }

@@ -78,7 +78,7 @@ pub enum ArmRefusal {
         grant: GrantId,
     },
     /// The lane limit is reached and no open lane accepts another slab.
-    #[error("all {limit} lanes are in use and none accepts another slab")]
+    #[error("all {limit} lanes (fabric.lanes_max) are in use and none accepts another slab")]
     NoLane {
         /// Maximum number of open lanes.
         limit: usize,

@@ -131,6 +131,25 @@ fn arming_over_a_drained_claim_leaves_its_lane_open() {
     assert!(claims.close_drained(at(2), id(2), writer(2)).is_err(), "only its writer drains a claim");
 }
 
+#[test]
+fn a_limited_writers_lane_is_fenced_when_its_drained_memory_leaves_the_namespace() {
+    let elsewhere = |sequence, first| {
+        Arc::new(Grant { namespace: NamespaceId(2), ..(*grant(sequence, 1, 3, 0, first, 4)).clone() })
+    };
+    let mut claims = claims();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
+    assert_eq!(claims.close_doubted(at(0), id(1), writer(1)).unwrap().lanes, []);
+    // The next grant covers the claim, which is then forgotten.
+    assert!(new_lane(arm(&mut claims, at(1), &grant(2, 1, 2, 0, 0, 4))).1.is_empty(), "the same namespace");
+    assert_eq!(drain(&mut claims, at(1), 2, 2), []);
+    assert!(new_lane(arm(&mut claims, at(1), &elsewhere(3, 4))).1.is_empty(), "other bytes");
+    assert_eq!(new_lane(arm(&mut claims, at(2), &elsewhere(4, 0))).1.lanes, [lane]);
+
+    let (lane, _) = new_lane(arm(&mut claims, at(2), &grant(5, 1, 1, 0, 8, 4)));
+    assert_eq!(claims.close_doubted(at(2), id(5), writer(1)).unwrap().lanes, [lane], "it ends before the next fence");
+    claims.check();
+}
+
 fn drain(claims: &mut Claims, now: NodeTime, sequence: u64, by: u8) -> Vec<LaneId> {
     let closing = claims.close_drained(now, id(sequence), writer(by)).unwrap();
     claims.check();

@@ -160,7 +160,7 @@ pub struct RaftSection {
     pub election_ms_min: u64,
     /// Upper bound of the randomized election timeout.
     pub election_ms_max: u64,
-    /// Log entries between snapshots.
+    /// The least number of log entries between snapshots. A state of over 16 MiB also waits for a log of half its size.
     pub snapshot_after_entries: u64,
     /// Entries retained before a snapshot's index, for lagging followers.
     pub entries_kept: u64,
@@ -255,7 +255,7 @@ const fn yes() -> bool {
 pub struct FabricSection {
     /// The address that its endpoints bind to. Clients connect to it, so the default serves only those on this host.
     pub bind: IpAddr,
-    /// The ports that its endpoints listen on, for a firewall: at least `lanes_max`, plus 4 per region. By default the
+    /// The ports that its endpoints listen on, for a firewall: at least `lanes_max`, plus 4. By default the
     /// system chooses them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ports: Option<String>,
@@ -267,7 +267,7 @@ pub struct FabricSection {
     pub congestion_control: Option<String>,
     /// Maximum number of open lanes. Further writers share lanes.
     pub lanes_max: usize,
-    /// Rotation interval of each region's read key, such as "24h", with 10% jitter. By default keys change only with
+    /// Rotation interval of the regions' read keys, such as "24h", with 10% jitter. By default keys change only with
     /// `raft-admin region rotate`.
     #[serde(skip_serializing_if = "Option::is_none", with = "span")]
     pub rotate_every: Option<Duration>,

@@ -123,7 +123,7 @@ impl ConfigFile for DataNodeFile {
         }
         if let Some(ports) = &self.fabric.ports {
             let expected = match PortRange::parse(ports) {
-                Some(range) => range.check_size(regions.len(), self.fabric.lanes_max),
+                Some(range) => range.check_size(self.fabric.lanes_max),
                 None => Some("a range within 1024 to 65535, such as \"7600-7999\"".to_owned()),
             };
             if let Some(expected) = expected {
