@@ -5,7 +5,7 @@
 //! tasks are running.
 
 use crate::{
-    endpoints::{Endpoints, monitor, provider::LazyProvider},
+    endpoints::{Endpoints, monitor, provider::LazyProvider, upkeep},
     limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::Session,
@@ -48,6 +48,7 @@ impl Shared {
             &session,
         ));
         tokio::spawn(monitor::run(Arc::clone(&session), Arc::clone(&endpoints)));
+        tokio::spawn(upkeep::close_idle(Arc::clone(&session), Arc::clone(&endpoints)));
         let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
         let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));

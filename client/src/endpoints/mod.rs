@@ -1,5 +1,5 @@
 //! Fabric endpoints. Each data node gets a write endpoint and a read endpoint per stripe, opened
-//! on first use.
+//! on first use and closed when idle.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
 //! unresponsive peer closes the endpoint for all its users. On an RDMA card they share one domain, which pins each window
@@ -11,6 +11,7 @@ pub(crate) mod monitor;
 pub(crate) mod peer_settings;
 pub(crate) mod probe;
 pub(crate) mod provider;
+pub(crate) mod upkeep;
 
 pub(crate) use crate::session::paths::Direction;
 
@@ -429,6 +430,7 @@ impl Endpoints {
         }
         readers.iter().for_each(|pool| endpoint.keep_pool(pool));
         open.insert((node, direction, stripe), Arc::clone(&endpoint));
+        upkeep::make_room_for(open.len());
         Ok(endpoint)
     }
 

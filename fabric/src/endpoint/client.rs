@@ -101,6 +101,8 @@ struct State {
     opened: u64,
     /// Counts operations, to find the least recently used peer.
     uses: u64,
+    /// `uses` at the last call of `rest_if_unused`.
+    uses_seen: u64,
 }
 
 struct Live {
@@ -288,6 +290,22 @@ impl ClientEndpoint {
         drop(retired);
     }
 
+    /// Closes the endpoint and its connections if no operation has begun since the previous call, and none is in
+    /// progress. The next operation opens another.
+    pub fn close_if_unused(&self) {
+        let mut state = self.state.lock();
+        let is_unused = state.uses == state.uses_seen;
+        state.uses_seen = state.uses;
+        // An operation holds a clone of the endpoint, which it got under this lock.
+        let is_idle = |live: &Live| !live.endpoint.has_clones() && live.endpoint.in_flight() == 0;
+        let Some(live) = state.live.as_ref().filter(|live| is_unused && is_idle(live)) else { return };
+        live.endpoint.close();
+        if self.shared.is_none() {
+            // On a card the registrations stay, because pinning the memory again takes far longer than connecting.
+            state.live = None;
+        }
+    }
+
     /// Removes a peer, such as a closed lane, from the cache. Operations in flight to it continue.
     pub fn disconnect(&self, peer: &FabricAddress) {
         let forgotten = self.state.lock().live.as_mut().and_then(|live| live.peers.remove(peer));
@@ -333,7 +351,7 @@ impl ClientEndpoint {
         local: Pieces<LocalBuffer>,
     ) -> Result<(Endpoint, Peer, Pieces<LocalSpan>), OperationError> {
         let mut state = self.state.lock();
-        let State { closed, kept, live, opened, uses } = &mut *state;
+        let State { closed, kept, live, opened, uses, .. } = &mut *state;
         if *closed {
             return Err(OperationError::Closed);
         }

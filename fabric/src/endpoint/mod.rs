@@ -362,6 +362,10 @@ impl Endpoint {
         self.core().close();
     }
 
+    pub(crate) fn has_clones(&self) -> bool {
+        Arc::strong_count(&self.owner) > 1
+    }
+
     /// Whether [`close`](Self::close) or a missed deadline has closed the endpoint.
     #[must_use]
     pub fn is_closed(&self) -> bool {

@@ -143,6 +143,11 @@ pub(crate) async fn a_client_endpoint_opens_at_its_first_use_and_takes_any_memor
     client.read(&address, LocalBuffer::new(&other, 100..100 + 12 * KIB), span, test_deadline()).await.unwrap();
     assert_eq!(other.copy_to_vec(100, 12 * KIB).unwrap(), pattern(3, 4 * KIB).repeat(3));
     assert_eq!(client.times_opened(), 1);
+    for (periods, opened) in [(1, 1), (2, 2)] {
+        (0..periods).for_each(|_| client.close_if_unused());
+        client.read(&address, LocalBuffer::new(&other, 100..100 + 12 * KIB), span, test_deadline()).await.unwrap();
+        assert_eq!(client.times_opened(), opened, "it closes after a whole period without use");
+    }
     let outside = client.read(&address, LocalBuffer::new(&other, 1..64 * KIB + 1), span, test_deadline()).await;
     assert!(matches!(outside, Err(OperationError::Invalid(FabricError::OutOfRange { .. }))));
     client.close();
