@@ -1,11 +1,15 @@
 //! Raises a daemon's file descriptor limit and caps client connections to fit it.
 
+use quarry_fabric::Provider;
 use quarry_trust::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{info, warn};
 
 /// Descriptors reserved for files, lanes (7 for each of 256), nodes, administrators, handshakes and metrics.
 const RESERVED: u64 = 4096;
+
+/// What a client holds at a data node: a connection for its calls, one for each stripe of its reads, and one to a lane.
+const PER_DATA_NODE_CLIENT: u64 = 2 + Provider::STRIPES_MAX as u64;
 
 /// Raises the soft limit on open files to the hard limit. Returns it, if there is one.
 pub fn raise() -> Option<u64> {
@@ -36,6 +40,16 @@ pub fn fit(limits: &mut Limits) {
     );
     limits.connections_max = fitting;
     limits.connections_per_client_max = limits.connections_per_client_max.min(fitting);
+}
+
+/// Like [`fit`]. Also warns if the admitted clients could not all connect to the fabric, which no setting limits.
+pub fn fit_data_node(limits: &mut Limits) {
+    fit(limits);
+    let Some(files) = getrlimit(Resource::Nofile).current else { return };
+    let clients = connections(files) as u64 / PER_DATA_NODE_CLIENT;
+    if clients < limits.connections_max as u64 {
+        warn!(files, clients, "the open file limit carries only this many clients: raise it (LimitNOFILE, ulimit -n)");
+    }
 }
 
 /// The client connection limit: all unreserved descriptors, but at least a quarter of the total.

@@ -174,7 +174,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     if let Some(why) = Memory::here().and_then(|memory| memory.shortage_warning(region_bytes)) {
         warn!("{why} (memory.region_bytes)");
     }
-    descriptors::fit(&mut config.limits);
+    descriptors::fit_data_node(&mut config.limits);
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));

@@ -132,6 +132,16 @@ impl From<Kind> for Status {
     }
 }
 
+/// The resources of a listener's refusals, and the settings that limit them.
+const LIMIT_SETTINGS: [(&str, &str); 6] = [
+    ("connections", "limits.connections_max"),
+    ("connections of one client", "limits.connections_per_client_max"),
+    ("calls in flight", "limits.calls_max"),
+    ("calls of one client in flight", "limits.calls_per_client_max"),
+    ("bytes in flight", "limits.bytes_max"),
+    ("bytes of one client in flight", "limits.bytes_per_client_max"),
+];
+
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -200,6 +210,9 @@ impl fmt::Display for Kind {
             Self::AlreadyBootstrapped(it) => write!(f, "this node already belongs to cluster {}", hex(&it.cluster)),
             Self::TooManyRequests(it) => {
                 write!(f, "too many requests: {} is limited to {}", it.resource, it.limit)?;
+                if let Some((_, setting)) = LIMIT_SETTINGS.iter().find(|(resource, _)| *resource == it.resource) {
+                    write!(f, " by the node's {setting}")?;
+                }
                 if it.found > 0 {
                     write!(f, ", found {}", it.found)?;
                 }

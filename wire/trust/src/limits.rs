@@ -74,32 +74,58 @@ const COUNT_LIMIT_MAX: usize = 1 << 20;
 ///
 /// Nodes and administrators have separate budgets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(from = "GivenLimits")]
 pub struct Limits {
     /// Maximum connections across all clients.
     pub connections_max: usize,
-    /// Maximum connections per client.
+    /// Maximum connections per client; by default half of the total. Processes with one certificate are one client.
     pub connections_per_client_max: usize,
     /// Maximum in-flight calls across all clients. A call counts until its reply has been sent.
     pub calls_max: usize,
-    /// Maximum in-flight calls per client.
+    /// Maximum in-flight calls per client; by default half of the total.
     pub calls_per_client_max: usize,
     /// Maximum buffered request and reply bytes across all clients. At the limit, new calls are refused.
     pub bytes_max: usize,
-    /// Maximum buffered request and reply bytes per client.
+    /// Maximum buffered request and reply bytes per client; by default half of the total.
     pub bytes_per_client_max: usize,
+}
+
+/// The settings as written.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GivenLimits {
+    connections_max: Option<usize>,
+    connections_per_client_max: Option<usize>,
+    calls_max: Option<usize>,
+    calls_per_client_max: Option<usize>,
+    bytes_max: Option<usize>,
+    bytes_per_client_max: Option<usize>,
+}
+
+impl From<GivenLimits> for Limits {
+    /// The defaults carry 1,024 processes with one certificate, each with four connections and 16 calls.
+    fn from(given: GivenLimits) -> Self {
+        // A small total is not halved: one client may be all there is.
+        let share = |total: usize, least: usize| (total / 2).max(least.min(total));
+        let connections_max = given.connections_max.unwrap_or(8192);
+        let calls_max = given.calls_max.unwrap_or(32_768);
+        let bytes_max = given.bytes_max.unwrap_or(512 << 20);
+        Self {
+            connections_max,
+            connections_per_client_max: given
+                .connections_per_client_max
+                .unwrap_or_else(|| share(connections_max, 2048)),
+            calls_max,
+            calls_per_client_max: given.calls_per_client_max.unwrap_or_else(|| share(calls_max, 1024)),
+            bytes_max,
+            bytes_per_client_max: given.bytes_per_client_max.unwrap_or_else(|| share(bytes_max, 128 << 20)),
+        }
+    }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            connections_max: 4096,
-            connections_per_client_max: 2048,
-            calls_max: 4096,
-            calls_per_client_max: 1024,
-            bytes_max: 512 << 20,
-            bytes_per_client_max: 128 << 20,
-        }
+        GivenLimits::default().into()
     }
 }
 
@@ -142,6 +168,12 @@ impl Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clients_share_follows_a_configured_total() {
+        let share = |total| Limits::from(GivenLimits { calls_max: Some(total), ..GivenLimits::default() });
+        assert_eq!([100, 1500, 100_000].map(|total| share(total).calls_per_client_max), [100, 1024, 50_000]);
+    }
 
     #[test]
     fn out_of_range_limits_are_rejected() {

@@ -143,7 +143,7 @@ impl ConnectionLimiter {
             Budget::new(limit, register_gauge(gauge!(CONNECTIONS, "listener" => "grpc", "of" => of)))
         };
         // Register every series so that it is exported as zero.
-        for resource in [TOTAL_CONNECTIONS, CLIENT_CONNECTIONS] {
+        for resource in [TOTAL_CONNECTIONS, NODE_CONNECTIONS, CLIENT_CONNECTIONS] {
             drop(counter!(CONNECTIONS_REFUSED, "listener" => "grpc", "resource" => resource));
         }
         for why in ["expired", "hello", "reply"] {
@@ -184,7 +184,7 @@ impl ConnectionLimiter {
             return Ok([Some(self.metas.force_take(1)), None]);
         }
         if is(Role::DataNode) {
-            return self.data_nodes.take(1).map(|held| [Some(held), None]).map_err(|over| (TOTAL_CONNECTIONS, over));
+            return self.data_nodes.take(1).map(|held| [Some(held), None]).map_err(|over| (NODE_CONNECTIONS, over));
         }
         // Once the reserved connections are taken, an administrator counts as a client.
         if is(Role::Admin)
@@ -223,6 +223,7 @@ pub(crate) fn register_gauge(gauge: Gauge) -> Gauge {
 
 /// Resource names in refusals and metric labels.
 const TOTAL_CONNECTIONS: &str = "connections";
+const NODE_CONNECTIONS: &str = "connections of data nodes";
 const CLIENT_CONNECTIONS: &str = "connections of one client";
 
 /// Builds the refusal for an exceeded budget.

@@ -16,6 +16,14 @@ const FILES_WANTED: u64 = 4096;
 const FILES_MIN: u64 = 256;
 /// Enough for a small region and a client's windows.
 const MEMLOCK_WANTED: u64 = 1 << 30;
+/// A client's endpoints for one data node: four stripes in two directions, with 8 descriptors each.
+const FILES_PER_NODE: u64 = 64;
+/// On a card there is one endpoint per direction. The host's libfabric pins this much for both, the bundled one less.
+const MEMLOCK_PER_NODE: u64 = 66 << 20;
+
+const FILES_REMEDY: &str = "ulimit -n 65536 (nofile in /etc/security/limits.conf, LimitNOFILE=65536 in systemd units)";
+const MEMLOCK_REMEDY: &str =
+    "ulimit -l unlimited (memlock in /etc/security/limits.conf, LimitMEMLOCK=infinity in systemd units)";
 
 pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
     findings.push(memlock(lock_limit(), software));
@@ -53,23 +61,40 @@ fn memlock(limit: Option<u64>, software: bool) -> Finding {
     } else if software {
         Finding::ok(CHECK, format!("{shown}: sufficient: this provider locks no memory; RDMA hardware needs more"))
     } else {
-        let remedy =
-            "ulimit -l unlimited (memlock in /etc/security/limits.conf, LimitMEMLOCK=infinity in systemd units)";
-        Finding::fail(CHECK, format!("{shown}: registered memory is locked"), remedy)
+        Finding::fail(CHECK, format!("{shown}: registered memory is locked"), MEMLOCK_REMEDY)
     }
 }
 
 fn files(limit: Option<u64>) -> Finding {
     const CHECK: &str = "open files";
     let Some(files) = limit else { return Finding::ok(CHECK, "unlimited") };
-    let remedy = "ulimit -n 65536 (nofile in /etc/security/limits.conf, LimitNOFILE=65536 in systemd units)";
     match files {
         FILES_WANTED.. => Finding::ok(CHECK, files),
         FILES_MIN.. => {
-            Finding::warn(CHECK, format!("{files}: a data node with many writers needs {FILES_WANTED}"), remedy)
+            Finding::warn(CHECK, format!("{files}: a data node with many writers needs {FILES_WANTED}"), FILES_REMEDY)
         }
-        _ => Finding::fail(CHECK, format!("{files}: at least {FILES_MIN} are needed"), remedy),
+        _ => Finding::fail(CHECK, format!("{files}: at least {FILES_MIN} are needed"), FILES_REMEDY),
     }
+}
+
+/// Whether a client on this host can reach `nodes` data nodes at once. It raises its soft limit of open files itself.
+pub(super) fn check_client_limits(nodes: usize, is_card: bool) -> Finding {
+    client_limits(nodes as u64, getrlimit(Resource::Nofile).maximum, lock_limit().filter(|_| is_card))
+}
+
+fn client_limits(nodes: u64, files: Option<u64>, locked: Option<u64>) -> Finding {
+    const CHECK: &str = "cluster size";
+    let (files_needed, locked_needed) = (FILES_MIN + nodes * FILES_PER_NODE, MEMLOCK_WANTED + nodes * MEMLOCK_PER_NODE);
+    if let Some(files) = files.filter(|files| *files < files_needed) {
+        let found = format!("a client of {nodes} data nodes may need {files_needed} open files, and gets {files}");
+        return Finding::warn(CHECK, found, FILES_REMEDY);
+    }
+    if let Some(locked) = locked.filter(|locked| *locked < locked_needed) {
+        let (needed, locked) = (size(locked_needed), size(locked));
+        let found = format!("a client of {nodes} data nodes may need to lock {needed}, and gets {locked}");
+        return Finding::warn(CHECK, found, MEMLOCK_REMEDY);
+    }
+    Finding::ok(CHECK, format!("this host's limits allow a client the {files_needed} open files that it may need"))
 }
 
 fn huge_pages(setting: Option<&str>) -> Finding {
@@ -129,6 +154,14 @@ mod tests {
         let states = [files(None), files(Some(65536)), files(Some(1024)), files(Some(64))].map(|it| it.state);
         assert_eq!(states, [State::Ok, State::Ok, State::Warn, State::Fail]);
         assert!(files(Some(64)).remedy.unwrap().contains("ulimit -n"));
+    }
+
+    #[test]
+    fn a_large_cluster_needs_higher_limits() {
+        assert_eq!(client_limits(3, Some(4096), Some(2 << 30)).state, State::Ok);
+        assert_eq!(client_limits(128, None, None).state, State::Ok);
+        assert!(client_limits(128, Some(4096), None).found.contains("8448 open files"));
+        assert!(client_limits(128, None, Some(2 << 30)).remedy.unwrap().contains("ulimit -l"));
     }
 
     #[test]

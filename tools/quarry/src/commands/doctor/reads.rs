@@ -38,7 +38,10 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -
             format!("16 KiB from {} of {nodes}, each within {} ms", times.count(), slowest.as_millis() + 1),
         )
     });
-    passed.into_iter().chain(failures.into_iter().flatten()).collect()
+    let mut records = probes.iter().filter_map(|probe| known.first_record(probe.node));
+    let is_card = records.any(|record| !super::fabric::SOFTWARE.contains(&record.provider.as_str()));
+    let limits = super::machine::check_client_limits(probes.len(), is_card);
+    passed.into_iter().chain(failures.into_iter().flatten()).chain([limits]).collect()
 }
 
 async fn probe(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Result<(Known, Vec<PathProbe>), String> {
