@@ -36,11 +36,11 @@ class Cluster:
         Path("plan.toml").write_text("\n".join(plan))
         retry(f"{RAFT_ADMIN} bootstrap --plan plan.toml")
 
-    def add_nodes(self, nodes: list[int], mib: int) -> None:
-        """Starts a data node on each of these hosts, and waits until all are ready."""
+    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1) -> None:
+        """Starts a data node with `regions` of `mib` on each of these hosts, and waits until all are ready."""
         for node in nodes:
             settings = [
-                f"memory = {{ region_bytes = [{mib * MIB}], populate = false }}",
+                f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
                 f'fabric.bind = "{self.network.ip(node)}"',
                 f'labels.host = "h{node}"',
                 'journal.size = "1GiB"',
@@ -74,6 +74,9 @@ class Cluster:
         self.processes[node].kill()
         wait_until(lambda: self._states()[node] == "dead", f"the death of node {node}")
 
+    def metrics(self, host: int) -> str:
+        return self._get(host, "metrics")
+
     def _states(self) -> dict[int, str]:
         return {it["node"]: it["state"] for it in json.loads(retry(f"{RAFT_ADMIN} node list -o json"))["data_nodes"]}
 
@@ -89,4 +92,7 @@ class Cluster:
         self.processes[host] = self.network.spawn(host, "quarry", role, "--config", f"{host}/config.toml")
 
     def _wait_ready(self, node: int) -> None:
-        retry(f"curl -sfg --max-time 5 --noproxy '*' http://{self.network.address(node, ADMIN_PORT)}/readyz")
+        self._get(node, "readyz")
+
+    def _get(self, host: int, page: str) -> str:
+        return retry(f"curl -sfg --max-time 5 --noproxy '*' http://{self.network.address(host, ADMIN_PORT)}/{page}")

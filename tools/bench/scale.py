@@ -1,0 +1,219 @@
+#!/usr/bin/env python3
+"""Measures what much memory, many regions and many clients cost Quarry's processes. The needs are those of scenario.py.
+
+memory   the meta node's CPU for a put that needs a grant, and for a joining node. The nodes' memory stays untouched.
+readers  the file descriptors that a reader costs a data node of 32 regions
+crowd    many data nodes and clients, through their start, a node's death and a change of leader
+
+Each step prints one line of JSON. The exit code is 1 if a call failed or a value was lost.
+"""
+
+import argparse
+import json
+import os
+import re
+import resource
+import secrets
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count, islice
+from pathlib import Path
+
+import quarry_store
+
+from fleet import sandbox
+from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, Cluster
+from fleet.network import FIRST_NODE, METAS, Network
+from fleet.options import MIB, Options
+
+GIB = 1024 * MIB
+REGION_MIB = 16 << 10
+REGIONS = 32
+# Each of these sizes has a slot size of its own, and so needs a slab of its own.
+SIZES = [(128 << step // 8) * (8 + step % 8) for step in range(40)]
+# A writer gives up a slab that it has not used for a second.
+SLAB_IDLE_SECONDS = 1.2
+BLOCK = secrets.token_bytes(16 << 10)
+CALL_SECONDS = 60
+
+
+def connect(credentials: str = CREDENTIALS) -> quarry_store.Client:
+    return quarry_store.connect(CLUSTER_FILE, credentials=credentials, timeout=CALL_SECONDS, window_bytes=64 * MIB)
+
+
+def report(step: str, **figures: object) -> None:
+    print(json.dumps({"step": step, **figures}), flush=True)
+
+
+class Fleet:
+    def __init__(self, metas: int, copies: int) -> None:
+        self.network = Network(Options(copies=copies, least=1))
+        self.metas = METAS[:metas]
+        self.cluster = Cluster(self.network, self.metas)
+        self.numbers = count(FIRST_NODE)
+        self.lent = 0
+
+    def join(self, nodes: int, mib: int, regions: int = 1) -> None:
+        """Starts data nodes, and waits until the shard has all their memory."""
+        added = list(islice(self.numbers, nodes))
+        for node in added:
+            self.network.plug(node)
+        self.cluster.add_nodes(added, mib, regions)
+        self.lent += nodes * regions * mib * MIB
+        sandbox.wait_until(lambda: self.total("meta_space_bytes") >= self.lent, "the shard to get the new memory")
+
+    def total(self, series: str) -> float:
+        return sum(self.metric(meta, series) for meta in self.metas)
+
+    def metric(self, host: int, series: str) -> float:
+        values = re.findall(rf"^quarry_{re.escape(series)}\S* (\S+)$", self.cluster.metrics(host), re.M)
+        return sum(map(float, values))
+
+    def leader(self) -> int:
+        """The meta node that leads the shard, which alone reports its memory."""
+        return max(self.metas, key=lambda meta: self.metric(meta, "meta_space_bytes"))
+
+    def meta_seconds(self, work: Callable[[], object]) -> float:
+        """The CPU time that the meta nodes use during `work`."""
+
+        def used() -> float:
+            # The clock of another process, as clock_getcpuclockid(3) names it.
+            return sum(time.clock_gettime(~self.cluster.processes[meta].pid << 3 | 2) for meta in self.metas)
+
+        before = used()
+        work()
+        return used() - before
+
+    def files(self, host: int) -> int:
+        return len(os.listdir(f"/proc/{self.cluster.processes[host].pid}/fd"))
+
+    def resident_mib(self, host: int) -> int:
+        pages = int(Path(f"/proc/{self.cluster.processes[host].pid}/statm").read_text().split()[1])
+        return pages * resource.getpagesize() // MIB
+
+
+def memory(args: argparse.Namespace) -> int:
+    fleet = Fleet(metas=1, copies=2)
+    fleet.join(2, REGION_MIB)
+    client = connect("admin.pem")
+
+    def spaces(number: int, copies: int) -> list[quarry_store.Namespace]:
+        return [client.create_namespace(f"n{secrets.token_hex(8)}", copies=copies) for _ in range(number)]
+
+    def grants() -> float:
+        puts = [(space, size) for space in spaces(5, copies=2) for size in SIZES]
+        ms = 1000 * fleet.meta_seconds(lambda: [space.put(str(size), bytes(size)) for space, size in puts]) / len(puts)
+        time.sleep(2 * SLAB_IDLE_SECONDS)
+        report("puts that need a grant", gib=fleet.lent // GIB, cpu_ms_each=round(ms, 3))
+        return ms
+
+    def join(slabs: int) -> float:
+        seconds = fleet.meta_seconds(lambda: fleet.join(1, REGION_MIB, REGIONS))
+        report("a node of 512 GiB joins", slabs=slabs, cpu_seconds=round(seconds, 3))
+        return seconds
+
+    grants()  # This warms up the connections.
+    small = grants()
+    empty = min(join(slabs=0) for _ in range(4))
+    large = grants()
+    many = spaces(25, copies=1)
+    for turn in range(args.slabs // (len(many) * len(SIZES))):
+        for space in many:
+            space.put_many({f"{turn}-{size}": bytes(size) for size in SIZES})
+        time.sleep(SLAB_IDLE_SECONDS)
+    time.sleep(2 * SLAB_IDLE_SECONDS)
+    full = min(join(args.slabs) for _ in range(2))
+    report("idle", gib=fleet.lent // GIB, share_of_a_core=round(fleet.meta_seconds(lambda: time.sleep(10)) / 10, 4))
+    report("ratios", grant=round(large / small, 2), join=round(full / empty, 2))
+    return 0
+
+
+def readers(_: argparse.Namespace) -> int:
+    fleet, block, clients = Fleet(metas=1, copies=1), bytes(128 << 10), 8
+    fleet.join(1, 32, REGIONS)
+    fleet.cluster.create_namespaces()
+    batches = [[f"{batch}-{number}" for number in range(256)] for batch in range(22)]
+    with connect() as writer:
+        for keys in batches:
+            writer.namespace(BLOCKS).put_many(dict.fromkeys(keys, block))
+
+    def read() -> tuple[quarry_store.Client, int]:
+        client = connect()
+        values = (value for keys in batches * 2 for value in client.namespace(BLOCKS).get_many(keys))
+        return client, sum(value is None for value in values)
+
+    # The first reader also makes the node open its stripes, which all readers share.
+    connected = [read()]
+    before = fleet.files(FIRST_NODE)
+    connected += [read() for _ in range(clients)]
+    misses = sum(missed for _, missed in connected)
+    report("readers", regions=REGIONS, files_each=(fleet.files(FIRST_NODE) - before) / clients, misses=misses)
+    return int(misses > 0)
+
+
+def crowd(args: argparse.Namespace) -> int:
+    fleet, began = Fleet(metas=3, copies=2), time.monotonic()
+    fleet.join(args.nodes, 256)
+    fleet.cluster.create_namespaces()
+    report("the nodes start", nodes=args.nodes, seconds=round(time.monotonic() - began, 1))
+    pool, began = ThreadPoolExecutor(args.clients), time.monotonic()
+    clients = list(pool.map(lambda _: connect(), range(args.clients)))
+    spaces = [client.namespace(BLOCKS) for client in clients]
+    report("the clients start", clients=args.clients, seconds=round(time.monotonic() - began, 1))
+    written: list[list[str]] = [[] for _ in spaces]
+    faults = 0
+
+    def work(number: int) -> tuple[Counter[str], float]:
+        """Puts a batch, and gets the last batch of the next client."""
+        time.sleep(args.period * number / args.clients)
+        keys, began = [secrets.token_hex(16) for _ in range(4)], time.monotonic()
+        try:
+            spaces[number].put_many(dict.fromkeys(keys, BLOCK))
+            written[number] = keys
+            values = spaces[number].get_many(written[(number + 1) % args.clients])
+            tally = Counter("hits" if value is not None and bytes(value) == BLOCK else "misses" for value in values)
+        except quarry_store.QuarryError as error:
+            tally = Counter([type(error).__name__])
+        return tally, time.monotonic() - began
+
+    def phase(step: str) -> None:
+        nonlocal faults
+        rounds: list[tuple[Counter[str], float]] = []
+        cpu = fleet.meta_seconds(lambda: [rounds.extend(pool.map(work, range(args.clients))) for _ in range(2)])
+        tally = sum((tally for tally, _ in rounds), Counter[str]())
+        ms = sorted(round(1000 * seconds) for _, seconds in rounds)
+        faults += tally.total() - tally["hits"]
+        leader = fleet.leader()
+        costs = {"leader_mib": fleet.resident_mib(leader), "leader_files": fleet.files(leader)}
+        report(step, **tally, median_ms=ms[len(ms) // 2], max_ms=ms[-1], meta_cpu_seconds=round(cpu, 1), **costs)
+
+    phase("all put and get")
+    fleet.cluster.processes[FIRST_NODE].kill()
+    phase("a data node dies")
+    leader = fleet.leader()
+    fleet.cluster.processes[leader].kill()
+    fleet.metas = tuple(meta for meta in fleet.metas if meta != leader)
+    phase("the shard's leader dies")
+    return int(faults > 0)
+
+
+def main() -> None:
+    cases = {case.__name__: case for case in (memory, readers, crowd)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("case", choices=cases)
+    parser.add_argument("--slabs", type=int, default=20_000, help="before the last joins [default: 20000]")
+    parser.add_argument("--nodes", type=int, default=64, help="data nodes of the crowd, 3 to 128 [default: 64]")
+    parser.add_argument("--clients", type=int, default=256, help="clients of the crowd [default: 256]")
+    parser.add_argument("--period", type=float, default=10, help="seconds between a client's batches [default: 10]")
+    args = parser.parse_args()
+    if not 3 <= args.nodes <= 128 or args.clients < 1 or args.period < 0:
+        parser.error("the crowd needs 3 to 128 nodes, a client, and a period of 0 or more")
+    # All clients share this process.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    sandbox.run(lambda: cases[args.case](args))
+
+
+if __name__ == "__main__":
+    main()
