@@ -149,9 +149,11 @@ impl Parts {
         copy(&self.libraries, &root.join("lib/quarry"))?;
         copy(&self.licences, &root.join("share/doc/quarry"))?;
         // Only the tracked files: the examples in deploy/ generate keys beside themselves.
-        let deploy = output("git ls-files", Command::new("git").current_dir(repository).args(["ls-files", "deploy"]))?;
-        for file in deploy.lines() {
-            copy(&repository.join(file), &root.join("share/quarry").join(file))?;
+        for (folder, place) in [("deploy", "share/quarry/deploy"), ("docs", "share/doc/quarry")] {
+            let folder = repository.join(folder);
+            for file in output("git ls-files", Command::new("git").current_dir(&folder).arg("ls-files"))?.lines() {
+                copy(&folder.join(file), &root.join(place).join(file))?;
+            }
         }
         for command in COMMANDS {
             for (shell, place) in COMPLETIONS {
