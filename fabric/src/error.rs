@@ -241,7 +241,7 @@ mod tests {
         let missing =
             FabricError::NoProvider { asked: "tcp".into(), found: "tcp;ofi_rxm".into(), version: "1.17".into() };
         let text = missing.to_string();
-        assert!(text.contains("`tcp`") && text.contains("tcp;ofi_rxm") && text.contains("install libfabric"), "{text}");
+        assert!(text.contains("`tcp`") && text.contains("tcp;ofi_rxm") && text.contains("QUARRY_LIBFABRIC"), "{text}");
         assert!(!missing.is_local(), "a peer may have named the provider");
         let limit = FabricError::LockLimit { needed: (128 << 20) + 1, limit: 8 << 20 };
         assert!(

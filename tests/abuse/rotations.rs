@@ -1,7 +1,13 @@
 //! Read key rotation under read load (*Epochs are monotonic*, *No wrong value*).
 
 use quarry_client::{Buffers, Client, Namespace, PutItem};
-use quarry_tests::{Seed, TestCluster, cluster::create_namespace, rounds::rounds, seed::pattern, soon};
+use quarry_tests::{
+    Seed, TestCluster,
+    cluster::{create_namespace, small},
+    rounds::rounds,
+    seed::pattern,
+    soon,
+};
 use quarry_wire::{
     ids::{NodeId, RegionEpoch, RegionId, RegionIndex},
     key::Key,
@@ -17,6 +23,7 @@ use std::{
 use tokio::{process::Command, task::JoinHandle};
 
 const ROTATIONS: usize = 20;
+const REGIONS: usize = 8;
 const VALUES: usize = 100;
 const BYTES: usize = 8_000;
 /// Rounds that every reader does after each rotation, and values in each.
@@ -127,11 +134,16 @@ async fn raft_admin(cluster: &Path, args: &[&str]) -> serde_json::Value {
 /// whose read is refused fetches the new key (`client/src/read/fetch/records.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
-    let cluster = TestCluster::start_small(2, 128 << 20).await;
+    // The values fill several regions, whose readers share their connections.
+    let cluster = TestCluster::start_with(|spec| {
+        small(spec, 2, 1 << 20);
+        spec.region_bytes = vec![1 << 20; REGIONS];
+    })
+    .await;
     let client = cluster.client().await;
     let (single, pairs) = (create_namespace(&client, 1, None).await, create_namespace(&client, 2, None).await);
     let values: Arc<Vec<Vec<u8>>> = Arc::new((0..VALUES).map(|index| pattern(index as u64, BYTES)).collect());
-    for blocks in [&single, &pairs] {
+    for blocks in [&pairs, &single] {
         let items = (0..VALUES).map(|index| PutItem::create(key(index), values[index].clone())).collect();
         for result in blocks.put_many(items).await {
             result.unwrap();
@@ -173,7 +185,7 @@ async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
         }
     }
     let listed = raft_admin(&cluster.cluster_file(), &["region", "list"]).await;
-    let listed: Vec<u64> = (0..2).map(|row| listed["regions"][row]["epoch"].as_u64().unwrap()).collect();
+    let listed: Vec<u64> = (0..2).map(|row| listed["regions"][row * REGIONS]["epoch"].as_u64().unwrap()).collect();
     assert_eq!(listed, epochs);
     for reader in readers {
         reader.end().await;

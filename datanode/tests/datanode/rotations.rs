@@ -83,6 +83,29 @@ async fn stripes_share_the_read_key_and_end_with_its_epoch() {
 }
 
 #[tokio::test]
+async fn the_regions_of_a_node_share_an_endpoint_and_change_their_keys_together() {
+    let meta = FakeMeta::start().await;
+    let a = node_with(&meta, 10, |config| config.region_bytes = config.region_bytes.repeat(3)).await.unwrap();
+    let records = || Vec::from_iter(meta.state.lock().records.values().map(|record| record.statement.clone()));
+    for ends_incarnation in [false, true] {
+        let old = records();
+        if ends_incarnation {
+            meta.state.lock().void.push((old[1].region, old[1].incarnation));
+        } else {
+            let request = v1::RotateRegionRequest { region: Some(1), why: String::new() };
+            a.client.clone().rotate_region(request).await.unwrap();
+        }
+        until("all have new keys", async || records().iter().zip(&old).all(|(now, old)| now != old)).await;
+        for (index, (now, old)) in records().iter().zip(&old).enumerate() {
+            assert_eq!(now.address, records()[0].address);
+            assert_eq!(now.incarnation > old.incarnation, ends_incarnation && index == 1);
+            assert_key_invalid(old, now).await;
+            Peer::new().read(now.address.as_bytes(), now.read_key, now.base, 64).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_rotation_without_the_directory_invalidates_the_key_and_retries() {
     let meta = FakeMeta::start().await;
     let a = node(&meta, 10).await;

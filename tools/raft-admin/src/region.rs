@@ -21,7 +21,7 @@ pub(crate) enum RegionCommand {
     List(ClusterArgs),
     /// Rotate the read keys of regions. On success the old keys are invalid; readers switch automatically.
     Rotate {
-        /// A data node, or one of its regions: NODE or NODE/REGION.
+        /// A data node, or one of its regions: NODE or NODE/REGION. The keys of a node's other regions change too.
         #[arg(value_name = "NODE[/REGION]")]
         regions: Regions,
         /// The reason, for the data node's log.

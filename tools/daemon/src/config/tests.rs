@@ -425,7 +425,7 @@ fn regions_lanes_and_heartbeats_outside_the_limits_are_refused() {
             "fabric.lanes_max=100000",
             "fabric.ports=7600",
             "fabric.ports=7999-7600",
-            "fabric.ports=7600-7862",
+            "fabric.ports=7600-7858",
             "membership.heartbeat_ms=0",
             "membership.heartbeat_ms=60001",
             "fabric.bind=\"0.0.0.0\"",
@@ -437,7 +437,7 @@ fn regions_lanes_and_heartbeats_outside_the_limits_are_refused() {
             let key = invalid.split('=').next().unwrap();
             assert!(matches!(&outcome, Err(ConfigError::Value { key: it, .. }) if it == key), "{invalid}: {outcome:?}");
         }
-        flags.set("fabric.ports=7600-7863").unwrap();
+        flags.set("fabric.ports=7600-7859").unwrap();
         flags.set("node.listen=\"0.0.0.0:7500\"").unwrap();
         let outcome = load::<DataNodeFile>(&path, &flags);
         assert!(matches!(&outcome, Err(ConfigError::Value { key, .. }) if key == "node.advertise"), "{outcome:?}");
