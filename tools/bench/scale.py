@@ -97,7 +97,8 @@ class Fleet:
 def memory(args: argparse.Namespace) -> int:
     fleet = Fleet(metas=1, copies=2)
     fleet.join(2, REGION_MIB)
-    client = connect("admin.pem")
+    sandbox.sh("quarry keys client --root root.key --role admin --role writer --name owner --out owner.pem")
+    client = connect("owner.pem")
 
     def spaces(number: int, copies: int) -> list[quarry_store.Namespace]:
         return [client.create_namespace(f"n{secrets.token_hex(8)}", copies=copies) for _ in range(number)]
