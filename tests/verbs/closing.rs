@@ -5,7 +5,7 @@ use futures::future::join_all;
 use quarry_client::Options;
 use quarry_fabric::{Access, ClientEndpoint, Endpoint, LocalBuffer, Memory};
 use quarry_tests::{Member, cluster::create_namespace, rounds::rounds, soon, wait::TIMEOUT};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 const BLOCK: usize = 64 << 10;
@@ -37,6 +37,28 @@ async fn either_side_closes_under_load_and_releases_its_memory() {
         tokio::time::timeout(TIMEOUT, async { tokio::join!(load, close) }).await.expect("the close ends the load");
     }
     soon("the memory is unpinned", async || (pinned_mib(std::process::id()) <= before).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an RDMA card: run tools/test-verbs"]
+async fn endpoints_of_the_bundled_library_pin_little_and_nothing_while_they_are_idle() {
+    let pinned = || pinned_mib(std::process::id());
+    let (ours, theirs) = (Memory::allocate(BLOCK).unwrap(), Memory::allocate(BLOCK).unwrap());
+    let target = Endpoint::open(endpoints(NODE_IPS[0])).unwrap();
+    let writable = target.register(&theirs, 0..BLOCK, Access::RemoteWrite, None).unwrap();
+    let (address, remote) = (target.address(), writable.remote_span(0..BLOCK).unwrap());
+    let (before, domains) = (pinned(), Arc::default());
+    let clients = [(); 4].map(|()| ClientEndpoint::new(endpoints(CLIENT_IP)).sharing(&domains));
+    clients.iter().for_each(|client| client.keep_registered(&ours));
+    for opened in 1..=2 {
+        for client in &clients {
+            client.write(&address, LocalBuffer::new(&ours, 0..BLOCK), remote, Instant::now() + TIMEOUT).await.unwrap();
+            assert_eq!(client.times_opened(), opened);
+        }
+        assert!((6..=10).contains(&(pinned() - before)), "four endpoints pin {} MiB", pinned() - before);
+        clients.iter().chain(&clients).for_each(ClientEndpoint::close_if_unused);
+        assert!(pinned() - before <= 2, "{} MiB are still pinned", pinned() - before);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,7 +24,7 @@ async fn a_client_that_cannot_lock_its_memory_names_the_limit_and_no_node() {
     let namespace = create_namespace(&cluster.client_with(options()).await, 1, None).await;
     namespace.put("stored", "value").await.unwrap();
     // The limits stop the endpoint, the window of 128 MiB, and the buffers of the first operation.
-    for (mib, command) in [(8, "put key /etc/passwd"), (64, "get stored"), (153, "put key /etc/passwd")] {
+    for (mib, command) in [(8, "put key /etc/passwd"), (64, "get stored"), (130, "put key /etc/passwd")] {
         let (name, began) = (&namespace.info().name, Instant::now());
         let script = format!("{} quarry {command} --namespace {name} --timeout {LONG_TIMEOUT}", with_lock_limit(mib));
         let error = shell(&cluster.cluster_file(), &script).await.expect_failure();

@@ -25,7 +25,10 @@ impl CompletionsArgs {
             .args(program.get_arguments().filter(|it| !it.is_hide_set()))
             .subcommands(program.get_subcommands().filter(|it| !it.is_hide_set()));
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut visible, name, &mut script);
-        stdout::bytes(&script)
+        // The generator for bash spells a hyphen in the program's name in two ways, and then finds no subcommand.
+        let alias = if self.shell == Shell::Bash { name.replace('-', "_") } else { name.to_owned() };
+        clap_complete::generate(self.shell, &mut visible, &alias, &mut script);
+        let script = String::from_utf8_lossy(&script).replace(&format!(" {alias}\n"), &format!(" {name}\n"));
+        stdout::bytes(script.as_bytes())
     }
 }

@@ -97,7 +97,10 @@ pub enum NodeRefusal {
         node: NodeId,
     },
     /// A node with live regions cannot be forgotten.
-    #[error("{node} has {regions} regions that are up: decommission it first")]
+    #[error(
+        "{node} counts as alive (regions: {regions}): decommission it first, or, if it has stopped, wait until \
+         `raft-admin node list` shows it as dead"
+    )]
     Alive {
         /// The node.
         node: NodeId,

@@ -33,9 +33,11 @@ fn measure_a_full_cache_of_64_tib() {
     let mut rig = Rig::new(shape, || processor_time().as_nanos().try_into().unwrap());
     println!("empty: {:.2} GiB of memory", live_bytes() as f64 / GIB);
 
-    let stores = |rig: &mut Rig, label: &str, slabs: u64| {
+    let slots =
+        nodes * u64::from(shape.regions) * shape.region_bytes / u64::from(shape.block_bytes) / u64::from(copies);
+    let stores = |rig: &mut Rig, label: &str, work: &dyn Fn(&mut Rig)| {
         let (values, grants, failed) = (rig.values, rig.grants, rig.failed_grants);
-        let cost = rig.measure(|rig| rig.store_until_evicted(slabs));
+        let cost = rig.measure(work);
         let (values, grants) = ((rig.values - values) as f64, (rig.grants - grants) as f64);
         let rate = values * f64::from(shape.block_bytes) / GIB / (cost.total as f64 / 1e9);
         let (each, failed) = (cost.total as f64 / 1e3 / grants, rig.failed_grants - failed);
@@ -45,11 +47,20 @@ fn measure_a_full_cache_of_64_tib() {
         );
         report(label, cost);
     };
-    stores(&mut rig, "filling", 1);
-    stores(&mut rig, "first evictions", nodes * 1024);
-    stores(&mut rig, "full", nodes * 2048);
+    stores(&mut rig, "filling", &|rig| {
+        while rig.values < slots {
+            rig.store();
+        }
+    });
+    stores(&mut rig, "first evictions", &|rig| rig.store_until_evicted(nodes * 1024));
+    stores(&mut rig, "full", &|rig| rig.store_until_evicted(nodes * 1024));
     let (bytes, values) = (live_bytes() as f64, rig.shard.values() as f64);
-    println!("{values} values: {:.2} GiB of memory, {:.0} bytes each", bytes / GIB, bytes / values);
+    let share = values / slots as f64;
+    println!(
+        "{values} values fill {share:.2} of the cache, and take {:.2} GiB: {:.0} bytes each",
+        bytes / GIB,
+        bytes / values
+    );
 
     report("failed grant", rig.measure(Rig::fail_grant));
     report("idle round", rig.measure(Rig::idle));

@@ -75,6 +75,8 @@ pub(crate) struct Rig {
     ages: Ages,
     /// The leader's record of commits.
     uses: BTreeMap<Ordinal, LogTime>,
+    /// The last use of each node's latest victim, by which home sets move on to other nodes.
+    victims: BTreeMap<NodeId, LogTime>,
     /// Numbers the starts of nodes and the requests.
     serial: u64,
     entries: u64,
@@ -98,6 +100,7 @@ impl Rig {
             survey: Default::default(),
             ages: Ages::default(),
             uses: BTreeMap::new(),
+            victims: BTreeMap::new(),
             serial: 0,
             entries: 0,
             grants: 0,
@@ -203,6 +206,11 @@ impl Rig {
         let (pace, rates, draining) = (self.pace(), BTreeMap::new(), BTreeSet::new());
         let uses = |slab| SlabUse { last_used: self.uses.get(&slab).copied().unwrap_or_default(), leased_until: None };
         let victims = state.cold_victims(need, pace, &rates, &draining, &mut self.ages, uses);
+        for victim in victims.iter().rev() {
+            let last_used = uses(victim.grant.sequence).last_used;
+            let holders = &state.grant_of(victim.grant).unwrap().holders;
+            self.victims.extend(holders.iter().map(|holder| (holder.region.node, last_used)));
+        }
         drop(state);
         for victims in victims.chunks(VICTIMS_AT_ONCE) {
             victims.iter().for_each(|victim| _ = self.uses.remove(&victim.grant.sequence));
@@ -232,7 +240,10 @@ impl Rig {
 
     fn preference(&mut self, writer: u64, number: u64) -> Vec<NodeId> {
         if self.now().0 >= self.survey.0 {
-            let nodes = self.locked(|rig| rig.shard.members());
+            let mut nodes = self.locked(|rig| rig.shard.members());
+            for (node, member) in &mut nodes {
+                member.victim_age = self.victims.get(node).map(|last_used| self.now().since(*last_used));
+            }
             let survey = Survey { nodes, homes: (WRITERS / WRITERS_PER_HOST).try_into().unwrap() };
             self.survey = (self.now().0 + SURVEY_EVERY_MS, survey, BTreeMap::new());
         }

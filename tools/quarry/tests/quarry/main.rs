@@ -4,6 +4,7 @@
 mod bench;
 mod browser;
 mod commands;
+mod completions;
 mod demo;
 mod deploy;
 mod docs;

@@ -24,9 +24,11 @@ use toolchain::Toolchain;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const COMMANDS: [&str; 2] = ["quarry", "raft-admin"];
 /// Where each shell looks for the completions of a command, below a prefix such as `/usr/local`.
-const COMPLETIONS: [(&str, &str); 3] = [
+const COMPLETIONS: [(&str, &str); 4] = [
     ("bash", "share/bash-completion/completions/{}"),
     ("zsh", "share/zsh/site-functions/_{}"),
+    // Debian's zsh looks here instead.
+    ("zsh", "share/zsh/vendor-completions/_{}"),
     ("fish", "share/fish/vendor_completions.d/{}.fish"),
 ];
 
