@@ -17,9 +17,12 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from functools import partial
 from itertools import count, islice
+from multiprocessing import get_context
 from pathlib import Path
+from typing import ClassVar
 
 import quarry_store
 
@@ -37,6 +40,9 @@ SIZES = [(128 << step // 8) * (8 + step % 8) for step in range(40)]
 SLAB_IDLE_SECONDS = 1.2
 BLOCK = secrets.token_bytes(16 << 10)
 CALL_SECONDS = 60
+CLIENTS_PER_PROCESS = 32
+# What a put and a get came to, and their seconds.
+Round = tuple[Counter[str], float]
 
 
 def connect(credentials: str = CREDENTIALS) -> quarry_store.Client:
@@ -154,35 +160,59 @@ def readers(_: argparse.Namespace) -> int:
     return int(misses > 0)
 
 
-def crowd(args: argparse.Namespace) -> int:
-    fleet, began = Fleet(metas=3, copies=2), time.monotonic()
-    fleet.join(args.nodes, 256)
-    fleet.cluster.create_namespaces()
-    report("the nodes start", nodes=args.nodes, seconds=round(time.monotonic() - began, 1))
-    pool, began = ThreadPoolExecutor(args.clients), time.monotonic()
-    clients = list(pool.map(lambda _: connect(), range(args.clients)))
-    spaces = [client.namespace(BLOCKS) for client in clients]
-    report("the clients start", clients=args.clients, seconds=round(time.monotonic() - began, 1))
-    written: list[list[str]] = [[] for _ in spaces]
-    faults = 0
+class Host:
+    """The clients of one process."""
 
-    def work(number: int) -> tuple[Counter[str], float]:
-        """Puts a batch, and gets the last batch of the next client."""
-        time.sleep(args.period * number / args.clients)
+    spaces: ClassVar[list[quarry_store.Namespace]] = []
+    written: ClassVar[dict[int, list[str]]] = {}
+
+    @classmethod
+    def connect(cls, clients: int) -> None:
+        with ThreadPoolExecutor(clients) as pool:
+            cls.spaces += pool.map(lambda _: connect().namespace(BLOCKS), range(clients))
+
+    @classmethod
+    def work(cls, period: float) -> list[Round]:
+        """Each client puts two batches, and after each gets the last batch of another client."""
+        numbers = range(len(cls.spaces))
+        with ThreadPoolExecutor(len(numbers)) as pool:
+            return [done for _ in range(2) for done in pool.map(partial(cls._round, period), numbers)]
+
+    @classmethod
+    def _round(cls, period: float, number: int) -> Round:
+        time.sleep(period * secrets.SystemRandom().random())
         keys, began = [secrets.token_hex(16) for _ in range(4)], time.monotonic()
         try:
-            spaces[number].put_many(dict.fromkeys(keys, BLOCK))
-            written[number] = keys
-            values = spaces[number].get_many(written[(number + 1) % args.clients])
+            cls.spaces[number].put_many(dict.fromkeys(keys, BLOCK))
+            cls.written[number] = keys
+            values = cls.spaces[number].get_many(cls.written.get((number + 1) % len(cls.spaces), keys))
             tally = Counter("hits" if value is not None and bytes(value) == BLOCK else "misses" for value in values)
         except quarry_store.QuarryError as error:
             tally = Counter([type(error).__name__])
         return tally, time.monotonic() - began
 
+
+def crowd(args: argparse.Namespace) -> int:
+    fleet, began = Fleet(metas=3, copies=2), time.monotonic()
+    fleet.join(args.nodes, 256)
+    fleet.cluster.create_namespaces()
+    report("the nodes start", nodes=args.nodes, seconds=round(time.monotonic() - began, 1))
+    sizes = [min(CLIENTS_PER_PROCESS, args.clients - first) for first in range(0, args.clients, CLIENTS_PER_PROCESS)]
+    hosts, began = [ProcessPoolExecutor(1, get_context("spawn")) for _ in sizes], time.monotonic()
+    for connected in [host.submit(Host.connect, size) for host, size in zip(hosts, sizes, strict=True)]:
+        connected.result(sandbox.TIMEOUT)
+    report("the clients start", clients=args.clients, seconds=round(time.monotonic() - began, 1))
+    faults = 0
+
     def phase(step: str) -> None:
         nonlocal faults
-        rounds: list[tuple[Counter[str], float]] = []
-        cpu = fleet.meta_seconds(lambda: [rounds.extend(pool.map(work, range(args.clients))) for _ in range(2)])
+        rounds: list[Round] = []
+
+        def work() -> None:
+            for done in [host.submit(Host.work, args.period) for host in hosts]:
+                rounds.extend(done.result(sandbox.TIMEOUT))
+
+        cpu = fleet.meta_seconds(work)
         tally = sum((tally for tally, _ in rounds), Counter[str]())
         ms = sorted(round(1000 * seconds) for _, seconds in rounds)
         faults += tally.total() - tally["hits"]
@@ -207,11 +237,13 @@ def main() -> None:
     parser.add_argument("--slabs", type=int, default=20_000, help="before the last joins [default: 20000]")
     parser.add_argument("--nodes", type=int, default=64, help="data nodes of the crowd, 3 to 128 [default: 64]")
     parser.add_argument("--clients", type=int, default=256, help="clients of the crowd [default: 256]")
-    parser.add_argument("--period", type=float, default=10, help="seconds between a client's batches [default: 10]")
+    parser.add_argument(
+        "--period", type=float, default=10, help="the longest pause of a client, in seconds [default: 10]"
+    )
     args = parser.parse_args()
     if not 3 <= args.nodes <= 128 or args.clients < 1 or args.period < 0:
         parser.error("the crowd needs 3 to 128 nodes, a client, and a period of 0 or more")
-    # All clients share this process.
+    # A process holds many clients, and each raises the limit only for its own endpoints.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     sandbox.run(lambda: cases[args.case](args))
 
