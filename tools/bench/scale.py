@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import ClassVar
 
 import quarry_store
-
 from fleet import sandbox
 from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, Cluster
 from fleet.network import FIRST_NODE, METAS, Network

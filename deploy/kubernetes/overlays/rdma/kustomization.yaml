@@ -1,6 +1,6 @@
-# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card, huge
-# pages and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. The host's address
-# must be the card's. Adapt the resource names of the card and of huge pages to your device plugin and kernel. The
+# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card
+# and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. The host's address
+# must be the card's. Adapt the resource name of the card to your device plugin. The
 # container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not lift that
 # limit for a non-root user.
 #
@@ -19,10 +19,7 @@ patches:
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PORTS, value: "10000-29999" } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/rdma~1hca, value: "1" }
-      - { op: add, path: /spec/template/spec/containers/0/resources/limits/hugepages-2Mi, value: 1Gi }
       - { op: add, path: /spec/template/spec/containers/0/securityContext/capabilities/add, value: [IPC_LOCK] }
-      - { op: add, path: /spec/template/spec/volumes/-, value: { name: hugepages, emptyDir: { medium: HugePages } } }
-      - { op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: { name: hugepages, mountPath: /dev/hugepages } }
   - target: { kind: NetworkPolicy, name: quarry-meta }
     patch: |
       - { op: test, path: /spec/ingress/0/ports/0/port, value: grpc }
