@@ -31,12 +31,19 @@ impl RecentLeases {
         let buckets = (values / VALUES_PER_BUCKET).next_power_of_two().max(BUCKETS_MIN);
         if self.0.read().len() < buckets {
             let table = iter::repeat_with(AtomicU64::default).take(buckets).collect();
-            *self.0.write() = table;
+            let mut current = self.0.write();
+            if current.len() < buckets {
+                *current = table;
+            }
         }
     }
 
     /// Records a lease of this value at `at`, with one atomic store.
     pub(crate) fn touch(&self, grant: GrantId, slot: SlotIndex, at: LogTime) {
+        if self.0.read().is_empty() {
+            // A new leader serves leases before its first round of eviction.
+            self.fit(0);
+        }
         if let Some((bucket, tag)) = bucket(&self.0.read(), grant, slot) {
             bucket.store(tag << 32 | coarse_time(at), Ordering::Relaxed);
         }
@@ -82,7 +89,6 @@ mod tests {
         let recent = RecentLeases::default();
         let (now, span) = (LogTime(1_000_000), Duration::from_secs(10));
         assert!(!recent.was_leased(grant(1), SlotIndex(0), now, span));
-        recent.fit(0);
         for slot in 0..100 {
             recent.touch(grant(7), SlotIndex(slot), now);
         }
