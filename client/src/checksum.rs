@@ -1,11 +1,92 @@
 //! CRC-32C of frame payloads.
 //!
-//! Checksumming touches every byte, so a payload that must also be copied is copied in the same pass.
+//! Checksumming touches every byte, so a payload that must also be copied is copied in the same pass. One core
+//! sums about 24 GB/s and a card moves 50, so a large call shares the work with other threads of its runtime.
 
+use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock, Weak};
+use tokio::{runtime::Handle, task::yield_now};
+
+/// A smaller payload is not worth the switch to another thread.
+pub(crate) const SHARED_BYTES_MIN: usize = 256 << 10;
+/// A smaller put is summed before a helper has woken up.
+const SHARED_CALL_BYTES_MIN: usize = 8 << 20;
+const HELPERS_MAX: usize = 8;
+/// The threads that are left to the call itself and to the rest of the client.
+const RESERVED_THREADS: usize = 2;
 
 /// Chunk size for copying, small enough that a chunk stays in the L1 cache between copy and checksum.
 const PIECE_BYTES: usize = 16 << 10;
+
+/// The length and the checksum of a payload.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sum {
+    pub(crate) bytes: u64,
+    pub(crate) crc: u32,
+}
+
+impl Sum {
+    pub(crate) fn of(payload: &[u8]) -> Self {
+        Self { bytes: payload.len() as u64, crc: of(payload) }
+    }
+}
+
+/// The checksum of a payload, computed by the first thread that wants it. It then no longer holds the payload.
+#[derive(Debug)]
+pub(crate) struct SharedSum {
+    payload: Mutex<Bytes>,
+    crc: OnceLock<u32>,
+}
+
+impl SharedSum {
+    /// Has helpers sum `payloads` in their order. Returns none if that does not pay.
+    pub(crate) fn start<'a>(payloads: impl Iterator<Item = &'a Bytes> + Clone) -> Vec<Arc<Self>> {
+        if payloads.clone().map(Bytes::len).sum::<usize>() < SHARED_CALL_BYTES_MIN || helpers() == 0 {
+            return Vec::new();
+        }
+        let sums: Vec<_> =
+            payloads.map(|it| Arc::new(Self { payload: Mutex::new(it.clone()), crc: OnceLock::new() })).collect();
+        // The call sums the first payload itself.
+        let queue = Arc::new(Mutex::new(Vec::from_iter(sums.iter().skip(1).map(Arc::downgrade)).into_iter()));
+        for _ in 0..helpers() {
+            let queue = Arc::clone(&queue);
+            let next = move || queue.lock().next().as_ref().and_then(Weak::upgrade);
+            tokio::spawn(async move {
+                while next().map(|sum| sum.get()).is_some() {
+                    yield_now().await;
+                }
+            });
+        }
+        sums
+    }
+
+    /// Waits for at most the rest of one payload's checksum.
+    pub(crate) fn get(&self) -> u32 {
+        *self.crc.get_or_init(|| of(&std::mem::take(&mut *self.payload.lock())))
+    }
+}
+
+/// How many other threads may work on the checksums of one call.
+pub(crate) fn helpers() -> usize {
+    Handle::current().metrics().num_workers().saturating_sub(RESERVED_THREADS).min(HELPERS_MAX)
+}
+
+/// Runs `work` on another thread of the runtime.
+pub(crate) async fn on_helper<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let task = tokio::spawn(async move {
+        // A new task is tied to its parent's thread until it has yielded once.
+        yield_now().await;
+        work()
+    });
+    match task.await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down, and drops the caller too.
+        Err(_) => std::future::pending().await,
+    }
+}
 
 pub(crate) fn of(bytes: &[u8]) -> u32 {
     narrow(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes))
@@ -53,5 +134,16 @@ mod tests {
             prop_assert_eq!(copied(bytes, &mut copy), crc32c::crc32c(bytes));
             prop_assert_eq!(bytes, &copy[..]);
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn helpers_sum_a_large_call_ahead_and_then_let_go_of_its_payloads() {
+        let payloads: Vec<Bytes> = (0..16).map(|byte| Bytes::from(vec![byte; 1 << 20])).collect();
+        assert!(SharedSum::start(payloads[..2].iter()).is_empty());
+        let sums = SharedSum::start(payloads.iter());
+        while sums[15].crc.get().is_none() {
+            yield_now().await;
+        }
+        assert!(sums.iter().zip(&payloads).all(|(sum, payload)| sum.get() == of(payload) && payload.is_unique()));
     }
 }

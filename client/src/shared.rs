@@ -5,7 +5,12 @@
 //! tasks are running.
 
 use crate::{
-    endpoints::{Endpoints, monitor, provider::LazyProvider, upkeep},
+    endpoints::{
+        Endpoints, monitor,
+        provider::LazyProvider,
+        rails::{self, Rails, host::LocalRails},
+        upkeep,
+    },
     limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::Session,
@@ -33,21 +38,23 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(session: Session) -> Result<Self, FabricError> {
+    pub(crate) fn new(session: Session, local: LocalRails) -> Result<Self, FabricError> {
         let session = Arc::new(session);
         let options = &session.options;
         let pool = || Pool::new(options.window_bytes);
         let write_window = pool()?;
         let read_window = pool()?;
         let values = pool()?;
+        let (rails, rail_jobs) = Rails::new(Arc::clone(&session), local);
         let endpoints = Arc::new(Endpoints::new(
             LazyProvider::new(options.provider.clone()),
-            options.fabric_bind,
+            rails,
             Arc::clone(&write_window),
             [&read_window, &values].map(Arc::clone),
             &session,
         ));
         tokio::spawn(monitor::run(Arc::clone(&session), Arc::clone(&endpoints)));
+        tokio::spawn(rails::monitor::run(Arc::clone(&session), Arc::clone(&endpoints), rail_jobs));
         tokio::spawn(upkeep::close_idle(Arc::clone(&session), Arc::clone(&endpoints)));
         let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);

@@ -1,7 +1,7 @@
 //! Data node configuration, validated once at startup.
 
 use crate::DataNodeError;
-use quarry_fabric::Provider;
+use quarry_fabric::{Provider, RailName};
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -123,6 +123,8 @@ pub struct DataNodeConfig {
     pub populate: bool,
     /// Local address of the fabric endpoints.
     pub fabric_bind: IpAddr,
+    /// Further rails. If there are any and `fabric_bind` is 127.0.0.1, the first takes its place.
+    pub rails: Vec<RailName>,
     /// The ports of the fabric endpoints. `None` lets the system choose.
     pub fabric_ports: Option<PortRange>,
     /// The libfabric provider. `None` selects the default for the installed library.
@@ -133,7 +135,7 @@ pub struct DataNodeConfig {
     pub heartbeat: Duration,
     /// Read key rotation interval, with 10% jitter. With `None`, keys rotate only on request.
     pub rotate_every: Option<Duration>,
-    /// Maximum number of open lanes. Additional writers share lanes.
+    /// Maximum number of open lanes on each rail. Additional writers share lanes.
     pub lanes_max: usize,
     /// `host:port` of this process's metrics server, if any. Reported by `NodeStatus`.
     pub admin_address: Option<String>,

@@ -28,6 +28,7 @@ mod backend;
 pub mod baseline;
 mod endpoint;
 mod error;
+mod interfaces;
 mod memory;
 mod metrics;
 mod process;
@@ -45,10 +46,11 @@ pub use endpoint::{
     activity::Activity,
     client::{ClientEndpoint, LocalBuffer},
     congestion::CongestionControl,
-    shared_domains::SharedDomains,
+    shared_domains::{Pinned, SharedDomains},
     wait::Wait,
 };
 pub use error::{FabricError, OperationError};
+pub use interfaces::{Interface, RailName, RailNameError, own_numa_node};
 pub use memory::{
     Memory, inherit_memory_on_fork,
     locked::lock_limit,

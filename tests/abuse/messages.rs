@@ -187,7 +187,7 @@ async fn data_node_survives_mutated_requests_and_arms_no_mutated_grant() {
     let node = fixture.node().to_owned();
 
     let granted = fixture.granted().await;
-    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone() };
+    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone(), rails: Vec::new() };
     let responses = send_mutants(&node, "/quarry.v1.DataNode/Arm", &arm, &mut seed).await;
     let armed: Vec<&String> = responses.accepted.iter().map(|(what, _)| what).collect();
     assert!(armed.is_empty() && responses.refused > 0, "a changed grant was armed: {armed:?}");
@@ -434,8 +434,12 @@ async fn mutated_durable_requests_lose_no_page() {
     let before: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
     let v1::JournaledCopy { grant, slot, .. } = before.items[0].journaled[0];
     let name = v1::PageName { namespace, key: key.clone(), version: version.clone(), number: 0, grant, slot };
-    let options =
-        v1::ReadOptions { by_rdma: true, range: Some(v1::PageRange { offset: 0, bytes: 5 }), released: vec![7] };
+    let options = v1::ReadOptions {
+        rail: 0,
+        by_rdma: true,
+        range: Some(v1::PageRange { offset: 0, bytes: 5 }),
+        released: vec![7],
+    };
     let read = v1::ReadPageRequest { name: Some(name.clone()), options: Some(options) };
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
     send_mutants(node, "/quarry.v1.Journal/ReleaseTickets", &v1::ReleaseTicketsRequest { tickets: vec![7] }, seed)
@@ -451,7 +455,13 @@ async fn mutated_durable_requests_lose_no_page() {
         .await;
     let ranges = v1::ReadRangesRequest { ranges: vec![v1::MemoryRange { region: 0, offset: 1 << 29, bytes: 4096 }] };
     send_mutants(node, "/quarry.v1.Replenish/ReadRanges", &ranges, seed).await;
-    send_mutants(node, "/quarry.v1.Stripes/OpenStripes", &v1::OpenStripesRequest { region: 0, stripes: 2 }, seed).await;
+    send_mutants(
+        node,
+        "/quarry.v1.Stripes/OpenStripes",
+        &v1::OpenStripesRequest { region: 0, stripes: 2, rail: 0 },
+        seed,
+    )
+    .await;
     let (decision, orphans) =
         (v1::decide_orphans_request::Decision::Discard.into(), vec![v1::OrphanId { namespace, key, version }]);
     let discard = v1::DecideOrphansRequest { shard: SHARD, decision, orphans };

@@ -158,7 +158,7 @@ async fn foreign_and_forged_grants_are_refused() {
     // Reuse one connection, because hundreds of handshakes would outlast the grant.
     let node = calls::data_node(raw.address(ONE)).await.unwrap();
     let arm = async |grant: Bytes| {
-        let request = v1::ArmRequest { grant, writer: id_bytes(raw.id.0) };
+        let request = v1::ArmRequest { grant, writer: id_bytes(raw.id.0), rails: Vec::new() };
         calls::reply(node.clone().arm(request)).await
     };
     // Changing any byte invalidates the leader's signature.

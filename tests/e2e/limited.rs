@@ -129,7 +129,7 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     let holder = owner.address(granted.grant.holders[0].region.node);
     let mut data = v1::data_node_client::DataNodeClient::new(calls::connect_as(&trust, holder).await.unwrap());
     let mut meta = v1::control_client::ControlClient::new(calls::connect_as(&trust, &owner.metas()[0]).await.unwrap());
-    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: id.clone() };
+    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: id.clone(), rails: Vec::new() };
     let commit = v1::CommitRequest { grant, writer: id.clone(), ..Default::default() };
     let close = v1::CloseRequest { grant, writer: id.clone(), drained: false };
     let seal = v1::SealRequest { grant, writer: id.clone(), ..Default::default() };

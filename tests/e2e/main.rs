@@ -23,6 +23,7 @@ mod observe;
 mod operators;
 mod pins;
 mod ports;
+mod rails;
 mod recorded;
 mod restores;
 mod revocations;

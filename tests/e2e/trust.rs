@@ -359,7 +359,7 @@ async fn writer_cannot_use_another_writers_grant() {
     let mut theirs =
         v1::data_node_client::DataNodeClient::new(calls::connect_as(&mallory, alice.address(node)).await.unwrap());
     // The requests are valid for alice but arrive with mallory's certificate.
-    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone() };
+    let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone(), rails: Vec::new() };
     let commit = v1::CommitRequest {
         grant,
         writer: writer.clone(),

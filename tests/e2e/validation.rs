@@ -65,7 +65,7 @@ async fn data_node_refuses_malformed_requests() {
     let writer = Bytes::from_static(&[1; 16]);
     let grant = Some(v1::GrantId { shard: 1, sequence: Some(v1::Ordinal { generation: 1, number: 1 << 40 }) });
     for garbage in [Vec::new(), vec![3], vec![0; 16], vec![0xff; 300], vec![3; 3 << 20]] {
-        let request = v1::ArmRequest { grant: garbage.into(), writer: writer.clone() };
+        let request = v1::ArmRequest { grant: garbage.into(), writer: writer.clone(), rails: Vec::new() };
         let result = calls::reply(node.arm(request)).await;
         assert!(matches!(result, Err(CallFailure::Refused(Refusal::Malformed(_)))), "{result:?}");
     }
@@ -198,7 +198,9 @@ async fn oversized_messages_are_refused() {
         }
         other => panic!("{other:?} in {status:?}"),
     };
-    too_large(node.arm(v1::ArmRequest { grant: huge.clone(), writer: Bytes::new() }).await.unwrap_err());
+    too_large(
+        node.arm(v1::ArmRequest { rails: Vec::new(), grant: huge.clone(), writer: Bytes::new() }).await.unwrap_err(),
+    );
     let mut control = calls::control(&meta).await.unwrap();
     let request = v1::CreateNamespaceRequest { name: String::from_utf8(huge.to_vec()).unwrap(), ..Default::default() };
     too_large(control.create_namespace(request).await.unwrap_err());
@@ -269,7 +271,11 @@ async fn every_method_refuses_a_message_of_the_wrong_type() {
         let channel = calls::channel(address).await.unwrap();
         for method in methods {
             for length in [1, 7, 200, 5_000] {
-                let message = v1::ArmRequest { grant: seed.bytes(length).into(), writer: seed.bytes(length).into() };
+                let message = v1::ArmRequest {
+                    grant: seed.bytes(length).into(),
+                    writer: seed.bytes(length).into(),
+                    rails: Vec::new(),
+                };
                 let result = send_wrong_type(channel.clone(), method, message).await;
                 let status = result.expect_err(method);
                 let typed = Refusal::from_status(&status).is_some();

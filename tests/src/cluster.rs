@@ -73,15 +73,16 @@ impl TestCluster {
         Self::start_with(|spec| small(spec, data_nodes, region_bytes)).await
     }
 
-    /// Like [`TestCluster::start_with`], with settings: `journal.*` and `origin.*` for the data nodes, and all others
-    /// for the meta nodes.
+    /// Like [`TestCluster::start_with`], with settings: `cache.*`, `fabric.*`, `journal.*` and `origin.*` for the data
+    /// nodes, and all others for the meta nodes.
     ///
     /// # Panics
     /// If a setting is invalid, or the cluster is not ready in time.
     pub async fn start_configured(settings: &[(&str, &str)], change: impl FnOnce(&mut LocalSpec)) -> Self {
         let configure = |local: &LocalCluster| {
             for (key, value) in settings {
-                let is_for_data_nodes = key.starts_with("journal.") || key.starts_with("origin.");
+                let is_for_data_nodes =
+                    ["cache.", "fabric.", "journal.", "origin."].iter().any(|it| key.starts_with(it));
                 for member in if is_for_data_nodes { local.data_nodes() } else { local.metas() } {
                     local.configure(member, key, value).unwrap_or_else(|error| panic!("{error}"));
                 }

@@ -190,7 +190,15 @@ impl RawWriter {
     /// # Errors
     /// If the holder refuses the request.
     pub async fn arm(&self, node: NodeId, granted: &Granted) -> CallResult<Armed> {
-        let request = self.messages().arm(granted);
+        self.arm_on(node, granted, Vec::new()).await
+    }
+
+    /// Like [`Self::arm`], on one of `rails`.
+    ///
+    /// # Errors
+    /// If the holder refuses the request.
+    pub async fn arm_on(&self, node: NodeId, granted: &Granted, rails: Vec<u32>) -> CallResult<Armed> {
+        let request = v1::ArmRequest { rails, ..self.messages().arm(granted) };
         let reply = calls::reply(calls::data_node(self.address(node)).await?.arm(request)).await?;
         Ok(reply.try_into().expect("a lane has an address"))
     }

@@ -24,7 +24,7 @@ const DEPTH: usize = 16;
 const OLD: u8 = 0x11;
 const NEW: u8 = 0x22;
 
-fn slot(namespace: NamespaceId) -> GrantParams {
+pub(crate) fn slot(namespace: NamespaceId) -> GrantParams {
     GrantParams { namespace, slot_size: SLOT, slots: 1, ttl: Duration::from_secs(30), avoid: Vec::new() }
 }
 
@@ -33,7 +33,7 @@ fn is_refused<T>(result: &Result<T, OperationError>) -> bool {
 }
 
 /// Takes all free memory until the shard grants the slab at `base` again.
-async fn granted_again(raw: &RawWriter, namespace: NamespaceId, base: u64) -> Granted {
+pub(crate) async fn granted_again(raw: &RawWriter, namespace: NamespaceId, base: u64) -> Granted {
     soon("the slab is granted again", async || {
         loop {
             let next = raw.grant(&slot(namespace)).await.ok()?;

@@ -7,5 +7,6 @@ mod closing;
 mod commands;
 mod fences;
 mod limits;
+mod rails;
 mod support;
 mod values;

@@ -50,6 +50,8 @@ pub const LANE_OPEN_TO_NEW: Duration = Duration::from_secs(5);
 pub const LANE_LIFE_MAX: Duration = Duration::from_secs(40);
 /// Maximum dedicated lanes per data node. Further writers share lanes.
 pub const LANES_MAX: usize = 256;
+/// The most rails of a data node: two for each of eight cards, and one for TCP, with room to spare.
+pub const RAILS_MAX: usize = 32;
 /// How long freed memory stays unused after its last possible lease has expired.
 pub const QUARANTINE: Duration = Duration::from_secs(2);
 /// How long outcomes are retained, in log time, after their grant closes. Clients rely on this value to conclude that a

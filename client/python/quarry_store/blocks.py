@@ -170,8 +170,11 @@ class BlockClient:
         return BlockStats(lookups, loads, stores, fields["limited"], connection)
 
     def register(self, memory: Data) -> None:
-        """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`."""
-        self._native.register(shared(memory))
+        """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`.
+
+        An RDMA card pins it before this returns, which takes about 80 ms per GB.
+        """
+        self._native.register(shared(memory)).wait()
 
     def lookup(self, keys: Iterable[Key], *, group: Key | None = None) -> Job:
         """Finds and locks blocks. A locked block can be loaded despite eviction and deletes.

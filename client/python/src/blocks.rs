@@ -37,6 +37,13 @@ struct Shared {
 }
 
 impl Shared {
+    /// Pins the engine's pool once the client is connected, outside any budget. The jobs report a failure.
+    async fn pin(&self) {
+        if let Ok(connection) = self.client.client() {
+            drop(self.registry.pin(&connection).await);
+        }
+    }
+
     fn lend(&self, loans: &Loans, blocks: &[Vec<Exported>]) -> Result<Vec<Vec<Buffer>>, Exception> {
         let client = self.client.client()?;
         // A card then registers memory outside the engine's pool one part at a time, as it reads.
@@ -63,9 +70,13 @@ impl From<blocks::Outcome> for Outcome {
 
 #[pymethods]
 impl Blocks {
-    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
-        self.0.get()?.registry.add(Exported::writable(buffer)?);
-        Ok(())
+    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let shared = self.0.get()?.clone();
+        shared.registry.add(Exported::writable(buffer)?);
+        Call::new(None, async move {
+            shared.pin().await;
+            Ok(())
+        })
     }
 
     fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<GroupName>) -> PyResult<Call> {
@@ -95,6 +106,7 @@ impl Blocks {
         let load = shared.client.load(&keys, group.map(|it| it.0));
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
+            shared.pin().await;
             let (buffers, refusal) = shared.lend(&loans, &blocks).map_or_else(|it| (vec![], Some(it)), |it| (it, None));
             // Without buffers the load misses at once, and still counts as a job.
             let Outcome { ok, error } = load.read_into(buffers).await.1.into();
@@ -108,16 +120,14 @@ impl Blocks {
         buffers: Vec<Vec<Bound<'_, PyAny>>>,
         group: Option<GroupName>,
     ) -> PyResult<Call> {
-        let Shared { client, registry } = self.0.get()?.clone();
+        let shared = self.0.get()?.clone();
         let (keys, blocks) = blocks(&keys, &buffers, Exported::readable)?;
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
-            if let Ok(connection) = client.client() {
-                registry.register(&connection);
-            }
+            shared.pin().await;
             let lend = |block: Vec<Exported>| block.into_iter().map(|buffer| loans.source(buffer)).collect();
             let blocks = keys.into_iter().zip(blocks.into_iter().map(lend)).collect();
-            Ok(Outcome::from(client.store(blocks, group.map(|it| it.0)).await))
+            Ok(Outcome::from(shared.client.store(blocks, group.map(|it| it.0)).await))
         })
     }
 

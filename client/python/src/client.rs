@@ -117,11 +117,13 @@ impl Client {
         Call::new(timeout, delete.boxed())
     }
 
-    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
-        let Connection { client, registry } = self.0.get()?;
+    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let Connection { client, registry } = self.0.get()?.clone();
         registry.add(Exported::writable(buffer)?);
-        registry.register(client);
-        Ok(())
+        Call::new(
+            None,
+            async move { Ok(registry.pin(&client).await.map_err(quarry_client::PutError::Fabric)?) }.boxed(),
+        )
     }
 
     fn stats(&self) -> PyResult<stats::Connection> {

@@ -3,7 +3,7 @@
 use crate::{failure::Exception, memory::Exported};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quarry_client::{Buffer, Buffers, Client};
+use quarry_client::{Buffer, Buffers, Client, FabricError};
 use quarry_fabric::Pool;
 use std::{
     ops::Range,
@@ -52,8 +52,18 @@ impl Registry {
     }
 
     /// Lets the puts of `client` send from all regions.
-    pub(crate) fn register(&self, client: &Client) {
+    fn register(&self, client: &Client) {
         self.0.lock().iter_mut().for_each(|region| region.register(client));
+    }
+
+    /// Registers all regions, and pins them on the cards that `client` uses.
+    pub(crate) async fn pin(&self, client: &Client) -> Result<(), FabricError> {
+        self.register(client);
+        let registered: Vec<Buffers> = self.0.lock().iter().filter_map(|region| region.registration.clone()).collect();
+        for buffers in registered {
+            buffers.pin().await?;
+        }
+        Ok(())
     }
 
     /// The pool that contains `addresses`, and their offset in it.

@@ -4,6 +4,7 @@ use crate::failure::{Exception, Kind};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use std::{
+    env,
     mem::ManuallyDrop,
     process,
     sync::atomic::{AtomicU32, Ordering},
@@ -11,7 +12,9 @@ use std::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-/// Limits the runtime's threads, because a host runs one engine process per GPU.
+/// Sets the number of the runtime's threads.
+const THREADS: &str = "QUARRY_THREADS";
+/// Limits their default number, because a host runs one engine process per GPU.
 const WORKERS_MAX: usize = 4;
 
 /// This process's ID. Every call checks it several times, so it is cached until a fork.
@@ -43,11 +46,19 @@ pub(crate) fn runtime(_gil: Python<'_>) -> PyResult<&'static Runtime> {
     }
 }
 
-fn start() -> std::io::Result<Runtime> {
+fn start() -> PyResult<Runtime> {
     // Large values live in registered memory, and a child may read those that it inherits.
     quarry_fabric::inherit_memory_on_fork();
-    let workers = thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, WORKERS_MAX);
-    Builder::new_multi_thread().worker_threads(workers).thread_name("quarry").enable_all().build()
+    Ok(Builder::new_multi_thread().worker_threads(workers()?).thread_name("quarry").enable_all().build()?)
+}
+
+fn workers() -> Result<usize, Exception> {
+    let text = env::var_os(THREADS).unwrap_or_default().to_string_lossy().trim().to_owned();
+    if text.is_empty() {
+        return Ok(thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, WORKERS_MAX));
+    }
+    let invalid = || Exception::invalid(format!("{THREADS} must be a number from 1 to 256, found {text:?}"));
+    text.parse().ok().filter(|threads| (1..=256).contains(threads)).ok_or_else(invalid)
 }
 
 /// A value that a forked child neither uses nor drops, because either would disturb the parent's connections.

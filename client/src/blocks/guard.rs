@@ -11,7 +11,12 @@ use crate::{
     session::paths::{Direction, Traffic},
     with_deadline,
 };
-use std::{slice, time::Duration};
+use futures::{StreamExt as _, stream::FuturesOrdered};
+use std::{
+    slice,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
@@ -23,6 +28,8 @@ const SLICE_KIB: u32 = 32 << 10;
 const PART_KIB_MIN: u32 = 32;
 /// Data in flight per direction. More would make concurrent slices exceed their budgets together.
 const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
+/// A slice is fast if it takes less than this fraction of its budget.
+const FAST_DIVISOR: u32 = 4;
 /// The longest wait for the window, in budgets.
 const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
@@ -52,6 +59,8 @@ pub(super) struct Guard {
     stores: Breaker,
     load_window: Semaphore,
     store_window: Semaphore,
+    /// By [`Route`], whether the last large slice was fast.
+    is_fast: [AtomicBool; 3],
 }
 
 impl Guard {
@@ -66,6 +75,7 @@ impl Guard {
             stores: Breaker::new(Duration::MAX, STORE_PROBE_PAUSE),
             load_window: Semaphore::new(WINDOW_KIB),
             store_window: Semaphore::new(WINDOW_KIB),
+            is_fast: Default::default(),
         }
     }
 
@@ -86,6 +96,36 @@ impl Guard {
         let _room = room.map_err(|_| BlockError::Queued { what: "transfers" })?;
         self.check(route)?;
         Ok(with_deadline(Instant::now() + self.budget, step).await)
+    }
+
+    /// Runs `step` for each of `slices`, and passes the results to `on_result` in order. Starts no further slice once that
+    /// has returned false.
+    ///
+    /// Two slices overlap, so that one moves bytes while the other waits for the meta nodes. On a path where a slice needs
+    /// much of its budget, they run one after the other.
+    pub(super) async fn run_slices<S, T, F: Future<Output = T>>(
+        &self,
+        route: Route,
+        slices: Vec<(u32, S)>,
+        step: impl Fn(S) -> F,
+        mut on_result: impl FnMut(Result<T, BlockError>) -> bool,
+    ) {
+        let (is_fast, step) = (&self.is_fast[route as usize], &step);
+        let run = |(kib, slice): (u32, S)| async move {
+            let timed = async { (Instant::now(), step(slice).await) };
+            let (began, result) = self.run(route, kib, timed).await?;
+            if kib >= SLICE_KIB / 2 {
+                is_fast.store(began.elapsed() < self.budget / FAST_DIVISOR, Ordering::Relaxed);
+            }
+            Ok(result)
+        };
+        let (mut waiting, mut running, mut goes_on) = (slices.into_iter(), FuturesOrdered::new(), true);
+        loop {
+            let width = if goes_on { 1 + usize::from(is_fast.load(Ordering::Relaxed)) } else { 0 };
+            running.extend(waiting.by_ref().take(width.saturating_sub(running.len())).map(run));
+            let Some(result) = running.next().await else { return };
+            goes_on &= on_result(result);
+        }
     }
 
     /// Whether a value has a copy on a node that is not silent.

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{Buffer, GetError, Key};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The caller's buffers, cut into the parts of their blocks.
@@ -82,17 +83,18 @@ pub(super) async fn load(
             parts.extend(pinned.parts.iter().cloned().zip(sizes).enumerate().map(part));
         }
     }
-    let mut is_refused = false;
-    for (kib, slice) in slices(parts, |part| part.bytes) {
-        is_refused = is_refused || {
-            let read = read(guard, &slice, targets, &mut outcome);
-            let result = guard.run(Route::Load, kib, read).await;
-            outcome.check(result).is_none()
-        };
-        if is_refused {
-            slice.iter().for_each(|part| outcome.ok[part.block] = false);
+    let mut unread = vec![0_usize; outcome.ok.len()];
+    parts.iter().for_each(|part| unread[part.block] += 1);
+    let targets = Mutex::new(targets);
+    let record = |result: Result<Found, BlockError>| {
+        let Some(results) = outcome.check(result) else { return false };
+        for (block, got) in results {
+            unread[block] -= usize::from(outcome.check(got) == Some(true));
         }
-    }
+        true
+    };
+    guard.run_slices(Route::Load, slices(parts, |part| part.bytes), |slice| read(guard, slice, &targets), record).await;
+    outcome.ok.iter_mut().zip(unread).for_each(|(is_ok, unread)| *is_ok &= unread == 0);
     outcome
 }
 
@@ -109,21 +111,26 @@ fn check_shape(sizes: impl Iterator<Item = usize> + Clone, pinned: &Pinned) -> R
     Err(BlockError::Invalid { why })
 }
 
-/// Reads `parts`, and marks the blocks of those that fail.
-async fn read(guard: &Guard, parts: &[Part], targets: &mut Targets, outcome: &mut Outcome) {
+/// For each part, its block and whether it was found.
+type Found = Vec<(usize, Result<bool, GetError>)>;
+
+async fn read(guard: &Guard, parts: Vec<Part>, targets: &Mutex<&mut Targets>) -> Found {
     let mut reads = Vec::new();
     for of_pin in parts.chunk_by(|one, next| Arc::ptr_eq(&one.pin, &next.pin)) {
+        let mut targets = targets.lock();
         let lend = |part: &Part| {
             (part.key.clone(), targets.parts[part.block][part.number].take().expect("each part is read once"))
         };
         reads.push(of_pin[0].pin.get_into_many(of_pin.iter().map(lend).collect()));
     }
     let results = join_all(reads).await;
+    let mut found = Vec::with_capacity(parts.len());
     for (Part { block, number, pin, key, .. }, (buffer, got)) in parts.iter().zip(results.into_iter().flatten()) {
-        targets.parts[*block][*number] = Some(buffer);
+        targets.lock().parts[*block][*number] = Some(buffer);
         if matches!(got, Err(GetError::Corrupt { .. })) {
             guard.discard(key.clone(), pin.version(key));
         }
-        outcome.ok[*block] &= outcome.check(got).flatten().is_some();
+        found.push((*block, got.map(|it| it.is_some())));
     }
+    found
 }

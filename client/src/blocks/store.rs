@@ -153,9 +153,15 @@ const fn vacant(version: Version, old: Option<Manifest>) -> Need {
 async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outcome: &mut Outcome) -> Vec<Written> {
     let count = values.len();
     let mut written = Vec::new();
-    for (kib, slice) in slices(values, |item| item.bytes.len()) {
-        let put = async { (Instant::now(), namespace.put_many(slice).await) };
-        let Some((began, results)) = outcome.check(guard.run(Route::Store, kib, put).await) else { break };
+    let put = |slice: Vec<PutItem>| async { (Instant::now(), namespace.put_many(slice).await) };
+    let slices = slices(values, |item| item.bytes.len());
+    let mut lengths = Vec::from_iter(slices.iter().map(|(_, slice)| slice.len())).into_iter();
+    let record = |result: Result<(Instant, Vec<Result<Version, PutError>>), BlockError>| {
+        let length = lengths.next().expect("each slice has one result");
+        let Some((began, results)) = outcome.check(result) else {
+            written.resize(written.len() + length, Written::No);
+            return false;
+        };
         let first = written.len();
         let partly = results.iter().any(Result::is_ok);
         for result in results {
@@ -174,10 +180,9 @@ async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outco
                 }
             });
         }
-        if written[first..].iter().any(|it| matches!(it, Written::No | Written::Maybe)) {
-            break;
-        }
-    }
+        !written[first..].iter().any(|it| matches!(it, Written::No | Written::Maybe))
+    };
+    guard.run_slices(Route::Store, slices, put, record).await;
     written.resize(count, Written::No);
     written
 }

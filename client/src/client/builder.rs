@@ -3,6 +3,7 @@
 use super::Client;
 use crate::{
     config::{cluster::Cluster, locality::Locality, options::Options},
+    endpoints::rails::host::LocalRails,
     error::ConnectError,
     session::{Session, control::Control},
     shared::Shared,
@@ -32,12 +33,21 @@ pub struct ClientBuilder {
     congestion_control: Option<CongestionControl>,
     silence_limit: Option<Duration>,
     avoidance: Option<Duration>,
+    rails: Option<Vec<String>>,
 }
 
 impl ClientBuilder {
     pub(super) fn new(cluster: Cluster) -> Self {
         let options = Options::default();
-        Self { cluster, options, locality: None, congestion_control: None, silence_limit: None, avoidance: None }
+        Self {
+            cluster,
+            options,
+            locality: None,
+            congestion_control: None,
+            silence_limit: None,
+            avoidance: None,
+            rails: None,
+        }
     }
 
     /// Replaces all [`Options`], including those that earlier calls have set. The rarely changed ones have no method.
@@ -73,6 +83,13 @@ impl ClientBuilder {
     pub const fn fabric_bind(mut self, fabric_bind: IpAddr) -> Self {
         self.options.fabric_bind = Some(fabric_bind);
         self
+    }
+
+    /// Limits the fabric to these interfaces, subnets or addresses of this host, instead of those in `$QUARRY_RAILS`.
+    ///
+    /// By default the client uses every rail of a data node that it can reach, and prefers the cards of its NUMA node.
+    pub fn rails(self, rails: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { rails: Some(rails.into_iter().map(Into::into).collect()), ..self }
     }
 
     /// States where the client runs, instead of `$QUARRY_HOST` and `$QUARRY_ZONE`.
@@ -115,15 +132,17 @@ impl ClientBuilder {
     /// rejects the other's certificate, or a setting is invalid.
     pub fn connect(self) -> BoxFuture<'static, Result<Client, ConnectError>> {
         Box::pin(async move {
-            let Self { cluster, options, locality, congestion_control, silence_limit, avoidance } = self;
+            let Self { cluster, options, locality, congestion_control, silence_limit, avoidance, rails } = self;
             let locality = locality.map_or_else(|| Locality::default().or_environment(), Ok)?;
             options.check()?;
+            let rails = LocalRails::new(rails, &options)?;
             let deadline = options.deadline();
             let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
             let counters = Arc::new(Counters::default());
             let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
             control.describe(deadline).await?;
-            let client = Client { shared: Arc::new(Shared::new(Session::new(options, locality, control, counters))?) };
+            let client =
+                Client { shared: Arc::new(Shared::new(Session::new(options, locality, control, counters), rails)?) };
             if let Some(algorithm) = congestion_control {
                 client.set_congestion_control(algorithm);
             }

@@ -2,11 +2,12 @@
 
 use crate::endpoints::Endpoints;
 use bytes::Bytes;
-use quarry_fabric::{FabricError, Pool, Span};
+use quarry_fabric::{FabricError, Pinned, Pool, Span};
 use std::{
     fmt,
     sync::{Arc, Weak},
 };
+use tokio::sync::OnceCell;
 
 const EXCLUSIVE: &str = "an operation releases its span before it reports completion";
 
@@ -28,6 +29,7 @@ pub struct Buffer {
 struct RegisteredPool {
     pool: Arc<Pool>,
     endpoints: Weak<Endpoints>,
+    pinned: OnceCell<Vec<Pinned>>,
 }
 
 impl Drop for RegisteredPool {
@@ -41,7 +43,26 @@ impl Drop for RegisteredPool {
 impl Buffers {
     pub(crate) fn new(endpoints: &Arc<Endpoints>, pool: Arc<Pool>) -> Self {
         endpoints.keep_pool(&pool);
-        Self { registered: Arc::new(RegisteredPool { pool, endpoints: Arc::downgrade(endpoints) }) }
+        Self {
+            registered: Arc::new(RegisteredPool {
+                pool,
+                endpoints: Arc::downgrade(endpoints),
+                pinned: OnceCell::new(),
+            }),
+        }
+    }
+
+    /// Pins the pool on the RDMA cards that this client uses. Does nothing over TCP, or the second time.
+    ///
+    /// Otherwise the first transfer on each card pins it within its own deadline, which takes about 80 ms per GB. This
+    /// call waits for the cards however long they take.
+    ///
+    /// # Errors
+    /// [`FabricError`], for example at the limit of locked memory.
+    pub async fn pin(&self) -> Result<(), FabricError> {
+        let RegisteredPool { pool, endpoints, pinned } = &*self.registered;
+        let endpoints = endpoints.upgrade().ok_or(FabricError::Closed { what: "client" })?;
+        pinned.get_or_try_init(|| Box::pin(endpoints.pin(pool))).await.map(drop)
     }
 
     /// Waits for `bytes` contiguous bytes, in FIFO order and without a timeout. The buffer is not zeroed.

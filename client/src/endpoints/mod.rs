@@ -1,4 +1,4 @@
-//! Fabric endpoints. Each data node gets a write endpoint and a read endpoint per stripe, opened
+//! Fabric endpoints. Each data node gets a write endpoint and a read endpoint per rail and stripe, opened
 //! on first use and closed when idle.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
@@ -9,11 +9,15 @@ pub(crate) mod buffers;
 pub(crate) mod flow;
 pub(crate) mod monitor;
 pub(crate) mod peer_settings;
+pub(crate) mod pinning;
 pub(crate) mod probe;
 pub(crate) mod provider;
+pub(crate) mod rails;
+mod source;
 pub(crate) mod upkeep;
 
 pub(crate) use crate::session::paths::Direction;
+pub(crate) use source::Source;
 
 use crate::{
     session::{
@@ -29,20 +33,19 @@ use parking_lot::Mutex;
 use peer_settings::PeerSettings;
 use provider::{LazyProvider, NotReady};
 use quarry_fabric::{
-    ClientEndpoint, CongestionControl, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces,
-    Pool, Provider, RemoteSpan, SharedDomains, Wait, has_card,
+    Activity, ClientEndpoint, CongestionControl, EndpointConfig, FabricAddress, FabricError, LocalBuffer,
+    OperationError, Pieces, Pool, Provider, RemoteSpan, SharedDomains, Wait,
 };
-use quarry_proto::v1;
-use quarry_wire::{
-    ids::{NodeId, RegionEpoch},
-    region::RegionRecord,
-};
+use quarry_wire::ids::NodeId;
+use rails::{RailKey, Rails, Route};
 use std::{
     collections::{BTreeSet, HashMap},
     convert::Infallible,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     pin::{Pin, pin},
-    sync::{Arc, LazyLock},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -53,8 +56,8 @@ const ABORT_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     provider: LazyProvider,
-    /// The local address to bind. If unset, the route to each peer determines it.
-    bind: Option<IpAddr>,
+    pub(crate) rails: Rails,
+    has_used_card: AtomicBool,
     write_window: Arc<Pool>,
     /// Pools that stay registered: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
@@ -62,13 +65,22 @@ pub(crate) struct Endpoints {
     counters: Arc<Counters>,
     domains: Arc<SharedDomains>,
     settings: PeerSettings,
-    flows: Mutex<HashMap<(NodeId, Direction), Arc<Flow>>>,
-    /// By node, direction and stripe.
-    open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
+    flows: Mutex<HashMap<(NodeId, u32, Direction), Arc<Flow>>>,
+    open: Mutex<HashMap<Way, Arc<ClientEndpoint>>>,
+    replaced: Mutex<Vec<(Way, Weak<ClientEndpoint>)>>,
     /// Counts the aborts of reads, and is locked during each.
     aborts: Mutex<u64>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
+}
+
+/// Names an endpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+struct Way {
+    node: NodeId,
+    direction: Direction,
+    rail: u32,
+    stripe: usize,
 }
 
 /// The remote side of a write.
@@ -80,27 +92,15 @@ pub(crate) struct Target<'a> {
     /// Remote address of the first byte.
     pub(crate) at: u64,
     pub(crate) key: u64,
+    pub(crate) rail: u32,
     /// The local endpoint that connects to `address`.
     pub(crate) stripe: usize,
-}
-
-/// A region to read from.
-#[derive(Debug)]
-pub(crate) struct Source {
-    node: NodeId,
-    /// The epoch of the region record that supplied the address and key.
-    pub(crate) epoch: RegionEpoch,
-    /// The local endpoint and the remote address of each stripe.
-    stripes: Vec<(Arc<ClientEndpoint>, FabricAddress)>,
-    /// Remote address of the region's first byte.
-    base: u64,
-    key: u64,
 }
 
 impl Endpoints {
     pub(crate) fn new(
         provider: LazyProvider,
-        bind: Option<IpAddr>,
+        rails: Rails,
         write_window: Arc<Pool>,
         readers: [Arc<Pool>; 2],
         session: &Arc<Session>,
@@ -108,7 +108,9 @@ impl Endpoints {
         let readers = Mutex::new(readers.into());
         Self {
             provider,
-            bind,
+            rails,
+            has_used_card: AtomicBool::new(false),
+            replaced: Mutex::default(),
             write_window,
             readers,
             session: Arc::clone(session),
@@ -145,15 +147,15 @@ impl Endpoints {
     ) -> Result<(), OperationError> {
         let bytes = bytes as u64;
         let remote = RemoteSpan { address: target.at, key: target.key, len: bytes };
-        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, target.stripe)
-        {
+        let way = Way { node: target.node, direction: Direction::Write, rail: target.rail, stripe: target.stripe };
+        let outcome = match self.endpoint(way, target.address, target.provider) {
             Ok(endpoint) => {
                 let write = pin!(match (pieces.cloned(), lent) {
                     (head, Some(lent)) => Either::Left(endpoint.write_lent(target.address, head, lent, remote, wait)),
                     (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
                     (None, None) => unreachable!("a write has bytes"),
                 });
-                let outcome = self.guard(target.node, Direction::Write, &endpoint, write).await;
+                let outcome = self.guard(way, &endpoint, write).await;
                 // `net` waits forever on a lane that closed during the handshake, even once a new lane has its port.
                 let is_stuck = outcome == Err(OperationError::NotStarted) && endpoint.in_flight() == 0;
                 if is_stuck && !endpoint.provider().is_card() {
@@ -172,21 +174,24 @@ impl Endpoints {
         outcome
     }
 
-    /// The transfers with `node` in one direction.
-    pub(crate) fn flow(&self, node: NodeId, direction: Direction) -> Arc<Flow> {
-        Arc::clone(self.flows.lock().entry((node, direction)).or_default())
+    /// The transfers with `node` on one rail in one direction.
+    pub(crate) fn flow(&self, node: NodeId, rail: u32, direction: Direction) -> Arc<Flow> {
+        Arc::clone(self.flows.lock().entry((node, rail, direction)).or_default())
     }
 
-    /// The speed of each path that has carried large transfers in `direction`.
+    /// The speed of each node that has carried large transfers in `direction`, on its fastest rail.
     pub(crate) fn paces(&self, direction: Direction) -> Vec<(NodeId, Pace)> {
         let flows = self.flows.lock();
-        let flows = flows.iter().filter(|((_, of), _)| *of == direction);
-        flows.filter_map(|((node, _), flow)| Some((*node, flow.pace()?))).collect()
+        let flows = flows.iter().filter(|((.., of), _)| *of == direction);
+        let mut paces: Vec<_> = flows.filter_map(|((node, ..), flow)| Some((*node, flow.pace()?))).collect();
+        paces.sort_unstable_by_key(|(node, pace)| (*node, pace.per_mib));
+        paces.dedup_by_key(|(node, _)| *node);
+        paces
     }
 
-    /// When an operation in `direction` last succeeded at `node`.
-    pub(crate) fn last_completion(&self, node: NodeId, direction: Direction) -> Option<Instant> {
-        self.flows.lock().get(&(node, direction))?.activity.last_completion()
+    /// When an operation in `direction` last succeeded on a rail of `node`.
+    pub(crate) fn last_completion(&self, node: NodeId, rail: u32, direction: Direction) -> Option<Instant> {
+        self.flows.lock().get(&(node, rail, direction))?.activity.last_completion()
     }
 
     /// Over how many stripes this client can reach a node that uses `provider`.
@@ -195,104 +200,56 @@ impl Endpoints {
         own.map_or(1, |own| own.stripes())
     }
 
-    /// Prepares to read the region that `record` describes, also through its `further` stripes.
-    pub(crate) fn source(&self, record: &RegionRecord, further: Vec<FabricAddress>) -> Result<Source, FabricError> {
-        let node = record.region.node;
-        let first = FabricAddress::from_bytes(record.address.as_bytes())?;
-        let open = |(stripe, address)| {
-            Ok((self.endpoint(node, &address, &record.provider, Direction::Read, stripe)?, address))
-        };
-        let stripes = [first].into_iter().chain(further).enumerate().map(open).collect::<Result<_, FabricError>>()?;
-        Ok(Source { node, epoch: record.epoch, stripes, base: record.base, key: record.read_key })
-    }
-
-    /// Prepares to read the bytes that `node` has staged. They begin at offset 0, and belong to no region record.
-    pub(crate) fn staged_source(&self, node: NodeId, staged: &v1::StagedPage) -> Result<Source, FabricError> {
-        let address = FabricAddress::from_bytes(&staged.address)?;
-        let stripes = vec![(self.endpoint(node, &address, &staged.provider, Direction::Read, 0)?, address)];
-        Ok(Source { node, epoch: RegionEpoch(0), stripes, base: staged.start, key: staged.read_key })
-    }
-
-    /// Whether many reads can target `pool`. A card would register all of it for each, unless it is kept.
-    pub(crate) fn is_cheap_target(&self, pool: &Arc<Pool>) -> bool {
-        let is_kept = self.readers.lock().iter().any(|kept| Arc::ptr_eq(kept, pool));
-        is_kept || !has_card()
-    }
-
-    /// Whether a write can send `bytes` from where they are. A card would register them first, unless their pool is kept.
-    pub(crate) fn is_cheap_source(&self, bytes: &[u8]) -> bool {
-        static HAS_CARD: LazyLock<bool> = LazyLock::new(has_card);
-        !*HAS_CARD || self.readers.lock().iter().any(|kept| kept.contains(bytes))
-    }
-
-    /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
-    /// Workers with consecutive numbers use different stripes.
-    pub(crate) async fn read(
-        &self,
-        source: &Source,
-        worker: usize,
-        offset: u64,
-        bytes: u64,
-        local: Pieces<LocalBuffer>,
-        wait: Wait,
-    ) -> Result<(), OperationError> {
-        let remote = RemoteSpan { address: source.base + offset, key: source.key, len: bytes };
-        let (endpoint, address) = &source.stripes[worker % source.stripes.len()];
-        let began = Instant::now();
-        let outcome = loop {
-            let aborts = *self.aborts.lock();
-            let read = pin!(endpoint.read(address, local.clone(), remote, wait));
-            let outcome = self.guard(source.node, Direction::Read, endpoint, read).await;
-            if outcome.is_ok() || *self.aborts.lock() == aborts {
-                break outcome;
-            }
-        };
-        match &outcome {
-            Ok(()) => {
-                self.paths().record_success(source.node, Direction::Read);
-                self.counters.reads.add(1);
-                self.counters.read_bytes.add(bytes);
-            }
-            Err(error) => self.record_failed_read(source.node, began, error),
-        }
-        outcome
-    }
-
-    fn record_failed_read(&self, node: NodeId, began: Instant, error: &OperationError) {
-        self.counters.failures.add(1);
-        if error.local_cause().is_some() || self.paths().skips(node, Traffic::Transfer(Direction::Read)) {
-            return;
-        }
-        self.settings.forget(node);
-        if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
-            self.paths().record_read_timeout(node, began);
-        } else {
-            self.paths().record_refused_read(node);
-        }
-    }
-
-    /// Awaits a `transfer` of `endpoint`, and ends it early if its path is skipped or `node` would never accept the
-    /// connection. To the caller, a skip is an early timeout.
+    /// Awaits a `transfer` of `endpoint`, and ends it early if its path is skipped, its rail has failed, or the node would
+    /// never accept the connection. To the caller, a skip is an early timeout.
     async fn guard(
         &self,
-        node: NodeId,
-        direction: Direction,
+        way: Way,
         endpoint: &ClientEndpoint,
         transfer: Pin<&mut impl Future<Output = Result<(), OperationError>>>,
     ) -> Result<(), OperationError> {
-        let traffic = Traffic::Transfer(direction);
-        if self.paths().skips(node, traffic) {
+        let (node, traffic) = (way.node, Traffic::Transfer(way.direction));
+        let has_rail_failed = self.rails.has_failed(node, way.rail);
+        if self.paths().skips(node, traffic) || has_rail_failed == Some(true) {
             return Err(OperationError::NotStarted);
         }
         let abort = async { Box::pin(self.abort_when_skipped(node, traffic, endpoint)).await };
+        let stalled = async {
+            sleep(rails::monitor::stall(&self.session)).await;
+            Box::pin(self.abort_when_rail_fails(way, endpoint)).await
+        };
         let outcome = tokio::select! {
             biased;
             outcome = self.settings.guard(node, endpoint, transfer) => outcome,
             never = abort, if self.paths().limits().is_some() => match never {},
+            never = stalled, if has_rail_failed.is_some() => match never {},
         };
         match outcome {
             Err(OperationError::Closed) if self.paths().skips(node, traffic) => Err(OperationError::Deadline),
             outcome => outcome,
+        }
+    }
+
+    async fn abort_when_rail_fails(&self, way: Way, endpoint: &ClientEndpoint) -> Infallible {
+        let Way { node, direction, rail, .. } = way;
+        let stall = rails::monitor::stall(&self.session);
+        loop {
+            let is_quiet = self.last_completion(node, rail, direction).is_none_or(|at| at.elapsed() >= stall);
+            if is_quiet && self.rails.judge(node, rail).await {
+                endpoint.abort();
+            }
+            sleep(if self.rails.has_failed(node, rail) == Some(true) { ABORT_PAUSE } else { stall }).await;
+        }
+    }
+
+    /// Whether the rail is to blame for a transfer that ended with `error`. May probe it, within `wait`.
+    pub(crate) async fn is_rail_at_fault(&self, node: NodeId, rail: u32, error: &OperationError, wait: Wait) -> bool {
+        match self.rails.has_failed(node, rail) {
+            // A transfer that timed out has had its rail probed.
+            Some(false) if !matches!(error, OperationError::Deadline | OperationError::NotStarted) => {
+                Box::pin(wait.restarted().run(&Activity::default(), self.rails.judge(node, rail))).await == Some(true)
+            }
+            known => known == Some(true),
         }
     }
 
@@ -333,8 +290,11 @@ impl Endpoints {
 
     fn matching(&self, is_wanted: impl Fn(NodeId, Direction) -> bool) -> Vec<Arc<ClientEndpoint>> {
         let open = self.open.lock();
-        let wanted = open.iter().filter(|((node, direction, _), _)| is_wanted(*node, *direction));
-        wanted.map(|(_, it)| Arc::clone(it)).collect()
+        let mut replaced = self.replaced.lock();
+        replaced.retain(|(_, endpoint)| endpoint.strong_count() > 0);
+        let replaced = replaced.iter().filter_map(|(way, endpoint)| Some((way, endpoint.upgrade()?)));
+        let all = open.iter().map(|(way, endpoint)| (way, Arc::clone(endpoint))).chain(replaced);
+        all.filter(|(way, _)| is_wanted(way.node, way.direction)).map(|(_, endpoint)| endpoint).collect()
     }
 
     /// Backs off from a node after a failed write or Arm.
@@ -365,10 +325,10 @@ impl Endpoints {
     }
 
     /// Like [`Self::abort_reads`], for one node.
-    pub(crate) fn abort_reads_from(&self, source: &Source) {
+    pub(crate) fn abort_reads_from(&self, node: NodeId) {
         let mut aborts = self.aborts.lock();
         *aborts += 1;
-        source.stripes.iter().for_each(|(endpoint, _)| endpoint.abort());
+        self.matching(|from, direction| (from, direction) == (node, Direction::Read)).iter().for_each(|it| it.abort());
     }
 
     /// Records that a slab is armed through this lane.
@@ -406,43 +366,54 @@ impl Endpoints {
         }
     }
 
-    fn endpoint(
-        &self,
-        node: NodeId,
-        address: &FabricAddress,
-        provider: &str,
-        direction: Direction,
-        stripe: usize,
-    ) -> Result<Arc<ClientEndpoint>, FabricError> {
+    fn endpoint(&self, way: Way, address: &FabricAddress, provider: &str) -> Result<Arc<ClientEndpoint>, FabricError> {
+        let Way { node, direction, rail, stripe } = way;
+        let route = self.rails.route(node, rail);
         // Always lock `readers` before `open`, so that a new endpoint cannot miss a concurrently registered pool.
         let readers = self.readers.lock();
         let mut open = self.open.lock();
-        if let Some(endpoint) = open.get(&(node, direction, stripe)) {
+        // The route of rail 0 changes once the rails are known, and any route when the node restarts with others.
+        let fits = |endpoint: &&Arc<ClientEndpoint>| {
+            route
+                .as_ref()
+                .is_none_or(|it| it.local == endpoint.bind() && is_same_provider(endpoint.provider(), provider))
+        };
+        if let Some(endpoint) = open.get(&way).filter(fits) {
             return Ok(Arc::clone(endpoint));
         }
         let used = open.values().map(|endpoint| endpoint.provider()).find(|used| used.name() == provider);
         let provider = used.cloned().map_or_else(|| self.provider_for(provider), Ok)?;
-        let config = self.config(provider, address);
-        let endpoint = ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains);
-        let endpoint = Arc::new(endpoint.reporting_to(&self.flow(node, direction).activity));
+        self.has_used_card.fetch_or(provider.is_card(), Ordering::Relaxed);
+        let config = self.config(provider, route.as_ref(), address);
+        let endpoint = ClientEndpoint::of_stripe(config, rail as usize + stripe).sharing(&self.domains);
+        let endpoint = Arc::new(endpoint.reporting_to(&self.flow(node, rail, direction).activity));
         if direction == Direction::Write {
             endpoint.keep_pool(&self.write_window);
         }
         readers.iter().for_each(|pool| endpoint.keep_pool(pool));
-        open.insert((node, direction, stripe), Arc::clone(&endpoint));
+        if let Some(replaced) = open.insert(way, Arc::clone(&endpoint)) {
+            // Its transfers may go on, and must still be found by an abort.
+            self.replaced.lock().push((way, Arc::downgrade(&replaced)));
+        }
         upkeep::make_room_for(open.len());
         Ok(endpoint)
     }
 
     /// An endpoint that carries no transfer and belongs to the caller.
-    fn separate_endpoint(&self, address: &FabricAddress, provider: &str) -> Result<ClientEndpoint, FabricError> {
-        Ok(ClientEndpoint::new(self.config(self.provider_for(provider)?, address)).sharing(&self.domains))
+    fn separate_endpoint(
+        &self,
+        node: NodeId,
+        key: &RailKey,
+        address: &FabricAddress,
+    ) -> Result<ClientEndpoint, FabricError> {
+        let config = self.config(self.provider_for(&key.provider)?, self.rails.route(node, key.rail).as_ref(), address);
+        Ok(ClientEndpoint::new(config).sharing(&self.domains))
     }
 
-    fn config(&self, provider: Provider, address: &FabricAddress) -> EndpointConfig {
+    fn config(&self, provider: Provider, route: Option<&Route>, address: &FabricAddress) -> EndpointConfig {
         EndpointConfig {
+            bind: route.map_or_else(|| self.rails.local.address_towards(provider.name(), address.ip()), |it| it.local),
             provider: provider.with_congestion_control(self.provider.congestion_control.lock().clone()),
-            bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
             port: None,
             spin: EndpointConfig::SPIN,
         }
@@ -459,17 +430,6 @@ impl Endpoints {
 fn is_same_provider(own: &Provider, named: &str) -> bool {
     let sockets = ["net", "tcp"];
     named == own.name() || sockets.contains(&named) && sockets.contains(&own.name())
-}
-
-const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-
-/// The local address that routes to `peer`. Sends no packets.
-fn local_address_towards(peer: IpAddr) -> Option<IpAddr> {
-    let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    // The port does not matter: connecting a datagram socket only chooses a route.
-    socket.connect((peer, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 /// The minimum throughput that operation timeouts allow for.

@@ -6,7 +6,7 @@
 use crate::session::Session;
 use parking_lot::Mutex;
 use quarry_fabric::{ClientEndpoint, FabricError, OperationError};
-use quarry_proto::{rpc, v1};
+use quarry_proto::rpc;
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -56,7 +56,7 @@ impl PeerSettings {
     async fn difference(&self, node: NodeId, endpoint: &ClientEndpoint) -> Option<FabricError> {
         sleep(STALL).await;
         let until = Instant::now() + self.session.options.attempt_timeout;
-        let call = self.session.control.try_node(node, rpc::describe_fabric(&v1::DescribeFabricRequest {}), until);
+        let call = self.session.control.try_node(node, rpc::describe_fabric(&Default::default()), until);
         let settings = call.await.ok()?.settings;
         let difference = endpoint.provider().shared_settings().into_iter().find_map(|(variable, ours)| {
             let theirs = settings.iter().find(|it| it.variable == variable && it.value != ours)?.value.clone();

@@ -3,7 +3,7 @@
 //! Neither would do alone. A firewall may pass only gRPC, and an RDMA card serves reads for a frozen process. The read
 //! uses an endpoint of its own, so that it neither queues behind transfers nor ends them. Its bytes are discarded.
 
-use super::{Endpoints, provider::NotReady};
+use super::{Endpoints, provider::NotReady, rails::RailKey};
 use crate::session::{Session, retry::Fault};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -12,14 +12,11 @@ use quarry_proto::{
     rpc::{self, Reply as _},
     v1,
 };
-use quarry_wire::{
-    ids::{NodeId, RegionId, RegionIndex},
-    region::RegionRecord,
-};
+use quarry_wire::{ids::NodeId, region::RegionRecord};
 use std::{collections::BTreeMap, future::pending, pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// More than a jumbo frame, so that a wrong MTU fails the probe.
+/// More than a jumbo frame, so that a wrong MTU fails the probe. Every region is larger.
 const PROBE_BYTES: u16 = 16 << 10;
 const NO_ANSWER: &str = "no answer in time";
 
@@ -95,6 +92,7 @@ pub(crate) struct Prober<'a> {
 }
 
 struct Connection {
+    rail: u32,
     endpoint: ClientEndpoint,
     buffer: Arc<Memory>,
 }
@@ -126,16 +124,26 @@ impl<'a> Prober<'a> {
             record = self.record(node, deadline) => record?,
             () = &mut patience => return Err(PathError::NoReply { why: NO_ANSWER.to_owned() }),
         };
-        let address = FabricAddress::from_bytes(record.address.as_bytes())?;
+        let rails = &self.endpoints.rails;
+        if rails.is_unprepared(&record, true) {
+            rails.prepare(&record, true, deadline).await;
+        }
+        let key = rails.for_read(&record, 0).pop().unwrap_or_else(|| RailKey::of_record(&record));
+        let address = FabricAddress::from_bytes(&key.address)?;
         let why = tokio::select! {
             biased;
-            read = self.read(&record, &address, deadline) => match read {
+            read = self.read(node, &key, deadline) => match read {
                 Ok(()) => return Ok(()),
                 Err(OperationError::Invalid(error)) => return Err(error.into()),
                 Err(error) => error.to_string(),
             },
             () = &mut patience => NO_ANSWER.to_owned(),
         };
+        if rails.judge(node, key.rail).await {
+            return Err(PathError::NotProbed {
+                why: format!("its rail at {address} has failed, and the others take over"),
+            });
+        }
         match self.record(node, Instant::now() + recheck).await {
             Ok(newer) if newer != record => Err(PathError::NotProbed { why: "its read key has changed".to_owned() }),
             Err(error @ PathError::NotProbed { .. }) => Err(error),
@@ -166,34 +174,29 @@ impl<'a> Prober<'a> {
                 return Err(PathError::NoReply { why: fault.to_string() });
             }
         }
-        let record = control.view().read().newest_record(RegionId { node, index: RegionIndex(0) }).cloned();
+        let record = control.view().read().first_record(node).cloned();
         record.ok_or_else(|| not_probed("its region record is not known".to_owned()))
     }
 
     /// Reads the first bytes of the region. The connection is kept only after a success.
-    async fn read(
-        &self,
-        record: &RegionRecord,
-        address: &FabricAddress,
-        deadline: Instant,
-    ) -> Result<(), OperationError> {
-        let node = record.region.node;
+    pub(super) async fn read(&self, node: NodeId, key: &RailKey, deadline: Instant) -> Result<(), OperationError> {
+        let address = &FabricAddress::from_bytes(&key.address)?;
         if !self.endpoints.is_ready() {
             return Err(FabricError::Closed { what: "fabric" }.into());
         }
-        let bytes = u16::try_from(record.length).map_or(PROBE_BYTES, |length| length.min(PROBE_BYTES));
-        let remote = RemoteSpan { address: record.base, key: record.read_key, len: bytes.into() };
-        let mut kept = self.idle.lock().remove(&node);
+        let remote = RemoteSpan { address: key.base, key: key.key, len: PROBE_BYTES.into() };
+        let mut kept = self.idle.lock().remove(&node).filter(|connection| connection.rail == key.rail);
         loop {
             let is_new = kept.is_none();
             let connection = match kept.take() {
                 Some(connection) => connection,
                 None => Connection {
-                    endpoint: self.endpoints.separate_endpoint(address, &record.provider)?,
+                    endpoint: self.endpoints.separate_endpoint(node, key, address)?,
+                    rail: key.rail,
                     buffer: Memory::allocate(PROBE_BYTES.into())?,
                 },
             };
-            let local = LocalBuffer::new(&connection.buffer, 0..bytes.into());
+            let local = LocalBuffer::new(&connection.buffer, 0..PROBE_BYTES.into());
             match connection.endpoint.read(address, local, remote, deadline).await {
                 Ok(()) => {
                     self.idle.lock().insert(node, connection);

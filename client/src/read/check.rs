@@ -3,7 +3,7 @@
 //! - *No wrong value*: the header must equal the expected one byte for byte, and the payload must have the signed CRC.
 //! - *Leases hold*: the lease is checked last, so it covers both the read and the verification.
 
-use crate::{checksum, config::host::Clock, read::resolve::cache::ValueLocation};
+use crate::{checksum::Sum, config::host::Clock, read::resolve::cache::ValueLocation};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::{NamespaceId, NodeId},
@@ -41,7 +41,7 @@ pub(crate) struct Expected<'a> {
 
 impl Expected<'_> {
     /// Verifies the header, the payload and the lease. The data must be in memory that no other party can write.
-    pub(crate) fn check(&self, head: &[u8], payload: &[u8], clock: &dyn Clock) -> Result<(), CopyError> {
+    pub(crate) fn check(&self, head: &[u8], payload: Sum, clock: &dyn Clock) -> Result<(), CopyError> {
         let outcome = self.compare(head, payload);
         // After the lease the slot may have been reused, so the data is invalid even if it matches.
         if clock.boot() >= self.found.lease_end {
@@ -50,7 +50,7 @@ impl Expected<'_> {
         outcome.map_err(|what| CopyError::Corrupt { node: self.node, what })
     }
 
-    fn compare(&self, head: &[u8], payload: &[u8]) -> Result<(), String> {
+    fn compare(&self, head: &[u8], payload: Sum) -> Result<(), String> {
         let expected = FrameHeader {
             namespace: self.namespace,
             key: self.key.clone(),
@@ -68,14 +68,16 @@ impl Expected<'_> {
                 expected.key, expected.version, expected.payload_bytes, found.key, found.version, found.payload_bytes
             ));
         }
-        check_payload(payload, expected.payload_bytes, expected.payload_crc)
+        check_sum(payload, expected.payload_bytes, expected.payload_crc)
     }
 }
 
 /// Verifies that `payload` has the signed length and checksum.
 pub(crate) fn check_payload(payload: &[u8], signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
-    let bytes = payload.len() as u64;
-    let crc = checksum::of(payload);
+    check_sum(Sum::of(payload), signed_bytes, signed_crc)
+}
+
+fn check_sum(Sum { bytes, crc }: Sum, signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
     if (bytes, crc) != (signed_bytes, signed_crc) {
         return Err(format!(
             "the CRC-32C of {bytes} bytes is {crc:#010x}, but the holder signed {signed_crc:#010x} of \
@@ -149,7 +151,7 @@ mod tests {
         }
         fn check_in(&self, namespace: NamespaceId) -> Result<(), CopyError> {
             let expected = Expected { namespace, key: &self.key, found: &self.found, node: NODE };
-            expected.check(&self.head, &self.payload, &TickingClock::default())
+            expected.check(&self.head, Sum::of(&self.payload), &TickingClock::default())
         }
     }
 

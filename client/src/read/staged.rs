@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{FabricError, LocalBuffer, OperationError, Pieces, Pool, Span, Wait};
 use quarry_proto::{rpc, v1};
-use quarry_wire::{ids::NodeId, limits::STREAMED_BYTES_MAX};
+use quarry_wire::{ids::NodeId, limits::STREAMED_BYTES_MAX, object::PAGE_PAYLOAD_BYTES};
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
@@ -131,13 +131,16 @@ impl StagedReader {
             && !is_paused
             && !self.endpoints.avoided(Direction::Read).contains(&node)
             && self.endpoints.is_ready()
+            && !self.endpoints.rails.lacks_card_for(node)
     }
 
     /// The options of a request that is about to be sent to `node`, and the time from which its ticket counts.
     pub(crate) fn begin(&self, node: NodeId, by_rdma: bool, range: Option<&Range<u64>>) -> (v1::ReadOptions, Duration) {
         let released = self.finished.lock().get_mut(&node).map(mem::take).unwrap_or_default();
         let range = range.map(|range| v1::PageRange { offset: range.start, bytes: range.end - range.start });
-        (v1::ReadOptions { by_rdma, range, released }, self.session.options.clock.boot())
+        let bytes = range.map_or(PAGE_PAYLOAD_BYTES, |range| range.bytes);
+        let rail = if by_rdma { self.endpoints.rails.for_page(node, bytes) } else { 0 };
+        (v1::ReadOptions { by_rdma, range, released, rail }, self.session.options.clock.boot())
     }
 
     /// Reads the staged bytes that `partial` lacks, and verifies all. They are empty if they went `into` a buffer.
@@ -196,7 +199,7 @@ impl StagedReader {
     /// Reads from offset `start` on for one turn. Returns the end of the valid bytes, which lies beyond `start`.
     async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>, start: usize) -> Result<usize, ReadFailure> {
         let source = self.endpoints.staged_source(read.node, read.staged)?;
-        let flow = self.endpoints.flow(read.node, Direction::Read);
+        let flow = self.endpoints.flow(read.node, read.staged.rail, Direction::Read);
         let began = Instant::now();
         let mut done = start;
         while done < read.len && (done == start || began.elapsed() < TURN) {

@@ -180,6 +180,15 @@ impl View {
         self.records.get(&region).map(Verified::get).filter(|record| record.incarnation == incarnation)
     }
 
+    /// The newest record of the first region of `node`.
+    pub(crate) fn first_record(&self, node: NodeId) -> Option<&RegionRecord> {
+        self.newest_record(RegionId { node, index: quarry_wire::ids::RegionIndex(0) })
+    }
+
+    pub(crate) fn any_record(&self) -> Option<&RegionRecord> {
+        self.records.values().next().map(Verified::get)
+    }
+
     pub(crate) fn newest_record(&self, region: RegionId) -> Option<&RegionRecord> {
         self.records.get(&region).map(Verified::get)
     }

@@ -126,7 +126,9 @@ pub(crate) fn build(
                 crc
             }
             (Payload::Placed, None) => checksum::of(&bytes[payload]),
-            (Payload::Lent(lent), None) => checksum::of(lent),
+            (Payload::Lent(lent), None) => {
+                value.shared_sum.as_ref().map_or_else(|| checksum::of(lent), |sum| sum.get())
+            }
             (Payload::Lent(_) | Payload::Placed | Payload::Kept { .. }, Some(crc)) => crc,
             (Payload::Kept { .. }, None) => unreachable!("the first attempt computed the checksum"),
         };

@@ -1,6 +1,6 @@
 //! What a writer knows of its links: how many there are, and the smallest share that is worth a commit.
 
-use crate::{session::Session, write::deal::PATHS_MAX};
+use crate::{endpoints::rails::Rails, session::Session, write::deal::PATHS_MAX};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
@@ -35,11 +35,13 @@ impl Links {
         self.paths.load(Ordering::Relaxed)
     }
 
-    /// Counts the addresses of the live data nodes.
-    pub(crate) fn count_paths(&self, session: &Session) {
+    /// Counts the rails at the addresses of the live data nodes.
+    pub(crate) fn count_paths(&self, session: &Session, rails: &Rails) {
         let view = session.control.view().read();
         let paths = distinct_addresses(view.live_nodes().into_iter().filter_map(|node| view.node(node)));
-        self.paths.store(paths, Ordering::Relaxed);
+        let width = view.live_nodes().into_iter().take(PATHS_MAX as usize).map(|node| rails.width(node)).max();
+        let width = width.and_then(|width| u32::try_from(width).ok()).unwrap_or(1);
+        self.paths.store(PATHS_MAX.min(paths * width), Ordering::Relaxed);
     }
 
     pub(crate) fn share_bytes_min(&self) -> u64 {

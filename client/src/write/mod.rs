@@ -24,6 +24,7 @@ mod slow;
 mod versions;
 
 use crate::{
+    checksum::SharedSum,
     endpoints::Endpoints,
     error::PutError,
     read::resolve::cache::Cache,
@@ -135,6 +136,7 @@ impl Writer {
                 Err(error) => results[index] = Some(Err(error)),
             }
         }
+        by_pool.values_mut().for_each(|values| share_checksums(values));
         let groups =
             by_pool.into_iter().map(|(pool_key, values)| PutGroup::new(self.pools.get(pool_key), values, None));
         for (index, result) in self.run(namespace, &keys, groups.collect(), deadline).await {
@@ -240,6 +242,19 @@ impl Writer {
             group = PutGroup::new(pools.get(pool_key), values, None);
         }
     }
+}
+
+/// Lets other threads sum the payloads that are sent in place. The others are summed while they are copied.
+fn share_checksums(values: &mut [PendingPut]) {
+    fn lent(value: &PendingPut) -> Option<&bytes::Bytes> {
+        if let Payload::Lent(bytes) = &value.payload { Some(bytes) } else { None }
+    }
+    let sums = SharedSum::start(values.iter().filter_map(lent));
+    values
+        .iter_mut()
+        .filter(|value| lent(value).is_some())
+        .zip(sums)
+        .for_each(|(value, sum)| value.shared_sum = Some(sum));
 }
 
 fn in_order(results: Vec<Option<Result<Version, PutError>>>) -> Vec<Result<Version, PutError>> {

@@ -136,10 +136,20 @@ impl Opener<'_> {
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
         let arming = self.arming;
         let granted = &grant;
-        let arms = statement.holders.iter().map(|holder| async move {
+        let (rails, seat, deadline) = (&self.endpoints.rails, self.request.seat, self.deadline);
+        let arms = statement.holders.iter().enumerate().map(|(copy, holder)| async move {
             let node = holder.region.node;
             arming.lock().insert(node);
-            let outcome = arm(session, granted, node, until).await;
+            let unprepared =
+                session.control.view().read().first_record(node).filter(|it| rails.is_unprepared(it, false)).cloned();
+            if let Some(record) = unprepared {
+                Box::pin(rails.prepare(&record, false, deadline.min(until))).await;
+            }
+            let outcome = arm(session, granted, node, rails.for_slab(node, seat + copy), until).await;
+            let outcome = outcome.map(|(armed, has_rails)| {
+                rails.note(node, has_rails);
+                armed
+            });
             arming.lock().remove(&node);
             outcome
         });
@@ -225,7 +235,7 @@ fn refused(refusal: Refusal) -> PutError {
 async fn request_grant(
     session: &Session,
     pool_key: SlabPoolKey,
-    SlabRequest { slots, needed, width, turn }: SlabRequest,
+    SlabRequest { slots, needed, width, turn, .. }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Granted, CallError> {
@@ -284,8 +294,15 @@ fn check(session: &Session, pool_key: SlabPoolKey, slots: u32, grant: &Grant) ->
 }
 
 /// Arms the grant on one holder. A repeated call returns the same reply while the grant is armed, and fails afterwards.
-pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until: Instant) -> Result<Armed, Fault> {
-    let request = v1::ArmRequest { grant: grant.signed.clone(), writer: session.writer_bytes.clone() };
+/// Also returns whether the node has several rails.
+pub(crate) async fn arm(
+    session: &Session,
+    grant: &Granted,
+    node: NodeId,
+    rails: Vec<u32>,
+    until: Instant,
+) -> Result<(Armed, bool), Fault> {
+    let request = v1::ArmRequest { grant: grant.signed.clone(), writer: session.writer_bytes.clone(), rails };
     let reply = loop {
         let fault = match session.control.try_node(node, rpc::arm(&request), until).await {
             Ok(reply) => break reply,
@@ -301,7 +318,9 @@ pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until:
         return Err(Fault::Transport(format!("base {:#x} plus the slab length overflows", reply.base)));
     }
     let lane = FabricAddress::from_bytes(&reply.lane_address).map_err(|error| Fault::Transport(error.to_string()))?;
-    Ok(Armed { node, lane, provider: reply.provider, key: reply.write_key, base: reply.base })
+    let armed =
+        Armed { node, lane, rail: reply.rail, provider: reply.provider, key: reply.write_key, base: reply.base };
+    Ok((armed, reply.has_rails))
 }
 
 fn spawn_release(session: &Arc<Session>, grant: Grant, armed: Vec<Armed>) {

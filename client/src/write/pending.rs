@@ -1,6 +1,6 @@
 //! The state of one value during a put.
 
-use crate::{error::PutError, session::retry::AttemptResult, types::PutMode};
+use crate::{checksum::SharedSum, error::PutError, session::retry::AttemptResult, types::PutMode};
 use bytes::Bytes;
 use quarry_fabric::Span;
 use quarry_wire::{frame::header_bytes, key::Key, version::Version};
@@ -16,6 +16,8 @@ pub(crate) struct PendingPut {
     pub(super) payload_bytes: u64,
     /// The payload checksum, once computed.
     pub(super) crc: Option<u32>,
+    /// Set if helpers compute it ahead.
+    pub(super) shared_sum: Option<Arc<SharedSum>>,
     pub(super) mode: PutMode,
     pub(super) version: Version,
     /// Slots used so far.
@@ -35,7 +37,19 @@ impl PendingPut {
         payload_bytes: u64,
         mode: PutMode,
     ) -> Self {
-        Self { index, key, payload, payload_bytes, crc: None, mode, version, slots: 0, stale: 0, result: None }
+        Self {
+            index,
+            key,
+            payload,
+            payload_bytes,
+            crc: None,
+            shared_sum: None,
+            mode,
+            version,
+            slots: 0,
+            stale: 0,
+            result: None,
+        }
     }
 
     pub(super) fn header_bytes(&self) -> usize {

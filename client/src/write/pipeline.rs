@@ -324,7 +324,7 @@ impl PutPipeline<'_> {
             };
             let outcome = writer.write(slot, &frames, until, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
-                self.pools.lane_lost(holder.node, &holder.lane);
+                self.pools.lane_lost(holder);
             }
             outcome
         };

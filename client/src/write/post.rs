@@ -42,7 +42,7 @@ const FAILED_PROBES_MAX: u32 = 2;
 /// Why a write to a holder failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum WriteFailure {
-    /// The node closed the lane, or the grant on it.
+    /// The node closed the lane or the grant on it, or its rail has failed.
     #[error("its lane was closed: {0}")]
     LaneLost(String),
     /// The node was unreachable while the write was pending.
@@ -105,8 +105,8 @@ impl HolderWriter<'_> {
     }
 
     async fn write_parts(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), WriteFailure> {
-        let flow =
-            (frames.bytes() >= OPERATION_BYTES_MIN).then(|| self.endpoints.flow(self.holder.node, Direction::Write));
+        let flow = (frames.bytes() >= OPERATION_BYTES_MIN)
+            .then(|| self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write));
         let flow = flow.as_deref();
         let Some(parts) = flow.map(|flow| flow.split(0..frames.bytes())).filter(|parts| parts.len() > 1) else {
             return self.operation(flow, (slot, 0), frames, until, alone).await;
@@ -175,7 +175,15 @@ impl HolderWriter<'_> {
                 Err(error) => error,
             };
             session.counters.failures.add(1);
-            let has_moved = || endpoints.last_completion(holder.node, Direction::Write).is_some_and(|at| at > began);
+            if let WriteFailure::Operation(error) = &error
+                && endpoints.is_rail_at_fault(holder.node, holder.rail, error, wait).await
+            {
+                // The write stays unfinished, so the node fences the lane before it reuses the slab.
+                slab.lane_lost(&|it| it == holder);
+                return Err(WriteFailure::LaneLost("its rail has failed".to_owned()));
+            }
+            let has_moved =
+                || endpoints.last_completion(holder.node, holder.rail, Direction::Write).is_some_and(|at| at > began);
             if Instant::now() >= end && has_moved() && session.control.paths.limits().is_none() {
                 // The call was too short for this path, which is slow but works. A client that skips nodes backs off.
                 return Err(error);
@@ -190,7 +198,7 @@ impl HolderWriter<'_> {
             match (error, status) {
                 (WriteFailure::LaneLost(why), _) | (_, Some(ArmStatus::Lost(why))) => {
                     session.counters.lost_lane_writes.add(1);
-                    slab.lane_lost(holder.node, &holder.lane);
+                    slab.lane_lost(&|it| it == holder);
                     return Err(WriteFailure::LaneLost(why));
                 }
                 // Another write closed the endpoint: it was cancelled or missed its deadline.
@@ -244,8 +252,8 @@ async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duratio
 /// Checks whether the holder still has the slab's grant armed with the same lane and key.
 async fn probe(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> ArmStatus {
     let until = until.min(Instant::now() + session.options.attempt_timeout);
-    match open::arm(session, &slab.granted, holder.node, until).await {
-        Ok(armed) if armed == *holder => ArmStatus::Armed,
+    match open::arm(session, &slab.granted, holder.node, vec![holder.rail], until).await {
+        Ok((armed, _)) if armed == *holder => ArmStatus::Armed,
         Ok(_) => ArmStatus::Lost("the grant was re-armed".to_owned()),
         Err(Fault::Refused(refusal)) if matches!(*refusal, Refusal::ArmRefused(_)) => {
             ArmStatus::Lost(refusal.to_string())

@@ -48,6 +48,7 @@ pub(crate) struct Granted {
 pub(crate) struct Armed {
     pub(crate) node: NodeId,
     pub(crate) lane: FabricAddress,
+    pub(crate) rail: u32,
     pub(crate) provider: String,
     pub(crate) key: u64,
     /// Remote address of slot 0.
@@ -208,11 +209,9 @@ impl Slab {
         }
     }
 
-    /// If the slab uses this lane, retires the slab and aborts its in-flight writes through the lane.
-    pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
-        if !self.armed.iter().any(|holder| holder.node == node && holder.lane == *lane) {
-            return;
-        }
+    /// If one of the slab's lanes `is_lost`, retires the slab and aborts its in-flight writes through the lane.
+    pub(crate) fn lane_lost(&self, is_lost: &dyn Fn(&Armed) -> bool) {
+        let Some(node) = self.armed.iter().find(|holder| is_lost(holder)).map(|holder| holder.node) else { return };
         let mut state = self.state.lock();
         state.failed.insert(node);
         state.lost.insert(node);
@@ -267,6 +266,7 @@ impl Slab {
             provider: &holder.provider,
             at: holder.base + u64::from(slot) * u64::from(self.grant().slot_size.0),
             key: holder.key,
+            rail: holder.rail,
             stripe,
         }
     }
@@ -396,7 +396,8 @@ mod tests {
             holders: Vec::new(),
         };
         let lane = FabricAddress::from_bytes(&[2, 0, 0, 1, 127, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
-        let armed = HOLDERS.map(|node| Armed { node, lane: lane.clone(), provider: String::new(), key: 0, base: 0 });
+        let armed =
+            HOLDERS.map(|node| Armed { node, lane: lane.clone(), rail: 0, provider: String::new(), key: 0, base: 0 });
         let until = Instant::now() + statement.ttl;
         Slab::new(Granted { statement, signed: bytes::Bytes::new(), is_on_demand: false }, armed.to_vec(), until)
     }

@@ -14,7 +14,7 @@ use crate::{
         links::{Links, SHARE_BYTES_MIN},
         open,
         pool_key::SlabPoolKey,
-        slab::{Reservation, Slab},
+        slab::{Armed, Reservation, Slab},
         slots::{PoolUsage, PrefetchState, SlabRequest, slots_to_request},
     },
 };
@@ -23,8 +23,6 @@ use futures::{
     future::{Shared, select_ok},
 };
 use parking_lot::Mutex;
-use quarry_fabric::FabricAddress;
-use quarry_wire::ids::NodeId;
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
@@ -79,13 +77,16 @@ impl SlabPools {
         }
     }
 
-    /// Retires every slab armed through a lane that its data node closed. The node does not count as failed.
-    pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
+    /// Retires every slab armed through the lane of `lost`, which its data node has closed or whose rail has failed. The
+    /// node does not count as failed.
+    pub(crate) fn lane_lost(&self, lost: &Armed) {
+        let has_failed = self.endpoints.rails.has_failed(lost.node, lost.rail) == Some(true);
+        let is_lost = |it: &Armed| it.node == lost.node && (it.lane == lost.lane || has_failed && it.rail == lost.rail);
         let slab_pools: Vec<_> = self.slab_pools.lock().values().cloned().collect();
         for pool in slab_pools {
-            pool.lane_lost(node, lane);
+            pool.lane_lost(&is_lost);
         }
-        self.endpoints.forget_lane(node, lane);
+        self.endpoints.forget_lane(lost.node, &lost.lane);
     }
 
     pub(crate) fn clear(&self) {
@@ -129,6 +130,8 @@ struct State {
     demand: u32,
     openings: Vec<Opening>,
     next_turn: u32,
+    /// The turn of the slab that last took each seat.
+    seats: Vec<u32>,
     /// The last shortage since a slab was last opened.
     last_error: Option<PutError>,
     used: Instant,
@@ -151,6 +154,15 @@ impl State {
         let load = |slab: &Slab| Some(slab.slots_in_flight()).filter(|slots| *slots >= dealer.share_min);
         let (load, index) = self.slabs.iter().enumerate().map(|(index, (_, slab))| (load(slab), index)).min()?;
         Some((index, load.is_some()))
+    }
+
+    fn take_seat(&mut self, turn: u32) -> usize {
+        let is_open =
+            |turn: &u32| self.slabs.iter().any(|it| it.0 == *turn) || self.openings.iter().any(|it| it.turn == *turn);
+        let seat = self.seats.iter().position(|turn| !is_open(turn)).unwrap_or(self.seats.len());
+        self.seats.resize(self.seats.len().max(seat + 1), turn);
+        self.seats[seat] = turn;
+        seat
     }
 
     fn supply(&self, dealer: Dealer, now: Instant) -> Supply {
@@ -205,7 +217,7 @@ impl Demand {
     pub(crate) fn deal(&mut self, pools: &SlabPools) -> u32 {
         let slot_size = self.pool.key.slot_size;
         if u64::from(self.slots) * u64::from(slot_size) >= SHARE_BYTES_MIN {
-            pools.links.count_paths(&pools.session);
+            pools.links.count_paths(&pools.session, &pools.endpoints.rails);
         }
         self.deal = pools.dealer(slot_size).deal(self.slots);
         self.deal.shares
@@ -235,6 +247,7 @@ impl SlabPool {
             demand: 0,
             openings: Vec::new(),
             next_turn: 0,
+            seats: Vec::new(),
             last_error: None,
             used: Instant::now(),
         };
@@ -251,10 +264,10 @@ impl SlabPool {
     }
 
     /// Retires the slabs that use a closed lane.
-    fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
+    fn lane_lost(&self, is_lost: &dyn Fn(&Armed) -> bool) {
         let slabs: Vec<_> = self.state.lock().slabs.iter().map(|(_, slab)| Arc::clone(slab)).collect();
         for slab in slabs {
-            slab.lane_lost(node, lane);
+            slab.lane_lost(is_lost);
         }
     }
 
@@ -433,7 +446,7 @@ impl SlabPool {
         for _ in 0..shortfall.slabs {
             let turn = state.next_turn;
             state.next_turn = turn.wrapping_add(1);
-            let request = SlabRequest { slots, needed, width: state.width, turn };
+            let request = SlabRequest { slots, needed, width: state.width, turn, seat: state.take_seat(turn) };
             let (sender, receiver) = oneshot::channel();
             state.openings.push(Opening { turn, began: Instant::now(), result: receiver.shared() });
             let opening = Arc::clone(self).run_opening(Arc::clone(pools), request, deadline);
@@ -464,7 +477,7 @@ impl SlabPool {
             }
         };
         let opened = open::open(session, endpoints, self.key, request, deadline, &self.arming, on_shortage).await;
-        links.count_paths(session);
+        links.count_paths(session, &endpoints.rails);
         let mut state = self.state.lock();
         state.openings.retain(|opening| opening.turn != request.turn);
         let slab = opened.inspect_err(|error| tracing::debug!(%error, "a slab could not be opened"))?;

@@ -1000,6 +1000,7 @@ impl DataNode for NodeServer {
             write_key: region.key(),
             base: region.base(),
             provider: Provider::detect().unwrap().name().to_owned(),
+            ..Default::default()
         }))
     }
 

@@ -19,6 +19,7 @@ use crate::{
     journal::Journal,
     membership::sync::ClusterSync,
     memory::{
+        claims::RailId,
         rotations,
         rotations::{Cause, Rotated},
         store::{RegionHandle, Store},
@@ -131,7 +132,7 @@ impl Registrar {
             if region.rotations.is_requested() {
                 return Some(Cause::Command);
             }
-            if self.store.lock().reader(region.id.index).is_none() {
+            if self.store.lock().reader(region.id.index, RailId::FIRST).is_none() {
                 return Some(*self.last_cause.lock());
             }
             tokio::select! {

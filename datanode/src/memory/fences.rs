@@ -6,12 +6,13 @@
 use crate::{
     PortRange,
     memory::{
-        claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
+        claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime, RailId},
         holdings::{ArmError, Holdings, Writes},
         lanes::{Lanes, WriteRegion},
         mappings,
         ports::Ports,
-        readers::Readers,
+        rails::{Rail, Rails},
+        released::Released,
     },
 };
 use quarry_fabric::{
@@ -76,20 +77,25 @@ fn config(network: &FakeNetwork) -> EndpointConfig {
 }
 
 fn begun(network: &FakeNetwork, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
-    begun_on(&ports(network, ""), memory)
+    begun_on(&rails(network, ""), memory)
 }
 
 /// Without a valid `range`, the network chooses the ports.
-fn ports(network: &FakeNetwork, range: &str) -> Arc<Ports> {
-    Arc::new(Ports::new(config(network), PortRange::parse(range), 0))
+fn rails(network: &FakeNetwork, range: &str) -> Arc<Rails> {
+    let rail = |host| {
+        let config = EndpointConfig { bind: Ipv4Addr::new(127, 0, 0, host).into(), ..config(network) };
+        Rail::new(Ports::new(config, PortRange::parse(range), 0), String::new())
+    };
+    Arc::new(Rails::new(vec![rail(1), rail(2)]))
 }
 
-fn begun_on(ports: &Arc<Ports>, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
-    begun_with(ports, &Readers::new(Arc::clone(ports)), memory)
+fn begun_on(rails: &Arc<Rails>, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    begun_with(rails, Arc::new(Released::new(false)), memory)
 }
 
-fn begun_with(ports: &Arc<Ports>, readers: &Readers, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
-    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), Arc::clone(ports));
+fn begun_with(rails: &Arc<Rails>, released: Arc<Released>, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    let readers = &rails.first().readers;
+    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), Arc::clone(rails), released);
     holdings.add_region(REGION, Arc::clone(memory));
     let reader = readers.open(memory, None).unwrap();
     let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
@@ -97,7 +103,7 @@ fn begun_with(ports: &Arc<Ports>, readers: &Readers, memory: &Arc<Memory>) -> (H
 }
 
 fn arm(holdings: &mut Holdings, sequence: u64) -> WriteRegion {
-    let opening = holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer).unwrap();
+    let opening = holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer, RailId::FIRST).unwrap();
     holdings.issue(at(sequence), &opening, opening.open()).unwrap()
 }
 
@@ -180,7 +186,7 @@ fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
         let network = FakeNetwork::new(1).unwrap();
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun(&network, &memory);
-        let old = holdings.arm(at(1), &grant(1), grant(1).writer).unwrap();
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId::FIRST).unwrap();
         let early = is_open_at_the_fence.then(|| old.open());
         let new = arm(&mut holdings, 2);
         let refused = holdings.issue(at(2), &old, early.unwrap_or_else(|| old.open()));
@@ -195,7 +201,7 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     let mut claims = Claims::new(REGION.node, 8);
-    let mut lanes = Lanes::new(ports(&network, ""));
+    let mut lanes = Lanes::new(rails(&network, ""), Arc::new(Released::new(false)));
     claims.begin(REGION.index, INCARNATION, REGION_BYTES as u64);
     let mut arm = |sequence| {
         let grant = grant(sequence);
@@ -203,7 +209,7 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
         let ArmPlan::New { closing, lane, opens } = plan else { panic!("it was never armed") };
         fence(&mut lanes, &closing);
         if opens {
-            lanes.add(lane);
+            lanes.add(lane, RailId::FIRST);
         }
         lanes.add_write_region(lane, grant.id, &memory, 0..SLAB_BYTES);
         lanes.opening(lane, grant.id).unwrap().open().unwrap()
@@ -237,7 +243,7 @@ async fn lands_after_a_regrant(is_drained: bool) -> bool {
     let network = FakeNetwork::of_cards(1).unwrap();
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     // One port for the reader, and two for lanes.
-    let (mut holdings, _) = begun_on(&ports(&network, "7600-7602"), &memory);
+    let (mut holdings, _) = begun_on(&rails(&network, "7600-7602"), &memory);
     let old = arm(&mut holdings, 1);
     let writes = if is_drained { Writes::Drained } else { Writes::Unfinished };
     holdings.close(at(10), grant(1).id, grant(1).writer, writes).unwrap();
@@ -260,17 +266,17 @@ async fn a_stalled_writer_cannot_reach_a_later_lane_on_a_card_that_repeats_its_k
 async fn a_lane_is_refused_rather_than_opened_on_the_port_of_an_undrained_claim() {
     for is_closed_early in [false, true] {
         let network = FakeNetwork::of_cards(1).unwrap();
-        let (mut holdings, _) = begun_on(&ports(&network, "7600-7601"), &Memory::allocate(REGION_BYTES).unwrap());
+        let (mut holdings, _) = begun_on(&rails(&network, "7600-7601"), &Memory::allocate(REGION_BYTES).unwrap());
         arm(&mut holdings, 1);
         if is_closed_early {
             // The lane outlives the undrained claim, and then closes with a drained one.
             let mut beside = Grant { writer: grant(1).writer, ..(*grant(2)).clone() };
             beside.holders[0].base = Offset(SLAB_BYTES as u64);
-            holdings.arm(at(2), &Arc::new(beside), grant(1).writer).unwrap().open().unwrap();
+            holdings.arm(at(2), &Arc::new(beside), grant(1).writer, RailId::FIRST).unwrap().open().unwrap();
             holdings.close(at(2), grant(1).id, grant(1).writer, Writes::Unfinished).unwrap();
             holdings.close(at(2), grant(2).id, grant(1).writer, Writes::Drained).unwrap();
         }
-        let opening = holdings.arm(at(3), &grant(3), grant(3).writer).unwrap();
+        let opening = holdings.arm(at(3), &grant(3), grant(3).writer, RailId::FIRST).unwrap();
         let refused = holdings.issue(at(3), &opening, opening.open()).unwrap_err().to_string();
         assert!(refused.contains("1 rest for up to") && refused.contains("widen the range"), "{refused}");
         tokio::time::advance(super::ports::REST).await;
@@ -285,7 +291,7 @@ async fn a_stalled_writer_cannot_reach_the_same_port_and_key_after_a_restart() {
     for is_mapped_anew in [false, true] {
         let network = FakeNetwork::of_cards(1).unwrap();
         let start = |memory: &Arc<Memory>| {
-            let (mut holdings, _) = begun_on(&ports(&network, "7600-7601"), memory);
+            let (mut holdings, _) = begun_on(&rails(&network, "7600-7601"), memory);
             (arm(&mut holdings, 1), holdings)
         };
         let mut memory = allocate();
@@ -308,13 +314,13 @@ async fn a_stalled_writer_cannot_reach_the_same_port_and_key_after_a_restart() {
 #[test]
 fn no_epoch_repeats_the_port_and_key_of_an_earlier_one() {
     for (network, ports_used) in [(FakeNetwork::new(1), 1), (FakeNetwork::of_cards(1), 6)] {
-        let ports = ports(&network.unwrap(), "7600-7607");
+        let rails = rails(&network.unwrap(), "7600-7607");
         let memory = Memory::allocate(REGION_BYTES).unwrap();
-        let readers = Readers::new(Arc::clone(&ports));
-        let (mut holdings, first) = begun_with(&ports, &readers, &memory);
+        let readers = &rails.first().readers;
+        let (mut holdings, first) = begun_on(&rails, &memory);
         let mut records = vec![first];
         for _ in 0..5 {
-            let old_key = holdings.end_epoch(REGION.index, INCARNATION).unwrap().map(|closed| closed.key());
+            let old_key = holdings.end_epoch(REGION.index, INCARNATION).unwrap();
             let reader = readers.open(&memory, old_key).unwrap();
             records.extend(holdings.begin_epoch(REGION.index, INCARNATION, reader).unwrap());
         }
@@ -328,7 +334,8 @@ fn no_epoch_repeats_the_port_and_key_of_an_earlier_one() {
 #[test]
 fn regions_share_an_endpoint_and_none_repeats_a_key_on_its_port() {
     for network in [FakeNetwork::new(1), FakeNetwork::of_cards(1)] {
-        let readers = Readers::new(ports(&network.unwrap(), "7600-7607"));
+        let rails = rails(&network.unwrap(), "7600-7607");
+        let readers = &rails.first().readers;
         let memories = [(); 3].map(|()| Memory::allocate(REGION_BYTES).unwrap());
         let mut open = Vec::from(memories.each_ref().map(|memory| readers.open(memory, None).unwrap()));
         let mut pairs = BTreeSet::new();
@@ -387,8 +394,66 @@ async fn a_read_in_flight_fails_when_its_epoch_ends() {
     let mut kept = None;
     let late = late_read(|holdings| {
         // The old reader is still registered, as it is until the store has dropped it.
-        kept = holdings.end_epoch(REGION.index, INCARNATION);
+        kept = holdings.reader(REGION.index, RailId::FIRST);
+        holdings.end_epoch(REGION.index, INCARNATION);
     });
     assert!(late.await.is_err(), "the read survived the rotation");
-    assert!(matches!(kept, Some(Some(_))));
+    assert!(kept.is_some());
+}
+
+#[tokio::test]
+async fn a_write_that_is_stalled_on_one_rail_never_lands_after_its_slab_was_granted_on_another() {
+    for network in [FakeNetwork::new(1).unwrap(), FakeNetwork::of_cards(1).unwrap()] {
+        network.set(Faults { step_bytes: 1_000, ..Faults::default() });
+        let memory = Memory::allocate(REGION_BYTES).unwrap();
+        let (mut holdings, _) = begun_with(&rails(&network, ""), Arc::new(Released::new(true)), &memory);
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId(1)).unwrap().open().unwrap();
+        assert_eq!((old.rail, &arm(&mut holdings, 1)), (RailId(1), &old), "a repeated Arm keeps the rail");
+        let old_address = FabricAddress::from_bytes(&old.address).unwrap();
+        network.hold(&old_address);
+        let late = Writer::new(&network, &old, OLD);
+        let regrant = async {
+            wait_for_write(&network, &old).await;
+            let new = arm(&mut holdings, 2);
+            assert_eq!(new.rail, RailId::FIRST);
+            Writer::new(&network, &new, NEW).write().await.unwrap();
+            network.release(&old_address);
+        };
+        assert!(tokio::join!(late.write(), regrant).0.is_err());
+        assert!(memory.copy_to_vec(0, SLAB_BYTES).unwrap() == [NEW; SLAB_BYTES]);
+    }
+}
+
+#[test]
+fn an_epoch_ends_on_every_rail_and_a_reader_that_comes_too_late_joins_none() {
+    let rails = rails(&FakeNetwork::of_cards(1).unwrap(), "");
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    let open = |rail| rails.get(rail).unwrap().readers.open(&memory, None).unwrap();
+    let (mut holdings, _) = begun_on(&rails, &memory);
+    holdings.join_epoch(REGION.index, RailId(1), open(RailId(1)));
+    let further = holdings.reader(REGION.index, RailId(1)).unwrap();
+    holdings.end_epoch(REGION.index, INCARNATION).unwrap();
+    assert!(further.is_closed());
+    holdings.join_epoch(REGION.index, RailId(1), open(RailId(1)));
+    holdings.begin_epoch(REGION.index, INCARNATION, open(RailId::FIRST)).unwrap();
+    assert!(holdings.reader(REGION.index, RailId(1)).is_none());
+}
+
+#[test]
+fn a_slow_card_releases_no_memory_while_the_holdings_change() {
+    let network = FakeNetwork::of_cards(1).unwrap();
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    let released = Arc::new(Released::new(true));
+    let (mut holdings, _) = begun_with(&rails(&network, ""), Arc::clone(&released), &memory);
+    arm(&mut holdings, 1);
+    let pinning = Duration::from_secs(60);
+    network.set(Faults { pinning, ..Faults::default() });
+    let began = Instant::now();
+    holdings.arm(at(2), &grant(2), grant(2).writer, RailId::FIRST).unwrap();
+    holdings.void_all(at(3));
+    assert!(began.elapsed() < pinning);
+    network.set(Faults::default());
+    assert!(Arc::strong_count(&memory) > 2, "the registrations wait");
+    released.flush();
+    assert_eq!(Arc::strong_count(&memory), 2);
 }

@@ -6,14 +6,16 @@
 use crate::{
     journal::{Journal, JournalError, Reservation},
     memory::{
-        claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
+        claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime, RailId},
         lanes::{Lanes, Opening, WriteRegion},
-        ports::Ports,
+        rails::Rails,
         readers::Reader,
+        released::Released,
         slot_ledger::SlotLedger,
     },
 };
 use quarry_fabric::{FabricError, Memory};
+use quarry_proto::v1;
 use quarry_wire::{
     frame::header_bytes,
     grant::{Class, Grant, Purpose},
@@ -29,7 +31,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// The state behind the store's lock.
 pub(crate) struct Holdings {
-    ports: Arc<Ports>,
+    released: Arc<Released>,
     regions: BTreeMap<RegionIndex, Region>,
     claims: Claims,
     lanes: Lanes,
@@ -69,8 +71,8 @@ struct ActiveIncarnation {
     incarnation: Incarnation,
     /// The latest epoch. Monotonic.
     epoch: RegionEpoch,
-    /// `None` or closed between two epochs.
-    reader: Option<Reader>,
+    /// Between two epochs, that of rail 0 is missing or closed.
+    readers: BTreeMap<RailId, Arc<Reader>>,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
     /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
@@ -78,12 +80,23 @@ struct ActiveIncarnation {
 }
 
 impl ActiveIncarnation {
-    fn open_reader(&self) -> Option<&Reader> {
-        self.reader.as_ref().filter(|reader| !reader.is_closed())
+    /// The reader on `rail`, if it is open and the epoch lasts.
+    fn open_reader(&self, rail: RailId) -> Option<&Arc<Reader>> {
+        let open = |rail| self.readers.get(&rail).filter(|reader| !reader.is_closed());
+        open(RailId::FIRST).and_then(|_| open(rail))
+    }
+
+    /// Closes the read endpoints on all rails, dead ones included. Returns the key of rail 0.
+    fn close_readers(&mut self, released: &Released) -> Option<u64> {
+        let readers = std::mem::take(&mut self.readers);
+        readers.values().for_each(|reader| reader.close());
+        let key = readers.get(&RailId::FIRST).map(|reader| reader.key());
+        released.defer(move || drop(readers));
+        key
     }
 
     fn usable_record(&self) -> Option<&Signed<RegionRecord>> {
-        self.open_reader().and(self.record.as_ref())
+        self.open_reader(RailId::FIRST).and(self.record.as_ref())
     }
 }
 
@@ -110,10 +123,10 @@ pub(crate) enum ArmError {
 }
 
 impl Holdings {
-    pub(crate) fn new(claims: Claims, ports: Arc<Ports>) -> Self {
+    pub(crate) fn new(claims: Claims, rails: Arc<Rails>, released: Arc<Released>) -> Self {
         Self {
-            lanes: Lanes::new(Arc::clone(&ports)),
-            ports,
+            lanes: Lanes::new(rails, Arc::clone(&released)),
+            released,
             regions: BTreeMap::new(),
             claims,
             reservations: BTreeMap::new(),
@@ -127,12 +140,42 @@ impl Holdings {
 
     /// How often the node's CPU has served the current readers.
     pub(crate) fn reader_wake_ups(&self) -> u64 {
-        self.regions.values().find_map(|region| region.active.as_ref()?.open_reader()).map_or(0, Reader::wake_ups)
+        let mut active = self.regions.values().filter_map(|region| region.active.as_ref());
+        let open = active.find(|active| active.open_reader(RailId::FIRST).is_some());
+        open.map_or(0, |active| active.readers.values().map(|reader| reader.wake_ups()).sum())
     }
 
-    /// The reader of a region, unless it is between two epochs.
-    pub(crate) fn reader(&mut self, index: RegionIndex) -> Option<&mut Reader> {
-        self.regions.get_mut(&index)?.active.as_mut()?.reader.as_mut().filter(|reader| !reader.is_closed())
+    /// The reader of a region on `rail`, unless the region is between two epochs.
+    pub(crate) fn reader(&self, index: RegionIndex, rail: RailId) -> Option<Arc<Reader>> {
+        self.regions.get(&index)?.active.as_ref()?.open_reader(rail).cloned()
+    }
+
+    /// Adds an open `reader` on a further rail to the region's epoch. Between two epochs its key is never given out.
+    pub(crate) fn join_epoch(&mut self, index: RegionIndex, rail: RailId, reader: Reader) {
+        let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
+        let unused = match active.filter(|it| it.open_reader(RailId::FIRST).is_some() && it.open_reader(rail).is_none())
+        {
+            Some(active) => active.readers.insert(rail, Arc::new(reader)),
+            None => Some(Arc::new(reader)),
+        };
+        self.released.defer(move || drop(unused));
+    }
+
+    /// How clients read the regions on `rail`. Like a record, a key is given out once the directory knows its epoch.
+    pub(crate) fn rail_readers(&self, rail: RailId) -> Vec<v1::RailReader> {
+        let describe = |region: &Region| {
+            let active = region.active.as_ref()?;
+            let reader = active.usable_record().and_then(|_| active.open_reader(rail))?;
+            Some(v1::RailReader {
+                region: region.id.index.0,
+                incarnation: Some(active.incarnation.into()),
+                epoch: active.epoch.0,
+                address: reader.address().as_bytes().to_vec().into(),
+                read_key: reader.key(),
+                base: reader.base(),
+            })
+        };
+        self.regions.values().filter_map(describe).collect()
     }
 
     /// Starts an incarnation with a new `reader`. Returns the record to sign.
@@ -144,21 +187,21 @@ impl Holdings {
     ) -> Result<RegionRecord, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let epoch = RegionEpoch(1);
-        let record = record(region, incarnation, epoch, &reader, &self.ports)?;
+        let record = record(region, incarnation, epoch, &reader)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
-        let reader = Some(reader);
-        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, record: None, recorded: None });
+        let readers = BTreeMap::from([(RailId::FIRST, Arc::new(reader))]);
+        region.active = Some(ActiveIncarnation { incarnation, epoch, readers, record: None, recorded: None });
         Ok(record)
     }
 
     /// Ends the current epoch: closes the read endpoints, which ends reads in flight and the other regions' epochs.
     ///
-    /// Returns `None` if the incarnation has ended. Otherwise the caller drops the old reader outside the lock, and
+    /// Returns `None` if the incarnation has ended. Otherwise it returns the old key, and the caller
     /// retries until [`Holdings::begin_epoch`] succeeds.
-    pub(crate) fn end_epoch(&mut self, index: RegionIndex, incarnation: Incarnation) -> Option<Option<Reader>> {
+    pub(crate) fn end_epoch(&mut self, index: RegionIndex, incarnation: Incarnation) -> Option<Option<u64>> {
         let active = self.regions.get_mut(&index)?.active.as_mut().filter(|it| it.incarnation == incarnation)?;
         active.record = None;
-        Some(active.reader.take().inspect(Reader::close))
+        Some(active.close_readers(&self.released))
     }
 
     /// Starts the next epoch with `reader`. Returns the record to sign, or `None` if the incarnation has ended.
@@ -170,12 +213,13 @@ impl Holdings {
     ) -> Result<Option<RegionRecord>, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let Some(active) = region.active.as_mut().filter(|active| active.incarnation == incarnation) else {
+            self.released.defer(move || drop(reader));
             return Ok(None);
         };
         active.epoch = RegionEpoch(active.epoch.0 + 1);
         let epoch = active.epoch;
-        let record = record(region, incarnation, epoch, &reader, &self.ports)?;
-        region.active.as_mut().expect("checked above").reader = Some(reader);
+        let record = record(region, incarnation, epoch, &reader)?;
+        region.active.as_mut().expect("checked above").readers.insert(RailId::FIRST, Arc::new(reader));
         Ok(Some(record))
     }
 
@@ -193,12 +237,10 @@ impl Holdings {
     /// Ends `incarnation` if it is current. Its lanes and the read endpoints are closed on return.
     pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
         let Some(region) = self.regions.get_mut(&index) else { return false };
-        let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
+        let Some(mut active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
         let closing = self.claims.void(at, index);
         self.apply(&closing);
-        if let Some(reader) = active.reader {
-            reader.close();
-        }
+        active.close_readers(&self.released);
         true
     }
 
@@ -240,13 +282,19 @@ impl Holdings {
 
     /// Arms a grant whose signature was checked. Older claims and lanes are closed on return. The caller opens the
     /// write region outside the lock, and passes the result to [`Holdings::issue`].
-    pub(crate) fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<Opening, ArmError> {
-        let lane = match self.claims.arm(at, grant, writer)? {
+    pub(crate) fn arm(
+        &mut self,
+        at: NodeTime,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        rail: RailId,
+    ) -> Result<Opening, ArmError> {
+        let lane = match self.claims.arm_on(at, grant, writer, rail)? {
             ArmPlan::Again { lane } => lane,
             ArmPlan::New { closing, lane, opens } => {
                 self.apply(&closing);
                 if opens {
-                    self.lanes.add(lane);
+                    self.lanes.add(lane, rail);
                 }
                 let holder = grant.holder(self.claims.node()).expect("an armed grant names this node");
                 let memory = &self.regions[&holder.region.index].memory;
@@ -283,16 +331,17 @@ impl Holdings {
         at: NodeTime,
         grant: &Arc<Grant>,
         writer: WriterId,
+        rail: RailId,
         journal: &Journal,
     ) -> Result<Opening, ArmError> {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
-            return self.arm(at, grant, writer);
+            return self.arm(at, grant, writer, rail);
         }
         let node = self.claims.node();
         let needed_bytes = u64::from(grant.slots.0) * slot_cost(grant.slot_size);
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
-        let opening = self.arm(at, grant, writer)?;
+        let opening = self.arm(at, grant, writer, rail)?;
         self.reservations.insert(grant.id, reservation);
         Ok(opening)
     }
@@ -386,7 +435,7 @@ impl Holdings {
     pub(crate) fn registered_bytes(&self) -> (u64, u64) {
         let incarnations = self.regions.values().filter_map(|region| region.active.as_ref());
         (
-            incarnations.filter_map(|active| active.reader.as_ref()).map(Reader::bytes).sum(),
+            incarnations.flat_map(|active| active.readers.values()).map(|reader| reader.bytes()).sum(),
             self.lanes.registered_bytes(),
         )
     }
@@ -420,7 +469,6 @@ fn record(
     incarnation: Incarnation,
     epoch: RegionEpoch,
     reader: &Reader,
-    ports: &Ports,
 ) -> Result<RegionRecord, FabricError> {
     Ok(RegionRecord {
         region: region.id,
@@ -429,7 +477,7 @@ fn record(
         length: region.memory.len() as u64,
         base: reader.base(),
         read_key: reader.key(),
-        provider: ports.provider().name().to_owned(),
+        provider: reader.provider().to_owned(),
         address: FabricName::new(reader.address().as_bytes()).map_err(|error| FabricError::BadAddress {
             expected: "an address that fits in a region record".to_owned(),
             found: format!("{} bytes", error.found),

@@ -10,8 +10,10 @@
 use crate::{
     entropy,
     memory::{
-        claims::{Closing, LaneId},
+        claims::{Closing, LaneId, RailId},
         ports::Ports,
+        rails::Rails,
+        released::Released,
     },
 };
 use quarry_fabric::{Access, Endpoint, FabricError, Memory, Registration};
@@ -34,11 +36,14 @@ pub(crate) struct WriteRegion {
     pub(crate) key: u64,
     /// Remote address of slot 0.
     pub(crate) base: u64,
+    pub(crate) rail: RailId,
+    pub(crate) provider: String,
 }
 
 /// The open lanes.
 pub(crate) struct Lanes {
-    ports: Arc<Ports>,
+    rails: Arc<Rails>,
+    released: Arc<Released>,
     open: BTreeMap<LaneId, Lane>,
 }
 
@@ -51,13 +56,17 @@ struct Lane {
 
 impl Lane {
     /// Returns whether the write region had a key.
-    fn close_write_region(&mut self, grant: GrantId) -> bool {
-        self.writes.remove(&grant).is_some_and(|slab| slab.registration().map(Registration::close).is_some())
+    fn close_write_region(&mut self, grant: GrantId, released: &Released) -> bool {
+        let Some(slab) = self.writes.remove(&grant) else { return false };
+        let had_key = slab.registration().is_some();
+        released.defer(move || slab.registration().into_iter().for_each(Registration::close));
+        had_key
     }
 }
 
 /// A lane's endpoint, which the first [`Opening`] opens.
 struct LaneEndpoint {
+    rail: RailId,
     ports: Arc<Ports>,
     /// The stripe whose thread serves the lane.
     poller: usize,
@@ -88,7 +97,7 @@ pub(crate) struct Opening {
 impl Opening {
     /// Opens the lane and registers the slab under a random key, or waits for the call that does.
     pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
-        let LaneEndpoint { ports, poller, opened } = &*self.endpoint;
+        let LaneEndpoint { rail, ports, poller, opened } = &*self.endpoint;
         let Slab { memory, span, registered } = &*self.slab;
         let endpoint = opened.get_or_init(|| {
             let endpoint = ports.open(*poller)?;
@@ -99,33 +108,39 @@ impl Opening {
         let registration = registered.get_or_init(|| register(endpoint, memory, span.clone(), Access::RemoteWrite));
         let registration = registration.as_ref().map_err(Clone::clone)?;
         let address = endpoint.address().as_bytes().to_vec();
-        Ok(WriteRegion { address, key: registration.key(), base: registration.base() })
+        Ok(WriteRegion {
+            address,
+            key: registration.key(),
+            base: registration.base(),
+            rail: *rail,
+            provider: ports.provider().name().to_owned(),
+        })
     }
 }
 
 impl Lanes {
-    pub(crate) fn new(ports: Arc<Ports>) -> Self {
-        Self { ports, open: BTreeMap::new() }
+    pub(crate) fn new(rails: Arc<Rails>, released: Arc<Released>) -> Self {
+        Self { rails, released, open: BTreeMap::new() }
     }
 
     /// Closes the given lanes and write regions. On return, no write can land through a closed lane. One that is still
     /// opening has issued no key, and closes with its last [`Opening`].
     pub(crate) fn apply(&mut self, closing: &Closing) {
         for id in &closing.lanes {
-            if let Some(lane) = self.open.remove(id)
-                && let Some(Ok(endpoint)) = lane.endpoint.opened.get()
-            {
+            let Some(lane) = self.open.remove(id) else { continue };
+            if let Some(Ok(endpoint)) = lane.endpoint.opened.get() {
                 if lane.is_spent || lane.writes.values().any(|slab| slab.registration().is_some()) {
-                    self.ports.close_spent(endpoint);
+                    lane.endpoint.ports.close_spent(endpoint);
                 } else {
                     endpoint.close();
                 }
                 tracing::debug!(lane = id.0, "lane closed");
             }
+            self.released.defer(move || drop(lane));
         }
         for (lane, grant) in &closing.claims {
             if let Some(lane) = self.open.get_mut(lane) {
-                lane.is_spent |= lane.close_write_region(*grant);
+                lane.is_spent |= lane.close_write_region(*grant, &self.released);
             }
         }
     }
@@ -134,16 +149,19 @@ impl Lanes {
     pub(crate) fn drain(&mut self, claims: &[(LaneId, GrantId)]) {
         for (lane, grant) in claims {
             if let Some(lane) = self.open.get_mut(lane) {
-                lane.close_write_region(*grant);
+                lane.close_write_region(*grant, &self.released);
             }
         }
     }
 
     /// Adds a lane, served by the thread that has the fewest.
-    pub(crate) fn add(&mut self, lane: LaneId) {
-        let served = |poller: &usize| self.open.values().filter(|lane| lane.endpoint.poller == *poller).count();
-        let poller = (0..self.ports.provider().pollers()).min_by_key(served).unwrap_or(0);
-        let endpoint = Arc::new(LaneEndpoint { ports: Arc::clone(&self.ports), poller, opened: OnceLock::new() });
+    pub(crate) fn add(&mut self, lane: LaneId, rail: RailId) {
+        let ports = Arc::clone(&self.rails.get(rail).expect("lanes are chosen among the node's rails").ports);
+        let served = |poller: &usize| {
+            self.open.values().filter(|lane| (lane.endpoint.rail, lane.endpoint.poller) == (rail, *poller)).count()
+        };
+        let poller = (0..ports.provider().pollers()).min_by_key(served).unwrap_or(0);
+        let endpoint = Arc::new(LaneEndpoint { rail, ports, poller, opened: OnceLock::new() });
         self.open.insert(lane, Lane { endpoint, writes: BTreeMap::new(), is_spent: false });
     }
 
@@ -186,6 +204,7 @@ pub(crate) fn register(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::rails::Rail;
     use quarry_fabric::{EndpointConfig, FakeNetwork, Provider};
     use std::{net::Ipv4Addr, time::Duration};
 
@@ -194,11 +213,14 @@ mod tests {
         let provider = Provider::fake(&FakeNetwork::new(1).unwrap());
         let pollers = provider.pollers();
         let config = EndpointConfig { provider, bind: Ipv4Addr::LOCALHOST.into(), port: None, spin: Duration::ZERO };
-        let mut lanes = Lanes::new(Arc::new(Ports::new(config, None, 0)));
+        let mut lanes = Lanes::new(
+            Arc::new(Rails::new(vec![Rail::new(Ports::new(config, None, 0), String::new())])),
+            Arc::new(Released::new(false)),
+        );
         let last = LaneId(2 * pollers as u64 - 1);
-        (0..=last.0).for_each(|lane| lanes.add(LaneId(lane)));
+        (0..=last.0).for_each(|lane| lanes.add(LaneId(lane), RailId::FIRST));
         lanes.apply(&Closing { claims: Vec::new(), lanes: vec![last] });
-        lanes.add(LaneId(100));
+        lanes.add(LaneId(100), RailId::FIRST);
         let found: Vec<usize> = lanes.open.values().map(|lane| lane.endpoint.poller).collect();
         assert_eq!(found, (0..pollers).chain(0..pollers).collect::<Vec<_>>());
     }

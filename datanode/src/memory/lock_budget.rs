@@ -1,6 +1,6 @@
 //! Fits a data node on an RDMA card into its limit of locked memory.
 //!
-//! The card locks each region for its readers, each armed slab again for its writer, and the buffers of every endpoint.
+//! The card locks each region for its readers on every rail, each armed slab again for its writer, and the buffers of every endpoint.
 
 use quarry_fabric::FabricError;
 use quarry_wire::limits::extent_bytes;
@@ -13,12 +13,14 @@ pub(crate) struct LockBudget<'a> {
     pub(crate) region_bytes: &'a [u64],
     /// The buffers of one endpoint.
     pub(crate) endpoint_bytes: u64,
+    /// The number of rails that use a card.
+    pub(crate) rails: u64,
 }
 
 impl LockBudget<'_> {
-    /// The bytes that the node locks at most with `lanes` lanes.
+    /// The bytes that the node locks at most with `lanes` lanes on each rail.
     pub(crate) fn peak(&self, lanes: usize) -> u64 {
-        self.idle() + self.region_bytes.iter().sum::<u64>() + lanes as u64 * self.endpoint_bytes
+        self.idle() + self.region_bytes.iter().sum::<u64>() + self.rails * lanes as u64 * self.endpoint_bytes
     }
 
     /// How many of `wanted` lanes fit into `limit`. If the peak does not fit, each lane counts as its endpoint and one
@@ -32,7 +34,7 @@ impl LockBudget<'_> {
             return Ok(wanted);
         }
         let slab = self.region_bytes.iter().copied().map(extent_bytes).max().unwrap_or(0);
-        match limit.saturating_sub(self.idle()) / (self.endpoint_bytes + slab) {
+        match limit.saturating_sub(self.idle()) / self.rails / (self.endpoint_bytes + slab) {
             0 => Err(FabricError::LockLimit { needed, limit }),
             fit => Ok(usize::try_from(fit).map_or(wanted, |fit| fit.min(wanted))),
         }
@@ -40,13 +42,13 @@ impl LockBudget<'_> {
 
     /// How much of a staging area of `wanted` bytes fits into `limit`. It gets only what `lanes` lanes leave over.
     pub(crate) fn staging_bytes(&self, wanted: u64, lanes: usize, limit: u64) -> u64 {
-        let spare = limit.saturating_sub(self.peak(lanes));
+        let spare = limit.saturating_sub(self.peak(lanes)) / self.rails;
         wanted.min(spare - spare % STAGING_UNIT_BYTES)
     }
 
     /// The regions, and the endpoint of their readers.
     fn idle(&self) -> u64 {
-        self.region_bytes.iter().sum::<u64>() + self.endpoint_bytes
+        self.rails * (self.region_bytes.iter().sum::<u64>() + self.endpoint_bytes)
     }
 }
 
@@ -58,9 +60,10 @@ mod tests {
 
     #[test]
     fn a_low_limit_costs_lanes_and_one_without_room_for_a_lane_is_refused() {
-        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB };
+        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB, rails: 1 };
         let needed = (2 * 256 + 257 * 17) * MIB;
         assert_eq!(budget.lanes(256, needed), Ok(256));
+        assert_eq!(LockBudget { rails: 8, ..budget }.peak(4), (9 * 256 + 8 * 5 * 17) * MIB);
         assert_eq!(budget.lanes(256, 1024 * MIB), Ok(22));
         assert_eq!(budget.lanes(4, 500 * MIB), Ok(4));
         assert_eq!(budget.lanes(256, (256 + 17 + 17 + 16) * MIB), Ok(1));
@@ -69,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_staging_area_takes_no_locked_memory_from_writers() {
-        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB };
+        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB, rails: 1 };
         let fitted = |limit| budget.staging_bytes(128 * MIB, 4, limit) / MIB;
         let peak = budget.peak(4);
         assert_eq!([peak - MIB, peak + 3 * MIB, peak + 9 * MIB, u64::MAX].map(fitted), [0, 0, 8, 128]);

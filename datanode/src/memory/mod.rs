@@ -2,7 +2,7 @@
 //!
 //! [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the endpoints that
 //! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `ports` and `mappings` keep
-//! an old key from working again.
+//! an old key from working again. Each of the `rails` has lanes, readers and ports of its own.
 
 pub(crate) mod arm_refusals;
 pub mod claims;
@@ -14,7 +14,10 @@ pub(crate) mod lanes;
 pub(crate) mod lock_budget;
 pub(crate) mod mappings;
 pub(crate) mod ports;
+pub(crate) mod rail_upkeep;
+pub(crate) mod rails;
 pub(crate) mod readers;
+pub(crate) mod released;
 pub(crate) mod rotations;
 pub(crate) mod slot_ledger;
 pub(crate) mod store;

@@ -19,6 +19,7 @@ use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Provider};
 use quarry_wire::limits::GRANT_TTL_MAX;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -30,9 +31,11 @@ const SPENT_MAX: usize = 4096;
 /// How many ports the system may choose before a rested one is used.
 const SYSTEM_CHOICES_MAX: usize = 8;
 
-/// The fabric ports of one node.
+/// The fabric ports of one rail.
 pub(crate) struct Ports {
     config: EndpointConfig,
+    /// The thread that serves stripe 0.
+    first_poller: usize,
     clock: Clock,
     table: Mutex<Table>,
 }
@@ -54,7 +57,16 @@ impl Ports {
     /// The first port is at the position `turn` of `range`.
     pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, turn: u16) -> Self {
         let table = Table { range, turn: turn.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
-        Self { config, clock: Clock::start(), table: Mutex::new(table) }
+        Self { config, first_poller: 0, clock: Clock::start(), table: Mutex::new(table) }
+    }
+
+    /// Shifts the stripes over the threads, so that the rails do not all begin with the same one.
+    pub(crate) fn served_from(self, first_poller: usize) -> Self {
+        Self { first_poller, ..self }
+    }
+
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.config.bind
     }
 
     pub(crate) fn provider(&self) -> &Provider {
@@ -89,7 +101,8 @@ impl Ports {
 
     /// Opens an endpoint on `port` even if it is spent. The caller must know the keys that were issued there.
     pub(crate) fn open_at(&self, port: Option<u16>, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
-        let endpoint = Arc::new(Endpoint::open_stripe(EndpointConfig { port, ..self.config.clone() }, stripe)?);
+        let config = EndpointConfig { port, ..self.config.clone() };
+        let endpoint = Arc::new(Endpoint::open_stripe(config, self.first_poller + stripe)?);
         let mut table = self.table.lock();
         if let Some(port) = port.filter(|_| table.range.is_some()) {
             table.endpoints.insert(port, Arc::downgrade(&endpoint));

@@ -4,13 +4,13 @@
 //! read in flight would continue and return newer contents (*Epochs are monotonic*). The epochs of all regions on those
 //! endpoints therefore end together. In return, a peer needs connections per node and not per region.
 
-use crate::memory::{lanes, ports::Ports};
+use crate::memory::{claims::RailId, lanes, ports::Ports};
 use parking_lot::Mutex;
 use quarry_fabric::{Access, Endpoint, FabricAddress, FabricError, Memory, Registration};
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -18,7 +18,7 @@ use std::{
 /// On a card, the readers move to another port after this many keys were issued on one.
 const KEYS_PER_PORT_MAX: usize = 4096;
 
-/// Opens the readers of one node.
+/// Opens the readers of one rail.
 pub(crate) struct Readers {
     ports: Arc<Ports>,
     /// The newest gate, which may be closed. Locked while the next one opens.
@@ -39,17 +39,19 @@ struct Gate {
     has_repeated: AtomicBool,
 }
 
-/// The read key of one region during one epoch.
+/// The read key of one region on one rail during one epoch.
 pub(crate) struct Reader {
     gate: Arc<Gate>,
-    /// The region on each stripe, under the same key.
-    stripes: Vec<Registration>,
+    readable: Registration,
+    /// The region on each further stripe, under the same key. Locked while one opens.
+    further: Mutex<Vec<Registration>>,
     /// The node's staging area, on the first stripe.
-    staging: Option<Registration>,
+    staging: OnceLock<Registration>,
 }
 
 /// How peers read the staging area during one epoch.
 pub(crate) struct StagingAccess {
+    pub(crate) rail: RailId,
     pub(crate) provider: String,
     pub(crate) address: FabricAddress,
     /// The remote address of offset 0.
@@ -77,7 +79,7 @@ impl Readers {
                 gate.close();
             } else if Some(readable.key()) != old_key {
                 let stripes = 1 + gate.further.lock().len();
-                let mut reader = Reader { gate, stripes: vec![readable], staging: None };
+                let reader = Reader { gate, readable, further: Mutex::default(), staging: OnceLock::new() };
                 reader.open_stripes(stripes);
                 return Ok(reader);
             }
@@ -147,59 +149,64 @@ impl Gate {
 }
 
 impl Reader {
-    /// Opens stripes until there are `wanted`, or as many as the provider benefits from.
-    pub(crate) fn open_stripes(&mut self, wanted: usize) {
-        let memory = Arc::clone(self.stripes[0].memory());
-        for stripe in self.stripes.len()..wanted.min(self.gate.ports.provider().stripes()) {
+    /// Opens stripes until there are `wanted`, or as many as the provider benefits from. Returns the addresses of all
+    /// but the first. Blocks.
+    pub(crate) fn open_stripes(&self, wanted: usize) -> Vec<FabricAddress> {
+        let memory = self.readable.memory();
+        let mut further = self.further.lock();
+        for stripe in 1 + further.len()..wanted.min(self.gate.ports.provider().stripes()) {
             let endpoint = self.gate.stripe(stripe);
-            match endpoint.and_then(|it| it.register(&memory, 0..memory.len(), Access::RemoteRead, Some(self.key()))) {
-                Ok(readable) => self.stripes.push(readable),
-                Err(_) if self.is_closed() => return,
-                Err(error) => return tracing::warn!(%error, stripe, "a region is read through fewer stripes"),
+            match endpoint.and_then(|it| it.register(memory, 0..memory.len(), Access::RemoteRead, Some(self.key()))) {
+                Ok(readable) => further.push(readable),
+                Err(_) if self.is_closed() => break,
+                Err(error) => {
+                    tracing::warn!(%error, stripe, "a region is read through fewer stripes");
+                    break;
+                }
             }
         }
+        self.gate.further.lock().iter().take(further.len()).map(|endpoint| endpoint.address()).collect()
     }
 
-    /// The endpoint on which to register the staging area.
-    pub(crate) fn endpoint(&self) -> Arc<Endpoint> {
-        Arc::clone(&self.gate.first)
-    }
-
-    /// Keeps a registration of the staging area on [`Self::endpoint`] until the epoch ends.
-    pub(crate) fn set_staging(&mut self, staging: Registration) -> Result<(), FabricError> {
+    /// Registers the staging area until the epoch ends. Does nothing if it has ended. Blocks.
+    pub(crate) fn register_staging(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
+        let staging = lanes::register(&self.gate.first, memory, 0..memory.len(), Access::RemoteRead);
+        if self.is_closed() {
+            return Ok(());
+        }
+        let staging = staging?;
         if !self.gate.admits(staging.key()) {
             return Err(FabricError::KeyInUse { key: staging.key() });
         }
-        self.staging = Some(staging);
+        self.staging.get_or_init(|| staging);
         Ok(())
     }
 
-    pub(crate) fn staging_access(&self, provider: &str) -> Option<StagingAccess> {
-        let (base, key) = self.staging.as_ref().map(|staging| (staging.base(), staging.key()))?;
-        Some(StagingAccess { provider: provider.to_owned(), address: self.address(), base, key })
+    pub(crate) fn staging_access(&self, rail: RailId) -> Option<StagingAccess> {
+        let (base, key) = self.staging.get().map(|staging| (staging.base(), staging.key()))?;
+        Some(StagingAccess { rail, provider: self.provider().to_owned(), address: self.address(), base, key })
+    }
+
+    pub(crate) fn provider(&self) -> &str {
+        self.gate.ports.provider().name()
     }
 
     pub(crate) fn address(&self) -> FabricAddress {
         self.gate.first.address()
     }
 
-    /// The address of each stripe besides the first.
-    pub(crate) fn further_addresses(&self) -> Vec<FabricAddress> {
-        self.gate.further.lock().iter().take(self.stripes.len() - 1).map(|endpoint| endpoint.address()).collect()
-    }
-
     /// The remote address of offset 0.
     pub(crate) fn base(&self) -> u64 {
-        self.stripes[0].base()
+        self.readable.base()
     }
 
     pub(crate) fn key(&self) -> u64 {
-        self.stripes[0].key()
+        self.readable.key()
     }
 
     /// The number of readable bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.stripes[0].len() + self.staging.as_ref().map_or(0, Registration::len)) as u64
+        (self.readable.len() + self.staging.get().map_or(0, Registration::len)) as u64
     }
 
     /// How often the node's CPU has served the readers on these endpoints.

@@ -2,29 +2,29 @@
 //!
 //! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
 //! or read key. The holdings lock is never held across an `await` or while the registration is updated.
-//! Nor is it held while a slab or a region is registered with the fabric, which takes a card milliseconds to seconds.
+//! Nor is it held while a slab or a region is registered or released, which takes a card milliseconds to seconds.
 
 use crate::{
     calls::refusals,
     cluster::registration::RegistrationStatus,
     journal::Journal,
     memory::{
-        claims::{Claims, NodeTime},
+        claims::{Claims, ConfirmRefusal, NodeTime, RailId},
         clock::Clock,
-        holdings::{ArmError, Holdings},
-        lanes,
+        holdings::{ArmError, Holdings, Writes},
         lanes::WriteRegion,
-        ports::Ports,
-        readers::{Reader, Readers, StagingAccess},
+        rails::Rails,
+        readers::{Reader, StagingAccess},
+        released::Released,
         rotations::{Rotated, Rotations},
     },
 };
 use parking_lot::{Mutex, MutexGuard};
-use quarry_fabric::{Access, FabricAddress, FabricError, Memory};
+use quarry_fabric::{FabricAddress, FabricError, Memory};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
-    ids::{FeedNumber, Generation, Incarnation, RegionId, RegionIndex, WriterId},
+    ids::{FeedNumber, Generation, GrantId, Incarnation, RegionId, RegionIndex, WriterId},
     region::RegionRecord,
 };
 use std::{
@@ -48,8 +48,10 @@ const STAGING_REGION: RegionIndex = RegionIndex(0);
 /// The regions of this node and the claims on them.
 pub(crate) struct Store {
     holdings: Mutex<Holdings>,
-    ports: Arc<Ports>,
-    readers: Arc<Readers>,
+    rails: Arc<Rails>,
+    released: Arc<Released>,
+    /// Notified when an epoch has begun.
+    epochs: watch::Sender<()>,
     clock: Clock,
     regions: Vec<RegionHandle>,
     registration: watch::Sender<RegistrationStatus>,
@@ -69,9 +71,10 @@ pub(crate) struct RegionHandle {
 
 impl Store {
     /// Creates one unregistered region for each of `memories`.
-    pub(crate) fn new(claims: Claims, ports: Arc<Ports>, memories: Vec<Arc<Memory>>) -> Self {
+    pub(crate) fn new(claims: Claims, rails: Arc<Rails>, memories: Vec<Arc<Memory>>) -> Self {
         let node = claims.node();
-        let mut holdings = Holdings::new(claims, Arc::clone(&ports));
+        let released = Arc::new(Released::new(rails.has_card()));
+        let mut holdings = Holdings::new(claims, Arc::clone(&rails), Arc::clone(&released));
         let mut regions = Vec::with_capacity(memories.len());
         for (index, memory) in (0..).map(RegionIndex).zip(memories) {
             let id = RegionId { node, index };
@@ -87,8 +90,9 @@ impl Store {
 
         Self {
             holdings: Mutex::new(holdings),
-            readers: Arc::new(Readers::new(Arc::clone(&ports))),
-            ports,
+            rails,
+            released,
+            epochs: watch::Sender::default(),
             clock: Clock::start(),
             regions,
             registration: watch::Sender::default(),
@@ -105,20 +109,33 @@ impl Store {
         self.clock.now()
     }
 
-    /// Arms a grant whose signature was checked, and opens its write region.
+    /// Arms a grant whose signature was checked, and opens its write region on one of `rails`.
     pub(crate) async fn arm(
         self: &Arc<Self>,
         grant: &Arc<Grant>,
         writer: WriterId,
+        rails: &[u32],
         journal: &Journal,
     ) -> Result<WriteRegion, ArmError> {
-        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, journal)?;
+        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, self.rails.choose(rails), journal)?;
         let store = Arc::clone(self);
         self.registering(move || {
             let opened = opening.open();
             store.lock().issue(store.now(), &opening, opened)
         })
         .await
+    }
+
+    /// Closes a claim for its writer. Its key is invalid on return.
+    pub(crate) async fn close_claim(
+        &self,
+        grant: GrantId,
+        writer: WriterId,
+        writes: Writes,
+    ) -> Result<(), ConfirmRefusal> {
+        self.lock().close(self.now(), grant, writer, writes)?;
+        self.registering(|| ()).await;
+        Ok(())
     }
 
     /// Starts an incarnation of `region`. Returns the record to sign.
@@ -128,7 +145,9 @@ impl Store {
         incarnation: Incarnation,
     ) -> Result<RegionRecord, FabricError> {
         let reader = self.open_reader(region, None).await?;
-        self.lock().begin(region.id.index, incarnation, reader)
+        let record = self.lock().begin(region.id.index, incarnation, reader);
+        self.epochs.send_replace(());
+        record
     }
 
     /// Replaces the read key of `region`. Returns the record to sign, or `None` if the incarnation has ended. After an
@@ -138,22 +157,18 @@ impl Store {
         region: &RegionHandle,
         incarnation: Incarnation,
     ) -> Result<Option<RegionRecord>, FabricError> {
-        let Some(closed) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
+        let Some(old_key) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
         self.wake_regions();
-        let reader = self.open_reader(region, closed).await?;
-        self.lock().begin_epoch(region.id.index, incarnation, reader)
+        let reader = self.open_reader(region, old_key).await?;
+        let record = self.lock().begin_epoch(region.id.index, incarnation, reader);
+        self.epochs.send_replace(());
+        record
     }
 
-    async fn open_reader(&self, region: &RegionHandle, closed: Option<Reader>) -> Result<Reader, FabricError> {
-        let readers = Arc::clone(&self.readers);
+    async fn open_reader(&self, region: &RegionHandle, old_key: Option<u64>) -> Result<Reader, FabricError> {
+        let rails = Arc::clone(&self.rails);
         let memory = Arc::clone(&region.memory);
-        let opened = self.registering(move || {
-            let old_key = closed.as_ref().map(Reader::key);
-            // Both registrations would count against the limit of locked memory.
-            drop(closed);
-            readers.open(&memory, old_key)
-        });
-        let opened = opened.await;
+        let opened = self.registering(move || rails.first().readers.open(&memory, old_key)).await;
         // A key that a card has repeated ends the epochs of the other regions.
         self.wake_regions();
         opened
@@ -163,36 +178,63 @@ impl Store {
         self.regions.iter().for_each(|region| region.wake.notify_one());
     }
 
-    /// Opens up to `wanted` stripes of a region's reader. Returns the addresses of all but the first.
-    pub(crate) fn open_stripes(&self, index: RegionIndex, wanted: usize) -> Vec<FabricAddress> {
-        let mut holdings = self.lock();
-        let Some(reader) = holdings.reader(index) else { return Vec::new() };
-        reader.open_stripes(wanted);
-        reader.further_addresses()
+    /// Opens the readers that the regions' epochs lack on a further rail. Blocks.
+    pub(crate) fn join_epochs(&self, id: RailId) -> Result<(), FabricError> {
+        let Some(rail) = self.rails.get(id) else { return Ok(()) };
+        let has_reader = |region: &RegionHandle, rail| self.lock().reader(region.id.index, rail).is_some();
+        // A key that the card repeats closes the rail's other readers, so the search starts again each time.
+        while let Some(region) = self.regions.iter().find(|it| has_reader(it, RailId::FIRST) && !has_reader(it, id)) {
+            self.released.flush();
+            let reader = rail.readers.open(&region.memory, None)?;
+            self.lock().join_epoch(region.id.index, id, reader);
+        }
+        Ok(())
     }
 
-    /// How peers read the staging area, if it is registered in this epoch.
-    pub(crate) fn staging_access(&self) -> Option<StagingAccess> {
-        self.lock().reader(STAGING_REGION)?.staging_access(self.ports.provider().name())
+    /// Opens up to `wanted` stripes of a region's reader on `rail`. Returns the addresses of all but the first.
+    pub(crate) async fn open_stripes(&self, index: RegionIndex, rail: RailId, wanted: usize) -> Vec<FabricAddress> {
+        let Some(reader) = self.lock().reader(index, rail) else { return Vec::new() };
+        tokio::task::spawn_blocking(move || reader.open_stripes(wanted)).await.unwrap_or_default()
+    }
+
+    /// How peers read the staging area on `rail`, if it is registered there in this epoch.
+    pub(crate) fn staging_access(&self, rail: RailId) -> Option<StagingAccess> {
+        self.lock().reader(STAGING_REGION, rail)?.staging_access(rail)
     }
 
     /// Registers the staging area for the current epoch of the first region. Does nothing between epochs. Blocks.
-    pub(crate) fn register_staging(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
-        let Some((endpoint, key)) = self.lock().reader(STAGING_REGION).map(|it| (it.endpoint(), it.key())) else {
-            return Ok(());
-        };
-        let registered = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead);
-        match self.lock().reader(STAGING_REGION).filter(|reader| reader.key() == key && !endpoint.is_closed()) {
-            Some(reader) => reader.set_staging(registered?),
-            None => Ok(()),
-        }
+    pub(crate) fn register_staging(&self, memory: &Arc<Memory>, rail: RailId) -> Result<(), FabricError> {
+        let reader = self.lock().reader(STAGING_REGION, rail);
+        reader.map_or(Ok(()), |reader| reader.register_staging(memory))
+    }
+
+    /// The rails with their readers, if there are several.
+    pub(crate) fn describe_rails(&self) -> Vec<v1::Rail> {
+        let holdings = self.lock();
+        let rails = self.rails.iter().filter(|_| self.rails.are_several());
+        rails.map(|(id, rail)| v1::Rail { readers: holdings.rail_readers(id), ..rail.status() }).collect()
+    }
+
+    pub(crate) fn rails(&self) -> &Rails {
+        &self.rails
+    }
+
+    pub(crate) fn epochs(&self) -> watch::Receiver<()> {
+        self.epochs.subscribe()
     }
 
     /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.
+    ///
+    /// Unused registrations are released first, because they count against the limit of locked memory.
     async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        if !self.ports.provider().is_card() {
+        if !self.rails.has_card() {
             return work();
         }
+        let released = Arc::clone(&self.released);
+        let work = move || {
+            released.flush();
+            work()
+        };
         match tokio::task::spawn_blocking(work).await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -232,6 +274,7 @@ impl Store {
     /// Ends every incarnation and closes its endpoints, without waking the region tasks.
     pub(crate) fn close(&self) {
         self.holdings.lock().void_all(self.clock.now());
+        self.released.flush();
     }
 
     /// Ends the incarnations that a meta node reports as over, unless `feed` predates their registration.
@@ -309,6 +352,7 @@ impl Store {
         loop {
             ticks.tick().await;
             self.holdings.lock().expire(self.clock.now());
+            self.registering(|| ()).await;
         }
     }
 }

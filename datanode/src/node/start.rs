@@ -18,7 +18,7 @@ use crate::{
     entropy,
     journal::JournalConfig,
     membership::{peers::Peers, re_sign::KeyRotator, regions::Registrar, sync::ClusterSync},
-    memory::{claims::Claims, lock_budget::LockBudget, mappings, ports::Ports, store::Store},
+    memory::{claims::Claims, lock_budget::LockBudget, mappings, rail_upkeep, rails::Rails, store::Store},
     metrics::Meters,
     node::heartbeat::Heartbeats,
     origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
@@ -28,10 +28,10 @@ use crate::{
 };
 use quarry_cluster::loopback_warning;
 use quarry_encryption::MasterKeySource;
-use quarry_fabric::{EndpointConfig, FabricError, Memory, Provider, lock_limit};
+use quarry_fabric::{FabricError, Memory, lock_limit};
 use quarry_proto::counters::Counters;
 use quarry_wire::keyring::Keyring;
-use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU64, sync::Arc};
 use tokio::net::TcpListener;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -58,8 +58,8 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origins, page_cache, ports, memories, staging } = prepared;
-        let provider = ports.provider().clone();
+        let Prepared { config, folder, scrub_rate, origins, page_cache, rails, memories, staging } = prepared;
+        let provider = rails.first().provider().clone();
         let journal = folder.journal().clone();
         let positions = Arc::clone(&folder.positions);
         let encryption = Arc::new(FolderEncryption::new(
@@ -76,13 +76,13 @@ impl DataNode {
             admin_address: config.admin_address,
             labels: config.labels,
         };
-        if let Some(problem) = loopback_warning(&identity.address, config.fabric_bind) {
+        if let Some(problem) = loopback_warning(&identity.address, rails.first().ports.ip()) {
             tracing::warn!(problem, "the fabric is reachable only from this host");
         }
         let meters = Arc::new(Meters::new());
         let counters = Counters::default();
 
-        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), Arc::new(ports), memories));
+        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), Arc::new(rails), memories));
         let staging = Arc::new(Staging::new(staging, Arc::clone(&store)));
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::between_data_nodes(trust.clone());
@@ -136,7 +136,6 @@ impl DataNode {
         let coordinator =
             Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), Arc::clone(&peers), Arc::clone(&meters));
         let service = Service {
-            provider: provider.clone(),
             store: Arc::clone(&store),
             cluster: Arc::clone(&cluster),
             attestor: Arc::clone(&attestor),
@@ -181,6 +180,10 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::watch_links(Arc::clone(&store))));
+        for (rail, _) in store.rails().iter().skip(1) {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::keep_readable(Arc::clone(&store), rail)));
+        }
         if let Some(rate) = scrub_rate {
             tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
         }
@@ -199,7 +202,7 @@ struct Prepared {
     scrub_rate: Option<NonZeroU64>,
     origins: OriginConfig,
     page_cache: Arc<PageCache>,
-    ports: Ports,
+    rails: Rails,
     memories: Vec<Arc<Memory>>,
     staging: Option<Arc<Memory>>,
 }
@@ -219,26 +222,17 @@ impl Prepared {
             folder.journal().clone(),
             folder.keys.is_some(),
         ));
-        let provider = match &config.provider {
-            Some(name) => Provider::named(name)?,
-            None => Provider::detect()?,
-        };
-        let provider = provider.with_congestion_control(config.congestion_control.clone());
+        let rails = Rails::open(&config)?;
         let mut staging_bytes = journal.staging_bytes;
-        if provider.is_card() {
-            staging_bytes = staging_on_card(&config, &provider, staging_bytes);
-            config.lanes_max = lanes_on_card(&config, &provider)?;
-        }
-        let endpoints = EndpointConfig { provider, bind: config.fabric_bind, port: None, spin: Duration::ZERO };
-        // A random first port, because clients may still have connections to the ports of the previous process.
-        let ports = Ports::new(endpoints, config.fabric_ports, u16::from_le_bytes(entropy::bytes()));
-        if ports.provider().is_card() || config.fabric_ports.is_some() {
-            // Report a wrong address or setting now. The registration of a region would retry forever.
-            ports.open(0)?.close();
+        if let Some((card, limit)) = rails.cards().next().zip(lock_limit()) {
+            let (endpoint_bytes, rails) = (card.endpoint_locked_bytes(), rails.cards().count() as u64);
+            let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes, rails };
+            staging_bytes = staging_on_card(&budget, limit, config.lanes_max, staging_bytes);
+            config.lanes_max = lanes_on_card(&budget, limit, config.lanes_max)?;
         }
         let sizes = config.region_bytes.iter().copied().chain((staging_bytes > 0).then_some(staging_bytes));
         let sizes: Vec<usize> = sizes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).collect();
-        let mut memories = if ports.provider().chooses_keys() {
+        let mut memories = if rails.has_card() {
             mappings::allocate(&config.data_dir, &sizes)?
         } else {
             sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
@@ -248,19 +242,17 @@ impl Prepared {
             memories.iter().try_for_each(|memory| memory.populate())?;
         }
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origins, page_cache, ports, memories, staging })
+        Ok(Self { config, folder, scrub_rate, origins, page_cache, rails, memories, staging })
     }
 }
 
 /// The part of the staging area that fits into the limit of locked memory.
-fn staging_on_card(config: &DataNodeConfig, provider: &Provider, wanted_bytes: u64) -> u64 {
-    let Some(limit) = lock_limit() else { return wanted_bytes };
-    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
-    let staging_bytes = budget.staging_bytes(wanted_bytes, config.lanes_max, limit);
+fn staging_on_card(budget: &LockBudget<'_>, limit: u64, lanes: usize, wanted_bytes: u64) -> u64 {
+    let staging_bytes = budget.staging_bytes(wanted_bytes, lanes, limit);
     if staging_bytes < wanted_bytes {
         tracing::warn!(
             limit_bytes = limit,
-            wanted_bytes = budget.peak(config.lanes_max).saturating_add(wanted_bytes),
+            wanted_bytes = budget.peak(lanes).saturating_add(wanted_bytes.saturating_mul(budget.rails)),
             staging_bytes,
             "the limit of locked memory shrinks the staging area; raise it (ulimit -l, LimitMEMLOCK)"
         );
@@ -269,11 +261,9 @@ fn staging_on_card(config: &DataNodeConfig, provider: &Provider, wanted_bytes: u
 }
 
 /// The number of lanes that fit into the limit of locked memory.
-fn lanes_on_card(config: &DataNodeConfig, provider: &Provider) -> Result<usize, FabricError> {
-    let Some(limit) = lock_limit() else { return Ok(config.lanes_max) };
-    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
-    let lanes = budget.lanes(config.lanes_max, limit)?;
-    let peak = budget.peak(config.lanes_max);
+fn lanes_on_card(budget: &LockBudget<'_>, limit: u64, wanted: usize) -> Result<usize, FabricError> {
+    let lanes = budget.lanes(wanted, limit)?;
+    let peak = budget.peak(wanted);
     if limit < peak {
         tracing::warn!(
             limit_bytes = limit,

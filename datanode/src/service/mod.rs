@@ -23,12 +23,11 @@ use crate::{
     entropy,
     journal::Journal,
     membership::{re_sign::KeyRotator, sync::ClusterSync},
-    memory::{arm_refusals::arm_refusal, holdings::Writes, store::Store},
+    memory::{arm_refusals::arm_refusal, claims::RailId, holdings::Writes, store::Store},
     origins::OriginService,
     service::probe::DataProbe,
     staging::Staging,
 };
-use quarry_fabric::Provider;
 use quarry_proto::{
     convert,
     counters::Counters,
@@ -60,8 +59,6 @@ use tonic_health::server::HealthReporter;
 
 /// Routes each gRPC call to the component that handles it.
 pub(crate) struct Service {
-    /// The fabric provider that clients must use.
-    pub(crate) provider: Provider,
     pub(crate) store: Arc<Store>,
     pub(crate) cluster: Arc<ClusterSync>,
     pub(crate) attestor: Arc<Attestor>,
@@ -172,13 +169,15 @@ impl DataNode for Service {
             return Err(Refusal::malformed("grant.purpose", "a client's write", "one of the nodes' own").into());
         }
         let grant = Arc::new(grant);
-        let armed = self.store.arm(&grant, writer, &self.journal).await;
+        let armed = self.store.arm(&grant, writer, &request.rails, &self.journal).await;
         let write_region = armed.map_err(|error| arm_refusal(&error))?;
         Ok(Response::new(v1::ArmReply {
             lane_address: write_region.address.into(),
             write_key: write_region.key,
             base: write_region.base,
-            provider: self.provider.name().to_owned(),
+            provider: write_region.provider,
+            rail: write_region.rail.0,
+            has_rails: self.store.rails().are_several(),
         }))
     }
 
@@ -225,8 +224,7 @@ impl DataNode for Service {
             Caller::Known(identity) if identity.is_limited() => Writes::Doubted,
             _ => Writes::Drained,
         };
-        let closed = self.store.lock().close(self.store.now(), grant, writer, writes);
-        closed.map_err(|why| confirm_refusal(&why))?;
+        self.store.close_claim(grant, writer, writes).await.map_err(|why| confirm_refusal(&why))?;
         Ok(Response::new(v1::CloseReply {}))
     }
 
@@ -276,8 +274,8 @@ impl Stripes for Service {
         &self,
         request: Request<v1::OpenStripesRequest>,
     ) -> Result<Response<v1::OpenStripesReply>, Status> {
-        let v1::OpenStripesRequest { region, stripes } = request.into_inner();
-        let addresses = self.store.open_stripes(RegionIndex(region), stripes as usize);
+        let v1::OpenStripesRequest { region, stripes, rail } = request.into_inner();
+        let addresses = self.store.open_stripes(RegionIndex(region), RailId(rail), stripes as usize).await;
         let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
         Ok(Response::new(v1::OpenStripesReply { addresses }))
     }
@@ -286,11 +284,13 @@ impl Stripes for Service {
 impl Fabric for Service {
     async fn describe_fabric(
         &self,
-        _: Request<v1::DescribeFabricRequest>,
+        request: Request<v1::DescribeFabricRequest>,
     ) -> Result<Response<v1::DescribeFabricReply>, Status> {
         let setting = |(variable, value): (&str, _)| v1::FabricSetting { variable: variable.to_owned(), value };
-        let settings = self.provider.shared_settings().into_iter().map(setting).collect();
-        Ok(Response::new(v1::DescribeFabricReply { settings }))
+        let rails = self.store.rails();
+        rails.record_report(&request.get_ref().failed_rails);
+        let settings = rails.cards().take(1).flat_map(|card| card.shared_settings()).map(setting).collect();
+        Ok(Response::new(v1::DescribeFabricReply { settings, rails: self.store.describe_rails() }))
     }
 }
 

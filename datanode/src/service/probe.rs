@@ -46,7 +46,7 @@ impl DataProbe {
         Self(Arc::new(Sources { identity, store, journal, view, trust, counters, encryption }))
     }
 
-    /// Checks that the TLS and signing certificates are valid, every region is registered, and the node is neither
+    /// Checks that the TLS and signing certificates are valid, every region is registered, a rail has a link, and the node is neither
     /// forgotten nor stopping.
     ///
     /// # Errors
@@ -62,6 +62,9 @@ impl DataProbe {
         }
         if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));
+        }
+        if self.0.store.rails().iter().all(|(_, rail)| rail.is_down()) {
+            return Err("no interface of the fabric has a link".to_owned());
         }
         let recorded = registration.recorded.len();
         let regions = self.0.store.regions().len();
@@ -96,6 +99,7 @@ impl DataProbe {
             credentials,
             records: holdings.records().into_iter().map(Into::into).collect(),
             admin_address: identity.admin_address.clone().unwrap_or_default(),
+            rails: store.rails().iter().map(|(_, rail)| rail.status()).collect(),
         }
     }
 
@@ -110,6 +114,7 @@ impl DataProbe {
             memory.registered_bytes(),
         );
         drop(memory);
+        self.0.store.rails().iter().for_each(|(_, rail)| metrics::record_rail(rail.status()));
         metrics::record_journal(&self.0.journal.status());
         self.0.encryption.record_metrics();
     }

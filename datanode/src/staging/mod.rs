@@ -14,7 +14,7 @@ pub(crate) use area::PageKey;
 use crate::{
     calls::refusals,
     journal,
-    memory::{readers::StagingAccess, store::Store},
+    memory::{claims::RailId, readers::StagingAccess, store::Store},
 };
 use area::{Area, Held};
 use bytes::Bytes;
@@ -100,7 +100,10 @@ impl Staging {
             // A card may take long to register, and the stream needs time too.
             Some(area) if options.by_rdma && !is_small => {
                 let until = received + deadline.saturating_duration_since(received) / 2;
-                timeout_at(until, self.access(&area.memory)).await.ok().flatten()
+                timeout_at(until, self.access(&area.memory, self.store.rails().choose(&[options.rail])))
+                    .await
+                    .ok()
+                    .flatten()
             }
             _ => None,
         };
@@ -132,20 +135,23 @@ impl Staging {
     }
 
     /// How peers read the area in this epoch. The first read of an epoch registers it, so an unused area pins nothing.
-    async fn access(&self, memory: &Arc<Memory>) -> Option<StagingAccess> {
+    async fn access(&self, memory: &Arc<Memory>, rail: RailId) -> Option<StagingAccess> {
+        if let Some(access) = self.store.staging_access(rail) {
+            return Some(access);
+        }
         let mut failed = Arc::clone(&self.registration).lock_owned().await;
-        let access = self.store.staging_access();
+        let access = self.store.staging_access(rail);
         if access.is_some() || failed.is_some_and(|at| at.elapsed() < REGISTER_PAUSE) {
             return access;
         }
         let store = Arc::clone(&self.store);
         let memory = Arc::clone(memory);
         let register = move || {
-            if let Err(error) = store.register_staging(&memory) {
+            if let Err(error) = store.register_staging(&memory, rail) {
                 tracing::warn!(%error, "the staging area cannot be registered, so pages are streamed");
                 *failed = Some(Instant::now());
             }
-            store.staging_access()
+            store.staging_access(rail)
         };
         spawn_blocking(register).await.ok()?
     }
@@ -214,6 +220,7 @@ impl ReadPlan {
             address: access.address.as_bytes().to_vec().into(),
             start: access.base + (held.placed.offset + self.wanted().start) as u64,
             read_key: access.key,
+            rail: access.rail.0,
         })
     }
 

@@ -91,7 +91,8 @@ async fn a_restarted_node_refuses_grants_of_its_old_incarnation() {
     let node = DataNode::start(config(&meta, NodeId(10), folder.path())).await.unwrap();
     node.ready(test_deadline()).await.unwrap();
     assert!(meta.record(NodeId(10)).incarnation > before.incarnation);
-    let request = quarry_proto::v1::ArmRequest { grant: signed, writer: old.writer.0.to_vec().into() };
+    let request =
+        quarry_proto::v1::ArmRequest { grant: signed, writer: old.writer.0.to_vec().into(), rails: Vec::new() };
     let refused = client(node.address()).await.arm(request).await.unwrap_err();
     assert!(matches!(refusal(&refused), Refusal::ArmRefused(it) if it.reason() == Reason::Incarnation));
 }

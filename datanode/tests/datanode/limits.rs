@@ -92,7 +92,11 @@ async fn an_oversized_message_is_refused_and_the_connection_stays_usable() {
     let meta = FakeMeta::start().await;
     let a = node(&meta, 10).await;
     for _ in 0..2 {
-        let request = v1::ArmRequest { grant: vec![7; MESSAGE_BYTES_MAX].into(), writer: Bytes::from_static(&[1; 16]) };
+        let request = v1::ArmRequest {
+            grant: vec![7; MESSAGE_BYTES_MAX].into(),
+            writer: Bytes::from_static(&[1; 16]),
+            rails: Vec::new(),
+        };
         let refused = refusal(&a.client.clone().arm(request).await.unwrap_err());
         let Refusal::TooLarge(it) = refused else { panic!("{refused:?}") };
         assert_eq!(it.limit, MESSAGE_BYTES_MAX as u64);

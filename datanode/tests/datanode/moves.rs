@@ -221,7 +221,8 @@ async fn invalid_move_grants_and_entries_are_refused() {
     let own = grant_move(&meta, &[node.id], 6, 8, 1);
     assert!(matches!(move_signed(&node, sign_as(node.id, &own), orders()).await, Err(Refusal::Untrusted(_))));
     // A client cannot arm a move grant.
-    let request = v1::ArmRequest { grant: sign(&meta, &own), writer: Bytes::copy_from_slice(&own.writer.0) };
+    let request =
+        v1::ArmRequest { grant: sign(&meta, &own), writer: Bytes::copy_from_slice(&own.writer.0), rails: Vec::new() };
     let answer = node.client.clone().arm(request).await.map_err(|status| refusal(&status));
     assert!(matches!(answer, Err(Refusal::Malformed(it)) if it.field == "grant.purpose"));
 

@@ -63,7 +63,7 @@ async fn stripes_share_the_read_key_and_end_with_its_epoch() {
     let channel = Endpoint::from_shared(format!("http://{}", a.node.address())).unwrap().connect_lazy();
     let open = async |region, stripes| {
         let mut client = StripesClient::with_interceptor(channel.clone(), Announce);
-        client.open_stripes(v1::OpenStripesRequest { region, stripes }).await.unwrap().into_inner().addresses
+        client.open_stripes(v1::OpenStripesRequest { region, stripes, rail: 0 }).await.unwrap().into_inner().addresses
     };
     assert!(open(0, 1).await.is_empty() && open(7, 4).await.is_empty());
     let (old, stripes) = (meta.record(a.id), open(0, u32::MAX).await);

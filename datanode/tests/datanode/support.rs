@@ -531,6 +531,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         region_bytes: vec![REGION_BYTES],
         populate: false,
         fabric_bind: LOCALHOST,
+        rails: Vec::new(),
         fabric_ports: None,
         congestion_control: None,
         provider: None,
@@ -623,7 +624,8 @@ pub(crate) fn revoke(meta: &FakeMeta, node: NodeId) {
 }
 
 pub(crate) async fn arm(node: &TestNode, signed: &Bytes, by: u8) -> Result<v1::ArmReply, Refusal> {
-    let request = v1::ArmRequest { grant: signed.clone(), writer: Bytes::copy_from_slice(&writer(by).0) };
+    let request =
+        v1::ArmRequest { grant: signed.clone(), writer: Bytes::copy_from_slice(&writer(by).0), rails: Vec::new() };
     let reply = node.client.clone().arm(request).await;
     reply.map(Response::into_inner).map_err(|status| refusal(&status))
 }

@@ -56,6 +56,8 @@ pub struct Faults {
     /// The number of polls needed to find a signalled completion, at least one. Earlier polls permit sleeping. This
     /// models `net` in libfabric 1.17, which reads a reply's header in one poll and its payload in the next.
     pub polls: usize,
+    /// How long it blocks the calling thread to register memory, and to release it again.
+    pub pinning: Duration,
 }
 
 impl Default for Faults {
@@ -67,6 +69,7 @@ impl Default for Faults {
             step_gap: Duration::ZERO,
             lost_per_mille: 0,
             polls: 1,
+            pinning: Duration::ZERO,
         }
     }
 }
@@ -220,6 +223,12 @@ impl FakeNetwork {
     pub(crate) fn open_domain(&self) -> Domain {
         let number = self.state().number();
         Domain { network: self.clone(), number }
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a card blocks the thread too")]
+    fn wait_for_pinning(&self) {
+        let pinning = self.state().faults.pinning;
+        std::thread::sleep(pinning);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -413,6 +422,7 @@ impl Domain {
         access: Access,
         key: u64,
     ) -> Result<Region, FabricError> {
+        self.network.wait_for_pinning();
         let mut state = self.network.state();
         let key = match state.freed_keys.as_mut().filter(|_| access != Access::Local).map(Vec::pop) {
             Some(freed) => freed.unwrap_or_else(|| state.draw()),
@@ -478,6 +488,7 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
+        self.network.wait_for_pinning();
         let mut state = self.network.state();
         let is_remote = state.regions.remove(&(self.domain, self.key)).is_some_and(|it| it.access != Access::Local);
         if let Some(freed) = state.freed_keys.as_mut().filter(|_| is_remote) {

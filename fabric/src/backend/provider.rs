@@ -175,6 +175,18 @@ impl Provider {
         })
     }
 
+    /// Whether an endpoint can bind the local address `ip`. A card has only its own. Blocks.
+    #[must_use]
+    pub fn can_bind(&self, ip: IpAddr) -> bool {
+        !self.is_card() || self.discover_at(&BindAddress { ip, port: None }).is_ok()
+    }
+
+    /// Whether the provider that a peer calls `name` drives an RDMA card. Does not load libfabric.
+    #[must_use]
+    pub fn is_card_name(name: &str) -> bool {
+        cards::traits(name).is_ok_and(|traits| traits.is_card)
+    }
+
     /// Names the cause of a failure to open an endpoint on a card, where libfabric returns only an error number.
     pub(crate) fn explain(&self, mut error: FabricError) -> FabricError {
         let FabricError::Library { call, errno, hint, .. } = &mut error else { return error };

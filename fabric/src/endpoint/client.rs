@@ -150,6 +150,12 @@ impl ClientEndpoint {
         &self.config.provider
     }
 
+    /// The local address of this endpoint.
+    #[must_use]
+    pub fn bind(&self) -> std::net::IpAddr {
+        self.config.bind
+    }
+
     /// Keeps `memory` registered on the current and all later endpoints. Other memory is registered per operation,
     /// which costs a microsecond on `net` and `tcp` and milliseconds on RDMA hardware.
     pub fn keep_registered(&self, memory: &Arc<Memory>) {

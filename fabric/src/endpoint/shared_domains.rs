@@ -4,16 +4,17 @@
 //! providers share none: they pin nothing, and serialise all transfers of a domain.
 
 use crate::{
-    Access, FabricError, Memory, Registration,
+    Access, FabricError, Memory, Pool, Provider, Registration,
     backend::{
         Domain,
-        raw::{self, Info},
+        raw::{self, BindAddress, Info},
     },
 };
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     fmt,
+    net::IpAddr,
     sync::{Arc, Weak},
 };
 
@@ -23,11 +24,24 @@ use std::{
 pub struct SharedDomains {
     /// By the card's name.
     domains: Mutex<HashMap<String, Weak<Domain>>>,
-    /// Locked while memory is registered, so that concurrent first operations pin it once.
-    registrations: Mutex<Vec<Weak<Registration>>>,
+    /// By the addresses of the domain and the memory, which a live registration keeps from being reused.
+    registrations: Mutex<HashMap<(usize, usize), Entry>>,
 }
 
+/// Locked while its memory is registered, so that concurrent first operations pin it once and others do not wait.
+type Entry = Arc<Mutex<Weak<Registration>>>;
+
 impl SharedDomains {
+    /// Pins `pool` on the card that has the address `ip`, for all endpoints that share these domains, until the result
+    /// is dropped. Blocks for about 80 ms per GB.
+    ///
+    /// # Errors
+    /// [`FabricError::NotACardAddress`], [`FabricError::LockLimit`], [`FabricError::Library`].
+    pub fn pin(&self, provider: &Provider, ip: IpAddr, pool: &Pool) -> Result<Pinned, FabricError> {
+        let info = Arc::new(provider.discover_at(&BindAddress { ip, port: None })?);
+        Ok(Pinned { _registration: self.register(&self.domain(&info, provider.reads_back())?, pool.memory())? })
+    }
+
     /// Returns the domain of the card that `info` describes.
     pub(crate) fn domain(&self, info: &Arc<Info>, reads_back: bool) -> Result<Arc<Domain>, FabricError> {
         let mut domains = self.domains.lock();
@@ -47,17 +61,27 @@ impl SharedDomains {
         domain: &Arc<Domain>,
         memory: &Arc<Memory>,
     ) -> Result<Arc<Registration>, FabricError> {
-        let mut registrations = self.registrations.lock();
-        registrations.retain(|registration| registration.strong_count() > 0);
-        let mut open = registrations.iter().filter_map(Weak::upgrade);
-        if let Some(found) = open.find(|it| it.belongs_to(domain) && Arc::ptr_eq(it.memory(), memory)) {
+        let entry = {
+            let mut entries = self.registrations.lock();
+            entries.retain(|_, entry| Arc::strong_count(entry) > 1 || entry.lock().strong_count() > 0);
+            Arc::clone(entries.entry((Arc::as_ptr(domain).addr(), Arc::as_ptr(memory).addr())).or_default())
+        };
+        let mut entry = entry.lock();
+        if let Some(found) = entry.upgrade() {
             return Ok(found);
         }
         // A card chooses its own keys.
         let registration = Arc::new(Registration::new(domain, memory, 0..memory.len(), Access::Local, 0)?);
-        registrations.push(Arc::downgrade(&registration));
+        *entry = Arc::downgrade(&registration);
         Ok(registration)
     }
+}
+
+/// Keeps a pool pinned on one card.
+#[derive(Debug)]
+pub struct Pinned {
+    // Must stay private: it would give operations access to bytes that are borrowed elsewhere.
+    _registration: Arc<Registration>,
 }
 
 impl fmt::Debug for SharedDomains {

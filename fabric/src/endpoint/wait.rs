@@ -42,6 +42,12 @@ impl Wait {
         Self { stall: Some((Instant::now(), limit)), ..self }
     }
 
+    /// Counts the limit of [`or_stalled_for`](Self::or_stalled_for) from now, for an attempt on another path.
+    #[must_use]
+    pub fn restarted(self) -> Self {
+        self.stall.map_or(self, |(_, limit)| self.or_stalled_for(limit))
+    }
+
     pub(crate) fn with_handshake(self, handshake: Option<Duration>) -> Self {
         Self { handshake, ..self }
     }

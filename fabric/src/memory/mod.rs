@@ -69,12 +69,7 @@ impl Memory {
         if bytes == 0 {
             return Err(FabricError::Empty { what: "an allocation" });
         }
-        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-        let hint = std::ptr::without_provenance_mut(address);
-        // SAFETY: without MAP_FIXED the address is only a hint, so the new mapping touches no existing memory.
-        let start = unsafe { mmap_anonymous(hint, bytes, ProtFlags::READ | ProtFlags::WRITE, flags) }
-            .map_err(|error| system("mmap", error))?;
-        let start = NonNull::new(start.cast::<u8>()).expect("mmap without MAP_FIXED never returns address zero");
+        let start = map(address, bytes).map_err(|error| system("mmap", error))?;
         let memory = Self { start, length: bytes, owner: None };
         // A fork would make these pages copy-on-write, and an RDMA card would keep writing to the wrong copy.
         if !INHERITED.load(Ordering::Relaxed) {
@@ -237,6 +232,28 @@ impl fmt::Debug for Memory {
     }
 }
 
+/// Maps `bytes`, at a multiple of the huge page size if they fill one. A single small page would make an RDMA card
+/// translate the whole registration by small pages.
+fn map(hint: usize, bytes: usize) -> rustix::io::Result<NonNull<u8>> {
+    let slack = if bytes >= HUGE_PAGE_BYTES { HUGE_PAGE_BYTES } else { 0 };
+    // SAFETY: `sysconf` has no preconditions.
+    let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux knows its page size");
+    let pages = bytes.checked_next_multiple_of(page_bytes).ok_or(rustix::io::Errno::NOMEM)?;
+    let (hint, flags) = (std::ptr::without_provenance_mut(hint), MapFlags::PRIVATE | MapFlags::NORESERVE);
+    // SAFETY: without MAP_FIXED the address is only a hint, so the new mapping touches no existing memory.
+    let mapped =
+        unsafe { mmap_anonymous(hint, pages.saturating_add(slack), ProtFlags::READ | ProtFlags::WRITE, flags) }?;
+    let mapped = mapped.cast::<u8>();
+    let head = mapped.addr().next_multiple_of(slack.max(1)) - mapped.addr();
+    for (offset, length) in [(0, head), (head + pages, slack - head)] {
+        if length > 0 {
+            // SAFETY: the range is the part of the new mapping that lies before or behind the result.
+            unsafe { munmap(mapped.wrapping_add(offset).cast(), length) }?;
+        }
+    }
+    Ok(NonNull::new(mapped.wrapping_add(head)).expect("mmap without MAP_FIXED never returns address zero"))
+}
+
 fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
     FabricError::System { call, text: error.to_string(), hint: crate::error::errno_hint(error.raw_os_error()) }
 }
@@ -296,5 +313,14 @@ mod tests {
         let memory = Memory::allocate_populated(3 << 20).unwrap();
         assert_eq!(memory.len(), 3 << 20);
         assert_eq!(memory.copy_to_vec(0, 3 << 20).unwrap(), vec![0; 3 << 20]);
+    }
+
+    #[test]
+    fn large_memory_begins_on_a_huge_page_and_is_mapped_to_its_end() {
+        for bytes in [HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 1, 5 * HUGE_PAGE_BYTES - 4096] {
+            let memory = Memory::allocate(bytes).unwrap();
+            assert_eq!(memory.address() % HUGE_PAGE_BYTES, 0);
+            memory.copy_in(bytes - 1, &[7]).unwrap();
+        }
     }
 }

@@ -31,6 +31,8 @@ mod multipart;
 #[cfg(test)]
 mod origin;
 #[cfg(test)]
+mod rails;
+#[cfg(test)]
 mod removal;
 #[cfg(test)]
 mod rollback;

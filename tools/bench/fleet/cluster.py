@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from .network import ADMIN_PORT, METAS, Network
-from .options import MIB
+from .options import MIB, OBJECT_COPIES
 from .sandbox import TIMEOUT, retry, sh, wait_until
 
 CLUSTER_FILE, CREDENTIALS = "cluster.toml", "client.pem"
@@ -36,12 +36,12 @@ class Cluster:
         Path("plan.toml").write_text("\n".join(plan))
         retry(f"{RAFT_ADMIN} bootstrap --plan plan.toml")
 
-    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1) -> None:
+    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1, fabric: str = "") -> None:
         """Starts a data node with `regions` of `mib` on each of these hosts, and waits until all are ready."""
         for node in nodes:
             settings = [
                 f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
-                f'fabric.bind = "{self.network.ip(node)}"',
+                fabric or f'fabric.bind = "{self.network.ip(node)}"',
                 f'labels.host = "h{node}"',
                 'journal.size = "1GiB"',
                 'origin.folder = "../origin"',
@@ -50,10 +50,10 @@ class Cluster:
         for node in nodes:
             self._wait_ready(node)
 
-    def create_namespaces(self) -> None:
+    def create_namespaces(self, object_copies: int = OBJECT_COPIES) -> None:
         copies, create = self.options.copies, f"{AS_ADMIN} quarry namespace create"
         retry(f"{create} {BLOCKS} --copies {copies} --least {self.options.least or copies}")
-        retry(f"{create} {OBJECTS} --class objects --upload manual")
+        retry(f"{create} {OBJECTS} --class objects --upload manual --copies {object_copies}")
 
     def drain(self, node: int) -> None:
         """Waits until the node is empty. Earlier releases move no values, and have nothing to wait for."""

@@ -105,7 +105,7 @@ impl Messages {
     /// The request that arms a grant at any of its holders.
     #[must_use]
     pub fn arm(&self, granted: &Granted) -> v1::ArmRequest {
-        v1::ArmRequest { grant: granted.bytes.clone(), writer: self.writer_bytes() }
+        v1::ArmRequest { grant: granted.bytes.clone(), writer: self.writer_bytes(), rails: Vec::new() }
     }
 
     /// The frame of a value for `slot`, with the version of `clock`.

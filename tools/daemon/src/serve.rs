@@ -146,6 +146,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         region_bytes: file.memory.region_bytes,
         populate: file.memory.populate,
         fabric_bind: file.fabric.bind,
+        rails: file.fabric.rails.iter().flat_map(|name| name.parse()).collect(),
         fabric_ports: file.fabric.ports.as_deref().and_then(PortRange::parse),
         provider: file.fabric.provider,
         congestion_control: congestion_control.map_err(Failure::error)?,
@@ -158,8 +159,12 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
+        let first_rail = match config.rails[..] {
+            [] => config.fabric_bind,
+            _ => config.find_rails().map_err(Failure::error)?[0].1,
+        };
         let advertised = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
-        if let Some(why) = quarry_cluster::loopback_warning(&advertised, config.fabric_bind) {
+        if let Some(why) = quarry_cluster::loopback_warning(&advertised, first_rail) {
             quarry_tools_common::stderr::line(format_args!("warning: {why}"));
         }
         check_master_key(&encryption, &config.data_dir)?;

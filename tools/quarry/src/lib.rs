@@ -107,6 +107,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Checkpoint(command) => commands::objects::checkpoint(command, format).await,
         Command::Origin(command) => commands::objects::origin(command, format).await,
         Command::Doctor(args) => commands::doctor::run(&args, format).await,
+        Command::Qualify(args) => commands::doctor::qualify::run(&args, format).await,
         Command::Inspect(command) => commands::inspect::run(command, format),
         Command::Top(args) => Box::pin(commands::top::top(&args, format)).await,
         Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,

@@ -25,8 +25,9 @@ class _Base:
         """Registers memory with the fabric, and keeps it alive until `close`.
 
         Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a card.
+        A card pins the memory before this returns, which takes about 80 ms per GB.
         """
-        self._native.register(shared(buffer))
+        self._native.register(shared(buffer)).wait()
 
     def stats(self) -> Stats:
         """Returns the counters of this process's connection, without a call to the cluster."""

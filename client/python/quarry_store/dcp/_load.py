@@ -1,7 +1,9 @@
-"""Turns the items of one rank's load into ranges, and reads them in batches of bounded memory."""
+"""Turns the items of one rank's load into ranges, and reads one batch of them while it copies another."""
 
 import io
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -13,28 +15,37 @@ from .._core.buffers import shared
 from .._native import PAGE_BYTES
 from ..errors import IntegrityError, InvalidArgumentError
 from . import _format
+from ._arena import HALF_BYTES
 from ._format import EDGE_BYTES, PIECE_BYTES, Elements
 from ._scatter import Range, Scatter
 from ._storage import has_methods_of
 
-_BUFFERED_BYTES_MAX = 48 << 20
-_BATCH_BYTES_MAX = 256 << 20
-"""Also bounds the tensors that a planner has allocated and not yet got back."""
+_BATCH_BYTES_MAX = 128 << 20
+"""Two batches bound the tensors that a planner has allocated and not yet got back."""
+_ALIGN = 64
+
+
+@dataclass
+class _Batch:
+    ranges: list[Range] = field(default_factory=list)
+    reads: list[Future[None]] = field(default_factory=list)
+    actions: list[Callable[[], object]] = field(default_factory=list)
+    """What follows the reads."""
+    addresses: set[int] = field(default_factory=set)
+    """Of the planner's tensors that it fills."""
 
 
 class Load:
     """Reads items whose `_StorageInfo` is in `infos`. The planner is called only on the caller's thread."""
 
-    def __init__(self, scatter: Scatter, infos: Mapping[Any, Any], planner: LoadPlanner) -> None:
+    def __init__(self, scatter: Scatter, arena: memoryview, infos: Mapping[Any, Any], planner: LoadPlanner) -> None:
         self._scatter = scatter
         self._infos = infos
         self._planner = planner
         self._is_batched = _resolves_in_batches(planner)
         self._found: dict[Any, Elements | None] = {}
-        self._ranges: list[Range] = []
-        self._afterwards: list[Callable[[], object]] = []
-        self._archives: list[tuple[ReadItem, Any, memoryview]] = []
-        self._addresses: set[int] = set()
+        self._halves = [arena[:HALF_BYTES], arena[HALF_BYTES:]]
+        self._previous, self._batch = _Batch(), _Batch()
         self._bytes = self._buffered_bytes = 0
 
     def run(self, items: list[ReadItem]) -> None:
@@ -49,7 +60,7 @@ class Load:
                 self._add_elements(item, info, elements)
             else:
                 data = self._buffer(info.relative_path, info.offset, info.length)
-                self._archives.append((item, info, data))
+                self._batch.actions.append(partial(self._decode, item, info, data))
         self._flush()
 
     def _look_for_elements(self, item: ReadItem, info: Any) -> None:
@@ -60,9 +71,10 @@ class Load:
         elif info.length > PAGE_BYTES and item.storage_index not in self._found:
             # Another writer saved it. A shorter archive costs no more to read whole.
             self._found[item.storage_index] = None
+            self._make_room(2 * EDGE_BYTES)
             head = self._buffer(info.relative_path, info.offset, EDGE_BYTES)
             tail = self._buffer(info.relative_path, info.offset + info.length - EDGE_BYTES, EDGE_BYTES)
-            self._afterwards.append(
+            self._batch.actions.append(
                 lambda: self._found.update({item.storage_index: _format.find_elements(head, tail, info.length)})
             )
 
@@ -82,30 +94,30 @@ class Load:
         else:
             # Small tensors wait in buffers instead, so that they still share their reads.
             whole = self._add_whole(info.relative_path, base, wanted)
-            self._afterwards.append(partial(self._deliver, item, whole))
-        if self._bytes >= _BATCH_BYTES_MAX or self._buffered_bytes >= _BUFFERED_BYTES_MAX:
-            self._flush()
+            self._batch.actions.append(partial(self._deliver, item, whole))
+        if self._bytes >= _BATCH_BYTES_MAX or self._buffered_bytes >= HALF_BYTES:
+            self._advance()
 
     def _add_target(self, item: ReadItem, name: str, base: int, wanted: Any) -> None:
-        """Reads into the planner's tensor, which the next flush commits."""
+        """Reads into the planner's tensor, which an action commits."""
         target = self._resolve(item, wanted)
         if _format.is_dense(target):
             # Tied weights share their memory, and a read verifies its bytes where they land.
-            if target.data_ptr() in self._addresses:
+            if target.data_ptr() in self._batch.addresses or target.data_ptr() in self._previous.addresses:
                 self._flush()
             self._add_tensor(name, base, wanted, target)
-            self._addresses.add(target.data_ptr())
+            self._batch.addresses.add(target.data_ptr())
         else:
             # A subclass may support no views, so it gets one copy.
             whole = self._add_whole(name, base, wanted)
-            self._afterwards.append(partial(target.copy_, whole))
-        self._afterwards.append(partial(self._planner.commit_tensor, item, target))
+            self._batch.actions.append(partial(target.copy_, whole))
+        self._batch.actions.append(partial(self._planner.commit_tensor, item, target))
 
     def _add_whole(self, name: str, base: int, wanted: Any) -> Any:
-        """Returns a new tensor that has the elements after the next flush."""
+        """Returns a new tensor that has the elements when the actions of the current batch run."""
         whole = torch.empty(wanted.shape, dtype=wanted.dtype, device="cpu")
         self._add_tensor(name, base, wanted, whole)
-        self._buffered_bytes += whole.nbytes
+        self._count_buffered(whole.nbytes)
         return whole
 
     def _add_tensor(self, name: str, base: int, wanted: Any, target: Any) -> None:
@@ -117,7 +129,7 @@ class Load:
         for source, piece in _split(wanted, target):
             data = self._buffer(name, base + source.storage_offset() * source.itemsize, _span_bytes(source))
             view = torch.frombuffer(data, dtype=source.dtype).as_strided(source.shape, source.stride())
-            self._afterwards.append(partial(piece.copy_, view))
+            self._batch.actions.append(partial(piece.copy_, view))
 
     def _decode(self, item: ReadItem, info: Any, data: memoryview) -> None:
         archive = data.tobytes()
@@ -143,26 +155,42 @@ class Load:
         return target
 
     def _buffer(self, name: str, start: int, length: int) -> memoryview:
-        """Returns memory that has the range after the next flush."""
-        if self._buffered_bytes + length > _BUFFERED_BYTES_MAX:
-            self._flush()
-        self._buffered_bytes += length
-        view = shared(torch.empty(length, dtype=torch.uint8, device="cpu"))
+        """Returns memory that has the range when the actions of the current batch run, and no longer."""
+        self._make_room(length)
+        if length <= HALF_BYTES:
+            view = self._halves[0][self._buffered_bytes :][:length]
+        else:
+            view = shared(torch.empty(length, dtype=torch.uint8, device="cpu"))
+        self._count_buffered(length)
         self._add(Range(name, start, view))
         return view
 
+    def _make_room(self, length: int) -> None:
+        if self._buffered_bytes + length > HALF_BYTES:
+            self._advance()
+
+    def _count_buffered(self, length: int) -> None:
+        self._buffered_bytes += length + -length % _ALIGN
+
     def _add(self, wanted: Range) -> None:
-        self._ranges.append(wanted)
+        self._batch.ranges.append(wanted)
         self._bytes += len(wanted.view)
 
-    def _flush(self) -> None:
-        self._scatter.read(self._ranges)
-        for action in self._afterwards:
+    def _advance(self) -> None:
+        """Starts the reads of the current batch, and meanwhile finishes the previous one."""
+        self._batch.reads = self._scatter.start(self._batch.ranges)
+        for read in self._previous.reads:
+            read.result()
+        for action in self._previous.actions:
             action()
-        for archive in self._archives:
-            self._decode(*archive)
-        self._ranges, self._afterwards, self._archives, self._addresses = [], [], [], set()
+        self._previous, self._batch = self._batch, _Batch()
+        self._halves.reverse()
         self._bytes = self._buffered_bytes = 0
+
+    def _flush(self) -> None:
+        """Finishes both batches."""
+        self._advance()
+        self._advance()
 
 
 def _resolves_in_batches(planner: LoadPlanner) -> bool:

@@ -14,6 +14,7 @@ from torch.distributed.checkpoint.storage import StorageReader
 from .._objects.handles import Objects
 from .._objects.run import Checkpoint, Run
 from ..errors import ConflictError, ObjectNotFoundError
+from ._arena import arena
 from ._folder import METADATA, TIMEOUT, Folder
 from ._load import Load
 from ._ranks import Ranks
@@ -59,8 +60,8 @@ class QuarryReader(FolderStorage, StorageReader):
         return plans
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Any:
-        with Scatter(self._folder) as scatter:
-            Load(scatter, self._infos, planner).run(plan.items)
+        with arena(self._folder.objects._link) as memory, Scatter(self._folder) as scatter:
+            Load(scatter, memory, self._infos, planner).run(plan.items)
         return finished(None)
 
 

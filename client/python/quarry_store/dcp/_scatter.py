@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple, Self
 
 from .._core.calls import complete
@@ -53,11 +53,10 @@ class Scatter:
         self._opened: dict[str, Opened] = {}
         self._threads = ThreadPoolExecutor(_THREADS, "quarry-load")
 
-    def read(self, ranges: Sequence[Range]) -> None:
+    def start(self, ranges: Sequence[Range]) -> list[Future[None]]:
         names = [*{it.name for it in ranges} - self._opened.keys()]
         self._opened.update(zip(names, self._threads.map(self._open, names), strict=True))
-        for _ in self._threads.map(self._read, plan_reads(ranges)):
-            pass
+        return [self._threads.submit(self._read, read) for read in plan_reads(ranges)]
 
     def _open(self, name: str) -> Opened:
         return complete(self._folder.objects._open(self._folder.key(name), self._folder.timeout, read_once=True))

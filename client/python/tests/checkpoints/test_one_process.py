@@ -82,7 +82,7 @@ def test_every_kind_of_tensor_loads_into_every_kind_with_both_readers(
     # Small limits cut these tensors as the real ones cut large tensors.
     for module in (_format, _load):
         monkeypatch.setattr(module, "PIECE_BYTES", 40_000)
-    monkeypatch.setattr(_load, "_BUFFERED_BYTES_MAX", 3 * MIB)
+    monkeypatch.setattr(_load, "HALF_BYTES", 3 * MIB)
     saved, folder = odd_state(), cluster.origin_folder / run.objects.name / "any/name"
     if writer == "stock":
         dcp.save(saved, checkpoint_id=folder)
@@ -195,8 +195,8 @@ def test_the_default_planners_move_tensors_without_copies_and_in_batches(
     monkeypatch.setattr(Put, "write_page", record)
     dcp.save(tensors, storage_writer=QuarryWriter(run, 1))
     assert sum(direct) == 4
-    batches, read = [], Scatter.read
-    monkeypatch.setattr(Scatter, "read", lambda scatter, ranges: (batches.append(len(ranges)), read(scatter, ranges)))
+    batches, read = [], Scatter.start
+    monkeypatch.setattr(Scatter, "start", lambda scatter, ranges: batches.append(len(ranges)) or read(scatter, ranges))
     dcp.load(tensors, storage_reader=QuarryReader(run, 1))
     assert [it for it in batches if it] == [2]
 

@@ -6,6 +6,7 @@
 //! or a read that loses to its hedge, frees its memory when its operations complete.
 
 use crate::{
+    checksum::{self, Sum},
     endpoints::{Source, buffers::Buffer, transfer_time},
     read::{
         check::{CopyError, Expected},
@@ -80,7 +81,7 @@ pub(crate) struct Execution<'e, 'a> {
 /// How one read is posted.
 #[derive(Clone, Copy)]
 struct Posting {
-    /// Selects the stripe.
+    /// Selects the rail and the stripe.
     slot: usize,
     wait: fn(Instant) -> Wait,
 }
@@ -103,10 +104,13 @@ impl<'e, 'a> Execution<'e, 'a> {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
             let record = view.record(region, incarnation);
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
-            let wanted =
-                if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 { endpoints.stripes(&record.provider) } else { 1 };
-            let further = if wanted > 1 { stripes.of(record, wanted) } else { Vec::new() };
-            endpoints.source(record, further).map_err(|error| {
+            let source = endpoints.source(record, bytes).and_then(|mut source| {
+                if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 {
+                    endpoints.add_stripes(&mut source, |rail, key, wanted| stripes.of(region, rail, key, wanted))?;
+                }
+                Ok(source)
+            });
+            source.map_err(|error| {
                 if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
             })
         };
@@ -122,7 +126,11 @@ impl<'e, 'a> Execution<'e, 'a> {
             return;
         }
         let runs = self.plan.runs.iter().map(|run| (self.node(run), run.bytes));
-        let schedule = Mutex::new(Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32));
+        let mut schedule = Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32);
+        for ((region, _), source) in self.plan.regions.iter().zip(&self.sources) {
+            schedule.widen(region.node, source.as_ref().map_or(1, |source| source.width));
+        }
+        let schedule = Mutex::new(schedule);
         let first_turns = from_fn(|| schedule.lock().start());
         let mut workers: FuturesUnordered<_> = first_turns.map(|turn| self.work(&schedule, turn)).collect();
         while workers.next().await.is_some() {}
@@ -197,7 +205,7 @@ impl<'e, 'a> Execution<'e, 'a> {
             let (head, rest) = data[length(frame.offset - run.offset)..].split_at(length(frame.header));
             let get = &mut gets[frame.get];
             let payload = &rest[..length(frame.payload)];
-            if self.verify_frame(get, run, frame.offset, head, payload) {
+            if self.verify_frame(get, run, frame.offset, head, Sum::of(payload)) {
                 let bytes = match &mut get.into {
                     Some(buffer) => {
                         buffer.bytes()[..payload.len()].copy_from_slice(payload);
@@ -239,9 +247,17 @@ impl<'e, 'a> Execution<'e, 'a> {
             }
             return Ok(());
         }
+        let mut sum = None;
+        if outcome.is_ok() {
+            let work = move || (Some(Sum::of(&target.bytes()[..payload])), target);
+            // A single read has nothing else to do meanwhile.
+            let is_shared =
+                payload >= checksum::SHARED_BYTES_MIN && self.plan.runs.len() > 1 && checksum::helpers() > 0;
+            (sum, target) = if is_shared { checksum::on_helper(work).await } else { work() };
+        }
         let get = &mut self.batch.gets.lock()[frame.get];
-        let is_valid = outcome.is_ok()
-            && self.verify_frame(get, run, frame.offset, &span_bytes(window)[..header], &target.bytes()[..payload]);
+        let is_valid =
+            sum.is_some_and(|sum| self.verify_frame(get, run, frame.offset, &span_bytes(window)[..header], sum));
         let (buffer, value) = target.into_parts();
         if let Some(buffer) = buffer {
             get.return_buffer(buffer);
@@ -254,10 +270,8 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// Takes a caller's buffer back from a read that has lost to its hedge. Only closing the endpoint ends that read.
     async fn reclaim(&self, run: &Run, buffer: &mut Buffer) {
-        if buffer.is_in_use()
-            && let Ok(source) = &self.sources[run.region]
-        {
-            self.batch.fetcher.endpoints.abort_reads_from(source);
+        if buffer.is_in_use() {
+            self.batch.fetcher.endpoints.abort_reads_from(self.node(run));
         }
         // The read has ended. The thread that saw this may still be releasing its memory.
         while buffer.is_in_use() {
@@ -345,8 +359,10 @@ impl<'e, 'a> Execution<'e, 'a> {
         if further.is_empty() {
             return self.post(run, first, posting).await;
         }
-        let posting = Posting { wait: Wait::until, ..posting };
-        let reads: Vec<_> = once(first).chain(further).map(|part| self.post(run, part, posting)).collect();
+        let step = usize::from(self.sources[run.region].as_ref().is_ok_and(|source| source.width > 1));
+        let post =
+            |(index, part)| self.post(run, part, Posting { slot: posting.slot + index * step, wait: Wait::until });
+        let reads: Vec<_> = once(first).chain(further).enumerate().map(post).collect();
         join_all(reads).await.into_iter().collect()
     }
 
@@ -375,7 +391,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     /// Verifies a frame. On failure, records the error in `get`.
-    fn verify_frame(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: &[u8]) -> bool {
+    fn verify_frame(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: Sum) -> bool {
         let State::Found { found, .. } = &get.state else { return false };
         let node = self.node(run);
         let expected = Expected { namespace: self.batch.namespace, key: &get.key, found, node };

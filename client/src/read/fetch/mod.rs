@@ -18,11 +18,15 @@ use crate::{
     session::Session,
 };
 use execution::{Batch, Execution};
+use futures::future::join_all;
 use hedge::HedgePolicy;
 use parking_lot::Mutex;
 use plan::{Preference, Trouble, plan};
 use quarry_fabric::Pool;
-use quarry_wire::ids::{NamespaceId, NodeId};
+use quarry_wire::{
+    ids::{Incarnation, NamespaceId, NodeId, RegionId},
+    region::RegionRecord,
+};
 use records::FailedRegions;
 use std::{collections::BTreeMap, sync::Arc};
 use stripes::Stripes;
@@ -70,6 +74,13 @@ impl Fetcher {
         avoided
     }
 
+    /// The records of those `regions` whose rails must be looked up before they can be read.
+    fn unprepared(&self, regions: &[(RegionId, Incarnation)]) -> Vec<RegionRecord> {
+        let view = self.session.control.view().read();
+        let records = regions.iter().filter_map(|(region, incarnation)| view.record(*region, *incarnation));
+        records.filter(|record| self.endpoints.rails.is_unprepared(record, true)).cloned().collect()
+    }
+
     /// Reads every located value, trying its copies in turn. Afterwards each get is done or unresolved again.
     /// Returns the regions in which a read failed.
     pub(crate) async fn fetch(
@@ -112,6 +123,10 @@ impl Fetcher {
                     continue;
                 }
                 return failed_regions;
+            }
+            let unprepared = self.unprepared(&plan.regions);
+            if !unprepared.is_empty() {
+                Box::pin(join_all(unprepared.iter().map(|it| self.endpoints.rails.prepare(it, true, deadline)))).await;
             }
             let has_journals = self.session.control.view().read().is_durable(namespace);
             let gets = Mutex::new(&mut *gets);

@@ -31,6 +31,8 @@ pub(crate) struct Schedule {
 /// The reads from one node.
 #[derive(Debug)]
 struct Path {
+    /// The number of its rails.
+    width: u32,
     /// Indices into [`Schedule::runs`].
     waiting: Range<usize>,
     /// One bit for each read in flight.
@@ -61,10 +63,23 @@ impl Schedule {
         let mut paths: Vec<Path> = Vec::new();
         for of_node in runs.chunk_by(|one, two| one.0 == two.0) {
             let start = paths.last().map_or(0, |path| path.waiting.end);
-            paths.push(Path { waiting: start..start + of_node.len(), slots: 0, bytes: 0, latency: Duration::ZERO });
+            paths.push(Path {
+                width: 1,
+                waiting: start..start + of_node.len(),
+                slots: 0,
+                bytes: 0,
+                latency: Duration::ZERO,
+            });
         }
         let cursor = usize::try_from(random % paths.len().max(1) as u64).expect("the remainder fits in a usize");
         Self { runs, paths, cursor, reads: 0 }
+    }
+
+    /// Notes that `node` is read over `rails` links.
+    pub(crate) fn widen(&mut self, node: NodeId, rails: usize) {
+        for path in self.paths.iter_mut().filter(|path| rails > 1 && self.runs[path.waiting.start].0 == node) {
+            path.width = path.width.max(u32::try_from(rails).unwrap_or(READS_MAX));
+        }
     }
 
     /// Starts the next run. Returns `None` if none waits, or if a read must end first.
@@ -95,8 +110,10 @@ impl Schedule {
     }
 
     fn is_ready(&self, path: &Path) -> bool {
-        let has_room = path.bytes < PATH_BYTES || (self.reads < READS_MIN && path.latency < QUEUED);
-        has_room && !path.waiting.is_empty() && path.slots.count_ones() < PATH_READS_MAX
+        // With two reads per rail, none is idle while a frame is verified.
+        let has_room = path.bytes < PATH_BYTES * u64::from(path.width)
+            || (self.reads < READS_MIN.max(2 * path.width) && path.latency < QUEUED);
+        has_room && !path.waiting.is_empty() && path.slots.count_ones() < PATH_READS_MAX.max(2 * path.width)
     }
 }
 

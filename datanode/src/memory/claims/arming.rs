@@ -1,6 +1,6 @@
 //! Arming a grant: admitting it, and choosing its lane.
 
-use super::{ArmPlan, Claim, Claims, Closing, Lane, LaneId, NodeTime, State, refusal::ArmRefusal};
+use super::{ArmPlan, Claim, Claims, Closing, Lane, LaneId, NodeTime, RailId, State, refusal::ArmRefusal};
 use quarry_wire::{
     grant::{Class, Grant, GrantHolder},
     ids::{GrantId, RegionId, SlotIndex, Token, WriterId},
@@ -10,11 +10,25 @@ use quarry_wire::{
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 impl Claims {
-    /// Arms `grant` for `writer`, or reports that it is already armed.
+    /// Like [`Claims::arm_on`], for rail 0.
     ///
     /// # Errors
     /// [`ArmRefusal`]. The state is unchanged.
     pub fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<ArmPlan, ArmRefusal> {
+        self.arm_on(at, grant, writer, RailId::FIRST)
+    }
+
+    /// Arms `grant` for `writer` on a lane of `rail`, or reports that it is already armed on any rail.
+    ///
+    /// # Errors
+    /// [`ArmRefusal`]. The state is unchanged.
+    pub fn arm_on(
+        &mut self,
+        at: NodeTime,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        rail: RailId,
+    ) -> Result<ArmPlan, ArmRefusal> {
         if writer != grant.writer {
             return Err(ArmRefusal::Writer { owner: grant.writer, found: writer });
         }
@@ -24,10 +38,10 @@ impl Claims {
             return claim.rearm(grant, &holder);
         }
         let older = self.fence_set(location, token, &span, grant.namespace)?;
-        let lane = self.choose_lane(at, grant, &older.lanes)?;
+        let lane = self.choose_lane(at, grant, rail, &older.lanes)?;
         let closing = self.fence(at, older);
         let opens = lane.is_none();
-        let lane = lane.unwrap_or_else(|| self.open_lane(at, writer));
+        let lane = lane.unwrap_or_else(|| self.open_lane(at, writer, rail));
         let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
         if on.is_idle() {
             on.writer = writer;
@@ -106,9 +120,10 @@ impl Claims {
         &self,
         at: NodeTime,
         &Grant { writer, ttl, class, .. }: &Grant,
+        rail: RailId,
         fenced: &BTreeSet<LaneId>,
     ) -> Result<Option<LaneId>, ArmRefusal> {
-        let remaining = || self.lanes.iter().filter(|(id, _)| !fenced.contains(id));
+        let remaining = || self.lanes.iter().filter(|(id, lane)| lane.rail == rail && !fenced.contains(id));
         let young = || remaining().filter(|(_, lane)| lane.takes_new(at));
         let has_room = |lane: &Lane| lane.is_idle() || (lane.is_shared && class == Class::Cache);
         if let Some((own, _)) = young().rfind(|(_, lane)| lane.writer == writer && has_room(lane)) {
@@ -136,10 +151,11 @@ impl Claims {
         Ok(Some(candidates[usize::try_from(index).expect("smaller than a length")]))
     }
 
-    fn open_lane(&mut self, at: NodeTime, writer: WriterId) -> LaneId {
+    fn open_lane(&mut self, at: NodeTime, writer: WriterId, rail: RailId) -> LaneId {
         let id = LaneId(self.next_lane);
         self.next_lane += 1;
-        let lane = Lane { writer, is_shared: false, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() };
+        let lane =
+            Lane { rail, writer, is_shared: false, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() };
         self.lanes.insert(id, lane);
         id
     }

@@ -17,6 +17,8 @@
 //!   new slabs, so that the writer's next slab needs no new connection.
 //! - Below the lane limit, a durable slab has a lane to itself. Its memory can be granted again as soon as its pages
 //!   are journaled, and that fence must not close the writer's other slabs.
+//! - A lane lives on one rail, and a claim never changes its lane. The rules above do not depend on rails
+//!   (`tests/models/src/rails.rs`).
 //! - The node's own writes (moves) are armed once, under the same rules, and need no lane. The node checks that the
 //!   claim is still open before it writes each piece ([`Claims::own_slot`]).
 //!
@@ -73,6 +75,15 @@ impl NodeTime {
 /// Identifies a lane of this node. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LaneId(pub u64);
+
+/// The number of one of this node's rails.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct RailId(pub u32);
+
+impl RailId {
+    /// The rail that region records name.
+    pub const FIRST: Self = Self(0);
+}
 
 /// The claims and lanes that the caller must close before it issues another key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -214,6 +225,7 @@ struct FenceSet {
 
 #[derive(Clone, Debug)]
 struct Lane {
+    rail: RailId,
     /// The writer that is connected to the lane. At the lane limit, others may share it.
     writer: WriterId,
     /// Whether further `cache` slabs of that writer use the lane. False if it carries a durable slab or is retired.
@@ -374,8 +386,9 @@ impl Claims {
         for lane in self.lanes.values() {
             assert_eq!(lane.open.is_empty(), lane.is_idle(), "a lane outlasts its claims only if all were drained");
             assert!(lane.open.is_subset(&lane.touched), "open claims were armed");
+            let on_rail = self.lanes.values().filter(|other| other.rail == lane.rail);
+            assert!(on_rail.count() <= self.lanes_max, "lanes are capped");
         }
-        assert!(self.lanes.len() <= self.lanes_max, "lanes are capped");
         assert!(self.own.iter().all(|id| self.locations.contains_key(id)), "own claims are known");
     }
 }

@@ -29,6 +29,21 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
     problems
 }
 
+/// One sentence per rail of a data node that moves no data.
+pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = String> {
+    node.rails.iter().enumerate().filter_map(|(number, rail)| {
+        let fault = match (rail.is_down, rail.fails_clients) {
+            (true, _) => "has no link: check its cable and its switch port",
+            (false, true) => {
+                "moves no data for some clients: check the switches, and the cards of the clients that log it"
+            }
+            (false, false) => return None,
+        };
+        let v1::Rail { interface, ip, provider, .. } = rail;
+        Some(format!("rail {number} of data node {} ({interface}, {ip}, {provider}) {fault}", node.node))
+    })
+}
+
 fn seen_by_clients(path: &v1::FailedPathStatus) -> String {
     let mut clients = plural(path.clients, "client");
     if !path.hosts.is_empty() {

@@ -255,6 +255,10 @@ const fn yes() -> bool {
 pub struct FabricSection {
     /// The address that its endpoints bind to. Clients connect to it, so the default serves only those on this host.
     pub bind: IpAddr,
+    /// Interfaces, subnets or addresses on which the node also serves, such as `["ib0", "10.1.0.0/16", "tcp:eth0"]`.
+    /// Unless `bind` is set, the first takes its place.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rails: Vec<String>,
     /// The ports that its endpoints listen on, for a firewall: at least `lanes_max`, plus 4. By default the
     /// system chooses them.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -265,7 +269,7 @@ pub struct FabricSection {
     /// TCP congestion control of its sockets, such as "reno". By default `QUARRY_CONGESTION_CONTROL`, or else the host's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion_control: Option<String>,
-    /// Maximum number of open lanes. Further writers share lanes.
+    /// Maximum number of open lanes on each rail. Further writers share lanes.
     pub lanes_max: usize,
     /// Rotation interval of the regions' read keys, such as "24h", with 10% jitter. By default keys change only with
     /// `raft-admin region rotate`.
@@ -277,6 +281,7 @@ impl Default for FabricSection {
     fn default() -> Self {
         Self {
             bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            rails: Vec::new(),
             ports: None,
             provider: None,
             congestion_control: None,

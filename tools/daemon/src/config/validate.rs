@@ -118,6 +118,10 @@ impl ConfigFile for DataNodeFile {
             let expected = "an address of this host at which clients reach its memory".to_owned();
             return Some(("fabric.bind", expected, self.fabric.bind.to_string()));
         }
+        if let Some(name) = self.fabric.rails.iter().find(|name| name.parse::<quarry_fabric::RailName>().is_err()) {
+            let expected = r#"interfaces, subnets or addresses, such as ["ib0", "10.1.0.0/16", "tcp:eth0"]"#;
+            return Some(("fabric.rails", expected.to_owned(), format!("{name:?}")));
+        }
         if !(1..=LANES_MAX).contains(&self.fabric.lanes_max) {
             return Some(("fabric.lanes_max", format!("1 to {LANES_MAX}"), self.fabric.lanes_max.to_string()));
         }

@@ -19,7 +19,10 @@ pub(crate) use objects::{
 };
 pub(crate) use values::{CatArgs, ExistsArgs, GetArgs, ListArgs, ProgressArgs, PutArgs, RmArgs, StatArgs};
 
-use crate::commands::{doctor::DoctorArgs, inspect::InspectCommand};
+use crate::commands::{
+    doctor::{DoctorArgs, qualify::QualifyArgs},
+    inspect::InspectCommand,
+};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quarry_bench::{
     bench::{BenchArgs, target::TargetArgs},
@@ -124,6 +127,8 @@ pub(crate) enum Command {
     Origin(OriginCommand),
     /// Check this machine and suggest fixes.
     Doctor(DoctorArgs),
+    /// Test the fabric between two hosts: its fences, its keys and its rates.
+    Qualify(QualifyArgs),
     /// Examine the files of a stopped node.
     #[command(subcommand)]
     Inspect(InspectCommand),

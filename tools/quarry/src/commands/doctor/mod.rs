@@ -4,16 +4,18 @@
 //! Quarry cannot work; a warning means reduced speed or safety.
 
 mod as_client;
+mod cards;
 mod clock;
 mod cluster;
 mod disk;
 mod fabric;
 mod finding;
 mod machine;
+pub(crate) mod qualify;
 mod reads;
 
 use clap::Args;
-use finding::State;
+use finding::{Finding, State};
 use quarry_tools_common::{
     exit::{Failure, Format},
     stdout::line,
@@ -21,7 +23,7 @@ use quarry_tools_common::{
 use serde_json::json;
 use std::{
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -53,6 +55,7 @@ pub(crate) struct DoctorArgs {
 pub(crate) async fn run(args: &DoctorArgs, format: Format) -> Result<(), Failure> {
     let mut findings = Vec::new();
     let software = fabric::check(args.provider.as_deref(), args.bind, args.timeout, &mut findings).await;
+    findings.extend(cards::check(Path::new("/sys")));
     machine::check(software, &mut findings);
     disk::check(&args.data_dir, &mut findings);
     clock::check(args.timeout, &mut findings).await;
@@ -60,13 +63,18 @@ pub(crate) async fn run(args: &DoctorArgs, format: Format) -> Result<(), Failure
     if let Some(named) = &args.cluster {
         cluster::check(named, args.credentials.as_deref(), args.timeout, &mut findings).await;
     }
+    report(&findings, format)
+}
+
+/// Prints `findings`, and fails if one of them has.
+fn report(findings: &[Finding], format: Format) -> Result<(), Failure> {
     let count = |state| findings.iter().filter(|it| it.state == state).count();
     let failed = count(State::Fail);
     let warned = count(State::Warn);
     match format {
         Format::Json => line(json!({ "findings": findings, "failed": failed, "warnings": warned }))?,
         Format::Text => {
-            for finding in &findings {
+            for finding in findings {
                 line(finding)?;
             }
         }

@@ -1,0 +1,34 @@
+"""The memory through which a load passes the tensors that it cannot read in place."""
+
+import mmap
+from collections.abc import Iterator
+from contextlib import contextmanager
+from weakref import WeakKeyDictionary
+
+from .._core.link import Link
+
+HALF_BYTES = 24 << 20
+"""One half receives a batch while the other is copied to its tensors."""
+
+_idle: WeakKeyDictionary[Link, list[tuple[object, memoryview]]] = WeakKeyDictionary()
+"""The arenas that no load is using, each with the connection that has registered it."""
+
+
+@contextmanager
+def arena(link: Link) -> Iterator[memoryview]:
+    """Lends registered memory of two halves. Later loads reuse it, so an RDMA card pins it once."""
+    client, idle = link.client(), _idle.setdefault(link, [])
+    try:
+        owner, memory = idle.pop()
+    except IndexError:
+        owner = None
+    if owner is not client:
+        memory = memoryview(mmap.mmap(-1, 2 * HALF_BYTES, mmap.MAP_PRIVATE))
+        client.register(memory).wait()
+    # After an interrupt the arena is not reused, because a read may still write to it.
+    try:
+        yield memory
+    except Exception:
+        idle.append((client, memory))
+        raise
+    idle.append((client, memory))

@@ -1,0 +1,124 @@
+//! This host's side of the rails: its addresses, its providers, and the user's choice among them.
+
+use super::pairing::{Host, Local, Remote, Route, pair};
+use crate::{config::options::Options, error::ConnectError};
+use parking_lot::Mutex;
+use quarry_fabric::{Interface, Provider, RailName, own_numa_node};
+use quarry_proto::v1;
+use std::{
+    collections::HashMap,
+    env,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+};
+
+const VARIABLE: &str = "QUARRY_RAILS";
+
+#[derive(Debug)]
+pub(crate) struct LocalRails {
+    /// Empty if the client may use all addresses.
+    names: Vec<RailName>,
+    /// Overrides `names`.
+    bind: Option<IpAddr>,
+    /// Whether the configured provider is one for TCP.
+    prefers_sockets: bool,
+    salt: usize,
+    /// Whether each provider can bind each address.
+    usable: Mutex<HashMap<(String, IpAddr), bool>>,
+}
+
+impl LocalRails {
+    /// Without `names`, reads them from `$QUARRY_RAILS`.
+    pub(crate) fn new(names: Option<Vec<String>>, options: &Options) -> Result<Self, ConnectError> {
+        let option = if names.is_some() { "rails" } else { VARIABLE };
+        let invalid = |expected: &str, found| ConnectError::Option { option, expected: expected.to_owned(), found };
+        let names = names.unwrap_or_else(|| {
+            let listed = env::var_os(VARIABLE).unwrap_or_default();
+            listed.to_string_lossy().split(',').filter(|it| !it.trim().is_empty()).map(str::to_owned).collect()
+        });
+        let parse = |text: &String| {
+            let expected = "interfaces, subnets or addresses, such as ib0,10.1.0.0/16";
+            let name: RailName = text.parse().map_err(|_| invalid(expected, format!("{text:?}")))?;
+            if name.select(&Interface::all().unwrap_or_default()).is_empty() {
+                return Err(invalid("names that match an address of this host", name.to_string()));
+            }
+            Ok(name)
+        };
+        Ok(Self {
+            names: names.iter().map(parse).collect::<Result<_, _>>()?,
+            bind: options.fabric_bind,
+            prefers_sockets: options.provider.as_deref().is_some_and(|name| !Provider::is_card_name(name)),
+            salt: std::process::id() as usize,
+            usable: Mutex::default(),
+        })
+    }
+
+    /// Whether the user has named the addresses to use.
+    pub(super) fn has_names(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    /// Differs between the processes of a host.
+    pub(super) fn salt(&self) -> usize {
+        self.salt
+    }
+
+    /// The local address for a node with one rail.
+    pub(crate) fn address_towards(&self, provider: &str, ip: Option<IpAddr>) -> IpAddr {
+        let named = |ip| Some(self.has_names().then(|| self.pair_all(&[Remote { provider, ip }]))?.pop()??.local);
+        let found = self.bind.or_else(|| ip.and_then(named)).or_else(|| ip.and_then(routed_address));
+        found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    }
+
+    /// The route to each of `rails`, if there is one. Blocks.
+    pub(super) fn routes(&self, rails: &[v1::Rail]) -> Vec<Option<Route>> {
+        let ip = |rail: &v1::Rail| rail.ip.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        self.pair_all(&Vec::from_iter(rails.iter().map(|rail| Remote { provider: &rail.provider, ip: ip(rail) })))
+    }
+
+    fn pair_all(&self, rails: &[Remote<'_>]) -> Vec<Option<Route>> {
+        let (all, own) = (Interface::all().unwrap_or_default(), own_numa_node());
+        let local = |interface: Interface| Local {
+            is_far: own.is_some_and(|own| interface.numa_node().is_some_and(|node| node != own)),
+            interface,
+        };
+        let route = |(number, &Remote { provider, ip }): (usize, &Remote<'_>)| {
+            let is_card = Provider::is_card_name(provider);
+            let mut interfaces = self.permitted(&all, is_card);
+            interfaces.retain(|it| it.ip().is_loopback() == ip.is_loopback() && self.can_bind(provider, it.ip()));
+            let locals: Vec<Local> = interfaces.into_iter().map(local).collect();
+            let is_chosen = self.has_names() || self.bind.is_some();
+            let is_fallback = is_card == self.prefers_sockets;
+            pair(
+                rails,
+                number,
+                &Host { locals: &locals, routed: routed_address(ip), is_chosen, is_fallback, salt: self.salt },
+            )
+        };
+        rails.iter().enumerate().map(route).collect()
+    }
+
+    fn permitted(&self, all: &[Interface], is_card: bool) -> Vec<Interface> {
+        if let Some(bind) = self.bind {
+            return Interface::having(all, bind).into_iter().collect();
+        }
+        if !self.has_names() {
+            return all.to_vec();
+        }
+        let fits = |name: &&RailName| name.provider().is_none_or(|stated| Provider::is_card_name(stated) == is_card);
+        self.names.iter().filter(fits).flat_map(|name| name.select(all)).collect()
+    }
+
+    fn can_bind(&self, provider: &str, ip: IpAddr) -> bool {
+        let check = || Provider::named(provider).is_ok_and(|provider| provider.can_bind(ip));
+        !Provider::is_card_name(provider) || *self.usable.lock().entry((provider.to_owned(), ip)).or_insert_with(check)
+    }
+}
+
+/// The local address that routes to `peer`. Sends no packets.
+fn routed_address(peer: IpAddr) -> Option<IpAddr> {
+    let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    // The port does not matter: connecting a datagram socket only chooses a route.
+    socket.connect((peer, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}

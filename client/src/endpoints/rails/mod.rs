@@ -1,0 +1,279 @@
+//! Spreads transfers over the rails of each data node, and moves them off a rail that has failed.
+//!
+//! A client starts on rail 0, which the region records name, so a node with one rail costs it no wait. It asks for the
+//! others once an Arm mentions them, it has read a few MiB, or a transfer stalls or fails.
+//!
+//! A rail has *failed* if it moves no data while its node answers calls. That never counts against the node. `host.rs`
+//! and `pairing.rs` find the local address for each rail, `table.rs` chooses among them, and `monitor.rs` probes.
+
+pub(crate) mod host;
+pub(crate) mod monitor;
+mod pairing;
+mod table;
+
+use crate::session::{Session, retry::Fault};
+use host::LocalRails;
+pub(crate) use pairing::Route;
+use parking_lot::{Mutex, MutexGuard};
+use quarry_fabric::{Provider, has_card};
+use quarry_proto::{rpc, v1};
+use quarry_wire::{ids::NodeId, limits::RAILS_MAX, region::RegionRecord};
+use std::{
+    collections::HashMap,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+use table::RailTable;
+use tokio::{
+    sync::{Mutex as AsyncMutex, mpsc, watch},
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout_at},
+};
+
+/// Smaller reads keep to one rail, so that a client with few bytes opens few connections.
+const SPREAD_BYTES_MIN: u64 = 256 << 10;
+/// How long a client with a card waits for the rails of a node. That card may still serve reads when no call is answered.
+const CARD_PATIENCE: Duration = Duration::from_millis(750);
+/// The pause between lookups while a node opens its readers.
+const KEY_PAUSE: Duration = Duration::from_millis(20);
+
+pub(crate) static HAS_CARD: LazyLock<bool> = LazyLock::new(has_card);
+
+/// The rails of all data nodes.
+#[derive(Debug)]
+pub(crate) struct Rails {
+    session: Arc<Session>,
+    pub(crate) local: Arc<LocalRails>,
+    nodes: Mutex<HashMap<NodeId, Arc<NodeRails>>>,
+    jobs: mpsc::UnboundedSender<Job>,
+}
+
+/// Work for the monitor. At most one probe per rail is queued or running.
+#[derive(Debug)]
+pub(crate) enum Job {
+    Describe(NodeId),
+    Probe(NodeId, u32),
+}
+
+#[derive(Debug, Default)]
+struct NodeRails {
+    table: Mutex<RailTable>,
+    /// Held during a lookup, so that concurrent callers share it.
+    lookup: AsyncMutex<()>,
+    judged: watch::Sender<()>,
+}
+
+/// How a region is read on one rail.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct RailKey {
+    pub(crate) rail: u32,
+    pub(crate) provider: String,
+    pub(crate) address: bytes::Bytes,
+    pub(crate) base: u64,
+    pub(crate) key: u64,
+}
+
+impl RailKey {
+    pub(crate) fn of_record(record: &RegionRecord) -> Self {
+        let address = record.address.as_bytes().to_vec().into();
+        Self { rail: 0, provider: record.provider.clone(), address, base: record.base, key: record.read_key }
+    }
+}
+
+impl NodeRails {
+    fn table(&self) -> MutexGuard<'_, RailTable> {
+        self.table.lock()
+    }
+
+    fn key(table: &RailTable, rail: u32, record: &RegionRecord) -> Option<RailKey> {
+        let Some(reader) = table.reader(rail, record) else { return (rail == 0).then(|| RailKey::of_record(record)) };
+        let provider = table.rails[rail as usize].provider.clone();
+        Some(RailKey { rail, provider, address: reader.address.clone(), base: reader.base, key: reader.read_key })
+    }
+}
+
+impl Rails {
+    pub(crate) fn new(session: Arc<Session>, local: LocalRails) -> (Self, mpsc::UnboundedReceiver<Job>) {
+        let (jobs, queue) = mpsc::unbounded_channel();
+        (Self { session, local: Arc::new(local), nodes: Mutex::default(), jobs }, queue)
+    }
+
+    fn node(&self, node: NodeId) -> Arc<NodeRails> {
+        Arc::clone(self.nodes.lock().entry(node).or_default())
+    }
+
+    fn with<T>(&self, node: NodeId, work: impl FnOnce(&mut RailTable) -> T) -> T {
+        work(&mut self.nodes.lock().entry(node).or_default().table())
+    }
+
+    /// `None` unless the node is known to have several rails.
+    pub(crate) fn route(&self, node: NodeId, rail: u32) -> Option<Route> {
+        self.with(node, |table| table.route(rail).cloned())
+    }
+
+    /// The routes that transfers to `node` take now. Empty unless it has several rails.
+    pub(crate) fn routes_in_use(&self, node: NodeId) -> Vec<Route> {
+        self.with(node, |table| {
+            let (working, best) = table.working();
+            working[..best].iter().filter_map(|rail| table.route(*rail).cloned()).collect()
+        })
+    }
+
+    /// Over how many rails transfers to `node` are spread.
+    pub(crate) fn width(&self, node: NodeId) -> usize {
+        self.with(node, |table| table.working().1.max(1))
+    }
+
+    /// The rails to request in an Arm. Slabs with consecutive `seat`s get different ones.
+    pub(crate) fn for_slab(&self, node: NodeId, seat: usize) -> Vec<u32> {
+        self.with(node, |table| table.in_order(seat + self.local.salt()))
+    }
+
+    /// The rail on which `node` should stage a page of `bytes`.
+    pub(crate) fn for_page(&self, node: NodeId, bytes: u64) -> u32 {
+        self.with(node, |table| {
+            if table.count(bytes) {
+                self.ask(node, table);
+            }
+            let turn = table.next_turn();
+            table.in_order(turn).first().copied().unwrap_or(0)
+        })
+    }
+
+    /// The rails over which to read `bytes` of a region. Empty if only the record's is known.
+    pub(crate) fn for_read(&self, record: &RegionRecord, bytes: u64) -> Vec<RailKey> {
+        let node = record.region.node;
+        self.with(node, |table| {
+            let (mut rails, is_stale) = table.readable(record);
+            if table.count(bytes) || is_stale {
+                self.ask(node, table);
+            }
+            let (count, is_spread) = (rails.len().max(1), bytes >= SPREAD_BYTES_MIN);
+            rails.rotate_left(if is_spread { table.next_turn() } else { self.local.salt() } % count);
+            rails.truncate(if is_spread { count } else { 1 });
+            rails.into_iter().filter_map(|rail| NodeRails::key(table, rail, record)).collect()
+        })
+    }
+
+    /// Notes that a reply of `node` has said whether it has several rails.
+    pub(crate) fn note(&self, node: NodeId, has_rails: bool) {
+        self.with(node, |table| {
+            if has_rails != table.are_several() {
+                self.ask(node, table);
+            } else if !has_rails {
+                table.described = Some(Instant::now());
+            }
+        });
+    }
+
+    fn ask(&self, node: NodeId, table: &mut RailTable) {
+        if table.may_ask() {
+            drop(self.jobs.send(Job::Describe(node)));
+        }
+    }
+
+    /// Whether a transfer with the node of `record` must first [wait](Self::prepare): rail 0 may not be the one to use.
+    pub(crate) fn is_unprepared(&self, record: &RegionRecord, is_read: bool) -> bool {
+        self.with(record.region.node, |table| {
+            if table.are_several() {
+                return is_read && table.working().1 > 0 && table.readable(record).0.is_empty();
+            }
+            let is_waived = *HAS_CARD && table.asked.is_some();
+            table.described.is_none()
+                && !is_waived
+                && (self.local.has_names() || Provider::is_card_name(&record.provider))
+        })
+    }
+
+    /// Whether this host lacks the card that rail 0 of `node` needs, and knows no other rail yet. Then it asks for them.
+    pub(crate) fn lacks_card_for(&self, node: NodeId) -> bool {
+        let is_card = || {
+            let view = self.session.control.view().read();
+            view.first_record(node).is_some_and(|record| Provider::is_card_name(&record.provider))
+        };
+        !*HAS_CARD
+            && is_card()
+            && self.with(node, |table| table.described.is_none().then(|| self.ask(node, table)).is_some())
+    }
+
+    /// Asks for the rails until the node is prepared or does not answer, for at most half of the time left.
+    pub(crate) async fn prepare(&self, record: &RegionRecord, is_read: bool, deadline: Instant) {
+        let (node, now) = (record.region.node, Instant::now());
+        let is_new = self.with(node, |table| !table.are_several());
+        let patience = if is_new && *HAS_CARD { CARD_PATIENCE } else { self.session.options.attempt_timeout };
+        let until = now + patience.min(deadline.saturating_duration_since(now) / 2);
+        let is_outdated = || {
+            let mut readers = self.with(node, |table| table.rails.clone()).into_iter().flat_map(|rail| rail.readers);
+            readers.any(|it| {
+                it.region == record.region.index.0 && it.incarnation.map(Into::into) > Some(record.incarnation)
+            })
+        };
+        while self.describe(node, until).await && self.is_unprepared(record, is_read) && !is_outdated() {
+            sleep(KEY_PAUSE).await;
+        }
+        self.with(node, |table| table.asked = Some(now));
+    }
+
+    /// Fetches the rails of `node` with their keys, and reports the failed ones to it. Returns whether it has answered.
+    pub(crate) async fn describe(&self, node: NodeId, until: Instant) -> bool {
+        let (known, wanted) = (self.node(node), Instant::now());
+        let look_up = async {
+            let _turn = known.lookup.lock().await;
+            if known.table().described.is_some_and(|at| at > wanted) {
+                return Some(());
+            }
+            let began = Instant::now();
+            let request = v1::DescribeFabricRequest { failed_rails: known.table().failed.iter().copied().collect() };
+            let mut rails = match self.session.control.try_node(node, rpc::describe_fabric(&request), until).await {
+                Ok(reply) => reply.rails,
+                // An older node.
+                Err(fault @ Fault::Refused(_)) if fault.retry_after().is_none() => Vec::new(),
+                Err(_) => return None,
+            };
+            rails.truncate(RAILS_MAX);
+            let mut routes = Vec::new();
+            if !rails.is_empty() {
+                let (local, listed) = (Arc::clone(&self.local), rails.clone());
+                routes = spawn_blocking(move || local.routes(&listed)).await.ok()?;
+            }
+            let down: Vec<u32> = (0..).zip(&rails).filter(|(_, rail)| rail.is_down).map(|(number, _)| number).collect();
+            let mut table = known.table();
+            (table.rails, table.routes, table.described) = (rails, routes, Some(began));
+            down.into_iter().for_each(|rail| self.probe(node, rail, &mut table));
+            Some(())
+        };
+        timeout_at(until, look_up).await.is_ok_and(|answer| answer.is_some())
+    }
+
+    /// Has `rail` probed, unless it is being probed or is known to be the only one.
+    pub(crate) fn suspect(&self, node: NodeId, rail: u32) {
+        self.with(node, |table| self.probe(node, rail, table));
+    }
+
+    fn probe(&self, node: NodeId, rail: u32, table: &mut RailTable) {
+        if table.may_be_several() && table.probed.insert(rail) {
+            drop(self.jobs.send(Job::Probe(node, rail)));
+        }
+    }
+
+    /// Whether `rail` has failed. `None` if it is known to be the only one.
+    pub(crate) fn has_failed(&self, node: NodeId, rail: u32) -> Option<bool> {
+        self.with(node, |table| table.may_be_several().then(|| table.failed.contains(&rail)))
+    }
+
+    /// Has `rail` probed, and returns whether it has failed.
+    pub(crate) async fn judge(&self, node: NodeId, rail: u32) -> bool {
+        self.suspect(node, rail);
+        let known = self.node(node);
+        let is_judged = |(): &()| {
+            let table = known.table();
+            table.failed.contains(&rail) || !table.probed.contains(&rail)
+        };
+        let mut judged = known.judged.subscribe();
+        tokio::select! {
+            _ = judged.wait_for(is_judged) => {}
+            () = self.session.closing() => {}
+        }
+        known.table().failed.contains(&rail)
+    }
+}

@@ -1,0 +1,168 @@
+//! Reads from a region or a staging area, over its rails and stripes.
+
+use super::{Direction, Endpoints, Way, rails::RailKey};
+use crate::session::paths::Traffic;
+use quarry_fabric::{
+    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait,
+};
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::{Incarnation, NodeId, RegionEpoch, RegionId},
+    region::RegionRecord,
+};
+use std::{pin::pin, sync::Arc};
+use tokio::time::Instant;
+
+/// A region to read from.
+#[derive(Debug)]
+pub(crate) struct Source {
+    node: NodeId,
+    /// `None` for a staged page, which is on one rail only.
+    region: Option<(RegionId, Incarnation)>,
+    /// The epoch of the region record that supplied the address and key.
+    pub(crate) epoch: RegionEpoch,
+    /// The first stripe of every rail, then the second of every rail, and so on.
+    paths: Vec<ReadPath>,
+    /// The number of rails.
+    pub(crate) width: usize,
+}
+
+#[derive(Clone, Debug)]
+struct ReadPath {
+    way: Way,
+    endpoint: Arc<ClientEndpoint>,
+    address: FabricAddress,
+    /// Remote address of the first byte.
+    base: u64,
+    key: u64,
+}
+
+impl Endpoints {
+    /// Prepares to read `bytes` of the region that `record` describes.
+    pub(crate) fn source(&self, record: &RegionRecord, bytes: u64) -> Result<Source, FabricError> {
+        let node = record.region.node;
+        let keys = self.rails.for_read(record, bytes);
+        let on_rail = |it: &RailKey| self.read_path(node, it.rail, &it.provider, &it.address, (it.base, it.key));
+        let paths = match keys[..] {
+            [] => vec![self.read_path(
+                node,
+                0,
+                &record.provider,
+                record.address.as_bytes(),
+                (record.base, record.read_key),
+            )?],
+            _ => keys.iter().map(on_rail).collect::<Result<_, _>>()?,
+        };
+        let region = Some((record.region, record.incarnation));
+        Ok(Source { node, region, epoch: record.epoch, width: paths.len(), paths })
+    }
+
+    /// Adds the further stripes that `find` knows, given a rail, the key there, and how many stripes are wanted.
+    pub(crate) fn add_stripes(
+        &self,
+        source: &mut Source,
+        find: impl Fn(u32, u64, usize) -> Vec<FabricAddress>,
+    ) -> Result<(), FabricError> {
+        for first in source.paths.clone() {
+            let provider = first.endpoint.provider().name();
+            let wanted = self.stripes(provider).div_ceil(source.width);
+            let further = if wanted > 1 { find(first.way.rail, first.key, wanted) } else { Vec::new() };
+            for (stripe, address) in (1..).zip(further) {
+                let way = Way { stripe, ..first.way };
+                source.paths.push(ReadPath {
+                    way,
+                    endpoint: self.endpoint(way, &address, provider)?,
+                    address,
+                    ..first
+                });
+            }
+        }
+        source.paths.sort_by_key(|path| path.way.stripe);
+        Ok(())
+    }
+
+    /// Prepares to read the bytes that `node` has staged. They begin at offset 0, and belong to no region record.
+    pub(crate) fn staged_source(&self, node: NodeId, staged: &v1::StagedPage) -> Result<Source, FabricError> {
+        let path =
+            self.read_path(node, staged.rail, &staged.provider, &staged.address, (staged.start, staged.read_key))?;
+        Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1 })
+    }
+
+    fn read_path(
+        &self,
+        node: NodeId,
+        rail: u32,
+        provider: &str,
+        address: &[u8],
+        (base, key): (u64, u64),
+    ) -> Result<ReadPath, FabricError> {
+        let (way, address) =
+            (Way { node, direction: Direction::Read, rail, stripe: 0 }, FabricAddress::from_bytes(address)?);
+        Ok(ReadPath { way, endpoint: self.endpoint(way, &address, provider)?, address, base, key })
+    }
+
+    /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
+    /// Workers with consecutive numbers use different rails or stripes.
+    pub(crate) async fn read(
+        &self,
+        source: &Source,
+        worker: usize,
+        offset: u64,
+        bytes: u64,
+        local: Pieces<LocalBuffer>,
+        mut wait: Wait,
+    ) -> Result<(), OperationError> {
+        let began = Instant::now();
+        let mut other: Option<Box<ReadPath>> = None;
+        let error = loop {
+            let path = other.as_deref().unwrap_or(&source.paths[worker % source.paths.len()]);
+            let remote = RemoteSpan { address: path.base + offset, key: path.key, len: bytes };
+            let aborts = *self.aborts.lock();
+            let outcome = {
+                let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
+                self.guard(path.way, &path.endpoint, read).await
+            };
+            let Err(error) = outcome else {
+                self.paths().record_success(source.node, Direction::Read);
+                self.counters.reads.add(1);
+                self.counters.read_bytes.add(bytes);
+                return Ok(());
+            };
+            if *self.aborts.lock() != aborts {
+                continue;
+            }
+            if !self.is_rail_at_fault(source.node, path.way.rail, &error, wait).await {
+                break error;
+            }
+            // The read has ended with its endpoint, so nothing from the failed rail can reach `local` any more.
+            let Some(next) = self.other_path(source, bytes) else {
+                self.counters.failures.add(1);
+                return Err(error);
+            };
+            (other, wait) = (Some(Box::new(next)), wait.restarted());
+        };
+        self.record_failed_read(source.node, began, &error);
+        Err(error)
+    }
+
+    /// A path to the region on a rail that has not failed.
+    fn other_path(&self, source: &Source, bytes: u64) -> Option<ReadPath> {
+        let (region, incarnation) = source.region?;
+        let record = self.session.control.view().read().record(region, incarnation).cloned()?;
+        let path = self.source(&record, bytes).ok()?.paths.into_iter().next()?;
+        (self.rails.has_failed(source.node, path.way.rail) != Some(true)).then_some(path)
+    }
+
+    fn record_failed_read(&self, node: NodeId, began: Instant, error: &OperationError) {
+        self.counters.failures.add(1);
+        if error.local_cause().is_some() || self.paths().skips(node, Traffic::Transfer(Direction::Read)) {
+            return;
+        }
+        self.settings.forget(node);
+        if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
+            self.paths().record_read_timeout(node, began);
+        } else {
+            self.paths().record_refused_read(node);
+        }
+    }
+}
