@@ -121,6 +121,8 @@ pub struct DataNodeConfig {
     pub region_bytes: Vec<u64>,
     /// Prefaults all memory at startup, which avoids later page faults and detects a memory shortage early.
     pub populate: bool,
+    /// `None` keeps `cache` values in memory only.
+    pub disk_tier: Option<crate::DiskTierConfig>,
     /// Local address of the fabric endpoints.
     pub fabric_bind: IpAddr,
     /// Further rails. If there are any and `fabric_bind` is 127.0.0.1, the first takes its place.
@@ -175,6 +177,11 @@ impl DataNodeConfig {
                 let expected = "1 MiB to 16 GiB, in whole MiB (from 1 GiB on in multiples of 64 MiB)";
                 return invalid("region_bytes", expected, format!("{bytes}"));
             }
+        }
+        if let Some(tier) =
+            self.disk_tier.as_ref().filter(|tier| tier.size_bytes < crate::DiskTierConfig::SIZE_BYTES_MIN)
+        {
+            return invalid("disk_tier", "at least 64 MiB", format!("{} bytes", tier.size_bytes));
         }
         if !(HEARTBEAT_MIN..=HEARTBEAT_MAX).contains(&self.heartbeat) {
             return invalid("heartbeat", "10 ms to 60 s", format!("{:?}", self.heartbeat));

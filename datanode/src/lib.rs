@@ -13,6 +13,7 @@
 //! | `durable` | writing, reading and repairing pages; [`offer`] decides what the node reports about them |
 //! | `origins` | uploads to object stores, and reads from them |
 //! | `staging` | the memory from which clients read pages of journals and origins by RDMA |
+//! | `tier` | `cache` values on a local disk |
 //! | `service` | routing gRPC calls to the components |
 //! | `node` | the data folder and its keys; building, starting and stopping the components |
 //!
@@ -35,6 +36,7 @@ mod node;
 mod origins;
 mod service;
 mod staging;
+mod tier;
 
 pub use config::{DataNodeConfig, KeySource, Labels, PortRange};
 pub use durable::offer;
@@ -45,10 +47,12 @@ pub use memory::claims;
 pub use node::DataNode;
 pub use origins::OriginConfig;
 pub use service::probe::DataProbe;
+pub use tier::DiskTierConfig;
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     metrics::describe();
     origins::metrics::describe();
     staging::metrics::describe();
+    tier::metrics::describe();
 }

@@ -50,6 +50,10 @@ pub const LANE_OPEN_TO_NEW: Duration = Duration::from_secs(5);
 pub const LANE_LIFE_MAX: Duration = Duration::from_secs(40);
 /// Maximum dedicated lanes per data node. Further writers share lanes.
 pub const LANES_MAX: usize = 256;
+/// The most values that one shard keeps in the disk tier. Beyond it, the oldest are forgotten.
+pub const DISK_VALUES_MAX: usize = 1 << 22;
+/// The keys that mark a group of blocks as cleared begin with this.
+pub const GROUP_MARKER_PREFIX: &str = "kv1/cleared/";
 /// The most rails of a data node: two for each of eight cards, and one for TCP, with room to spare.
 pub const RAILS_MAX: usize = 32;
 /// How long freed memory stays unused after its last possible lease has expired.

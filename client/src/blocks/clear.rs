@@ -40,8 +40,8 @@ pub(super) async fn accepts(
     if accepted.contains(&false) {
         match namespace.fresh().get(group.marker_key()).await {
             Ok(None) => accepted.fill(true),
-            // Only a marker that exists has a holder.
-            Ok(Some(_)) | Err(GetError::Unreachable { .. }) => {}
+            // Only a marker that exists has a holder. With a disk tier, it even outlasts its bytes.
+            Ok(Some(_)) | Err(GetError::Unreachable { .. } | GetError::NotResident) => {}
             Err(error) => return Err(error),
         }
     }

@@ -18,6 +18,7 @@
 use super::BlockError;
 use crate::{Entropy as _, Key, PutItem, SystemEntropy};
 use bytes::Bytes;
+use quarry_wire::limits::GROUP_MARKER_PREFIX;
 use sha2::{Digest as _, Sha256};
 
 /// Larger buffers are stored in parts of this size. Larger parts would leave much of an extent unused: one of 64 MiB
@@ -109,7 +110,7 @@ impl Group {
 
     /// The key that exists once the group has been cleared.
     pub(super) fn marker_key(self) -> Key {
-        key(&format!("cleared/{}", hex::encode(self.0)))
+        Key::new(format!("{GROUP_MARKER_PREFIX}{}", hex::encode(self.0))).expect("the key has 24 bytes")
     }
 }
 

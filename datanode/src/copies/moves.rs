@@ -21,7 +21,7 @@ use quarry_proto::{
 use quarry_wire::{
     frame::FrameHeader,
     grant::{Grant, Purpose},
-    ids::{RegionIndex, SlotIndex},
+    ids::{NamespaceId, RegionIndex, SlotIndex},
     units::Offset,
 };
 use std::sync::Arc;
@@ -112,18 +112,20 @@ impl Mover {
 /// Validates the entries of a request against its grant.
 pub(crate) fn parse_moves(grant: &Grant, entries: Vec<v1::MovedCopy>) -> Result<Vec<FrameMove>, Refusal> {
     refusals::check_count(entries.len())?;
-    let parse = |entry: v1::MovedCopy| {
-        let header = FrameHeader {
-            namespace: grant.namespace,
-            key: convert::key(&entry.key)?,
-            version: required("version", entry.version)?.try_into()?,
-            kind: convert::frame_kind(entry.kind)?,
-            payload_bytes: entry.payload_bytes,
-            payload_crc: entry.payload_crc,
-        };
-        Ok(FrameMove { to: SlotIndex(entry.slot), region: RegionIndex(entry.region), offset: entry.offset, header })
-    };
+    let parse = |entry| parse_move(grant.namespace, entry);
     let frames: Vec<FrameMove> = entries.into_iter().map(parse).collect::<Result<_, Refusal>>()?;
     own_slab::check_frames(grant, frames.iter().map(|frame| (frame.to, &frame.header)))?;
     Ok(frames)
+}
+
+pub(crate) fn parse_move(namespace: NamespaceId, entry: v1::MovedCopy) -> Result<FrameMove, Refusal> {
+    let header = FrameHeader {
+        namespace,
+        key: convert::key(&entry.key)?,
+        version: required("version", entry.version)?.try_into()?,
+        kind: convert::frame_kind(entry.kind)?,
+        payload_bytes: entry.payload_bytes,
+        payload_crc: entry.payload_crc,
+    };
+    Ok(FrameMove { to: SlotIndex(entry.slot), region: RegionIndex(entry.region), offset: entry.offset, header })
 }

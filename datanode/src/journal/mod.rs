@@ -21,7 +21,7 @@
 
 mod config;
 mod contents;
-mod disk;
+pub(crate) mod disk;
 mod error;
 mod format;
 mod handle;

@@ -69,6 +69,12 @@ pub(crate) struct RegionHandle {
     pub(crate) wake: Notify,
 }
 
+impl RegionHandle {
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.memory
+    }
+}
+
 impl Store {
     /// Creates one unregistered region for each of `memories`.
     pub(crate) fn new(claims: Claims, rails: Arc<Rails>, memories: Vec<Arc<Memory>>) -> Self {

@@ -7,6 +7,7 @@ use crate::{
     journal::Journal,
     membership::{peers::Peers, sync::ClusterSync},
     memory::store::Store,
+    tier::DiskTier,
 };
 use quarry_cluster::DIRECTORY;
 use quarry_proto::{
@@ -36,6 +37,7 @@ pub(crate) struct Heartbeats {
     journal: Journal,
     reporter: Arc<Reporter>,
     peers: Arc<Peers>,
+    pub(super) tier: Option<Arc<DiskTier>>,
 }
 
 impl Heartbeats {
@@ -48,7 +50,12 @@ impl Heartbeats {
         reporter: Arc<Reporter>,
         peers: Arc<Peers>,
     ) -> Self {
-        Self { node, period, store, cluster, journal, reporter, peers }
+        Self { node, period, store, cluster, journal, reporter, peers, tier: None }
+    }
+
+    /// Also reports the disk of `tier`.
+    pub(crate) fn with_tier(self, tier: Option<Arc<DiskTier>>) -> Self {
+        Self { tier, ..self }
     }
 
     /// Runs one heartbeat task per meta node, until cancelled.
@@ -136,6 +143,7 @@ impl Heartbeats {
             journal: Some(upkeep::status(&self.journal)),
             positions: self.reporter.positions.brief(),
             unreachable: self.peers.unreachable(),
+            disk: self.tier.as_ref().map(|tier| tier.status()),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = self.cluster.metas().call_at(address, rpc::heartbeat(&request), deadline);
@@ -170,6 +178,7 @@ impl Heartbeats {
             .collect();
         self.store.void(&ended, feed);
         self.cluster.see_shard_count(Generation(reply.generation), reply.shards);
+        self.tier.iter().for_each(|tier| tier.record_spilled(&reply.spilled, reply.shards));
         self.reporter.prompt(&reply.report_to);
         self.cluster.metas().learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
         if let Some(changes) = reply.changes {

@@ -115,9 +115,13 @@ impl DataNode {
         }
     }
 
-    /// Refuses new grants, waits up to 5 s for calls in flight, deregisters, and closes every endpoint and the journal.
+    /// Refuses new grants, lets the disk tier write what is only in memory, waits up to 5 s for calls in flight,
+    /// deregisters, and closes every endpoint and the journal.
     pub async fn shutdown(mut self) {
         self.store.start_draining();
+        if let Some(tier) = &self.heartbeats.tier {
+            tier.write_before_stop().await;
+        }
         self.drain.cancel();
         if timeout(DRAIN_MAX, &mut self.server).await.is_err() {
             tracing::warn!("calls still in flight at shutdown");

@@ -25,6 +25,7 @@ use crate::{
     service,
     service::{Service, encryption::FolderEncryption, probe::DataProbe},
     staging::Staging,
+    tier::{DiskTier, calls::TierCalls},
 };
 use quarry_cluster::loopback_warning;
 use quarry_encryption::MasterKeySource;
@@ -62,11 +63,14 @@ impl DataNode {
         let provider = rails.first().provider().clone();
         let journal = folder.journal().clone();
         let positions = Arc::clone(&folder.positions);
+        let open_tier = |it| Arc::new(DiskTier::new(it, (config.cluster, config.node), folder.keys.clone()));
+        let tier = config.disk_tier.clone().map(open_tier);
         let encryption = Arc::new(FolderEncryption::new(
             folder.keys.clone(),
             journal.clone(),
             Arc::clone(&positions),
             Arc::clone(&page_cache),
+            tier.clone(),
         ));
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -145,6 +149,7 @@ impl DataNode {
             page_reader,
             staging,
             repairer: Arc::new(repairer),
+            tier: TierCalls { tier: tier.clone(), store: Arc::clone(&store), slabs: slabs.clone() },
             mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
             replenisher: Replenisher::new(
                 Arc::clone(&store),
@@ -156,15 +161,18 @@ impl DataNode {
             key_rotator: KeyRotator::new(id, config.key_source, view, metas, Arc::clone(&store)),
             probe: probe.clone(),
         };
-        let heartbeats = Arc::new(Heartbeats::new(
-            id,
-            heartbeat,
-            Arc::clone(&store),
-            Arc::clone(&cluster),
-            journal.clone(),
-            Arc::clone(&reporter),
-            Arc::clone(&peers),
-        ));
+        let heartbeats = Arc::new(
+            Heartbeats::new(
+                id,
+                heartbeat,
+                Arc::clone(&store),
+                Arc::clone(&cluster),
+                journal.clone(),
+                Arc::clone(&reporter),
+                Arc::clone(&peers),
+            )
+            .with_tier(tier.clone()),
+        );
         let registrar =
             Registrar::new(identity, config.rotate_every, store.clone(), journal.clone(), cluster, meters.clone());
         let registrar = Arc::new(registrar);
@@ -183,6 +191,9 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::watch_links(Arc::clone(&store))));
         for (rail, _) in store.rails().iter().skip(1) {
             tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::keep_readable(Arc::clone(&store), rail)));
+        }
+        if let Some(tier) = tier {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(tier.run()));
         }
         if let Some(rate) = scrub_rate {
             tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));

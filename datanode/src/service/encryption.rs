@@ -1,6 +1,6 @@
 //! Accounts for the data keys of all files in the folder, and destroys the older keys once no file needs them.
 
-use crate::{durable::positions::Positions, journal::Journal, origins::PageCache};
+use crate::{durable::positions::Positions, journal::Journal, origins::PageCache, tier::DiskTier};
 use parking_lot::Mutex;
 use quarry_encryption::{KeyStore, Usage};
 use quarry_trust::EncryptedFolder;
@@ -15,6 +15,7 @@ pub(crate) struct FolderEncryption {
     journal: Journal,
     positions: Arc<Positions>,
     page_cache: Arc<PageCache>,
+    pub(crate) tier: Option<Arc<DiskTier>>,
     /// Why the last attempt to destroy a key failed.
     failure: Mutex<Option<String>>,
 }
@@ -25,8 +26,9 @@ impl FolderEncryption {
         journal: Journal,
         positions: Arc<Positions>,
         page_cache: Arc<PageCache>,
+        tier: Option<Arc<DiskTier>>,
     ) -> Self {
-        Self { keys, journal, positions, page_cache, failure: Mutex::default() }
+        Self { keys, journal, positions, page_cache, tier, failure: Mutex::default() }
     }
 
     pub(crate) fn record_metrics(&self) {
@@ -69,6 +71,7 @@ impl EncryptedFolder for FolderEncryption {
         let mut usage = self.journal.usage();
         self.positions.add_usage(&mut usage);
         self.page_cache.add_usage(&mut usage);
+        self.tier.iter().for_each(|tier| tier.add_usage(&mut usage));
         let has_work = usage.plain_bytes > 0 || self.keys().is_some_and(|keys| keys.ids().len() > 1);
         usage.stalled = usage.stalled.take().or_else(|| self.failure.lock().clone()).filter(|_| has_work);
         usage

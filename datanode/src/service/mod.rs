@@ -27,6 +27,7 @@ use crate::{
     origins::OriginService,
     service::probe::DataProbe,
     staging::Staging,
+    tier::calls::TierCalls,
 };
 use quarry_proto::{
     convert,
@@ -34,12 +35,12 @@ use quarry_proto::{
     multiplex::Services,
     protocol::Check,
     refusal::Refusal,
-    services::{self, DataNode, Fabric, Replenish, Stripes},
+    services::{self, DataNode, Fabric, Replenish, Stripes, Tier},
     telemetry::Telemetry,
     v1::{
         self, data_node_server::DataNodeServer, encryption_server::EncryptionServer, fabric_server::FabricServer,
         journal_server::JournalServer, origins_server::OriginsServer, replenish_server::ReplenishServer,
-        stripes_server::StripesServer,
+        stripes_server::StripesServer, tier_server::TierServer,
     },
 };
 use quarry_trust::{Caller, EncryptionService, Limits, Scope, Trust};
@@ -69,6 +70,7 @@ pub(crate) struct Service {
     pub(crate) loader: Loader,
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) mover: Mover,
+    pub(crate) tier: TierCalls,
     pub(crate) replenisher: Replenisher,
     pub(crate) damage_checker: DamageChecker,
     pub(crate) key_rotator: KeyRotator,
@@ -96,6 +98,7 @@ pub(crate) async fn serve(
     let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let stripes = StripesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let fabric = FabricServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let tier = TierServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let origins = OriginsServer::new(origins)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -120,6 +123,7 @@ pub(crate) async fn serve(
         .add_service(InterceptedService::new(replenish, Check))
         .add_service(InterceptedService::new(stripes, Check))
         .add_service(InterceptedService::new(fabric, Check))
+        .add_service(InterceptedService::new(tier, Check))
         .add_service(InterceptedService::new(origins, Check))
         .add_service(InterceptedService::new(encryption, Check))
         .serve_with_incoming_shutdown(
@@ -291,6 +295,24 @@ impl Fabric for Service {
         rails.record_report(&request.get_ref().failed_rails);
         let settings = rails.cards().take(1).flat_map(|card| card.shared_settings()).map(setting).collect();
         Ok(Response::new(v1::DescribeFabricReply { settings, rails: self.store.describe_rails() }))
+    }
+}
+
+impl Tier for Service {
+    async fn spill_copies(
+        &self,
+        request: Request<v1::SpillCopiesRequest>,
+    ) -> Result<Response<v1::SpillCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.tier.spill(request.into_inner(), deadline).await?))
+    }
+
+    async fn load_copies(
+        &self,
+        request: Request<v1::LoadCopiesRequest>,
+    ) -> Result<Response<v1::LoadCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.tier.load(request.into_inner(), deadline).await?))
     }
 }
 

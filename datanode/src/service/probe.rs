@@ -99,6 +99,7 @@ impl DataProbe {
             credentials,
             records: holdings.records().into_iter().map(Into::into).collect(),
             admin_address: identity.admin_address.clone().unwrap_or_default(),
+            disk: self.disk(),
             rails: store.rails().iter().map(|(_, rail)| rail.status()).collect(),
         }
     }
@@ -116,7 +117,12 @@ impl DataProbe {
         drop(memory);
         self.0.store.rails().iter().for_each(|(_, rail)| metrics::record_rail(rail.status()));
         metrics::record_journal(&self.0.journal.status());
+        self.disk().iter().for_each(crate::tier::metrics::record);
         self.0.encryption.record_metrics();
+    }
+
+    fn disk(&self) -> Option<v1::DiskStatus> {
+        self.0.encryption.tier.as_ref().map(|tier| tier.status())
     }
 
     pub(crate) fn encryption(&self) -> Arc<FolderEncryption> {

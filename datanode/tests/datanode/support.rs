@@ -499,6 +499,7 @@ impl Registry for FakeMetaService {
             metas: Vec::new(),
             shards: state.shards,
             report_to: if state.orders.is_empty() { Vec::new() } else { vec![1] },
+            spilled: Vec::new(),
         }))
     }
 }
@@ -532,6 +533,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         populate: false,
         fabric_bind: LOCALHOST,
         rails: Vec::new(),
+        disk_tier: None,
         fabric_ports: None,
         congestion_control: None,
         provider: None,

@@ -218,7 +218,7 @@ impl LoadPlanner {
 
 /// The memory that loads for readers leave free, in thousandths. It lies below the low watermark, so that loads trigger
 /// eviction before they stop. Without eviction, loaded values stay in memory, so they get only half of it.
-const fn writers_reserve(watermarks: Watermarks) -> u16 {
+pub(super) const fn writers_reserve(watermarks: Watermarks) -> u16 {
     if watermarks.low == 0 { 500 } else { watermarks.low / 2 }
 }
 

@@ -7,6 +7,7 @@
 //! | `repair` | restoring the copies of durable values |
 //! | `replenish` | restoring the copies of `cache` values |
 //! | `drain` | moving `cache` values off draining nodes |
+//! | `tier` | writing `cache` values to disk, and loading them again |
 //! | `job` | the grant, the calls and the publish of a move, a load, a drain or replenishing |
 //! | `pacer` | the byte rate of repair and replenishing |
 //! | `pauses` | backoff for data nodes whose jobs fail |
@@ -19,3 +20,4 @@ pub(crate) mod pacer;
 pub(crate) mod pauses;
 pub(crate) mod repair;
 pub(crate) mod replenish;
+pub(crate) mod tier;

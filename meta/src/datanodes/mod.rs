@@ -13,6 +13,7 @@
 //! | `purge` | removing the copies that revoked keys signed |
 
 pub(crate) mod attestations;
+pub(crate) mod cache_disks;
 pub(crate) mod detector;
 pub(crate) mod disks;
 pub(crate) mod duplicates;

@@ -5,6 +5,7 @@
 pub(crate) mod durable;
 pub(crate) mod namespaces;
 pub(crate) mod objects;
+pub(crate) mod tier;
 
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
@@ -48,6 +49,7 @@ pub fn describe_metrics() {
     durable::describe();
     namespaces::describe();
     objects::describe();
+    tier::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(
         GRANTS,

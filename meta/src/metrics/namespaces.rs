@@ -20,6 +20,7 @@ use std::{
 
 const LOOKUPS: &str = "quarry_meta_namespace_lookups_total";
 const HITS: &str = "quarry_meta_namespace_hits_total";
+const FOUND: &str = "quarry_meta_namespace_values_found_total";
 const LIMITED: &str = "quarry_meta_namespace_limited_lookups_total";
 const STORED_BYTES: &str = "quarry_meta_namespace_stored_bytes_total";
 const EVICTED_BYTES: &str = "quarry_meta_namespace_evicted_bytes_total";
@@ -37,6 +38,11 @@ pub(super) fn describe() {
         "Blocks that engines looked up in a cache namespace, and keys that other clients resolved or pinned there."
     );
     describe_counter!(HITS, Unit::Count, "Those of the lookups that found their block or value.");
+    describe_counter!(
+        FOUND,
+        Unit::Count,
+        "Values that calls found while a disk tier held any, by tier: memory, disk, late (on disk, but not loaded in time)."
+    );
     describe_counter!(LIMITED, Unit::Count, "Calls of lookups that the limits of pins cut short.");
     describe_counter!(STORED_BYTES, Unit::Bytes, "Memory of the committed values, all copies counted.");
     describe_counter!(EVICTED_BYTES, Unit::Bytes, "Memory that eviction took from the namespace, all copies counted.");
@@ -56,6 +62,8 @@ pub(crate) struct Meters {
     name: String,
     lookups: Counter,
     hits: Counter,
+    /// In memory, on disk, and late.
+    found: [::metrics::Counter; 3],
     pub(crate) limited: Counter,
     pub(crate) stored_bytes: Counter,
     evicted_bytes: Counter,
@@ -116,6 +124,10 @@ impl Namespaces {
 }
 
 impl Meters {
+    pub(crate) fn found_by_tier(&self, memory: usize, disk: usize, late: usize) {
+        self.found.iter().zip([memory, disk, late]).for_each(|(counter, count)| counter.increment(count as u64));
+    }
+
     fn new(name: &str) -> Self {
         let labels = [("namespace", name.to_owned())];
         let counter = |metric: &'static str| Counter(AtomicU64::new(0), counter!(metric, &labels));
@@ -123,6 +135,8 @@ impl Meters {
             name: name.to_owned(),
             lookups: counter(LOOKUPS),
             hits: counter(HITS),
+            found: ["memory", "disk", "late"]
+                .map(|tier| counter!(FOUND, "namespace" => name.to_owned(), "tier" => tier)),
             limited: counter(LIMITED),
             stored_bytes: counter(STORED_BYTES),
             evicted_bytes: counter(EVICTED_BYTES),

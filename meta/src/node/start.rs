@@ -323,7 +323,7 @@ fn spawn_memory_tasks(
     }
 }
 
-/// Starts loading, repair and drains for every shard.
+/// Starts loading, the disk tier, repair and drains for every shard.
 fn spawn_copy_tasks(
     config: &Arc<MetaConfig>,
     repair: RepairConfig,
@@ -336,6 +336,9 @@ fn spawn_copy_tasks(
         let load_planner =
             LoadPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
         tasks.spawn(Arc::new(load_planner).run());
+        let tier = Arc::new(crate::copies::tier::TierJobs::new(config, groups, liveness, holders, index));
+        tasks.spawn(Arc::clone(&tier).run_spills());
+        tasks.spawn(tier.run_loads());
         let replenish_planner =
             ReplenishPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
         let repair_planner =

@@ -1,4 +1,4 @@
-//! Input to a shard's load planner: the durable values that callers want in memory. All callers of a key share one
+//! Input to a shard's load planner: the values that callers want in memory. All callers of a key share one
 //! load.
 
 use parking_lot::Mutex;
@@ -46,17 +46,23 @@ struct Pending {
     wanted_until: Instant,
 }
 
+/// Waits until `loads` have finished, but not beyond `deadline`.
+pub(super) async fn wait(loads: Vec<CancellationToken>, deadline: Instant) {
+    for finished in loads {
+        if timeout_at(deadline, finished.cancelled()).await.is_err() {
+            return;
+        }
+    }
+}
+
 impl LoadQueue {
     /// Requests the loads and waits until all have finished, successfully or not. They continue after `deadline`.
     pub(crate) async fn load(&self, demand: Demand, namespace: NamespaceId, keys: Vec<Key>, deadline: Instant) {
-        for finished in self.request(demand, namespace, keys, deadline.max(Instant::now() + READ_WAIT_MAX)) {
-            if timeout_at(deadline, finished.cancelled()).await.is_err() {
-                return;
-            }
-        }
+        wait(self.request(demand, namespace, keys, deadline.max(Instant::now() + READ_WAIT_MAX)), deadline).await;
     }
 
-    fn request(
+    /// Requests the loads, which may start until `wanted_until`.
+    pub(super) fn request(
         &self,
         demand: Demand,
         namespace: NamespaceId,

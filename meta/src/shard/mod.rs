@@ -14,6 +14,7 @@ pub(crate) mod recent;
 pub(crate) mod reclaim;
 mod slab_leases;
 pub(crate) mod suspend;
+pub(crate) mod tier;
 pub(crate) mod tree;
 
 use crate::{
@@ -68,6 +69,7 @@ pub(crate) struct HostedShard {
     pub(crate) page_moves: PageMoves,
     pub(crate) reclaim: ReclaimState,
     pub(crate) loads: LoadQueue,
+    pub(crate) tier: tier::TierWork,
     pub(crate) objects: ObjectWork,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     pub(crate) slab_queue: Mutex<()>,
@@ -90,6 +92,7 @@ impl HostedShard {
             page_moves: PageMoves::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),
+            tier: tier::TierWork::default(),
             objects: ObjectWork::default(),
             slab_queue: Mutex::default(),
             namespaces,

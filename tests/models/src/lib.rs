@@ -41,6 +41,8 @@ mod set;
 #[cfg(test)]
 mod staging;
 #[cfg(test)]
+mod tier;
+#[cfg(test)]
 mod voter;
 
 use std::{collections::HashSet, hash::Hash};

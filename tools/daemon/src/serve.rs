@@ -134,6 +134,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         trust: trust.clone(),
         listen: file.node.listen,
         advertise: file.node.advertise,
+        disk_tier: file.cache.config(&file.node.data_dir),
         data_dir: file.node.data_dir,
         metas: cluster.metas.clone(),
         cluster: cluster.uuid,

@@ -9,9 +9,9 @@ use quarry_client::{Clock as _, Cluster, SystemClock, Tls};
 use quarry_crashsafe as crashsafe;
 use quarry_daemon::{
     config::{
-        AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, EncryptionSection, FabricSection,
-        JournalSection, MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, ObjectsSection,
-        OriginSection, Overrides, ReadsSection, RepairSection, TlsMode, TlsSection, load,
+        AdminSection, CONFIG_VERSION, CacheSection, DataMembershipSection, DataNodeFile, EncryptionSection,
+        FabricSection, JournalSection, MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection,
+        ObjectsSection, OriginSection, Overrides, ReadsSection, RepairSection, TlsMode, TlsSection, load,
     },
     local::{LAYOUT_FILE, ORIGIN_FOLDER},
 };
@@ -339,6 +339,7 @@ impl Layout {
                 membership: DataMembershipSection { heartbeat_ms: spec.heartbeat_ms },
                 limits: spec.limits,
                 admin: AdminSection::default(),
+                cache: CacheSection::default(),
                 journal: JournalSection::default(),
                 origin: OriginSection::default(),
                 encryption: EncryptionSection::default(),

@@ -57,7 +57,7 @@ use std::{
 /// Timeout of one status call.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Grace period between SIGTERM and SIGKILL. It exceeds a daemon's own drain timeout.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 /// Lines of a log that an error quotes.
 const QUOTED_LINES: usize = 12;

@@ -2,9 +2,9 @@
 //!
 //! The leader first finds the slots in its own state, and confirms afterwards that it led in that term: by the entry that
 //! pins them, or else as `Resolve` does. A miss thus writes no entry. Slots that were superseded before the entry are
-//! found and pinned again.
+//! found and pinned again. Values on disk get a quarter of the time to return; the late ones miss, and keep loading.
 
-use super::resolve::{add_directory_changes, build_reply};
+use super::resolve::{add_directory_changes, build_reply, readable};
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},
     groups::Groups,
@@ -75,6 +75,11 @@ pub(crate) async fn lookup(
     let duration = (request.pin_ms > 0).then(|| pin_duration("pin_ms", request.pin_ms)).transpose()?;
     shard.catch_up(request.seen, deadline).await?;
     check_cache(groups, shard, namespace)?;
+    if duration.is_some() || request.lease_ms > 0 {
+        // A caller without a pin is about to store, and reads only manifests.
+        let is_wanted = |bytes| duration.is_some() || request.manifest_bytes == Some(bytes);
+        shard.load_from_disk(namespace, &keys, is_wanted, deadline.saturating_duration_since(Instant::now()) / 4).await;
+    }
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
     let (manifests, others) = lookup.find(request.manifest_bytes);
@@ -126,7 +131,7 @@ impl Lookup<'_> {
         let read = |state: &Shard, now| {
             let mut values = vec![None; if wanted.is_zero() { 0 } else { keys.len() }];
             for (index, _) in places.iter().filter(|_| !wanted.is_zero()) {
-                values[*index] = state.resolve(namespace, &keys[*index]);
+                values[*index] = readable(state, namespace, &keys[*index]);
             }
             build_reply(state, &shard.trees, values, Some((&shard.eviction.leased_values, now)))
         };

@@ -6,6 +6,7 @@
 //! A call whose keys are all absent writes no entry.
 //!
 //! Durable values are loaded first. One that still has no copy in memory is not pinned, and is found without copies.
+//! A `cache` value that does not return from disk within a quarter of the time is absent.
 
 use super::resolve::{add_directory_changes, build_reply};
 use crate::{
@@ -69,6 +70,7 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
+    shard.load_from_disk(namespace, &keys, |_| true, deadline.saturating_duration_since(Instant::now()) / 4).await;
     let done = match confirm_miss(shard, &command, deadline).await? {
         Some(missed) => missed,
         None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,

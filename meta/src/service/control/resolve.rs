@@ -5,7 +5,7 @@
 //! once. The leader records which slabs a leased reply describes.
 //!
 //! A leased call loads durable values that are not in memory. If that fails or is slow, the reply lists them as found,
-//! but without copies.
+//! but without copies. Any call but a stale one loads `cache` values from disk, and lists the late ones as absent.
 
 use crate::{
     groups::Groups,
@@ -25,13 +25,14 @@ use crate::{
 };
 use quarry_meta_state::{
     Shard,
-    shard::{BatchRef, Resolved, ResolvedCopy},
+    shard::{BatchRef, Resolved, ResolvedCopy, tier::is_marker},
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
     keyring::Keyring,
+    limits::LEASE_MAX,
     units::LogTime,
 };
 use std::{
@@ -57,9 +58,13 @@ pub(crate) async fn resolve(
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
         let wanted = Duration::from_millis(request.lease_ms.into());
+        let left = deadline.saturating_duration_since(Instant::now());
+        let patience = if wanted.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted) } / 2;
+        shard.load_from_disk(namespace, &keys, |_| true, patience).await;
         let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
         let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
-        if wanted.is_zero() || !reply.items.iter().any(is_unloaded) {
+        if wanted.is_zero() || !reply.items.iter().any(is_unloaded) || !shard.hosted.read(|it| it.is_durable(namespace))
+        {
             reply
         } else {
             let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
@@ -116,7 +121,12 @@ fn resolve_keys(
     keys: &[Key],
     usage: Option<Use<'_>>,
 ) -> (v1::ResolveReply, Leased) {
-    build_reply(state, trees, keys.iter().map(|key| state.resolve(namespace, key)), usage)
+    build_reply(state, trees, keys.iter().map(|key| readable(state, namespace, key)), usage)
+}
+
+/// The value of `key`, unless it is a `cache` value that is only on disk. A marker matters even without its bytes.
+pub(super) fn readable(state: &Shard, namespace: NamespaceId, key: &Key) -> Option<Resolved> {
+    state.resolve(namespace, key).filter(|it| !it.copies.is_empty() || state.is_durable(namespace) || is_marker(key))
 }
 
 /// Where to record the use of the returned values, and its log time.

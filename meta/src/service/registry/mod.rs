@@ -280,7 +280,11 @@ fn heartbeat(
     });
     let report_to =
         if request.journal.is_some() { awaiting_report(groups, node, &request.positions) } else { Vec::new() };
+    let stop = request.disk.as_ref().map_or(0, |disk| disk.stop);
+    let is_spilled = |shard: &&crate::shard::HostedShard| stop != 0 && shard.tier.is_spilled(node, stop);
+    let spilled = groups.shards.iter().filter(is_spilled).map(|shard| shard.id.0).collect();
     if counts {
+        groups.cache_disks.record(node, request.disk);
         liveness.record_heartbeat(node, Instant::now());
         liveness.record_journal(node, request.journal);
         liveness.paths.record_peers(node, &request.unreachable, Instant::now());
@@ -293,6 +297,7 @@ fn heartbeat(
         metas: messages::metas(groups),
         shards: groups.shard_count(),
         report_to,
+        spilled,
     })
 }
 

@@ -36,6 +36,7 @@ impl Shard {
         self.check_objects()?;
         self.check_cold()?;
         self.check_purges()?;
+        self.check_tier()?;
         self.check_feed()
     }
 

@@ -134,6 +134,8 @@ pub enum ShardCommand {
     PinRuns(PinRuns),
     /// A command of state version 10 that renews and releases many pins.
     KeepPins(KeepPins),
+    /// A command of state version 10 about the disk tier.
+    Tier(super::tier::TierCommand),
 }
 
 /// The result of a [`ShardCommand`].
@@ -193,6 +195,8 @@ pub enum ShardOutcome {
         /// The pins that were not renewed, because the owner no longer holds them.
         ended: Vec<PinId>,
     },
+    /// Result of `Tier`, unless it grants a slab.
+    Tier,
 }
 
 /// The effect of evicting a slab.

@@ -17,6 +17,7 @@
 //! | `pin_runs` | the pins of lookups, and their share of the memory | *Leases hold*, *Nothing leaks* |
 //! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
 //! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
+//! | [`tier`] | copies of `cache` values on disk | *Deleted stays deleted*, *No wrong value* |
 //! | `purge` | clearing and deleting namespaces | *Nothing leaks* |
 //! | `check` | the checks of all invariants | |
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
@@ -37,6 +38,7 @@ pub mod plan;
 mod purge;
 mod read;
 mod refusal;
+pub mod tier;
 mod writes;
 
 use crate::{
@@ -98,6 +100,7 @@ use std::{
     io,
     time::Duration,
 };
+use tier::Tier;
 use writes::commits::Batch;
 pub use writes::commits::{BatchRef, leaves};
 pub use writes::grants::{GrantPhase, GrantView};
@@ -250,6 +253,9 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     purges: Purges,
+    /// Snapshots store this field separately, and only from version 10.
+    #[serde(skip)]
+    tier: Tier,
     /// A snapshot's version stores this field.
     #[serde(skip)]
     has_version_10: bool,
@@ -259,7 +265,7 @@ impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
-    type Version10 = (objects::StoredDigests, objects::StoredReplaced);
+    type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -280,11 +286,16 @@ impl snapshot::Stored for Shard {
     }
 
     fn extension_10(&self) -> Option<impl Serialize> {
-        self.has_version_10.then(|| (self.objects.stored_digests(), self.objects.stored_replaced()))
+        self.has_version_10.then(|| (self.objects.stored_digests(), self.objects.stored_replaced(), &self.tier))
     }
 
-    fn extended_10(self, (digests, replaced): Self::Version10) -> Self {
-        Self { objects: self.objects.with_digests(digests).with_replaced(replaced), has_version_10: true, ..self }
+    fn extended_10(self, (digests, replaced, tier): Self::Version10) -> Self {
+        Self {
+            objects: self.objects.with_digests(digests).with_replaced(replaced),
+            tier: tier.indexed(),
+            has_version_10: true,
+            ..self
+        }
     }
 }
 
@@ -335,6 +346,7 @@ impl Shard {
             cold: Cold::default(),
             history: History::default(),
             purges: Purges::default(),
+            tier: Tier::default(),
             has_version_10: false,
         }
     }
@@ -380,6 +392,7 @@ impl Shard {
             }
             ShardCommand::PinRuns(command) => ShardOutcome::PinRuns(self.pin_runs(command)),
             ShardCommand::KeepPins(command) => ShardOutcome::KeepPins { ended: self.keep_pins(command) },
+            ShardCommand::Tier(command) => self.apply_tier(command),
         }
     }
 

@@ -36,7 +36,7 @@ pub struct Resolved {
     pub payload_bytes: u64,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
-    /// The copies in memory, in the order of the grant's holders. Only a durable value can have none.
+    /// The copies in memory, in the order of the grant's holders. A value on disk or in journals may have none.
     pub copies: Vec<ResolvedCopy>,
 }
 
@@ -131,7 +131,7 @@ impl Shard {
     pub fn version(&self, namespace: NamespaceId, key: &Key) -> Option<Version> {
         let key = (namespace, key.clone());
         let Some(value) = self.values.get(&key) else {
-            return self.durable.catalog.get(&key).map(|value| value.version);
+            return self.outside_memory(&key).map(|(version, _)| version);
         };
         self.slabs.get(&value.grant())?.records.get(&value.slot).map(|record| record.version)
     }
@@ -143,17 +143,14 @@ impl Shard {
         if let Some(resident) = self.values.get(&key) {
             return self.resolved(*resident);
         }
-        let value = self.durable.catalog.get(&key)?;
-        let Content { kind, payload_bytes, payload_crc } = value.content;
-        Some(Resolved {
-            namespace,
-            key: key.1,
-            version: value.version,
-            kind,
-            payload_bytes,
-            payload_crc,
-            copies: Vec::new(),
-        })
+        let (version, Content { kind, payload_bytes, payload_crc }) = self.outside_memory(&key)?;
+        Some(Resolved { namespace, key: key.1, version, kind, payload_bytes, payload_crc, copies: Vec::new() })
+    }
+
+    /// The value of `key` in the journals or in the disk tier.
+    fn outside_memory(&self, key: &(NamespaceId, Key)) -> Option<(Version, Content)> {
+        let journaled = self.durable.catalog.get(key).map(|value| (value.version, value.content));
+        journaled.or_else(|| self.on_disk(key).map(|entry| (entry.version, entry.content)))
     }
 
     /// The value in the given slot, with the locations of its copies.
@@ -210,10 +207,11 @@ impl Shard {
     #[must_use]
     pub fn has(&self, namespace: NamespaceId, key: &Key) -> bool {
         let key = (namespace, key.clone());
-        self.values.contains_key(&key) || self.durable.catalog.get(&key).is_some()
+        self.values.contains_key(&key) || self.outside_memory(&key).is_some()
     }
 
-    /// Lazily lists the keys of `namespace` that start with `prefix` and follow `after`, in order.
+    /// Lazily lists the keys of `namespace` that start with `prefix` and follow `after`, in order. This includes the
+    /// values whose disk is away, so that a caller who deletes by a listing misses none.
     pub fn list(&self, namespace: NamespaceId, prefix: &[u8], after: Option<&Key>) -> impl Iterator<Item = Listed<'_>> {
         // A prefix longer than any key matches nothing. An empty prefix starts at the lowest key.
         let least = if prefix.is_empty() { Key::new([0]) } else { Key::new(prefix) }.ok();
@@ -229,7 +227,14 @@ impl Shard {
             .flat_map(|lower| self.durable.catalog.values().range((lower, Bound::Unbounded)))
             .take_while(move |(key, _)| matches(key))
             .map(|((_, key), value)| self.listed_durable(key, value));
-        cache
+        let on_disk = (cache.clone().into_iter())
+            .flat_map(|lower| self.tier.entries.range((lower, Bound::Unbounded)))
+            .take_while(move |(key, _)| matches(key))
+            .map(|((_, key), entry)| {
+                let Content { payload_bytes, payload_crc, .. } = entry.content;
+                Listed { key, version: entry.version, payload_bytes, payload_crc, copies: 0 }
+            });
+        let in_memory = cache
             .into_iter()
             .flat_map(|lower| self.values.range((lower, Bound::Unbounded)))
             .take_while(move |(key, _)| matches(key))
@@ -244,11 +249,11 @@ impl Shard {
                     payload_crc: record.payload_crc,
                     copies: slab.slots.iter().filter(resident).count(),
                 })
-            })
-            .chain(durable)
+            });
+        merged(in_memory, on_disk).chain(durable)
     }
 
-    /// How many keys have a value. Scans the values in memory if the shard has durable ones.
+    /// How many keys have a value in memory or in journals. Scans the values in memory if the shard has durable ones.
     #[must_use]
     pub fn values(&self) -> usize {
         match self.durable.catalog.values().len() {
@@ -320,4 +325,17 @@ impl Shard {
             }
         }
     }
+}
+
+/// Merges two ordered listings. A key that is in both is taken from the first.
+fn merged<'a>(
+    first: impl Iterator<Item = Listed<'a>>,
+    second: impl Iterator<Item = Listed<'a>>,
+) -> impl Iterator<Item = Listed<'a>> {
+    let (mut first, mut second) = (first.peekable(), second.peekable());
+    std::iter::from_fn(move || {
+        let Some(key) = first.peek().map(|listed| listed.key) else { return second.next() };
+        second.next_if(|listed| listed.key == key);
+        second.next_if(|listed| listed.key < key).or_else(|| first.next())
+    })
 }

@@ -139,7 +139,7 @@ impl Checkup {
             match reply {
                 Ok(reply) if reply.node == node.node => {
                     self.credentials(now_ms, &format!("{name} at {}", node.address), reply.credentials.as_ref());
-                    for problem in super::paths::failed_rails(reply) {
+                    for problem in super::paths::failed_rails(reply).chain(super::disks::problem(reply)) {
                         self.health.add(State::Degraded, problem);
                     }
                     let record = reply.records.first().and_then(|bytes| Signed::<RegionRecord>::decode(bytes).ok());

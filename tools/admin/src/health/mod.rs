@@ -1,6 +1,7 @@
 //! Derives the cluster's health and a list of problems from the meta nodes' status replies.
 
 pub(super) mod checkup;
+mod disks;
 mod judge;
 pub(super) mod objects;
 pub(super) mod outsiders;

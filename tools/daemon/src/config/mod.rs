@@ -9,6 +9,7 @@
 //!
 //! This module defines names, defaults and units. The daemons interpret the values.
 
+mod cache;
 mod durable;
 mod encryption;
 mod layers;
@@ -18,6 +19,7 @@ mod schema;
 mod units;
 mod validate;
 
+pub use cache::CacheSection;
 pub use durable::{JournalSection, RepairSection};
 pub use encryption::EncryptionSection;
 pub use layers::{ConfigError, Overrides, is_encrypted, load};

@@ -60,7 +60,7 @@ pub struct MetaFile {
 }
 
 /// Configuration of `quarry datanode`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DataNodeFile {
     /// Format version.
@@ -87,6 +87,9 @@ pub struct DataNodeFile {
     /// The HTTP admin port.
     #[serde(default)]
     pub admin: AdminSection,
+    /// The disk tier.
+    #[serde(default, skip_serializing)]
+    pub cache: super::CacheSection,
     /// The page journal.
     #[serde(default, skip_serializing)]
     pub journal: JournalSection,

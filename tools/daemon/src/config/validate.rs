@@ -96,6 +96,7 @@ impl ConfigFile for DataNodeFile {
         resolve_node_paths(&mut self.node, &mut self.tls, base);
         self.encryption.resolve_paths(base);
         self.origin.resolve_paths(base);
+        self.cache.folder = self.cache.folder.take().map(|folder| base.join(folder));
     }
     fn first_invalid(&self) -> Option<(&'static str, String, String)> {
         for (key, label) in [("labels.host", &self.labels.host), ("labels.zone", &self.labels.zone)] {
@@ -148,7 +149,11 @@ impl ConfigFile for DataNodeFile {
         if !(least..=most).contains(&heartbeat) {
             return Some(("membership.heartbeat_ms", format!("{least} to {most}"), heartbeat.to_string()));
         }
-        self.journal.first_invalid().or_else(|| self.encryption.first_invalid()).or_else(|| self.origin.first_invalid())
+        self.cache
+            .first_invalid()
+            .or_else(|| self.journal.first_invalid())
+            .or_else(|| self.encryption.first_invalid())
+            .or_else(|| self.origin.first_invalid())
     }
 }
 

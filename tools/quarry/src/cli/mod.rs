@@ -178,6 +178,9 @@ pub(crate) struct UpArgs {
     /// Memory that each data node of a new cluster lends [default: 256MiB]
     #[arg(long, value_name = "BYTES", value_parser = region)]
     pub(crate) region: Option<u64>,
+    /// Keep this much of each data node's cache on disk, also through restarts; 0 turns that off again.
+    #[arg(long, value_name = "BYTES", value_parser = disk)]
+    pub(crate) disk: Option<u64>,
     /// Prefault the memory of a new cluster at startup, as deployed nodes do; otherwise first writes are slower.
     #[arg(long)]
     pub(crate) populate: bool,
@@ -301,6 +304,15 @@ fn hold(text: &str) -> Result<std::time::Duration, String> {
 }
 
 /// Parses and validates a region size.
+fn disk(text: &str) -> Result<u64, String> {
+    let bytes = size::parse(text)?;
+    if bytes == 0 || (64 << 20..=1 << 50).contains(&bytes) {
+        Ok(bytes)
+    } else {
+        Err(format!("expected 0, or 64MiB to 1024TiB, found {bytes}"))
+    }
+}
+
 fn region(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
     match quarry_daemon::config::check_region_bytes(bytes) {

@@ -75,7 +75,8 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         plaintext: args.plaintext,
         ..default
     };
-    let settings = args.fabric.settings()?;
+    let mut settings = args.fabric.settings()?;
+    settings.extend(args.disk.map(|bytes| ("cache.size", bytes.to_string())));
     let mut cluster = if LocalCluster::exists(&args.dir) {
         let cluster = LocalCluster::open(&args.dir, spec)?;
         check_options(args, &cluster)?;

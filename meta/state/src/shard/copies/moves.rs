@@ -290,7 +290,16 @@ fn needs_extent(space: &NodeSpace, wanted: Option<u64>, is_requested: bool) -> b
 
 /// How many values with these keys fit in one move or load grant.
 pub(in crate::shard) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a Key>) -> usize {
-    let by_bytes = (MOVE_BYTES_MAX / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
+    most_slots_in(MOVE_BYTES_MAX, slot_size, keys)
+}
+
+/// Like [`most_slots`], for a slab of up to `bytes`.
+pub(in crate::shard) fn most_slots_in<'a>(
+    bytes: u64,
+    slot_size: SlotSize,
+    keys: impl Iterator<Item = &'a Key>,
+) -> usize {
+    let by_bytes = (bytes / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
     let mut room = MOVE_ENTRIES_BYTES;
     let fits = |key: &&Key| {
         let bytes = MOVE_ENTRY_BYTES + key.as_bytes().len();

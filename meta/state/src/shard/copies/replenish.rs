@@ -246,6 +246,8 @@ impl Shard {
 
 /// The slots whose values have fewer than `wanted` copies.
 fn slots_short_of(slab: &Slab, wanted: usize) -> impl Iterator<Item = SlotIndex> {
+    // A value that was loaded from disk has its other copy there.
+    let wanted = if slab.grant.purpose == quarry_wire::grant::Purpose::Load { 0 } else { wanted };
     let slots = if wanted > 1 { slab.grant.slots.0 } else { 0 };
     (0..slots).map(SlotIndex).filter(move |slot| (1..wanted).contains(&slab.copies(*slot)))
 }

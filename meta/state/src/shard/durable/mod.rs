@@ -46,6 +46,7 @@ pub use command::{
 };
 pub(super) use history::History;
 pub use history::{BRANCHES_MAX, HistoryCommand, Position, Testimony};
+pub(super) use loads::size_class;
 pub use loads::{LoadLimits, PlannedLoad};
 pub use names::{NAMES_MAX, WrittenTo};
 pub use orphans::Orphan;
@@ -132,6 +133,7 @@ impl Shard {
         if let Some(resident) = self.values.remove(key) {
             self.retire(resident);
         }
+        self.tier.remove(key);
         let Some(value) = self.durable.catalog.remove(key) else { return };
         self.history.record_change();
         for copy in &value.copies {

@@ -29,7 +29,7 @@ pub(in crate::shard) struct OpenWrite {
 }
 
 impl CommitEntry {
-    pub(super) const fn content(&self) -> Content {
+    pub(in crate::shard) const fn content(&self) -> Content {
         Content { kind: self.kind, payload_bytes: self.payload_bytes, payload_crc: self.payload_crc }
     }
 

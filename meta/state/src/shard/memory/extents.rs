@@ -163,10 +163,11 @@ impl Shard {
         self.wants.remove(&node);
     }
 
-    /// Invalidates all extents, slots, grants and copies in memory. Keeps durable values and request outcomes.
+    /// Invalidates all extents, slots, grants and copies in memory and in the disk tier. Keeps durable values and request outcomes.
     fn begin_generation(&mut self, generation: Generation) {
         self.generation = generation;
         self.drop_pins();
+        self.tier = crate::shard::Tier::default();
         self.discard(&self.extents.keys().copied().collect());
         self.returned.clear();
         self.wants.clear();

@@ -20,7 +20,7 @@ use crate::{
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     frame::header_bytes,
-    grant::{Grant, GrantHolder, Purpose},
+    grant::{Class, Grant, GrantHolder, Purpose},
     ids::{CertificateSerial, Generation, GrantId, NodeId, Ordinal, SlotIndex},
     limits::COMMIT_ENTRIES_MAX,
     merkle::{self, Hash},
@@ -182,8 +182,11 @@ impl Shard {
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
         let value = (slab.grant.namespace, entry.key.clone());
-        let holders = slab.slots.len();
+        let (holders, purpose) = (slab.slots.len(), slab.grant.purpose);
         if outcome == Ok(Committed::Applied) {
+            if purpose == Purpose::Write {
+                self.supersede_on_disk(&value, entry);
+            }
             self.commit_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
             if !self.is_bulk(id) {
                 if let Some(old) = self.values.insert(value, ValueRef::new(id, entry.slot)) {
@@ -238,6 +241,9 @@ impl Shard {
                 return self.validate_move(grant.namespace, entry, from, valid_copies);
             }
             (Purpose::Move, _) | (_, Mode::Move { .. }) => return Err(CommitRefusal::Purpose),
+            (Purpose::Load, _) if grant.class == Class::Cache => {
+                return self.validate_disk_load(grant.namespace, entry, valid_copies);
+            }
             (Purpose::Load, _) => return self.validate_load(grant.namespace, entry, valid_copies),
             (Purpose::Write | Purpose::Repair, _) => {}
         }

@@ -32,7 +32,9 @@ impl Shard {
         if shard != self.id {
             return Err(DeleteRefusal::WrongShard { expected: shard, found: self.id });
         }
-        let version = self.version(namespace, &target.key).filter(|_| !self.holds_objects(namespace));
+        // A value whose disk is away must not return with it.
+        let on_disk = || Some(self.tier.entries.get(&(namespace, target.key.clone()))?.version);
+        let version = self.version(namespace, &target.key).or_else(on_disk).filter(|_| !self.holds_objects(namespace));
         let version = version.ok_or(DeleteRefusal::NotFound)?;
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });

@@ -3,7 +3,9 @@
 //! Slots usually commit in order, so most inserts append.
 
 use crate::shard::{CommitEntry, CommitOutcome, Committed, Mode};
-use quarry_wire::{frame::FrameKind, ids::SlotIndex, key::Key, limits::SLOTS_PER_SLAB_MAX, version::Version};
+use quarry_wire::{
+    frame::FrameKind, ids::SlotIndex, key::Key, limits::SLOTS_PER_SLAB_MAX, page::Content, version::Version,
+};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{self, MapAccess, Visitor},
@@ -55,6 +57,9 @@ impl Record {
     }
     pub(in crate::shard) fn outcome(&self) -> CommitOutcome {
         self.other.as_deref().copied().unwrap_or(Ok(Committed::Applied))
+    }
+    pub(in crate::shard) const fn content(&self) -> Content {
+        Content { kind: self.kind, payload_bytes: self.payload_bytes, payload_crc: self.payload_crc }
     }
     const fn slot(&self) -> SlotIndex {
         SlotIndex(self.slot as u32)

@@ -1,0 +1,357 @@
+//! The ring of segment files that holds the frames. Every method blocks.
+//!
+//! A *position* counts the bytes since the ring was created, and segment number n lies in the file n modulo the number of
+//! files. The ring has no index and syncs no frame: the shards know the positions, and what each must contain.
+//!
+//! ```text
+//! record = frame                          in a plain ring
+//!        = salt ‖ tag ‖ encrypted frame   with the disk ID and the position as associated data
+//! ```
+//! Records begin at multiples of 64. Only the label is synced, before a segment is begun, and each start begins a new
+//! segment, so positions do not repeat.
+
+use super::label::{self, Label, Shape, Unreadable};
+use crate::{
+    copies::own_slab::frame_bytes,
+    entropy,
+    journal::{
+        self, Disk,
+        disk::{
+            buffer::{Pool, size},
+            is_data_loss, is_full, read_range, read_range_mut,
+        },
+    },
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quarry_encryption::{DataKey, SALT_BYTES, TAG_BYTES};
+use quarry_wire::{
+    frame::{FrameHeader, HEADER_BYTES_MAX},
+    ids::{ClusterUuid, NodeId},
+};
+use std::{
+    io,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+const SEGMENT_PREFIX: &str = "segment-";
+/// A ring has segments of at least this size, unless that makes too few. Each new one costs the oldest values at once.
+const SEGMENT_BYTES: u64 = 32 << 20;
+const SEGMENTS_MIN: u64 = 8;
+const SEGMENTS_MAX: u64 = 256;
+const RECORD_ALIGN: u64 = 64;
+/// The size of one read or write, unless a single record is larger.
+const PIECE_BYTES: u64 = 4 << 20;
+/// One read covers two records if they are at most this far apart.
+const GAP_BYTES_MAX: u64 = 64 << 10;
+const ENVELOPE_BYTES: usize = SALT_BYTES + TAG_BYTES;
+
+/// A position, and the frame that must be there.
+pub(super) type Wanted = (u64, FrameHeader);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    #[error("{0}")]
+    Foreign(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A check of [`Ring::read`] that a test turns off, to show that it is needed.
+#[cfg(test)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SkippedCheck {
+    Header,
+    Checksum,
+    Tail,
+}
+
+pub(super) struct Ring {
+    disk: Arc<dyn Disk>,
+    pool: Pool,
+    key: Option<Arc<DataKey>>,
+    pub(super) id: u64,
+    shape: Shape,
+    /// Locked during an append.
+    label: Mutex<Label>,
+    /// Where the next write begins. Invariant: at most the start of the label's next segment.
+    head: AtomicU64,
+    /// Raised before anything below it is overwritten.
+    tail: AtomicU64,
+    /// Whether a segment was skipped in the last lap, because the file system had no room for it.
+    is_full: AtomicBool,
+    #[cfg(test)]
+    pub(super) mutant: Option<SkippedCheck>,
+}
+
+impl Ring {
+    /// Opens the ring in `disk`. If its size or key has changed, or its label is lost, an empty one with a new ID replaces it.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        owner: (ClusterUuid, NodeId),
+        size_bytes: u64,
+        key: Option<Arc<DataKey>>,
+    ) -> Result<Self, OpenError> {
+        let segments = (size_bytes / SEGMENT_BYTES).clamp(SEGMENTS_MIN, SEGMENTS_MAX);
+        let segment_bytes = size_bytes / segments / disk.block_bytes() * disk.block_bytes();
+        let shape = Shape { segment_bytes, segments, key: key.as_ref().map_or(0, |key| key.id().get()) };
+        let pool = Pool::default();
+        let found = match read_range(&*disk, &pool, label::FILE, 0..disk.block_bytes().max(4096)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Unreadable::Damaged),
+            file => Label::decode(&file?),
+        };
+        let label = match found {
+            Err(Unreadable::Version(version)) => {
+                return Err(OpenError::Foreign(format!("its folder has format {version}, which needs a newer build")));
+            }
+            Ok(Label { owner: (cluster, node), .. }) if (cluster, node) != owner => {
+                return Err(OpenError::Foreign(format!(
+                    "its folder belongs to data node {} of cluster {cluster}",
+                    node.0
+                )));
+            }
+            Ok(label) if label.shape == shape => label,
+            found => {
+                let may_be_plain = found.map_or(true, |label| label.shape.key == 0);
+                remove_segments(&*disk, &pool, may_be_plain && key.is_some())?;
+                let label = Label { owner, id: entropy::key().max(1), shape, next_segment: 0 };
+                disk.replace(label::FILE, &label.encode())?;
+                label
+            }
+        };
+        disk.check_folder()?;
+        Ok(Self {
+            disk,
+            pool,
+            key,
+            id: label.id,
+            shape,
+            head: AtomicU64::new(label.next_segment * segment_bytes),
+            tail: AtomicU64::new(label.next_segment.saturating_sub(segments) * segment_bytes),
+            label: Mutex::new(label),
+            is_full: AtomicBool::new(false),
+            #[cfg(test)]
+            mutant: None,
+        })
+    }
+
+    /// The positions that may hold records.
+    pub(super) fn span(&self) -> Range<u64> {
+        self.tail.load(Ordering::SeqCst)..self.head.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn key(&self) -> Option<&DataKey> {
+        self.key.as_deref()
+    }
+
+    pub(super) fn frame_bytes_max(&self) -> u64 {
+        self.shape.segment_bytes - RECORD_ALIGN
+    }
+
+    /// Frees buffers that were not used since the last call.
+    pub(super) fn trim(&self) {
+        self.pool.trim();
+    }
+
+    fn envelope_bytes(&self) -> usize {
+        if self.key.is_some() { ENVELOPE_BYTES } else { 0 }
+    }
+
+    fn record_bytes(&self, header: &FrameHeader) -> u64 {
+        frame_bytes(header).saturating_add(self.envelope_bytes() as u64)
+    }
+
+    /// The file and the offset of `position`.
+    fn locate(&self, position: u64) -> (String, u64) {
+        let Shape { segment_bytes, segments, .. } = self.shape;
+        (format!("{SEGMENT_PREFIX}{:03}", position / segment_bytes % segments), position % segment_bytes)
+    }
+
+    fn associated(&self, position: u64) -> Vec<u8> {
+        [self.id.to_le_bytes(), position.to_le_bytes()].concat()
+    }
+
+    /// Writes frames, which `fill` copies by their index. Returns the position of each intact one, and the bytes written.
+    pub(super) fn append(
+        &self,
+        headers: &[FrameHeader],
+        fill: impl Fn(usize, &mut [u8]) -> bool,
+    ) -> io::Result<(Vec<Option<u64>>, u64)> {
+        let mut label = self.label.lock();
+        self.disk.check_folder()?;
+        let (mut positions, mut written) = (vec![None; headers.len()], 0);
+        let padded = |index: usize| self.record_bytes(&headers[index]).next_multiple_of(RECORD_ALIGN);
+        let mut waiting =
+            (0..headers.len()).filter(|it| frame_bytes(&headers[*it]) <= self.frame_bytes_max()).peekable();
+        while let Some(first) = waiting.peek().copied() {
+            if self.span().end + padded(first) > label.next_segment * self.shape.segment_bytes {
+                self.begin_segment(&mut label)?;
+            }
+            let start = self.span().end;
+            let room = (label.next_segment * self.shape.segment_bytes - start).min(PIECE_BYTES.max(padded(first)));
+            let mut buffer = self.pool.take(size(room.next_multiple_of(self.disk.block_bytes())));
+            let mut filled = 0;
+            while let Some(index) = waiting.next_if(|index| filled + padded(*index) <= room) {
+                let (record, padding) = buffer[size(filled)..][..size(padded(index))]
+                    .split_at_mut(size(self.record_bytes(&headers[index])));
+                padding.fill(0);
+                if self.seal(start + filled, &headers[index], record, |frame| fill(index, frame)) {
+                    positions[index] = Some(start + filled);
+                    filled += padded(index);
+                }
+            }
+            let length = filled.next_multiple_of(self.disk.block_bytes());
+            buffer[size(filled)..size(length)].fill(0);
+            let (file, offset) = self.locate(start);
+            self.head.store(start + length, Ordering::SeqCst);
+            if length > 0 {
+                self.disk.write(&file, offset, &[&buffer[..size(length)]])?;
+            }
+            written += length;
+        }
+        Ok((positions, written))
+    }
+
+    /// Fills `record` with an intact frame, or returns false.
+    fn seal(
+        &self,
+        position: u64,
+        header: &FrameHeader,
+        record: &mut [u8],
+        fill: impl FnOnce(&mut [u8]) -> bool,
+    ) -> bool {
+        let (envelope, frame) = record.split_at_mut(self.envelope_bytes());
+        if !(fill(frame) && has_header(frame, header) && has_checksum(frame, header)) {
+            return false;
+        }
+        if let Some(key) = &self.key {
+            let mut encryptor = key.encryptor();
+            envelope[SALT_BYTES..].copy_from_slice(&encryptor.encrypt(&self.associated(position), frame));
+            envelope[..SALT_BYTES].copy_from_slice(&encryptor.salt());
+        }
+        true
+    }
+
+    /// Moves the head to the next segment whose file exists or can be allocated.
+    fn begin_segment(&self, label: &mut Label) -> io::Result<()> {
+        let Shape { segment_bytes, segments, .. } = self.shape;
+        let mut number = label.next_segment;
+        while let Err(error) = self.disk.resize(&self.locate(number * segment_bytes).0, segment_bytes) {
+            number += 1;
+            if !is_full(&error) || number == label.next_segment + segments {
+                return Err(error);
+            }
+            self.is_full.store(true, Ordering::Relaxed);
+        }
+        if number % segments == segments - 1 {
+            self.is_full.store(false, Ordering::Relaxed);
+        }
+        let next = Label { next_segment: number + 1, ..*label };
+        self.disk.replace(label::FILE, &next.encode())?;
+        *label = next;
+        self.tail.store(next.next_segment.saturating_sub(segments) * segment_bytes, Ordering::SeqCst);
+        self.head.store(number * segment_bytes, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Cuts `wanted` into runs for one [`read`](Self::read) each. Does not block.
+    pub(super) fn runs(&self, wanted: &[Wanted]) -> Vec<Range<usize>> {
+        let end = |(position, header): &Wanted| position.saturating_add(self.record_bytes(header));
+        let mut runs: Vec<Range<usize>> = Vec::new();
+        for (index, next) in wanted.iter().enumerate() {
+            let fits = |run: &&mut Range<usize>| {
+                let start = wanted[run.start].0;
+                next.0.checked_sub(end(&wanted[index - 1])).is_some_and(|gap| gap <= GAP_BYTES_MAX)
+                    && end(next) - start <= PIECE_BYTES
+                    && next.0 / self.shape.segment_bytes == start / self.shape.segment_bytes
+            };
+            match runs.last_mut().filter(fits) {
+                Some(run) => run.end += 1,
+                None => runs.push(index..index + 1),
+            }
+        }
+        runs
+    }
+
+    /// Reads a run. Returns each frame that is intact and the wanted one; the others are lost for good.
+    pub(super) fn read(&self, run: &[Wanted]) -> io::Result<Vec<Option<Bytes>>> {
+        let (Some((start, _)), Some((last, header))) = (run.first(), run.last()) else { return Ok(Vec::new()) };
+        let (file, offset) = self.locate(*start);
+        let mut buffer = match read_range_mut(
+            &*self.disk,
+            &self.pool,
+            &file,
+            offset..offset + (last - start) + self.record_bytes(header),
+        ) {
+            Err(error) if is_data_loss(&error) => return Ok(vec![None; run.len()]),
+            buffer => buffer?,
+        };
+        // Only now: a record that was overwritten meanwhile could mix two payloads with an equal checksum.
+        let span = self.span();
+        #[cfg(test)]
+        let span = if self.mutant == Some(SkippedCheck::Tail) { 0..u64::MAX } else { span };
+        let open = |(position, header): &Wanted| {
+            let record = size(position - start)..size(position - start + self.record_bytes(header));
+            let bytes = buffer.bytes_mut().get_mut(record.clone()).filter(|_| span.contains(position))?;
+            self.is_intact(*position, header, bytes).then(|| record.start + self.envelope_bytes()..record.end)
+        };
+        let frames: Vec<Option<Range<usize>>> = run.iter().map(open).collect();
+        let bytes = buffer.freeze();
+        Ok(frames.into_iter().map(|frame| Some(bytes.slice(frame?))).collect())
+    }
+
+    /// Decrypts `record` in place, and checks its frame.
+    fn is_intact(&self, position: u64, header: &FrameHeader, record: &mut [u8]) -> bool {
+        let (envelope, frame) = record.split_at_mut(self.envelope_bytes());
+        if let Some(key) = &self.key {
+            let (salt, tag) = envelope.first_chunk().zip(envelope.last_chunk()).expect("an envelope has both");
+            if key.decryptor(salt).decrypt(0, &self.associated(position), frame, tag).is_err() {
+                return false;
+            }
+        }
+        #[cfg(test)]
+        match self.mutant {
+            Some(SkippedCheck::Header) => return has_checksum(frame, header),
+            Some(SkippedCheck::Checksum) => return has_header(frame, header),
+            Some(SkippedCheck::Tail) | None => {}
+        }
+        has_header(frame, header) && has_checksum(frame, header)
+    }
+}
+
+fn has_header(frame: &[u8], header: &FrameHeader) -> bool {
+    let mut expected = [0; HEADER_BYTES_MAX];
+    header.write_to(&mut expected);
+    frame.starts_with(&expected[..header.bytes()])
+}
+
+fn has_checksum(frame: &[u8], header: &FrameHeader) -> bool {
+    journal::checksum(&frame[header.bytes()..]) == header.payload_crc
+}
+
+/// Removes the segments of an earlier ring. With `is_zeroed`, overwrites them first.
+fn remove_segments(disk: &dyn Disk, pool: &Pool, is_zeroed: bool) -> io::Result<()> {
+    let is_segment =
+        |name: &str| name.strip_prefix(SEGMENT_PREFIX).is_some_and(|it| it.len() == 3 && it.parse::<u8>().is_ok());
+    for (file, bytes) in disk.list()?.into_iter().filter(|(name, _)| is_segment(name)) {
+        if is_zeroed {
+            let mut zeros = pool.take(size(PIECE_BYTES));
+            zeros.fill(0);
+            for offset in (0..bytes).step_by(size(PIECE_BYTES)) {
+                let length = PIECE_BYTES.min((bytes - offset).next_multiple_of(disk.block_bytes()));
+                disk.write(&file, offset, &[&zeros[..size(length)]])?;
+            }
+            disk.sync(&file)?;
+        }
+        disk.remove(&file)?;
+    }
+    Ok(())
+}

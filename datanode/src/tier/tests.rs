@@ -1,0 +1,148 @@
+//! The ring on a simulated disk that flips bits, loses power, and returns to old images.
+
+use super::ring::{OpenError, Ring, SkippedCheck, Wanted};
+use crate::journal::{Disk as _, SimDisk};
+use quarry_encryption::DataKey;
+use quarry_wire::{
+    frame::{FrameHeader, FrameKind},
+    ids::{ClusterUuid, NamespaceId, NodeId, WriterId},
+    key::Key,
+    version::{HybridClock, Version},
+};
+use std::sync::Arc;
+
+const OWNER: (ClusterUuid, NodeId) = (ClusterUuid([1; 16]), NodeId(101));
+const SIZE: u64 = 8 * 16_384;
+
+fn open(disk: &SimDisk, key: Option<&Arc<DataKey>>) -> Ring {
+    Ring::open(Arc::new(disk.clone()), OWNER, SIZE, key.cloned()).unwrap()
+}
+
+/// All payloads have the same length and checksum, as a writer could arrange. They are equal in their last 500 bytes.
+fn frame(number: u64) -> (FrameHeader, Vec<u8>) {
+    let mut payload = number.to_le_bytes().repeat(250);
+    payload.extend(crc32c::crc32c(&payload).to_le_bytes().into_iter().chain([7; 500]));
+    let header = FrameHeader {
+        namespace: NamespaceId(1),
+        key: Key::new(format!("secret-{number:06}")).unwrap(),
+        version: Version { clock: HybridClock(number), writer: WriterId([2; 16]) },
+        kind: FrameKind::Value,
+        payload_bytes: payload.len() as u64,
+        payload_crc: crc32c::crc32c(&payload),
+    };
+    let mut bytes = vec![0; header.bytes()];
+    header.write_to(&mut bytes);
+    (header, [bytes, payload].concat())
+}
+
+fn append(ring: &Ring, number: u64) -> Wanted {
+    let (header, bytes) = frame(number);
+    let fill = |_, into: &mut [u8]| {
+        into.copy_from_slice(&bytes);
+        true
+    };
+    (ring.append(std::slice::from_ref(&header), fill).unwrap().0[0].unwrap(), header)
+}
+
+/// `None` for a miss, and otherwise whether the bytes are right.
+fn read(ring: &Ring, wanted: &Wanted) -> Option<bool> {
+    let bytes = ring.read(std::slice::from_ref(wanted)).unwrap().pop().unwrap()?;
+    Some(bytes == frame(wanted.1.version.clock.0).1)
+}
+
+/// Runs one seed. Returns the hits, the misses and the reads of wrong bytes.
+fn simulate(seed: u64, key: Option<&Arc<DataKey>>, mutant: Option<SkippedCheck>) -> [usize; 3] {
+    let mut state = seed;
+    let mut draw = |end: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % end
+    };
+    let mut disk = SimDisk::new(seed);
+    let (mut ring, mut image) = (open(&disk, key), disk.after_power_cut());
+    let (mut recorded, mut counts) = (Vec::new(), [0; 3]);
+    for number in 0..150 {
+        recorded.push(append(&ring, number));
+        let (file, length) =
+            disk.list().unwrap().into_iter().nth(usize::try_from(draw(9)).unwrap()).unwrap_or_default();
+        match draw(30) {
+            0..=3 if length > 100 => {
+                let at = usize::try_from(draw(length)).unwrap();
+                disk.edit(&file, |bytes| bytes[at] ^= 1);
+            }
+            4 => image = disk.after_power_cut(),
+            fault @ (5 | 6) => {
+                disk = if fault == 5 { &disk } else { &image }.after_power_cut();
+                ring = open(&disk, key);
+            }
+            _ => {}
+        }
+        ring.mutant = mutant;
+        for wanted in recorded.iter().rev().take(40).step_by(5) {
+            counts[read(&ring, wanted).map_or(1, |is_right| if is_right { 0 } else { 2 })] += 1;
+        }
+    }
+    counts
+}
+
+#[test]
+fn flipped_bits_old_images_and_power_cuts_give_misses_and_never_wrong_bytes() {
+    for (seed, key) in (0..6).zip([None, Some(Arc::new(DataKey::generate()))].iter().cycle()) {
+        let [hits, misses, wrong] = simulate(seed, key.as_ref(), None);
+        assert!(hits > 100 && misses > 10 && wrong == 0, "seed {seed}: {hits} hits, {misses} misses, {wrong} wrong");
+    }
+    for mutant in [SkippedCheck::Header, SkippedCheck::Checksum] {
+        assert!((0..20).any(|seed| simulate(seed, None, Some(mutant))[2] > 0), "{mutant:?} survived");
+    }
+}
+
+#[test]
+fn a_record_that_is_half_overwritten_is_lost_although_its_checksum_is_equal() {
+    let disk = SimDisk::new(1);
+    let mut ring = open(&disk, None);
+    let old = append(&ring, 0);
+    (1..).find(|number| append(&ring, *number).0 == SIZE).unwrap();
+    // A read that overlaps the write may see the old header before the new payload.
+    disk.edit("segment-000", |bytes| old.1.write_to(bytes));
+    assert_eq!(read(&ring, &old), None);
+    ring.mutant = Some(SkippedCheck::Tail);
+    assert_eq!(read(&ring, &old), Some(false));
+}
+
+#[test]
+fn a_restart_keeps_every_record_and_repeats_no_position() {
+    let disk = SimDisk::new(1);
+    let ring = open(&disk, None);
+    let recorded = Vec::from_iter((0..100).map(|number| append(&ring, number)));
+    let restarted = open(&disk, None);
+    assert_eq!((restarted.id, restarted.span().start), (ring.id, ring.span().start));
+    assert!(recorded.iter().all(|it| read(&restarted, it) == (it.0 >= ring.span().start).then_some(true)));
+    assert!(append(&restarted, 100).0 >= ring.span().end);
+}
+
+#[test]
+fn encryption_replaces_a_plain_ring_and_leaves_no_key_readable() {
+    let disk = SimDisk::new(1);
+    let has_plain = || {
+        let mut found = false;
+        disk.edit("segment-000", |bytes| found = bytes.windows(6).any(|it| it == b"secret"));
+        found
+    };
+    let plain = open(&disk, None);
+    append(&plain, 0);
+    assert!(has_plain());
+    let encrypted = open(&disk, Some(&Arc::new(DataKey::generate())));
+    assert_eq!(read(&encrypted, &append(&encrypted, 1)), Some(true));
+    assert!(encrypted.id != plain.id && !has_plain());
+}
+
+#[test]
+fn a_full_file_system_makes_the_ring_smaller_and_a_foreign_one_is_left_alone() {
+    let disk = SimDisk::new(1);
+    disk.set_size(SIZE / 2);
+    let ring = open(&disk, None);
+    assert!((0..100).all(|number| read(&ring, &append(&ring, number)) == Some(true)) && ring.is_full());
+    let before = disk.list().unwrap();
+    let other = Ring::open(Arc::new(disk.clone()), (OWNER.0, NodeId(102)), 2 * SIZE, None);
+    assert!(matches!(other, Err(OpenError::Foreign(why)) if why.contains("data node 101")));
+    assert_eq!(disk.list().unwrap(), before);
+}

@@ -1,0 +1,205 @@
+//! Brings `cache` values back from disk when they are looked up.
+//!
+//! The task grants one slab at a time, so that its plans do not overlap, and each node fills several at once. Unlike a
+//! durable value, a value on disk has no other way to its reader, so its load waits for eviction to make room.
+
+use super::{TierJobs, frame};
+use crate::{
+    copies::{
+        job::{CopyJob, JOB_TIMEOUT},
+        loads::writers_reserve,
+        pauses::NodePauses,
+    },
+    lending,
+    replica::hosted::PROPOSAL_TIMEOUT,
+};
+use quarry_meta_state::shard::{
+    CommitEntry, ShardCommand, Shortage,
+    durable::LoadLimits,
+    tier::{PlannedDiskLoad, TierCommand},
+};
+use quarry_proto::{refusal::Refusal, rpc, v1};
+use quarry_wire::{
+    frame::FrameHeader,
+    ids::{NamespaceId, NodeId},
+    key::Key,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+const JOBS_PER_NODE_MAX: usize = 4;
+/// Maximum keys per plan. Looking them up blocks applies.
+const CANDIDATES_MAX: usize = 512;
+/// A round ends after this many batches have found no room.
+const BLOCKED_MAX: usize = 8;
+/// How soon values that have found no room are planned again.
+const ROOM_PAUSE: Duration = Duration::from_millis(5);
+
+#[derive(Default)]
+struct Loads {
+    /// Each job returns its node, and whether that has answered.
+    jobs: JoinSet<(NodeId, bool)>,
+    running: BTreeMap<NodeId, usize>,
+    pauses: NodePauses,
+}
+
+impl Loads {
+    fn end(&mut self, (node, has_answered): (NodeId, bool)) {
+        self.running.entry(node).and_modify(|jobs| *jobs -= 1);
+        if has_answered {
+            self.pauses.record_success(node);
+        } else {
+            self.pauses.record_failure(node, Instant::now());
+        }
+    }
+
+    fn busy(&self) -> BTreeSet<NodeId> {
+        self.running.iter().filter(|(_, jobs)| **jobs >= JOBS_PER_NODE_MAX).map(|(node, _)| *node).collect()
+    }
+}
+
+impl TierJobs {
+    /// Runs until dropped.
+    pub(crate) async fn run_loads(self: Arc<Self>) {
+        let queue = &self.shard().tier.loads;
+        let mut loads = Loads::default();
+        let mut waiting: Vec<(NamespaceId, Vec<Key>)> = Vec::new();
+        loop {
+            tokio::select! {
+                batches = queue.take() => for ((_, namespace), keys) in batches {
+                    waiting.extend(keys.chunks(CANDIDATES_MAX).map(|keys| (namespace, keys.to_vec())));
+                },
+                Some(Ok(ended)) = loads.jobs.join_next() => loads.end(ended),
+                () = sleep(ROOM_PAUSE), if !waiting.is_empty() => {}
+            }
+            let mut blocked = 0;
+            for (namespace, keys) in &mut waiting {
+                queue.finish_unwanted(*namespace, keys, Instant::now());
+                if blocked < BLOCKED_MAX
+                    && let Err(refusal) = self.start_loads(&mut loads, *namespace, keys).await
+                {
+                    tracing::debug!(shard = self.shard().id.0, %refusal, "load from disk not started");
+                    queue.finish(*namespace, keys.drain(..));
+                }
+                blocked += usize::from(!keys.is_empty());
+            }
+            waiting.retain(|(_, keys)| !keys.is_empty());
+        }
+    }
+
+    /// Starts jobs for `keys`, and leaves in it those that wait for room or for their node.
+    async fn start_loads(
+        self: &Arc<Self>,
+        loads: &mut Loads,
+        namespace: NamespaceId,
+        keys: &mut Vec<Key>,
+    ) -> Result<(), Refusal> {
+        let shard = self.shard();
+        let mut failing = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+        failing.extend(loads.pauses.paused(Instant::now()));
+        let is_hopeless = |state: &quarry_meta_state::Shard, key: &Key| {
+            state.loadable(namespace, key).is_none_or(|(node, ..)| failing.contains(&node))
+        };
+        let hopeless: Vec<Key> =
+            shard.hosted.read(|state| keys.extract_if(.., |key| is_hopeless(state, key)).collect());
+        shard.tier.loads.finish(namespace, hopeless);
+        while !keys.is_empty() {
+            while let Some(Ok(ended)) = loads.jobs.try_join_next() {
+                loads.end(ended);
+            }
+            let Some(plan) = self.plan_load(namespace, keys, loads.busy())? else {
+                return self.request_room(namespace, keys, &loads.busy()).await;
+            };
+            let proposed =
+                CopyJob::propose("disk load", shard, plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT);
+            let Ok(job) = proposed.await? else { break };
+            let taken: BTreeSet<&Key> = plan.entries.iter().map(|entry| &entry.key).collect();
+            keys.retain(|key| !taken.contains(key));
+            *loads.running.entry(job.grant.holders[0].region.node).or_default() += 1;
+            loads.jobs.spawn(Arc::clone(self).load(job, plan));
+        }
+        Ok(())
+    }
+
+    fn plan_load(
+        &self,
+        namespace: NamespaceId,
+        keys: &[Key],
+        avoid: BTreeSet<NodeId>,
+    ) -> Result<Option<PlannedDiskLoad>, Refusal> {
+        let shard = self.shard();
+        let at = shard.hosted.log_now()?;
+        let (pace, draining_extents) = (shard.eviction.pace(at), shard.reclaim.draining());
+        Ok(shard.hosted.read(|state| {
+            let reserve = writers_reserve(state.watermarks_at(self.config.eviction, pace));
+            let limits =
+                LoadLimits { avoid, draining_extents, reserve, reserve_max: writers_reserve(self.config.eviction) };
+            state.plan_disk_load(self.config.node, at, namespace, keys, &limits)
+        }))
+    }
+
+    /// Starts lending and eviction for those of `keys` whose node is not `busy`.
+    async fn request_room(&self, namespace: NamespaceId, keys: &[Key], busy: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+        let shard = self.shard();
+        let mut needs: Vec<_> =
+            shard.hosted.read(|state| keys.iter().filter_map(|key| state.loadable(namespace, key)).collect());
+        needs.retain(|(node, ..)| !busy.contains(node));
+        let Some(slot_size) = needs.iter().map(|(.., size)| *size).max() else { return Ok(()) };
+        shard.eviction.report_unmet(needs.iter().map(|(.., size)| u64::from(size.0)).sum());
+        shard.eviction.report_memory_shortage(Shortage { namespace, slot_size });
+        let nodes: BTreeSet<NodeId> = needs.into_iter().map(|(node, ..)| node).collect();
+        lending::request_extents_for_loads(&self.groups, shard, nodes.into_iter().collect(), slot_size.0.into()).await
+    }
+
+    async fn load(
+        self: Arc<Self>,
+        job: CopyJob,
+        PlannedDiskLoad { disk, entries, positions, .. }: PlannedDiskLoad,
+    ) -> (NodeId, bool) {
+        let (shard, grant) = (self.shard(), &job.grant);
+        let (node, namespace) = (grant.holders[0].region.node, grant.namespace);
+        shard.eviction.record_grant(grant);
+        let source = |(entry, position): (&CommitEntry, &u64)| {
+            let CommitEntry { slot, ref key, version, kind, payload_bytes, payload_crc, .. } = *entry;
+            let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
+            v1::MovedCopy { slot: slot.0, offset: *position, ..frame(&header) }
+        };
+        let frames = entries.iter().zip(&positions).map(source).collect();
+        let keys = Vec::from_iter(entries.iter().map(|entry| entry.key.clone()));
+        let mut lost = Vec::new();
+        let call_holder = |signed, reply_deadline| {
+            let call = rpc::load_copies(&v1::LoadCopiesRequest { grant: signed, disk, frames });
+            let (holders, lost) = (&self.holders, &mut lost);
+            async move {
+                let reply = holders.call(node, call, reply_deadline).await.map_err(|why| (node, why));
+                vec![reply.map(|reply| {
+                    *lost = reply.lost;
+                    reply.loaded.unwrap_or_default()
+                })]
+            }
+        };
+        let finished =
+            job.run(&self.config, &self.holders, shard, entries, Instant::now() + JOB_TIMEOUT, call_holder).await;
+        if !lost.is_empty() {
+            let positions =
+                lost.iter().filter_map(|index| positions.get(*index as usize).copied()).take(keys.len()).collect();
+            let command = ShardCommand::Tier(TierCommand::Lost { node, positions });
+            // After a failure, the next load finds the same.
+            drop(shard.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await);
+        }
+        // A load grant is exempt from the quota, so eviction restores it afterwards.
+        let shortage = Shortage { namespace, slot_size: grant.slot_size };
+        if shard.hosted.read(|state| state.lacks_quota(shortage).is_some()) {
+            shard.eviction.report_quota_shortage(shortage);
+        }
+        shard.tier.loads.finish(namespace, keys);
+        (node, !finished.has_failed_holder)
+    }
+}

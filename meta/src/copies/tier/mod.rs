@@ -1,0 +1,62 @@
+//! The leader's jobs for the disk tier of one shard.
+//!
+//! `disks` has the shard follow what the nodes report. `spills` writes values to disk in the order of `backlog`, and
+//! `loads` brings them back. Eviction and puts never wait for any of them, so a bad disk costs only hits.
+
+mod backlog;
+mod disks;
+mod loads;
+mod spills;
+
+use crate::{
+    config::MetaConfig,
+    datanodes::{holders::Holders, liveness::NodeLiveness},
+    groups::Groups,
+    shard::HostedShard,
+};
+use bytes::Bytes;
+use quarry_proto::v1;
+use quarry_wire::frame::FrameHeader;
+use std::sync::Arc;
+
+pub(crate) struct TierJobs {
+    config: Arc<MetaConfig>,
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    holders: Arc<Holders>,
+    index: usize,
+}
+
+impl TierJobs {
+    pub(crate) fn new(
+        config: &Arc<MetaConfig>,
+        groups: &Arc<Groups>,
+        liveness: &Arc<NodeLiveness>,
+        holders: &Arc<Holders>,
+        index: usize,
+    ) -> Self {
+        Self {
+            config: Arc::clone(config),
+            groups: Arc::clone(groups),
+            liveness: Arc::clone(liveness),
+            holders: Arc::clone(holders),
+            index,
+        }
+    }
+
+    fn shard(&self) -> &HostedShard {
+        &self.groups.shards[self.index]
+    }
+}
+
+/// Names a frame to a data node, without its slot and its source.
+fn frame(header: &FrameHeader) -> v1::MovedCopy {
+    v1::MovedCopy {
+        key: Bytes::copy_from_slice(header.key.as_bytes()),
+        version: Some(header.version.into()),
+        kind: v1::FrameKind::from(header.kind).into(),
+        payload_bytes: header.payload_bytes,
+        payload_crc: header.payload_crc,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,26 @@
+//! What the data nodes have last said about the disks of their caches. Every meta node hears it in their heartbeats.
+
+use parking_lot::Mutex;
+use quarry_proto::v1;
+use quarry_wire::ids::NodeId;
+use std::collections::BTreeMap;
+
+/// A node that was not heard since this process started has no entry, and one without a disk has `None`.
+#[derive(Default)]
+pub(crate) struct CacheDisks(Mutex<BTreeMap<NodeId, Option<v1::DiskStatus>>>);
+
+impl CacheDisks {
+    pub(crate) fn record(&self, node: NodeId, status: Option<v1::DiskStatus>) {
+        self.0.lock().insert(node, status);
+    }
+
+    /// The nodes that have a disk.
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, v1::DiskStatus> {
+        self.0.lock().iter().filter_map(|(node, status)| Some((*node, status.clone()?))).collect()
+    }
+
+    /// Whether `node` has said that it has no disk.
+    pub(crate) fn has_none(&self, node: NodeId) -> bool {
+        self.0.lock().get(&node).is_some_and(Option::is_none)
+    }
+}

@@ -1,0 +1,139 @@
+//! Plans spills: which frames of a slab one of its holders should write to its disk.
+
+use crate::shard::{
+    Shard,
+    writes::{
+        grants::{Slab, Slot},
+        records::Record,
+    },
+};
+use quarry_wire::{
+    frame::{FrameHeader, header_bytes},
+    grant::Class,
+    ids::{GrantId, NodeId, Ordinal, RegionIndex, SlotIndex},
+    units::Offset,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
+
+/// A disk that takes writes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SpillTarget {
+    /// A value in memory is written again if its copy lies before this position, where it will soon be overwritten.
+    pub stale_before: u64,
+    /// The largest frame that the disk takes.
+    pub frame_bytes_max: u64,
+    /// The names of the namespaces that must not go to this disk.
+    pub memory_only: BTreeSet<String>,
+    /// Whether the node is about to stop.
+    pub is_stopping: bool,
+}
+
+/// The disks that take writes, by node.
+pub type SpillTargets = BTreeMap<NodeId, SpillTarget>;
+
+/// A slab that has values without a fresh copy on disk, or may still get some.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Unspilled {
+    /// The slab.
+    pub grant: GrantId,
+    /// The holder that should write it.
+    pub node: NodeId,
+    /// Its bytes at that holder.
+    pub bytes: u64,
+    /// Whether its namespace has a quota, for which it may be evicted while memory is free.
+    pub has_quota: bool,
+}
+
+/// A frame in the memory of the node that is to write it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SpilledFrame {
+    /// Its slot.
+    pub slot: SlotIndex,
+    /// Its region.
+    pub region: RegionIndex,
+    /// Its offset there.
+    pub offset: Offset,
+    /// What it must contain.
+    pub header: FrameHeader,
+}
+
+impl Shard {
+    /// The slabs that follow `after` in the order of their grants, each with its number of slots.
+    pub fn slabs_after(&self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.slabs.range(range).map(|(id, slab)| (*id, slab.grant.slots.0))
+    }
+
+    /// The slabs that have slots on `node`.
+    pub fn slabs_of(&self, node: NodeId) -> impl Iterator<Item = Ordinal> {
+        self.occupancy.slabs_on(node)
+    }
+
+    /// Chooses the holder that should write the slab `id`, if there is something to write. A stopping one goes first.
+    #[must_use]
+    pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets) -> Option<Unspilled> {
+        let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
+        let grant = &slab.grant;
+        let name = &self.namespace(grant.namespace)?.name;
+        let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
+            let node = holder.region.node;
+            let target = targets.get(&node).filter(|it| !it.memory_only.contains(name) && self.is_present(holder))?;
+            let has_work = slab.phase.is_live() || self.wanted_slots(slab, index, targets).next().is_some();
+            // The holders of a slab take turns.
+            has_work.then_some(((target.is_stopping, (id.number + index as u64) % grant.holders.len() as u64), node))
+        });
+        let (_, node) = holders.max()?;
+        Some(Unspilled {
+            grant: grant.id,
+            node,
+            bytes: grant.slab_bytes(),
+            has_quota: self.quota_of(grant.namespace).is_some(),
+        })
+    }
+
+    /// The frames of a slab that `node` should write, in the order of their slots.
+    pub fn frames_to_spill<'a>(
+        &'a self,
+        grant: GrantId,
+        node: NodeId,
+        targets: &'a SpillTargets,
+    ) -> impl Iterator<Item = SpilledFrame> {
+        let found =
+            self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant).and_then(|slab| {
+                Some((slab, slab.grant.holders.iter().position(|holder| holder.region.node == node)?))
+            });
+        found.into_iter().flat_map(move |(slab, index)| {
+            let (namespace, holder) = (slab.grant.namespace, &slab.grant.holders[index]);
+            self.wanted_slots(slab, index, targets).filter_map(move |(slot, record)| {
+                let Record { ref key, version, kind, payload_bytes, payload_crc, .. } = *record;
+                let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
+                Some(SpilledFrame {
+                    slot,
+                    region: holder.region.index,
+                    offset: slab.grant.offset(holder, slot)?,
+                    header,
+                })
+            })
+        })
+    }
+
+    fn wanted_slots<'a>(
+        &'a self,
+        slab: &'a Slab,
+        holder: usize,
+        targets: &'a SpillTargets,
+    ) -> impl Iterator<Item = (SlotIndex, &'a Record)> {
+        let limit = targets.get(&slab.grant.holders[holder].region.node).map_or(0, |target| target.frame_bytes_max);
+        slab.records.iter().filter(move |(slot, record)| {
+            // A copy on a disk that is away counts, or each restart would make the other holders write everything.
+            let is_fresh = |(node, position)| targets.get(&node).is_none_or(|target| position >= target.stale_before);
+            let place = || self.tier.entries.get(&(slab.grant.namespace, record.key.clone()))?.place;
+            matches!(slab.slot(holder, *slot), Some(Slot::Committed { .. }))
+                && record.payload_bytes + header_bytes(record.key.as_bytes().len()) as u64 <= limit
+                && !place().is_some_and(is_fresh)
+        })
+    }
+}

@@ -1,0 +1,72 @@
+//! The section `[cache]` of a data node. Generated files omit it, because older builds reject it.
+
+use super::{schema::span, units};
+use quarry_datanode::DiskTierConfig;
+use serde::Deserialize;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+const SIZE_BYTES_MAX: u64 = 1 << 50;
+const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const NAMESPACES_MAX: usize = 256;
+
+/// The disk tier, which keeps `cache` values beyond their eviction and through restarts.
+#[derive(Clone, PartialEq, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct CacheSection {
+    /// The disk space for `cache` values. Setting it turns the disk tier on, and changing it empties the tier.
+    #[serde(deserialize_with = "units::size")]
+    pub size: Option<u64>,
+    /// Its folder, best on a drive of its own; `cache` in the data folder by default.
+    pub folder: Option<PathBuf>,
+    /// How many times its size the tier may write per day; 0 means no limit.
+    pub writes_per_day: Option<f64>,
+    /// How long an orderly stop may take to write the values that are only in memory.
+    #[serde(deserialize_with = "span::deserialize")]
+    pub stop_timeout: Option<Duration>,
+    /// The namespaces that never go to this node's disk.
+    pub memory_only: Vec<String>,
+}
+
+impl CacheSection {
+    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+        let sizes = "64MiB to 1024TiB, or 0 for no disk tier".to_owned();
+        match self.size {
+            None if self.folder.is_some() => return Some(("cache.size", sizes, "nothing".to_owned())),
+            Some(size) if size != 0 && !(DiskTierConfig::SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&size) => {
+                return Some(("cache.size", sizes, format!("{size} bytes")));
+            }
+            _ => {}
+        }
+        if let Some(writes) = self.writes_per_day.filter(|writes| !(0.0..=1e6).contains(writes)) {
+            return Some((
+                "cache.writes_per_day",
+                "a number such as 3 or 0.5, or 0 for no limit".to_owned(),
+                writes.to_string(),
+            ));
+        }
+        if let Some(timeout) = self.stop_timeout.filter(|timeout| *timeout > STOP_TIMEOUT_MAX) {
+            return Some((
+                "cache.stop_timeout",
+                "at most 1h".to_owned(),
+                humantime::format_duration(timeout).to_string(),
+            ));
+        }
+        let count = self.memory_only.len();
+        (count > NAMESPACES_MAX)
+            .then(|| ("cache.memory_only", format!("at most {NAMESPACES_MAX} names"), count.to_string()))
+    }
+
+    /// `None` if the tier is off.
+    #[must_use]
+    pub fn config(self, data_dir: &Path) -> Option<DiskTierConfig> {
+        let size = self.size.filter(|size| *size > 0)?;
+        let mut config = DiskTierConfig::new(self.folder.unwrap_or_else(|| data_dir.join("cache")), size);
+        config.writes_per_day = self.writes_per_day.unwrap_or(config.writes_per_day);
+        config.stop_timeout = self.stop_timeout.unwrap_or(config.stop_timeout);
+        config.memory_only = self.memory_only.iter().map(|name| name.trim().to_owned()).collect();
+        Some(config)
+    }
+}
