@@ -16,13 +16,13 @@ use quarry_tests::{
 };
 use std::ops::Range;
 
-async fn connect(cluster: &TestCluster, namespace: &str) -> Result<BlockClient, BlockError> {
+pub(crate) async fn connect(cluster: &TestCluster, namespace: &str) -> Result<BlockClient, BlockError> {
     let mut options = BlockOptions::new(namespace);
     (options.budget, options.lock_ttl, options.client.timeout) = (TIMEOUT, 10 * TIMEOUT, TIMEOUT);
     BlockClient::connect(Cluster::from_file(cluster.cluster_file()).unwrap(), options).await
 }
 
-async fn engine(cluster: &TestCluster) -> (BlockClient, String) {
+pub(crate) async fn engine(cluster: &TestCluster) -> (BlockClient, String) {
     let name = create_namespace(&cluster.client().await, 1, None).await.info().name.clone();
     (connect(cluster, &name).await.unwrap(), name)
 }
@@ -37,19 +37,24 @@ async fn cache(data_nodes: u32, region_bytes: u64) -> TestCluster {
     .await
 }
 
-fn keys(numbers: Range<u64>) -> Vec<BlockKey> {
+pub(crate) fn keys(numbers: Range<u64>) -> Vec<BlockKey> {
     numbers.map(|number| BlockKey::new(number.to_le_bytes())).collect()
 }
 
 /// Stores blocks whose buffers have `lengths`. The bytes of a buffer follow from its number and its block's.
-async fn store(blocks: &BlockClient, numbers: Range<u64>, lengths: &[usize], group: Option<Group>) {
+pub(crate) async fn store(blocks: &BlockClient, numbers: Range<u64>, lengths: &[usize], group: Option<Group>) {
     let buffers = |block: u64| (block << 12..).zip(lengths).map(|(seed, it)| Bytes::from(pattern(seed, *it))).collect();
     let stored = blocks.store(keys(numbers.clone()).into_iter().zip(numbers.map(buffers)).collect(), group).await;
     assert!(stored.ok.iter().all(|ok| *ok), "{:?}", stored.error);
 }
 
 /// Loads what [`store`] has written, and checks the bytes of the hits.
-async fn load(blocks: &BlockClient, numbers: Range<u64>, lengths: &[usize], group: Option<Group>) -> Outcome {
+pub(crate) async fn load(
+    blocks: &BlockClient,
+    numbers: Range<u64>,
+    lengths: &[usize],
+    group: Option<Group>,
+) -> Outcome {
     let bytes = numbers.clone().count() * lengths.iter().map(|it| it + 4_096).sum::<usize>();
     let memory = blocks.client().unwrap().buffers(bytes).unwrap();
     let buffers = numbers.clone().map(|_| lengths.iter().map(|it| memory.try_take(*it).unwrap()).collect()).collect();
@@ -64,11 +69,11 @@ async fn load(blocks: &BlockClient, numbers: Range<u64>, lengths: &[usize], grou
     outcome
 }
 
-fn hits(outcome: &Outcome) -> usize {
+pub(crate) fn hits(outcome: &Outcome) -> usize {
     outcome.ok.iter().filter(|ok| **ok).count()
 }
 
-async fn metric(cluster: &TestCluster, name: &str, labels: &[(&str, &str)]) -> f64 {
+pub(crate) async fn metric(cluster: &TestCluster, name: &str, labels: &[(&str, &str)]) -> f64 {
     Scrape::of(&cluster.admin_address(cluster.metas()[0]).await, TIMEOUT).await.unwrap().sum(name, labels)
 }
 

@@ -31,6 +31,7 @@ mod revoked;
 mod revoked_credentials;
 mod shards;
 mod stripes;
+mod tier;
 mod trust;
 mod validation;
 mod values;

@@ -23,3 +23,4 @@ mod re_sign;
 mod replenish;
 mod restores;
 mod snapshots;
+mod tier;

@@ -1,0 +1,194 @@
+//! The disk tier: what an entry outlasts, and that no late spill or load brings a deleted or replaced value back.
+
+use crate::bench::{Bench, META, SPACE, cases, entry, key, region_change, version};
+use proptest::{collection::vec, prelude::*};
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        ColdCommand, ColdVictim, CommitEntry, CommitRefusal, Committed, Mode, ShardCommand,
+        durable::LoadLimits,
+        tier::{DiskReport, SpillTarget, SpillTargets, TierCommand},
+    },
+};
+use quarry_wire::{
+    grant::Grant,
+    ids::{NodeId, SlotIndex},
+    limits::GROUP_MARKER_PREFIX,
+    units::LogTime,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+const NODE: NodeId = NodeId(1);
+
+/// A shard whose only node has a disk.
+struct Tiered {
+    bench: Bench,
+    disk: DiskReport,
+    head: u64,
+    clock: u64,
+    incarnation: u64,
+}
+
+impl Tiered {
+    fn new() -> Self {
+        let disk = DiskReport { node: NODE, id: Some(1), tail: 0, is_online: true };
+        let mut it = Self { bench: Bench::new(1), disk, head: 0, clock: 0, incarnation: 1 };
+        it.bench.apply(ShardCommand::EnableVersion10);
+        it.report();
+        it
+    }
+
+    fn apply(&mut self, command: TierCommand) {
+        self.bench.apply(ShardCommand::Tier(command));
+    }
+
+    fn report(&mut self) {
+        while let Some(command) = self.bench.shard.disk_update(self.disk) {
+            self.apply(command);
+        }
+    }
+
+    fn put(&mut self, name: &str) -> Grant {
+        self.clock += 1;
+        let grant = self.bench.grant(1);
+        self.bench.commit(&grant, entry(0, name, self.clock, Mode::Replace)).unwrap();
+        grant
+    }
+
+    /// The command that follows once the node has written the slab.
+    fn spill(&mut self, grant: &Grant) -> TierCommand {
+        let targets = SpillTargets::from([(NODE, SpillTarget { frame_bytes_max: 1 << 20, ..Default::default() })]);
+        let slots = self.bench.shard.frames_to_spill(grant.id, NODE, &targets).map(|frame| frame.slot);
+        let frames: Vec<(SlotIndex, u64)> = slots.zip(self.head..).collect();
+        self.head += frames.len() as u64;
+        TierCommand::Spilled { node: NODE, disk: self.disk.id.unwrap(), slabs: vec![(grant.id, frames)] }
+    }
+
+    fn evict(&mut self, grant: &Grant) {
+        let victims = vec![ColdVictim { grant: grant.id, leased_until: None }];
+        self.bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims }));
+    }
+
+    fn put_on_disk(&mut self, name: &str) {
+        let grant = self.put(name);
+        let spilled = self.spill(&grant);
+        self.apply(spilled);
+        self.evict(&grant);
+        assert!(self.bench.shard.place_of(SPACE, &key(name)).is_none());
+    }
+
+    fn begin_load(&mut self, name: &str) -> Option<(Grant, CommitEntry)> {
+        let limits =
+            LoadLimits { avoid: BTreeSet::new(), draining_extents: BTreeSet::new(), reserve: 0, reserve_max: 0 };
+        let mut plan = self.bench.shard.plan_disk_load(META, LogTime(self.bench.at), SPACE, &[key(name)], &limits)?;
+        Some((self.bench.try_grant(plan.command).unwrap(), plan.entries.remove(0)))
+    }
+
+    fn restart(&mut self) {
+        self.incarnation += 1;
+        self.bench.apply_feed(vec![region_change(1, self.incarnation, true)]);
+    }
+}
+
+#[test]
+fn an_entry_outlasts_eviction_a_load_and_a_restart_but_not_its_disk() {
+    let mut it = Tiered::new();
+    it.put_on_disk("a");
+    for _ in 0..2 {
+        assert_eq!(it.bench.current("a"), Some(version(1)));
+        let (grant, loaded) = it.begin_load("a").unwrap();
+        assert_eq!(it.bench.commit(&grant, loaded), Ok(Committed::Applied));
+        assert!(it.begin_load("a").is_none() && it.bench.shard.place_of(SPACE, &key("a")).is_some());
+        it.restart();
+    }
+    it.disk.id = Some(2);
+    it.report();
+    assert_eq!((it.bench.current("a"), it.bench.shard.values_on_disk()), (None, 0));
+}
+
+#[test]
+fn a_load_that_a_delete_a_put_or_a_clear_has_overtaken_is_refused() {
+    let changes: [fn(&mut Tiered); 3] =
+        [|it| _ = it.bench.delete("a"), |it| it.put_on_disk("a"), |it| _ = it.bench.clear(false)];
+    for change in changes {
+        let mut it = Tiered::new();
+        it.put_on_disk("a");
+        let (grant, loaded) = it.begin_load("a").unwrap();
+        change(&mut it);
+        assert!(matches!(it.bench.commit(&grant, loaded), Err(CommitRefusal::NotCurrent { .. })));
+    }
+}
+
+#[test]
+fn a_value_whose_disk_is_away_can_be_deleted_or_created_again() {
+    let mut it = Tiered::new();
+    ["deleted", "created", "kept"].into_iter().for_each(|name| it.put_on_disk(name));
+    it.disk.is_online = false;
+    it.report();
+    assert_eq!(it.bench.current("kept"), None);
+    it.bench.delete("deleted").unwrap();
+    let grant = it.bench.grant(1);
+    it.bench.commit(&grant, entry(0, "created", 9, Mode::Create)).unwrap();
+    it.evict(&grant);
+    it.disk.is_online = true;
+    it.report();
+    assert_eq!(["deleted", "created", "kept"].map(|name| it.bench.current(name)), [None, None, Some(version(3))]);
+}
+
+#[test]
+fn the_marker_of_a_cleared_group_outlasts_memory_and_disk() {
+    let (mut it, marker) = (Tiered::new(), format!("{GROUP_MARKER_PREFIX}group"));
+    it.put(&marker);
+    it.restart();
+    it.disk.id = Some(2);
+    it.report();
+    assert_eq!(it.bench.current(&marker), Some(version(1)));
+    it.bench.delete(&marker).unwrap();
+    assert_eq!(it.bench.current(&marker), None);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(cases()))]
+
+    /// Spills and loads end in any order, long after they began.
+    #[test]
+    fn a_key_has_its_last_version_or_none(steps in vec((0..14_u8, 0..3_usize, any::<usize>()), 0..80)) {
+        let mut it = Tiered::new();
+        let (mut last, mut slabs, mut spills, mut loads) = (BTreeMap::new(), Vec::new(), Vec::new(), Vec::new());
+        for (step, name, pick) in steps {
+            let name = ["a", "b", "c"][name];
+            let recent = slabs.len().saturating_sub(1 + pick % 3);
+            match step {
+                0 | 1 => {
+                    slabs.push(it.put(name));
+                    last.insert(name, version(it.clock));
+                }
+                2 | 3 => spills.extend(slabs.get(recent).map(|slab| it.spill(slab))),
+                4 | 5 if !spills.is_empty() => it.apply(spills.swap_remove(pick % spills.len())),
+                6 => slabs.get(recent).into_iter().for_each(|slab| it.evict(slab)),
+                7 | 8 => loads.extend(it.begin_load(name)),
+                9 if !loads.is_empty() => {
+                    let (grant, loaded) = loads.swap_remove(pick % loads.len());
+                    let _ = it.bench.commit(&grant, loaded);
+                    slabs.push(grant);
+                }
+                10 => drop((it.bench.delete(name), last.remove(name))),
+                11 => it.restart(),
+                12 => it.disk.is_online = pick % 3 > 0,
+                _ => match pick % 4 {
+                    0 => it.disk.tail = it.head / 2,
+                    1 => it.disk.id = Some(it.clock),
+                    2 => it.apply(TierCommand::Lost { node: NODE, positions: vec![it.head / 2] }),
+                    _ => drop((it.bench.clear(false), std::mem::take(&mut last))),
+                },
+            }
+            it.report();
+            for name in ["a", "b", "c"] {
+                prop_assert!(it.bench.current(name).is_none_or(|found| Some(&found) == last.get(name)), "{name}");
+            }
+        }
+        prop_assert_eq!(&Shard::decode(&it.bench.shard.encode()).unwrap(), &it.bench.shard);
+        it.bench.drain();
+        prop_assert_eq!(it.bench.shard.values_on_disk(), 0);
+    }
+}
