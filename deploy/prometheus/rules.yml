@@ -111,6 +111,22 @@ groups:
           summary: "{{ $value }} paths to data nodes of {{ $labels.cluster }} have the fault {{ $labels.fault }}"
           description: "Clients avoid these nodes, and cannot read values that have no other copy."
           runbook_url: docs/operate/alerts.md#quarrypathfailed
+      - alert: QuarryRailDown
+        expr: "quarry_datanode_rail_up == 0"
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The rail {{ $labels.address }} of {{ $labels.instance }} has failed"
+          description: "Clients use the node's other rails, if it has any."
+          runbook_url: docs/operate/alerts.md#quarryraildown
+      - alert: QuarryDiskTierFails
+        expr: "quarry_datanode_disk_working == 0"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk tier of {{ $labels.instance }} is slow, full, failed or foreign"
+          description: "Values on that disk miss. Puts are not affected."
+          runbook_url: docs/operate/alerts.md#quarrydisktierfails
       - alert: QuarryFollowerLags
         expr: "quarry:raft_lag_entries > 5000"
         for: 2m

@@ -192,6 +192,31 @@ tests:
               description: Clients avoid these nodes, and cannot read values that have no other copy.
               runbook_url: docs/operate/alerts.md#quarrypathfailed
 
+  - name: a failed rail and a bad disk tier alert
+    interval: 15s
+    input_series:
+      - series: 'quarry_datanode_rail_up{cluster="a", instance="d1", address="10.1.2.101"}'
+        values: "0x40"
+      - series: 'quarry_datanode_disk_working{cluster="a", instance="d1"}'
+        values: "0x40"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: QuarryRailDown
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: d1, address: 10.1.2.101 }
+            exp_annotations:
+              summary: The rail 10.1.2.101 of d1 has failed
+              description: Clients use the node's other rails, if it has any.
+              runbook_url: docs/operate/alerts.md#quarryraildown
+      - eval_time: 6m
+        alertname: QuarryDiskTierFails
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: d1 }
+            exp_annotations:
+              summary: The disk tier of d1 is slow, full, failed or foreign
+              description: Values on that disk miss. Puts are not affected.
+              runbook_url: docs/operate/alerts.md#quarrydisktierfails
+
   - name: full memory, damage, a dead data node and an untrusted caller each alert once
     interval: 15s
     input_series:

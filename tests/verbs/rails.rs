@@ -33,7 +33,7 @@ async fn raw(cluster: &TestCluster, rail: u8) -> RawWriter {
 }
 
 async fn set_link(rail: u8, state: &str) {
-    let output = shell("".as_ref(), &format!("ip link set node{rail} {state}; /vm/route-rails")).await;
+    let output = shell("".as_ref(), &format!("/vm/set-rail {rail} {state}")).await;
     assert!(output.succeeded(), "{output:?}");
 }
 

@@ -37,7 +37,9 @@ class Load:
         self.rows = [slice(at, at + block_bytes) for at in range(0, CALL_BYTES, block_bytes)]
         self.names = (f"{rails}-{number}" for number in count())
         self.block_name = self.object_name = ""
-        self.calls: dict[str, Callable[[], None]] = {it.__name__: it for it in (self.put, self.get, self.save, self.load)}
+        self.calls: dict[str, Callable[[], None]] = {
+            it.__name__: it for it in (self.put, self.get, self.save, self.load)
+        }
 
     def put(self) -> None:
         self.block_name = next(self.names)
@@ -90,7 +92,9 @@ def start(args: argparse.Namespace) -> None:
 def cut_a_rail(load: Load, verb: str) -> dict[str, object]:
     """Repeats a call while rail 0 fails. A failed call raises."""
     drops = "iifname rail0 drop; }; chain out { type filter hook output priority 0; oifname rail0 drop;"
-    cut = threading.Timer(0.1, sh, [f"nft 'table ip cut {{ chain in {{ type filter hook input priority 0; {drops} }}; }}'"])
+    cut = threading.Timer(
+        0.1, sh, [f"nft 'table ip cut {{ chain in {{ type filter hook input priority 0; {drops} }}; }}'"]
+    )
     cut.start()
     seconds = []
     for _ in range(4):

@@ -14,8 +14,9 @@ two things:
 - Slabs and the shares of a write do not shrink, so a prompt lies on fewer nodes than a real one.
   `--sample 8 --block 1280` keeps every eighth conversation, with blocks of eight times the size.
 - Leases do not shrink with `--speed`. Keep `turnover_s` above 10.
+- `--writes` counts days of the trace, but the write limit is still granted only every ten minutes of the run.
 
-of_ideal         the hit rate, over that of an ideal LRU with as much memory per copy
+of_ideal         the hit rate, over that of an ideal LRU with as much memory per copy, or with the size of the disks
 payload_share    the share of the memory that holds blocks at the end
 turnover_s       the time in which stores fill the memory
 nodes_per_store  the data nodes that received a block of a request, on average over all stored blocks
@@ -60,6 +61,7 @@ class Replay:
     def __init__(self, args: argparse.Namespace) -> None:
         self.args, self.block_bytes = args, args.block << 10
         self.capacity: int = args.memory * MIB // self.block_bytes // args.copies
+        self.ideal_capacity: int = max(self.capacity, args.disk * MIB // self.block_bytes)
         self.source = np.random.default_rng(1).integers(0, 256, self.block_bytes + OFFSETS, "u1")
         self.target = np.ones((max(1, CALL_BYTES // self.block_bytes), self.block_bytes), "u1")
         self.count: Counter[str] = Counter()
@@ -77,10 +79,11 @@ class Replay:
         self.cluster, self.nodes = Cluster(network, METAS[:1]), list(range(FIRST_NODE, FIRST_NODE + args.nodes))
         for node in self.nodes:
             network.plug(node, args.mbit)
-        self.cluster.add_nodes(self.nodes, args.memory // args.nodes)
+        disk = [f'cache.size = "{args.disk // args.nodes}MiB"', f"cache.writes_per_day = {args.writes * args.speed}"]
+        self.cluster.add_nodes(self.nodes, args.memory // args.nodes, 1, "", *(disk if args.disk else []))
         self.cluster.create_namespaces()
         time.sleep(SETTLE_SECONDS)
-        return [caches.Quarry(target, args.parts) for _ in range(args.engines)]
+        return [caches.Quarry(target, args.parts, args.budget) for _ in range(args.engines)]
 
     def run(self, requests: list[Request]) -> dict[str, float]:
         began = due = time.monotonic()
@@ -94,8 +97,8 @@ class Replay:
         hit_rate, stored = count["hits"] / count["asked"], count["asked"] - count["hits"]
         return {
             "hit_rate": round(hit_rate, 4),
-            "of_ideal": round(hit_rate / (trace.ideal_lru(requests, self.capacity) or 1), 3),
-            "payload_share": round(self.held(requests) / self.capacity, 3),
+            "of_ideal": round(hit_rate / (trace.ideal_lru(requests, self.ideal_capacity) or 1), 3),
+            **({} if self.args.disk else {"payload_share": round(self.held(requests) / self.capacity, 3)}),
             "turnover_s": round(took * self.capacity / stored),
             "nodes_per_store": round(count.pop("spread", 0) / stored, 1),
             "seconds": round(took),
@@ -155,6 +158,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--kill", action="store_true", help="kills one data node at the end")
     numbers: list[tuple[str, float, str]] = [
         ("memory", 1024, "MiB in all"),
+        ("disk", 0, "MiB of Quarry's disk tiers in all; their files are in memory too"),
+        ("writes", 0.0, "cache.writes_per_day; 0 is no limit, and a data node's default is 3"),
+        ("budget", float(caches.BUDGET_SECONDS), "seconds for each call of Quarry; an engine's default is 1"),
         ("block", 160, "KiB per block"),
         ("sample", 1, "keeps one conversation in this many"),
         ("minutes", 60.0, "of the trace"),
@@ -173,8 +179,10 @@ def parse() -> argparse.Namespace:
         parser.error(f"there is no file {args.trace}")
     if too_low := [name for name, default, _ in numbers if default and getattr(args, name) <= 0]:
         parser.error(f"--{too_low[0]} must be above 0")
-    if args.store != "quarry" and (args.kill or args.copies > 1):
-        parser.error("--kill and --copies work only with Quarry")
+    if args.store != "quarry" and (args.kill or args.copies > 1 or args.disk):
+        parser.error("--kill, --copies and --disk work only with Quarry")
+    if args.kill and args.disk:
+        parser.error("--kill does not work with --disk: disk.py measures restarts")
     return args
 
 
@@ -186,7 +194,7 @@ def main() -> None:
 
     def benchmark() -> int:
         replay = Replay(args)
-        ideal, unlimited = (trace.ideal_lru(requests, blocks) for blocks in (replay.capacity, sys.maxsize))
+        ideal, unlimited = (trace.ideal_lru(requests, blocks) for blocks in (replay.ideal_capacity, sys.maxsize))
         print(f"{len(requests)} requests; ideal LRU {ideal:.4f}; unlimited memory {unlimited:.4f}", flush=True)
         figures = replay.run(requests)
         print(args.store, json.dumps(figures), flush=True)

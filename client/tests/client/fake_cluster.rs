@@ -132,7 +132,7 @@ impl ReadEpoch {
             length: REGION_BYTES,
             base: readable.base(),
             read_key: readable.key(),
-            provider: Provider::detect().unwrap().name().to_owned(),
+            provider: provider().name().to_owned(),
             address: FabricName::new(reader.address().as_bytes()).unwrap(),
         };
         let record = key.sign(CLUSTER, GENERATION, serial(id), record).encode().into();
@@ -206,17 +206,18 @@ impl Drop for FakeCluster {
     }
 }
 
+/// `QUARRY_TEST_PROVIDER=fake` selects the in-memory network of cards.
+fn provider() -> Provider {
+    std::env::var("QUARRY_TEST_PROVIDER").map_or_else(|_| Provider::detect(), |name| Provider::named(&name)).unwrap()
+}
+
 fn endpoint() -> Endpoint {
     endpoint_at(None)
 }
 
 fn endpoint_at(port: Option<u16>) -> Endpoint {
-    let config = EndpointConfig {
-        provider: Provider::detect().unwrap(),
-        bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
-        port,
-        spin: Duration::ZERO,
-    };
+    let config =
+        EndpointConfig { provider: provider(), bind: IpAddr::V4(Ipv4Addr::LOCALHOST), port, spin: Duration::ZERO };
     Endpoint::open(config).unwrap()
 }
 
@@ -999,7 +1000,7 @@ impl DataNode for NodeServer {
             lane_address: Bytes::copy_from_slice(address.as_bytes()),
             write_key: region.key(),
             base: region.base(),
-            provider: Provider::detect().unwrap().name().to_owned(),
+            provider: provider().name().to_owned(),
             ..Default::default()
         }))
     }

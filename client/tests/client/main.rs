@@ -17,6 +17,7 @@ mod probes;
 mod reads;
 mod reserve;
 mod rotations;
+mod stages;
 
 use fake_cluster::FakeCluster;
 use quarry_client::{Client, Namespace, NamespaceSpec, Options, with_deadline};

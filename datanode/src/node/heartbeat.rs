@@ -60,6 +60,10 @@ impl Heartbeats {
 
     /// Runs one heartbeat task per meta node, until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
+        if let Some(tier) = &self.tier {
+            // A report of a disk that is still opening would make its values miss until the next heartbeat.
+            tier.wait_until_opened(self.period).await;
+        }
         let mut watch = self.cluster.metas().watch();
         let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
         loop {

@@ -42,6 +42,7 @@ const OPERATIONS_MAX: usize = 16;
 /// The disk is slow while an operation has taken this long.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
+const OPEN_POLL: Duration = Duration::from_millis(2);
 /// The pause before a failed or foreign disk is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 /// A stopping node no longer waits once no leader has had work for it for this long.
@@ -116,6 +117,14 @@ impl DiskTier {
                 drop(ring);
                 sleep(CHECK_PERIOD).await;
             }
+        }
+    }
+
+    /// Waits for at most `limit` until the first attempt to open the ring has ended.
+    pub(crate) async fn wait_until_opened(&self, limit: Duration) {
+        let until = Instant::now() + limit;
+        while self.status().state() == State::Opening && Instant::now() < until {
+            sleep(OPEN_POLL).await;
         }
     }
 

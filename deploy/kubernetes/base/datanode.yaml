@@ -35,7 +35,7 @@ spec:
   template:
     metadata: { labels: { app.kubernetes.io/component: datanode } }
     spec:
-      # SIGTERM stops the node within 10 s, and moves no values. The rest is a margin for busy machines.
+      # SIGTERM stops the node within 10 s, plus cache.stop_timeout (15 s) with a disk tier. The rest is a margin.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -28,7 +28,7 @@ use std::{
     fmt,
     net::IpAddr,
     os::fd::RawFd,
-    sync::{Arc, Weak},
+    sync::{Arc, LazyLock, Weak},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -191,6 +191,15 @@ impl FakeNetwork {
         let network = Self::new(seed)?;
         network.state().freed_keys = Some(Vec::new());
         Ok(network)
+    }
+
+    /// The network of cards on which the provider named `fake` works.
+    ///
+    /// # Errors
+    /// As for [`new`](Self::new).
+    pub fn of_process() -> Result<&'static Self, FabricError> {
+        static NETWORK: LazyLock<Result<FakeNetwork, FabricError>> = LazyLock::new(|| FakeNetwork::of_cards(0));
+        NETWORK.as_ref().map_err(Clone::clone)
     }
 
     pub(crate) fn has_cards(&self) -> bool {

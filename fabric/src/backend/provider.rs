@@ -104,6 +104,10 @@ impl Provider {
     /// [`FabricError::UnsafeSetting`] if it cannot support fencing. [`FabricError::CongestionControl`] for a wrong
     /// [`CongestionControl::VARIABLE`].
     pub fn named(name: &str) -> Result<Self, FabricError> {
+        #[cfg(feature = "fake")]
+        if name == "fake" {
+            return Ok(Self::fake(FakeNetwork::of_process()?));
+        }
         let name = if name == "verbs" { VERBS } else { name };
         let traits = cards::traits(name)?;
         library()?;

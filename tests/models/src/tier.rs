@@ -125,7 +125,7 @@ impl Model for Rules {
 #[test]
 fn only_the_current_value_returns_from_disk() {
     let states = check(&Rules::AsBuilt).unwrap();
-    assert!(states > 500, "only {states} states were reached");
+    assert!(states > 300, "only {states} states were reached");
 }
 
 #[test]

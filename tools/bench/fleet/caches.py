@@ -27,10 +27,10 @@ class Engine(Protocol):
 
 
 class Quarry:
-    def __init__(self, target: Any, parts: int) -> None:
+    def __init__(self, target: Any, parts: int, budget: float = BUDGET_SECONDS) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.client, self.parts = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=BUDGET_SECONDS), parts
+        self.client, self.parts = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=budget), parts
         self.client.register(target)
 
     def lookup(self, keys: list[str]) -> list[bool]:

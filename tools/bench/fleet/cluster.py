@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 from .network import ADMIN_PORT, METAS, Network
@@ -36,8 +37,11 @@ class Cluster:
         Path("plan.toml").write_text("\n".join(plan))
         retry(f"{RAFT_ADMIN} bootstrap --plan plan.toml")
 
-    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1, fabric: str = "") -> None:
-        """Starts a data node with `regions` of `mib` on each of these hosts, and waits until all are ready."""
+    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1, fabric: str = "", *more: str) -> None:
+        """Starts a data node with `regions` of `mib` on each of these hosts, and waits until all are ready.
+
+        In the settings `more`, NODE stands for the node's number.
+        """
         for node in nodes:
             settings = [
                 f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
@@ -45,6 +49,7 @@ class Cluster:
                 f'labels.host = "h{node}"',
                 'journal.size = "1GiB"',
                 'origin.folder = "../origin"',
+                *(setting.replace("NODE", str(node)) for setting in more),
             ]
             self._create("datanode", node, settings)
         for node in nodes:
@@ -66,6 +71,9 @@ class Cluster:
 
     def restart(self, node: int) -> None:
         self.stop(node)
+        self.revive(node)
+
+    def revive(self, node: int) -> None:
         self._start("datanode", node)
         self._wait_ready(node)
 
@@ -76,6 +84,11 @@ class Cluster:
 
     def metrics(self, host: int) -> str:
         return self._get(host, "metrics")
+
+    def metric(self, hosts: Iterable[int], prefix: str) -> float:
+        """The sum of the series whose lines match the pattern `prefix`."""
+        lines = (line for host in hosts for line in self.metrics(host).splitlines())
+        return sum(float(line.split()[-1]) for line in lines if re.match(prefix, line))
 
     def _states(self) -> dict[int, str]:
         return {it["node"]: it["state"] for it in json.loads(retry(f"{RAFT_ADMIN} node list -o json"))["data_nodes"]}

@@ -1,6 +1,6 @@
-# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card
-# and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. The host's address
-# must be the card's. Adapt the resource name of the card to your device plugin. The
+# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, its RDMA cards
+# and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. Replace 10.1.0.0/16 by
+# the subnets of your cards, and adapt their resource name to your device plugin. The
 # container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not lift that
 # limit for a non-root user.
 #
@@ -15,6 +15,9 @@ patches:
     patch: |
       - { op: add, path: /spec/template/spec/hostNetwork, value: true }
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PROVIDER, value: "verbs;ofi_rxm" } }
+      # With the host's network, the pod's address is the management address. The rails take its place.
+      - { op: test, path: /spec/template/spec/containers/0/env/4/name, value: QUARRY_FABRIC__BIND }
+      - { op: replace, path: /spec/template/spec/containers/0/env/4, value: { name: QUARRY_FABRIC__RAILS, value: '["10.1.0.0/16"]' } }
       # A card needs a wide range. These are no TCP ports.
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PORTS, value: "10000-29999" } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }

@@ -138,9 +138,11 @@ impl TierJobs {
         let at = shard.hosted.log_now()?;
         let (pace, draining_extents) = (shard.eviction.pace(at), shard.reclaim.draining());
         Ok(shard.hosted.read(|state| {
-            let reserve = writers_reserve(state.watermarks_at(self.config.eviction, pace));
-            let limits =
-                LoadLimits { avoid, draining_extents, reserve, reserve_max: writers_reserve(self.config.eviction) };
+            // Eviction may keep no more than the reserve free, so loads compete with writers until those have to wait.
+            let yields = shard.eviction.writers_wait() || self.config.eviction.low == 0;
+            let [reserve, reserve_max] = [state.watermarks_at(self.config.eviction, pace), self.config.eviction]
+                .map(|watermarks| if yields { writers_reserve(watermarks) } else { 0 });
+            let limits = LoadLimits { avoid, draining_extents, reserve, reserve_max };
             state.plan_disk_load(self.config.node, at, namespace, keys, &limits)
         }))
     }
