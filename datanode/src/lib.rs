@@ -38,6 +38,7 @@ mod service;
 mod staging;
 mod tier;
 
+pub use config::DiskTierConfig;
 pub use config::{DataNodeConfig, KeySource, Labels, PortRange};
 pub use durable::offer;
 pub use error::DataNodeError;
@@ -47,7 +48,6 @@ pub use memory::claims;
 pub use node::DataNode;
 pub use origins::OriginConfig;
 pub use service::probe::DataProbe;
-pub use tier::DiskTierConfig;
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {

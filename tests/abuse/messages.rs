@@ -309,6 +309,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         release: pins.clone(),
         tally,
         seen,
+        repeats_below: 2,
     };
     send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
     let (renew, release) = (pins.clone(), pins);

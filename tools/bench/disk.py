@@ -89,7 +89,8 @@ def load(folder: Path) -> dict[str, Any]:
         rig.restart()
         engine = rig.engine()
         began = time.monotonic()
-        assert all(engine.lookup(keys).wait().ok)
+        found = engine.lookup(keys).wait()
+        assert all(found.ok), f"{sum(found.ok)} hits of {rig.on_disk()} on disk: {found.error}"
         rate = len(keys) * BLOCK_BYTES / (time.monotonic() - began)
         rounds.append((rate, direct_rate(rig.folder, len(keys) * BLOCK_BYTES)))
         engine.close()
@@ -125,7 +126,7 @@ def restart(folder: Path) -> dict[str, Any]:
     time.sleep(2)
     recorded = rig.on_disk()
     values = connect().namespace(BLOCKS)
-    found = sum(values.get(it.key) is not None for it in values.list())
+    found = sum(values.get(key) is not None for key in values.list())
     return {**figures, "recorded_at_kill": recorded, "read_after_kill": found}
 
 

@@ -155,7 +155,7 @@ impl Index {
         let pins = matches!(access, Access::PinHeads | Access::PinParts);
         let mut cargo = self.keeper.cargo(shard, if pins { PINS_PER_CALL_MAX } else { 0 });
         let lease = if access == Access::Touch { 0 } else { millis(session.options.lease) };
-        let request = v1::LookupRequest {
+        let mut request = v1::LookupRequest {
             shard: shard.0,
             namespace: self.namespace.info().id.0,
             keys: resolve::encode_keys(indices.iter().map(|index| &keys[*index])),
@@ -167,11 +167,23 @@ impl Index {
             release: cargo.releases.iter().map(|pin| (*pin).into()).collect(),
             tally: cargo.tally,
             seen: session.control.view().read().seen(),
+            repeats_below: u32::MAX,
         };
-        let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease).if_unknown(Refusal::upgrade_unfinished);
-        // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
-        let sent = session.options.clock.boot();
-        let mut reply = session.control.call_leader(shard.0, call, deadline).await?;
+        // One call waits only briefly for values on disk. A long budget waits for as long as their number falls.
+        let (sent, mut reply) = loop {
+            if deadline < Instant::now() + session.options.attempt_timeout {
+                request.repeats_below = 0;
+            }
+            let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease);
+            // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
+            let sent = session.options.clock.boot();
+            let reply =
+                session.control.call_leader(shard.0, call.if_unknown(Refusal::upgrade_unfinished), deadline).await?;
+            if !(1..request.repeats_below).contains(&reply.loading) {
+                break (sent, reply);
+            }
+            request.repeats_below = reply.loading;
+        };
         cargo.tally = None;
         cargo.releases.retain(|_| !reply.released);
         if let Some(leased) = &mut reply.leased {

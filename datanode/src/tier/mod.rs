@@ -7,16 +7,13 @@
 
 mod budget;
 pub(crate) mod calls;
-mod config;
 mod label;
 pub(crate) mod metrics;
 mod ring;
 #[cfg(test)]
 mod tests;
 
-pub use config::DiskTierConfig;
-
-use crate::{calls::refusals, entropy, journal::Folder};
+use crate::{calls::refusals, config::DiskTierConfig, entropy, journal::Folder};
 use budget::Budget;
 use parking_lot::Mutex;
 use quarry_encryption::{KeyStore, Usage};

@@ -35,13 +35,15 @@ impl TierWork {
 
 impl HostedShard {
     /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `patience`.
+    /// Returns the number that are late if it is below `repeats_below`, in which case the caller asks again, and else 0.
     pub(crate) async fn load_from_disk(
         &self,
         namespace: NamespaceId,
         keys: &[Key],
         is_wanted: impl Fn(u64) -> bool,
         patience: Duration,
-    ) {
+        repeats_below: usize,
+    ) -> usize {
         let in_memory =
             |state: &Shard, keys: &[Key]| keys.iter().filter(|key| state.place_of(namespace, key).is_some()).count();
         let found = self.hosted.read(|state| {
@@ -51,7 +53,7 @@ impl HostedShard {
                 (in_memory(state, keys), Vec::from_iter(keys.iter().filter(is_on_disk).cloned()))
             })
         });
-        let Some((resident, on_disk)) = found else { return };
+        let Some((resident, on_disk)) = found else { return 0 };
         let mut loaded = 0;
         if !on_disk.is_empty() {
             let now = Instant::now();
@@ -59,6 +61,11 @@ impl HostedShard {
             Box::pin(loads::wait(requested, now + patience)).await;
             loaded = self.hosted.read(|state| in_memory(state, &on_disk));
         }
-        self.meters(namespace).inspect(|meters| meters.found_by_tier(resident, loaded, on_disk.len() - loaded));
+        let late = on_disk.len() - loaded;
+        let is_repeated = (1..repeats_below).contains(&late);
+        // The last call counts what the earlier ones have loaded as found in memory.
+        let (resident, missed) = if is_repeated { (0, 0) } else { (resident, late) };
+        self.meters(namespace).inspect(|meters| meters.found_by_tier(resident, loaded, missed));
+        late - missed
     }
 }

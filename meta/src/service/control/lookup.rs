@@ -78,7 +78,11 @@ pub(crate) async fn lookup(
     if duration.is_some() || request.lease_ms > 0 {
         // A caller without a pin is about to store, and reads only manifests.
         let is_wanted = |bytes| duration.is_some() || request.manifest_bytes == Some(bytes);
-        shard.load_from_disk(namespace, &keys, is_wanted, deadline.saturating_duration_since(Instant::now()) / 4).await;
+        let patience = deadline.saturating_duration_since(Instant::now()) / 4;
+        let loading = shard.load_from_disk(namespace, &keys, is_wanted, patience, request.repeats_below as usize).await;
+        if loading > 0 {
+            return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
+        }
     }
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
@@ -221,6 +225,7 @@ impl Lookup<'_> {
             leased: Some(leased),
             refused_from: refused_from.map(|index| u32::try_from(index).expect("a call has few keys")),
             released: has_entry,
+            loading: 0,
         }
     }
 }

@@ -70,7 +70,7 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
-    shard.load_from_disk(namespace, &keys, |_| true, deadline.saturating_duration_since(Instant::now()) / 4).await;
+    shard.load_from_disk(namespace, &keys, |_| true, deadline.saturating_duration_since(Instant::now()) / 4, 0).await;
     let done = match confirm_miss(shard, &command, deadline).await? {
         Some(missed) => missed,
         None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,

@@ -16,7 +16,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "datanode/src",
         "entropy journal error config calls folder metrics cluster memory membership staging durable commit copies \
-         origins service node",
+         tier origins service node",
     ),
     (
         "meta/src",

@@ -1,5 +1,9 @@
 //! Data node configuration, validated once at startup.
 
+mod tier;
+
+pub use tier::DiskTierConfig;
+
 use crate::DataNodeError;
 use quarry_fabric::{Provider, RailName};
 use quarry_trust::{Limits, Trust};
@@ -122,7 +126,7 @@ pub struct DataNodeConfig {
     /// Prefaults all memory at startup, which avoids later page faults and detects a memory shortage early.
     pub populate: bool,
     /// `None` keeps `cache` values in memory only.
-    pub disk_tier: Option<crate::DiskTierConfig>,
+    pub disk_tier: Option<DiskTierConfig>,
     /// Local address of the fabric endpoints.
     pub fabric_bind: IpAddr,
     /// Further rails. If there are any and `fabric_bind` is 127.0.0.1, the first takes its place.
@@ -178,9 +182,7 @@ impl DataNodeConfig {
                 return invalid("region_bytes", expected, format!("{bytes}"));
             }
         }
-        if let Some(tier) =
-            self.disk_tier.as_ref().filter(|tier| tier.size_bytes < crate::DiskTierConfig::SIZE_BYTES_MIN)
-        {
+        if let Some(tier) = self.disk_tier.as_ref().filter(|tier| tier.size_bytes < DiskTierConfig::SIZE_BYTES_MIN) {
             return invalid("disk_tier", "at least 64 MiB", format!("{} bytes", tier.size_bytes));
         }
         if !(HEARTBEAT_MIN..=HEARTBEAT_MAX).contains(&self.heartbeat) {
