@@ -20,7 +20,6 @@ pub(crate) struct Groups {
     pub(crate) directory: Arc<Hosted<Directory>>,
     /// Ordered by shard number, starting at 1.
     pub(crate) shards: Arc<[HostedShard]>,
-    pub(crate) cache_disks: crate::datanodes::cache_disks::CacheDisks,
     keyring: RwLock<Option<(FeedNumber, Arc<Keyring>)>>,
     lendings: RwLock<(FeedNumber, Lendings)>,
 }
@@ -34,13 +33,7 @@ struct Lendings {
 
 impl Groups {
     pub(crate) fn new(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedShard]>) -> Self {
-        Self {
-            directory,
-            shards,
-            cache_disks: Default::default(),
-            keyring: RwLock::default(),
-            lendings: RwLock::default(),
-        }
+        Self { directory, shards, keyring: RwLock::default(), lendings: RwLock::default() }
     }
 
     /// The number of shards.

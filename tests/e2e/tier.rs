@@ -31,12 +31,12 @@ async fn wait_for_disk(cluster: &TestCluster, values: u64) {
 
 #[tokio::test]
 async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_deleted_or_damaged() {
-    let mut cluster = start(32 << 20).await;
+    let mut cluster = start(64 << 20).await;
     let node = cluster.data_nodes()[0];
     let client = cluster.patient_client().await;
     let values = create_namespace(&client, 1, None).await;
     let key = |number: u64| Key::new(format!("key-{number}")).unwrap();
-    for round in 0..6 {
+    for round in 0..10 {
         let items = (round * 8..round * 8 + 8).map(|it| PutItem::replace(key(it), pattern(it, 1_000_000)));
         assert!(values.put_many(items.collect()).await.iter().all(Result::is_ok));
         wait_for_disk(&cluster, round * 8).await;

@@ -6,7 +6,7 @@ use crate::{fake_cluster::FakeCluster, unhedged};
 use bytes::Bytes;
 use quarry_client::{Key, Options, PutItem};
 use quarry_fabric::{FakeNetwork, Faults};
-use std::{fs, time::Duration};
+use std::{fs, hint::black_box, time::Duration};
 use tokio::runtime::{Builder, Runtime};
 
 const VALUE_BYTES: usize = 2 << 20;
@@ -55,6 +55,11 @@ fn measure_each_stage() {
         };
         let (sources, memory) =
             (Vec::from_iter(keys.iter().map(filled)), if is_registered { "registered" } else { "other" });
+        report(&runtime, "the checksum alone", async || {
+            sources.iter().for_each(|it| _ = black_box(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, it)));
+            // The kernel updates a thread's time when it leaves its processor.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        });
         report(&runtime, &format!("put from {memory} memory"), async || {
             let items = keys.iter().zip(&sources).map(|(key, bytes)| PutItem::replace(key.clone(), bytes.clone()));
             assert!(values.put_many(items.collect()).await.iter().all(Result::is_ok));

@@ -5,6 +5,7 @@
 
 use crate::{
     datanodes::{
+        cache_disks::CacheDisks,
         disks::MissingDisks,
         duplicates::Duplicates,
         judge::{Findings, Silences},
@@ -66,6 +67,7 @@ pub(crate) struct NodeLiveness {
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     pub(crate) paths: PathReports,
+    pub(crate) cache_disks: CacheDisks,
     pub(crate) missing_disks: MissingDisks,
     pub(crate) duplicates: Duplicates,
     findings: Mutex<Findings>,
@@ -87,9 +89,20 @@ impl Drop for Registering<'_> {
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        let (heard, registering, journals, missing_disks, duplicates, findings) = Default::default();
+        let (heard, registering, journals, cache_disks, missing_disks, duplicates, findings) = Default::default();
         let paths = PathReports::new(now);
-        Self { heard, registering, journals, paths, missing_disks, duplicates, findings, started: now, silence }
+        Self {
+            heard,
+            registering,
+            journals,
+            paths,
+            cache_disks,
+            missing_disks,
+            duplicates,
+            findings,
+            started: now,
+            silence,
+        }
     }
 
     /// The silence after which a data node is normally declared dead.

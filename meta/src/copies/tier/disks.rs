@@ -27,7 +27,7 @@ impl TierJobs {
             let is_void = |it: &quarry_meta_state::Directory| {
                 it.is_retired(node) || it.was_certified(node, Role::DataNode) && !it.is_certified(node, Role::DataNode)
             };
-            let is_gone = self.groups.cache_disks.has_none(node) || self.groups.directory.read(is_void);
+            let is_gone = self.liveness.cache_disks.has_none(node) || self.groups.directory.read(is_void);
             let update = shard.hosted.read(|state| {
                 state.disk_update(match statuses.get(&node) {
                     _ if is_gone => DiskReport { node, id: None, tail: 0, is_online: false },

@@ -140,9 +140,8 @@ impl TierJobs {
         Ok(shard.hosted.read(|state| {
             // Eviction may keep no more than the reserve free, so loads compete with writers until those have to wait.
             let yields = shard.eviction.writers_wait() || self.config.eviction.low == 0;
-            let [reserve, reserve_max] = [state.watermarks_at(self.config.eviction, pace), self.config.eviction]
-                .map(|watermarks| if yields { writers_reserve(watermarks) } else { 0 });
-            let limits = LoadLimits { avoid, draining_extents, reserve, reserve_max };
+            let reserve = if yields { writers_reserve(state.watermarks_at(self.config.eviction, pace)) } else { 0 };
+            let limits = LoadLimits { avoid, draining_extents, reserve, reserve_max: reserve };
             state.plan_disk_load(self.config.node, at, namespace, keys, &limits)
         }))
     }

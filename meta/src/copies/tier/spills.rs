@@ -49,7 +49,7 @@ impl TierJobs {
         let shard = self.shard();
         let mut leading: Option<(Term, Spills)> = None;
         loop {
-            let statuses = self.groups.cache_disks.all();
+            let statuses = self.liveness.cache_disks.all();
             let has_work = |state: &Shard| {
                 state.has_version_10() && (!statuses.is_empty() || state.nodes_with_disks().next().is_some())
             };

@@ -284,7 +284,7 @@ fn heartbeat(
     let is_spilled = |shard: &&crate::shard::HostedShard| stop != 0 && shard.tier.is_spilled(node, stop);
     let spilled = groups.shards.iter().filter(is_spilled).map(|shard| shard.id.0).collect();
     if counts {
-        groups.cache_disks.record(node, request.disk);
+        liveness.cache_disks.record(node, request.disk);
         liveness.record_heartbeat(node, Instant::now());
         liveness.record_journal(node, request.journal);
         liveness.paths.record_peers(node, &request.unreachable, Instant::now());

@@ -1,6 +1,7 @@
 //! The sections and keys of the configuration files, with their defaults.
 
 use super::{
+    CacheSection,
     durable::{JournalSection, RepairSection},
     encryption::EncryptionSection,
     objects::{ObjectsSection, OriginSection},
@@ -89,7 +90,7 @@ pub struct DataNodeFile {
     pub admin: AdminSection,
     /// The disk tier.
     #[serde(default, skip_serializing)]
-    pub cache: super::CacheSection,
+    pub cache: CacheSection,
     /// The page journal.
     #[serde(default, skip_serializing)]
     pub journal: JournalSection,

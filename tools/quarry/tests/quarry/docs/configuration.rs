@@ -3,7 +3,7 @@
 
 use super::{assert_current, files, read, root, row, table};
 use quarry_daemon::config::{ConfigError, ConfigFile, DataNodeFile, MetaFile, Overrides, load};
-use quarry_datanode::{OriginConfig, journal::JournalConfig};
+use quarry_datanode::{DiskTierConfig, OriginConfig, journal::JournalConfig};
 use quarry_meta::{ObjectsConfig, ReadsConfig, RepairConfig};
 use std::{collections::BTreeMap, fs, path::Path};
 use toml::{Table, Value};
@@ -18,7 +18,7 @@ const INTRODUCTION: &str = "\
   as the setting's type, without surrounding spaces or double quotes.
 - Unknown keys are refused in every source.
 - Relative paths in the file and the environment start at the file's folder, and those in flags at the working directory.
-- In `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
+- In `[cache]`, `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
 - `memory.region_bytes` is a list, such as `[17179869184]`. `tls.mode` is `mutual` or `off`.
 - The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be
   below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
@@ -48,7 +48,13 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
     let origin = OriginConfig::default();
     let repair = RepairConfig::default();
     let objects = ObjectsConfig::default();
+    let tier = DiskTierConfig::new("cache".into(), 0);
     BTreeMap::from([
+        ("cache.size", "unset".to_owned()),
+        ("cache.folder", "unset".to_owned()),
+        ("cache.writes_per_day", format!("`{}`", tier.writes_per_day)),
+        ("cache.stop_timeout", span(tier.stop_timeout)),
+        ("cache.memory_only", format!("`{:?}`", tier.memory_only)),
         ("journal.size", format!("`\"{}\"`", size(journal.capacity_bytes))),
         ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
         ("journal.staging", format!("`\"{}\"`", size(journal.staging_bytes))),
