@@ -37,7 +37,7 @@ async fn scrape_all(ports: &BTreeMap<Member, String>) -> BTreeMap<Member, Scrape
 
 #[tokio::test]
 async fn every_process_exports_health_and_documented_metrics() {
-    let cluster = TestCluster::start_with(steady).await;
+    let cluster = TestCluster::start_configured(&[("cache.size", r#""64MiB""#)], steady).await;
     let ports = admin_ports(&cluster).await;
     assert_eq!(ports.len(), 5);
     for (member, address) in &ports {
@@ -69,7 +69,8 @@ async fn every_process_exports_health_and_documented_metrics() {
     let leader = soon("the shard has a leader", async || cluster.leader(SHARD, TIMEOUT).await.ok()).await;
     let after = eventually(TIMEOUT, "the numbers of the leader show eight keys", async || {
         let now = scrape_all(&ports).await;
-        (now[&leader].sum("quarry_meta_keys", &[]) >= 8.0).then_some(now)
+        let has_disks = now[&leader].names().into_iter().any(|name| name == "quarry_meta_disk_values");
+        (now[&leader].sum("quarry_meta_keys", &[]) >= 8.0 && has_disks).then_some(now)
     })
     .await;
     let moved = |member: Member, name: &str, labels: &[(&str, &str)]| {

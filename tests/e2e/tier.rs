@@ -91,7 +91,12 @@ async fn an_orderly_restart_of_the_cluster_keeps_blocks_with_parts_and_a_crash_k
 #[tokio::test]
 async fn health_names_a_foreign_or_failed_disk_and_puts_go_on() {
     let folder = tempfile::tempdir().unwrap();
-    let settings = [("cache.size", r#""64MiB""#), ("cache.folder", &format!("{:?}", folder.path().join("shared")))];
+    let settings = [
+        ("cache.size", r#""64MiB""#),
+        ("cache.folder", &format!("{:?}", folder.path().join("shared"))),
+        ("cache.memory_only", r#""typo""#),
+    ];
+    fs::create_dir(folder.path().join("shared")).unwrap();
     let mut cluster = TestCluster::start_configured(&settings, |spec| small(spec, 1, 32 << 20)).await;
     soon("the disk is labelled", async || folder.path().join("shared/ring").exists().then_some(())).await;
     cluster.stop().await.unwrap();
@@ -100,8 +105,8 @@ async fn health_names_a_foreign_or_failed_disk_and_puts_go_on() {
     let says = async |text: &str| cluster.raft_admin(&["health"]).await.stdout.contains(text).then_some(());
     soon("health names the owner", async || says("its folder belongs to data node 101 of cluster").await).await;
     fs::remove_dir_all(folder.path().join("shared")).unwrap();
-    fs::write(folder.path().join("shared"), "no folder").unwrap();
     soon("health names the failure", async || says("the disk tier of data node 101 has failed").await).await;
+    assert!(says("names no existing namespace").await.is_some() && !folder.path().join("shared").exists());
     let (blocks, _) = engine(&cluster).await;
     store(&blocks, 0..4, &[1_000], None).await;
     assert_eq!(hits(&load(&blocks, 0..4, &[1_000], None).await), 4);

@@ -39,6 +39,7 @@ class Rig:
         network = Network(Options(copies=1))
         self.cluster, self.folder = Cluster(network, METAS[:1]), folder / "tier"
         network.plug(FIRST_NODE)
+        self.folder.mkdir()
         # A node in service has touched its memory.
         os.environ["QUARRY_MEMORY__POPULATE"] = "true"
         disk = f'cache = {{ size = "{disk_mib}MiB", folder = "{self.folder}", writes_per_day = 0 }}'

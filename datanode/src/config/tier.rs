@@ -6,8 +6,10 @@ use std::{path::PathBuf, time::Duration};
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct DiskTierConfig {
-    /// Created if missing. It belongs to this node alone.
+    /// It belongs to this node alone.
     pub folder: PathBuf,
+    /// Whether a missing folder is created. Otherwise it means that the drive is not mounted.
+    pub creates_folder: bool,
     /// At least [`Self::SIZE_BYTES_MIN`].
     pub size_bytes: u64,
     /// How many times its size the tier may write per day; 0 means no limit.
@@ -25,6 +27,13 @@ impl DiskTierConfig {
     /// A tier with the default limits.
     #[must_use]
     pub const fn new(folder: PathBuf, size_bytes: u64) -> Self {
-        Self { folder, size_bytes, writes_per_day: 3.0, stop_timeout: Duration::from_secs(15), memory_only: Vec::new() }
+        Self {
+            folder,
+            creates_folder: false,
+            size_bytes,
+            writes_per_day: 3.0,
+            stop_timeout: Duration::from_secs(15),
+            memory_only: Vec::new(),
+        }
     }
 }

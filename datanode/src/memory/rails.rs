@@ -80,6 +80,9 @@ impl Rails {
             // A random first port, because clients may still have connections to the ports of the previous process.
             let ports = Ports::new(endpoints, config.fabric_ports, u16::from_le_bytes(entropy::bytes()));
             let interface = Interface::having(&interfaces, bind).map(|it| it.name).unwrap_or_default();
+            if !config.rails.is_empty() {
+                tracing::info!(rail = number, interface, ip = %bind, "rail found");
+            }
             rails.push(Rail::new(ports.served_from(number), interface));
         }
         let rails = Self::new(rails);

@@ -25,7 +25,7 @@ use quarry_wire::ids::{ClusterUuid, NodeId};
 use ring::{OpenError, Ring};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -38,8 +38,8 @@ use tokio::{
 const OPERATIONS_MAX: usize = 16;
 /// The disk is slow while an operation has taken this long.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
-const CHECK_PERIOD: Duration = Duration::from_millis(250);
-const OPEN_POLL: Duration = Duration::from_millis(2);
+const CHECK_PERIOD: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(5);
 /// The pause before a failed or foreign disk is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 /// A stopping node no longer waits once no leader has had work for it for this long.
@@ -94,10 +94,14 @@ impl DiskTier {
     pub(crate) async fn run(self: Arc<Self>) {
         let key = || self.keys.as_ref().map(|keys| keys.current());
         loop {
-            let (disk, owner, size_bytes, opened_with) =
-                (Folder::new(&self.config.folder), self.owner, self.config.size_bytes, key());
-            let opened = on_thread(move || Ok(Ring::open(Arc::new(disk), owner, size_bytes, opened_with))).await;
-            match opened.unwrap_or_else(|error| Err(error.into())) {
+            let (config, owner, opened_with) = (self.config.clone(), self.owner, key());
+            let open = move || {
+                if !config.creates_folder {
+                    fs::read_dir(&config.folder)?;
+                }
+                Ok(Ring::open(Arc::new(Folder::new(&config.folder)), owner, config.size_bytes, opened_with))
+            };
+            match on_thread(open).await.unwrap_or_else(|error| Err(error.into())) {
                 Ok(ring) => {
                     tracing::info!(folder = %self.config.folder.display(), used_bytes = ring.span().end - ring.span().start, "disk tier opened");
                     self.shared.lock().ring = Ok(Arc::new(ring));
@@ -111,7 +115,7 @@ impl DiskTier {
                     break self.shared.lock().ring = Err((State::Opening, String::new()));
                 }
                 ring.trim();
-                drop(ring);
+                drop(self.operate(Instant::now() + CHECK_PERIOD, move || ring.check_folder()).await);
                 sleep(CHECK_PERIOD).await;
             }
         }
@@ -121,7 +125,7 @@ impl DiskTier {
     pub(crate) async fn wait_until_opened(&self, limit: Duration) {
         let until = Instant::now() + limit;
         while self.status().state() == State::Opening && Instant::now() < until {
-            sleep(OPEN_POLL).await;
+            sleep(POLL).await;
         }
     }
 
@@ -184,7 +188,7 @@ impl DiskTier {
                 }
             }
             Err((state, why)) => {
-                status.problem.clone_from(why);
+                status.problem = format!("{}: {why}", self.config.folder.display());
                 *state
             }
         };
@@ -226,7 +230,7 @@ impl DiskTier {
                     break;
                 }
             }
-            sleep(CHECK_PERIOD / 10).await;
+            sleep(POLL).await;
         }
         tracing::warn!("the node stops although some of its values may not be on disk");
     }

@@ -156,6 +156,11 @@ impl Ring {
         self.shape.segment_bytes - RECORD_ALIGN
     }
 
+    /// Fails if the folder was removed or replaced.
+    pub(super) fn check_folder(&self) -> io::Result<()> {
+        self.disk.check_folder()
+    }
+
     /// Frees buffers that were not used since the last call.
     pub(super) fn trim(&self) {
         self.pool.trim();

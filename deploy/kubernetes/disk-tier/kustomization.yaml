@@ -9,7 +9,7 @@ patches:
   - target: { kind: StatefulSet, name: quarry-datanode }
     patch: |
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_CACHE__SIZE, value: 10GiB } }
-      - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_CACHE__FOLDER, value: /var/cache/quarry/tier } }
+      - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_CACHE__FOLDER, value: /var/cache/quarry } }
       - { op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: { name: cache, mountPath: /var/cache/quarry } }
       - op: add
         path: /spec/volumeClaimTemplates/-

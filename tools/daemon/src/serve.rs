@@ -168,6 +168,11 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         if let Some(why) = quarry_cluster::loopback_warning(&advertised, first_rail) {
             quarry_tools_common::stderr::line(format_args!("warning: {why}"));
         }
+        // Only a warning, because a node must start without this drive.
+        if let Some(tier) = config.disk_tier.as_ref().filter(|tier| !tier.creates_folder && !tier.folder.is_dir()) {
+            let folder = tier.folder.display();
+            quarry_tools_common::stderr::line(format_args!("warning: cache.folder {folder} is no existing folder"));
+        }
         check_master_key(&encryption, &config.data_dir)?;
         if encryption.source().is_some() && !KeyStoreFile::in_folder(&config.data_dir).0.exists() {
             check_room_for_encryption(&config.data_dir, &journal.into()).map_err(Failure::error)?;

@@ -5,7 +5,7 @@
 
 use crate::{
     CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, enforcement::Gap, leader_of, node_status,
-    regions, replicas, replicas::Verdict,
+    reach, regions, replicas, replicas::Verdict,
 };
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
@@ -36,7 +36,7 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage, origins without conditional writes, a fabric on a
+    /// Journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
     /// loopback address, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
@@ -78,6 +78,13 @@ impl Checkup {
             Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
         }
         checkup.revocations(&metas, &data_nodes);
+        let replies = || data_nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+        if replies().any(|reply| reply.disk.as_ref().is_some_and(|disk| !disk.memory_only.is_empty()))
+            && let Some((address, _)) = metas.first()
+            && let Ok(v1::DescribeReply { changes: Some(all), .. }) = reach::describe(trust, address, deadline).await
+        {
+            checkup.warn("disk tier", replies().filter_map(|it| super::disks::unknown_names(it, &all.namespaces)));
+        }
         let now_ms = SystemClock.wall_ms();
         for (address, reply) in metas {
             checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());
@@ -88,7 +95,7 @@ impl Checkup {
         checkup
     }
 
-    /// The warnings, each after its topic: `encryption`, `fabric.bind`, `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `disk tier`, `encryption`, `fabric.bind`, `journal`, `origin` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }
@@ -139,7 +146,8 @@ impl Checkup {
             match reply {
                 Ok(reply) if reply.node == node.node => {
                     self.credentials(now_ms, &format!("{name} at {}", node.address), reply.credentials.as_ref());
-                    for problem in super::paths::failed_rails(reply).chain(super::disks::problem(reply)) {
+                    self.warn("disk tier", super::disks::problem(reply));
+                    for problem in super::paths::failed_rails(reply) {
                         self.health.add(State::Degraded, problem);
                     }
                     let record = reply.records.first().and_then(|bytes| Signed::<RegionRecord>::decode(bytes).ok());

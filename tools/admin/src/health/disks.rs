@@ -2,14 +2,22 @@
 
 use quarry_proto::v1::{self, disk_status::State};
 
+/// Names the namespaces that a node's disk excludes, but that are not among the `known` ones.
+pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace]) -> Option<String> {
+    let names = node.disk.as_ref()?.memory_only.iter();
+    let unknown = Vec::from_iter(names.filter(|name| known.iter().all(|it| it.name != **name)));
+    (!unknown.is_empty())
+        .then(|| format!("cache.memory_only of data node {} names no existing namespace with {unknown:?}", node.node))
+}
+
 pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref()?;
     let fault = match disk.state() {
         State::Opening | State::Working => return None,
         State::Full => "is smaller than cache.size, because its file system is full: free some space".to_owned(),
         State::Slow => "does not answer in time, so its values miss: check the drive and its load".to_owned(),
-        State::Failed => format!("has failed, so its values miss: {}", disk.problem),
-        State::Foreign => format!("is not used, because {}: mount the right disk, or empty cache.folder", disk.problem),
+        State::Failed => format!("has failed, so its values miss: {}; check the drive and cache.folder", disk.problem),
+        State::Foreign => format!("is not used: {}; mount the right disk, or empty cache.folder", disk.problem),
     };
     Some(format!("the disk tier of data node {} {fault}", node.node))
 }

@@ -19,7 +19,7 @@ pub struct CacheSection {
     /// The disk space for `cache` values. Setting it turns the disk tier on, and changing it empties the tier.
     #[serde(deserialize_with = "units::size")]
     pub size: Option<u64>,
-    /// Its folder, best on a drive of its own; `cache` in the data folder by default.
+    /// An existing folder, best on a drive of its own; `cache` in the data folder by default.
     pub folder: Option<PathBuf>,
     /// How many times its size the tier may write per day; 0 means no limit.
     pub writes_per_day: Option<f64>,
@@ -27,6 +27,7 @@ pub struct CacheSection {
     #[serde(deserialize_with = "span::deserialize")]
     pub stop_timeout: Option<Duration>,
     /// The namespaces that never go to this node's disk.
+    #[serde(deserialize_with = "units::list")]
     pub memory_only: Vec<String>,
 }
 
@@ -34,11 +35,16 @@ impl CacheSection {
     pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
         let sizes = "64MiB to 1024TiB, or 0 for no disk tier".to_owned();
         match self.size {
-            None if self.folder.is_some() => return Some(("cache.size", sizes, "nothing".to_owned())),
+            None if self.folder.is_some() => {
+                return Some(("cache.size", "set together with cache.folder".to_owned(), "nothing".to_owned()));
+            }
             Some(size) if size != 0 && !(DiskTierConfig::SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&size) => {
                 return Some(("cache.size", sizes, format!("{size} bytes")));
             }
             _ => {}
+        }
+        if self.folder.as_ref().is_some_and(|folder| folder.as_os_str().is_empty()) {
+            return Some(("cache.folder", "a folder".to_owned(), "an empty name".to_owned()));
         }
         if let Some(writes) = self.writes_per_day.filter(|writes| !(0.0..=1e6).contains(writes)) {
             return Some((
@@ -63,7 +69,9 @@ impl CacheSection {
     #[must_use]
     pub fn config(self, data_dir: &Path) -> Option<DiskTierConfig> {
         let size = self.size.filter(|size| *size > 0)?;
+        let creates_folder = self.folder.is_none();
         let mut config = DiskTierConfig::new(self.folder.unwrap_or_else(|| data_dir.join("cache")), size);
+        config.creates_folder = creates_folder;
         config.writes_per_day = self.writes_per_day.unwrap_or(config.writes_per_day);
         config.stop_timeout = self.stop_timeout.unwrap_or(config.stop_timeout);
         config.memory_only = self.memory_only.iter().map(|name| name.trim().to_owned()).collect();

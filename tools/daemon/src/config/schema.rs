@@ -261,7 +261,7 @@ pub struct FabricSection {
     pub bind: IpAddr,
     /// Interfaces, subnets or addresses on which the node also serves, such as `["ib0", "10.1.0.0/16", "tcp:eth0"]`.
     /// Unless `bind` is set, the first takes its place.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "super::units::list")]
     pub rails: Vec<String>,
     /// The ports that its endpoints listen on, for a firewall: at least `lanes_max`, plus 4. By default the
     /// system chooses them.

@@ -1,7 +1,10 @@
-//! Reads sizes and rates that are given as a number of bytes or as text with a unit.
+//! Reads sizes and rates that are given as a number of bytes or as text with a unit, and lists of names.
 
 use quarry_tools_common::size;
-use serde::de::{Deserializer, Error, Unexpected, Visitor};
+use serde::{
+    Deserialize,
+    de::{Deserializer, Error, Unexpected, Visitor},
+};
 use std::fmt;
 
 /// Reads `4096` or `"64GiB"`.
@@ -12,6 +15,20 @@ pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
 /// Reads a size per second. The suffix `/s` is optional.
 pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     from.deserialize_any(Bytes { suffix: "/s", expected: "a rate such as \"100MiB/s\", or 0" }).map(Some)
+}
+
+/// Reads `["a", "b"]` or `"a,b"`.
+pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a list of names such as [\"a\", \"b\"]")]
+    enum Names {
+        Listed(Vec<String>),
+        Joined(String),
+    }
+    Ok(match Names::deserialize(from)? {
+        Names::Listed(names) => names,
+        Names::Joined(text) => text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect(),
+    })
 }
 
 struct Bytes {

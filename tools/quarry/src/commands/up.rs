@@ -190,7 +190,8 @@ async fn print_text(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalG
     if let Some(gateway) = gateway {
         line(gateway.text())?;
     }
-    line(format_args!("Durable values stay in {} for the next start; cache values do not.", cluster.dir().display()))?;
+    let dir = cluster.dir().display();
+    line(format_args!("Durable values stay in {dir} for the next start, and cache values too once --disk was given."))?;
     line(format_args!(
         "Objects are uploaded to {}, unless their namespace names another origin.",
         cluster.origin_folder().display()

@@ -27,7 +27,7 @@ enum Evidence {
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Vec<Finding> {
     let (known, probes) = match probe(cluster, trust, timeout).await {
         Ok(found) => found,
-        Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix the other findings first")],
+        Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix that, and the other findings")],
     };
     let failures = join_all(probes.iter().map(|probe| failure(&known, probe, timeout))).await;
     let times = probes.iter().filter_map(|probe| probe.outcome.as_ref().ok());

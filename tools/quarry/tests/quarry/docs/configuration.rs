@@ -17,7 +17,7 @@ const INTRODUCTION: &str = "\
 - The variable `QUARRY_SECTION__KEY` overrides the file, and `--set section.key=VALUE` overrides both. The value is parsed
   as the setting's type, without surrounding spaces or double quotes.
 - Unknown keys are refused in every source.
-- Relative paths in the file and the environment start at the file's folder, and those in flags at the working directory.
+- Relative paths in the file, the environment and `--set` start at the file's folder, and those in other flags at the working directory.
 - In `[cache]`, `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
 - `memory.region_bytes` is a list, such as `[17179869184]`. `tls.mode` is `mutual` or `off`.
 - The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be

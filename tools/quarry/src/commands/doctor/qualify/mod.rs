@@ -83,7 +83,7 @@ async fn accept(address: SocketAddr) -> Result<TcpStream, Failure> {
 
 async fn connect(peer: &str, limit: Duration) -> Result<TcpStream, Failure> {
     let connected = timeout(limit, TcpStream::connect(peer)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let hint = "first run quarry qualify --listen IP:PORT on the other host";
+    let hint = "run quarry qualify --listen IP:PORT on the other host first, and name the same IP:PORT here";
     connected.map_err(|error| Failure::error(format!("cannot connect to {peer}: {error}")).hint(hint))
 }
 
