@@ -154,7 +154,7 @@ def frozen(folder: Path) -> dict[str, Any]:
     sh(f"fsfreeze --freeze {folder}/drive")
     try:
         rates["frozen_gb_s"] = rate(12)
-        is_named = "does not answer in time" in sh(f"{RAFT_ADMIN} health || true")
+        is_named = "does not answer in time" in sh(f"{RAFT_ADMIN} health 2>&1 || true")
     finally:
         sh(f"fsfreeze --unfreeze {folder}/drive")
     config = Path(f"{FIRST_NODE}/config.toml")
