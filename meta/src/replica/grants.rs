@@ -153,6 +153,11 @@ pub(crate) fn awaiting_other_shards(shard: ShardId) -> String {
     format!("{MEMORY} ({shard} has no place for the slab on as many nodes as are needed; other shards give it some)")
 }
 
+/// The `NoSpace::resource` of a shard whose memory may be about to change.
+pub(crate) fn awaiting_directory(shard: ShardId) -> String {
+    format!("{MEMORY} ({shard} has no place for the slab, but nodes or their memory are changing)")
+}
+
 /// Classifies a refusal of the shard. `state` supplies names; `at` is the stamp of the entry that was refused.
 pub(crate) fn refused(refusal: GrantRefusal, request: &GrantRequest, state: &Shard, at: LogTime) -> GrantError {
     match refusal {

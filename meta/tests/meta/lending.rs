@@ -4,9 +4,10 @@ use crate::{
     cluster::{Cluster, Node, steady, until},
     fakes::{DataNode, Writer},
 };
+use futures::future::join_all;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Grant, signed::Signed};
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 /// The extent size of a fake data node.
 const EXTENT: u32 = 1 << 20;
@@ -102,6 +103,30 @@ async fn extents_follow_demand_and_no_memory_leaks() {
     for group in 0..=SHARDS {
         cluster.assert_equal_hashes(group).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_grant_is_refused_for_good_while_a_region_registers_again() {
+    let cluster = Cluster::with(1, steady).await;
+    let mut node = DataNode::join(&cluster, 11).await;
+    let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
+    let is_over = Cell::new(false);
+    let ask = async || {
+        while !is_over.get() {
+            let reply = granted(&cluster, &writer, 1).await;
+            assert!(!matches!(&reply, Err(Refusal::NoSpace(it)) if it.terminal), "{reply:?}");
+        }
+    };
+    let restart = async {
+        for boot in 1..=30 {
+            node.stop_heartbeats();
+            node.register(&cluster, boot).await;
+            node.start_heartbeats(&cluster);
+            node.record(&cluster).await.unwrap();
+        }
+        is_over.set(true);
+    };
+    tokio::join!(join_all((0..2 * EXTENTS).map(|_| ask())), restart);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,7 @@ use crate::{
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
-    Shard,
+    Directory, Shard,
     directory::{Policy, Standing},
     shard::{
         Advance, GrantRequest, ShardOutcome, Shortage,
@@ -357,10 +357,13 @@ impl Allocator {
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         let quota_deadline = wait_end(QUOTA_TIMEOUT, deadline);
         let mut eviction_deadline = None;
+        let feed_positions =
+            || (self.groups.directory.read(Directory::feed_position), shard.hosted.read(Shard::feed_position));
         loop {
             if let Some(terms) = terms {
                 Box::pin(free_quota(shard, shortage, terms, deadline)).await?;
             }
+            let (produced, applied) = feed_positions();
             let bounds = self.bounds(shard, unreachable);
             let plan_request = GrantPlanRequest {
                 meta: self.config.node,
@@ -381,6 +384,14 @@ impl Allocator {
                 Err(mut refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
                     if self.borrow_extents(shard, grant_request, &bounds, deadline).await? {
                         continue;
+                    }
+                    // The plan and the lending read the directory and the shard at different times. A region or an extent
+                    // that was on its way between them may have been seen in neither.
+                    if let GrantError::Memory(no_space @ v1::NoSpace { terminal: true, .. }) = &mut refusal
+                        && (produced != applied || feed_positions() != (produced, applied))
+                    {
+                        (no_space.terminal, no_space.retry_after_ms) = (false, millis(refusals::RETRY));
+                        no_space.resource = grants::awaiting_directory(shard.id);
                     }
                     if let GrantError::Memory(no_space @ v1::NoSpace { terminal: false, .. }) = &mut refusal
                         && terms.is_none()

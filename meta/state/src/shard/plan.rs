@@ -474,7 +474,9 @@ impl Planner<'_> {
             let can_evict = !self.eviction_disabled && usable().any(|node| shard.has_evictable_slab(node, bytes));
             can_evict.then_some(at)
         };
-        released.or_else(ended).or_else(evicted).map(|free_at| free_at.since(self.at))
+        // Grants of the same entry are not in the state yet.
+        let planned = || (self.grants > 0).then(|| self.at.after(shard.settings.quarantine));
+        released.or_else(ended).or_else(evicted).or_else(planned).map(|free_at| free_at.since(self.at))
     }
 }
 
