@@ -108,6 +108,8 @@ async fn sigterm_drains_every_process_while_clients_write() {
     for meta in cluster.metas() {
         let status = cluster.kill(meta, Signal::TERM).await.unwrap().unwrap();
         assert!(status.success(), "{meta} ended with {status}");
+        let log = std::fs::read_to_string(cluster.log_file(meta)).unwrap();
+        assert!(!log.contains("failed to send RaftMsg to RaftCore: WithRaftState"), "{log}");
         cluster.restart(meta).unwrap();
         cluster.wait_ready(TIMEOUT).await.unwrap();
     }

@@ -123,6 +123,10 @@ impl RoleState {
 
 /// Why the core has ended, unless it was shut down.
 async fn core_fault(core: &Node) -> Option<Fault> {
-    // A stopped core fails every request with the reason.
-    Fault::from_fatal(&core.is_initialized().await.err()?)
+    let reported = core.metrics().borrow_watched().running_state.clone();
+    match reported {
+        Err(fatal) => Fault::from_fatal(&fatal),
+        // A stopped core fails every request with the reason, but logs an error as well.
+        Ok(()) => Fault::from_fatal(&core.is_initialized().await.err()?),
+    }
 }
