@@ -12,9 +12,10 @@ use quarry_tests::{
     cluster::{create_namespace, small},
     raw::RawWriter,
     soon,
+    wait::TIMEOUT,
 };
 use std::{fs, net::Ipv4Addr, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const IGNORED_BYTES: u64 = MIB as u64 / 2;
 
@@ -75,7 +76,10 @@ async fn transfers_use_both_cards_and_no_call_fails_when_one_loses_its_link() {
     // The link that the region record names goes down while a call is moving bytes.
     let fail = async {
         let before = traffic()[0];
+        let deadline = Instant::now() + TIMEOUT;
+        // `soon` polls too seldom to cut the link within a transfer.
         while traffic()[0] < before + IGNORED_BYTES / 4 {
+            assert!(Instant::now() < deadline, "the first rail carries nothing");
             sleep(Duration::from_millis(1)).await;
         }
         set_link(0, "down").await;

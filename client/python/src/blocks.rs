@@ -40,7 +40,7 @@ impl Shared {
     /// Pins the engine's pool once the client is connected, outside any budget. The jobs report a failure.
     async fn pin(&self) {
         if let Ok(connection) = self.client.client() {
-            drop(self.registry.pin(&connection).await);
+            self.registry.try_pin_once(&connection).await;
         }
     }
 

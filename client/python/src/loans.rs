@@ -11,6 +11,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use tokio::sync::OnceCell;
 
 /// How long the reads of a cancelled call may take before they are aborted, which makes the client's other reads retry.
 const READ_GRACE: Duration = Duration::from_millis(20);
@@ -26,6 +27,8 @@ struct Region {
     pool: Arc<Pool>,
     /// Set by the first use, because an engine may add memory before its client has connected.
     registration: Option<Buffers>,
+    /// Set once [`Registry::try_pin_once`] has tried, whatever the outcome.
+    tried: Arc<OnceCell<()>>,
 }
 
 impl Region {
@@ -43,7 +46,12 @@ impl Registry {
         let addresses = memory.addresses();
         let mut regions = self.0.lock();
         if !regions.iter().any(|region| region.contains(&addresses)) {
-            regions.extend(memory.into_pool().map(|pool| Region { addresses, pool, registration: None }));
+            regions.extend(memory.into_pool().map(|pool| Region {
+                addresses,
+                pool,
+                registration: None,
+                tried: Arc::default(),
+            }));
         }
     }
 
@@ -64,6 +72,18 @@ impl Registry {
             buffers.pin().await?;
         }
         Ok(())
+    }
+
+    /// Like [`Self::pin`], but does not repeat an attempt that has failed: the transfers then pin, and report it.
+    pub(crate) async fn try_pin_once(&self, client: &Client) {
+        self.register(client);
+        let untried = |region: &Region| {
+            Some((region.registration.clone().filter(|_| !region.tried.initialized())?, Arc::clone(&region.tried)))
+        };
+        let regions: Vec<_> = self.0.lock().iter().filter_map(untried).collect();
+        for (buffers, tried) in regions {
+            tried.get_or_init(async || drop(buffers.pin().await)).await;
+        }
     }
 
     /// The pool that contains `addresses`, and their offset in it.

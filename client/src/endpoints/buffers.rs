@@ -55,10 +55,10 @@ impl Buffers {
     /// Pins the pool on the RDMA cards that this client uses. Does nothing over TCP, or the second time.
     ///
     /// Otherwise the first transfer on each card pins it within its own deadline, which takes about 80 ms per GB. This
-    /// call waits for the cards however long they take.
+    /// call waits for at most 10 s, and another second per GB.
     ///
     /// # Errors
-    /// [`FabricError`], for example at the limit of locked memory.
+    /// [`FabricError`], for example at the limit of locked memory or at the end of that time.
     pub async fn pin(&self) -> Result<(), FabricError> {
         let RegisteredPool { pool, endpoints, pinned } = &*self.registered;
         let endpoints = endpoints.upgrade().ok_or(FabricError::Closed { what: "client" })?;

@@ -10,11 +10,17 @@ use std::{
     collections::BTreeSet,
     net::IpAddr,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
 
 /// This many nodes are asked which of this host's cards they need. The nodes of a fleet are wired alike.
 const NODES_ASKED: usize = 8;
+/// Pinning may take this long, and a nanosecond per byte, which lets a dozen cards take turns.
+const PIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Endpoints {
     /// Whether many reads can target `pool`. A card would register all of it for each, unless it is kept.
@@ -49,13 +55,18 @@ impl Endpoints {
         };
         let cards: BTreeSet<_> =
             join_all(records.iter().map(|it| self.cards_towards(it))).await.into_iter().flatten().collect();
+        let limit = PIN_TIMEOUT + Duration::from_nanos(pool.capacity() as u64);
         let (domains, pool) = (Arc::clone(&self.domains), Arc::clone(pool));
         let pin = move |(provider, ip): (String, IpAddr)| {
             let (domains, pool) = (Arc::clone(&domains), Arc::clone(&pool));
             spawn_blocking(move || domains.pin(&Provider::named(&provider)?, ip, &pool))
         };
-        let pinned = join_all(cards.into_iter().map(pin)).await.into_iter();
-        pinned.map(|it| it.unwrap_or(Err(FabricError::Closed { what: "runtime" }))).collect()
+        let pinned = timeout(limit, join_all(cards.into_iter().map(pin))).await.map_err(|_| FabricError::System {
+            call: "pinning memory",
+            text: format!("the card has not finished after {} s", limit.as_secs()),
+            hint: "",
+        })?;
+        pinned.into_iter().map(|it| it.unwrap_or(Err(FabricError::Closed { what: "runtime" }))).collect()
     }
 
     /// The provider and the local address of each card that transfers with the node of `record` use.

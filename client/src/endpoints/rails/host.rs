@@ -1,6 +1,9 @@
 //! This host's side of the rails: its addresses, its providers, and the user's choice among them.
 
-use super::pairing::{Host, Local, Remote, Route, pair};
+use super::{
+    HAS_CARD,
+    pairing::{Host, Local, Remote, Route, pair},
+};
 use crate::{config::options::Options, error::ConnectError};
 use parking_lot::Mutex;
 use quarry_fabric::{Interface, Provider, RailName, own_numa_node};
@@ -40,6 +43,12 @@ impl LocalRails {
             let name: RailName = text.parse().map_err(|_| invalid(expected, format!("{text:?}")))?;
             if name.select(&Interface::all().unwrap_or_default()).is_empty() {
                 return Err(invalid("names that match an address of this host", name.to_string()));
+            }
+            if name.provider().is_some_and(Provider::is_card_name) && !*HAS_CARD {
+                return Err(invalid(
+                    "names without a card's provider, because this host has no RDMA card",
+                    name.to_string(),
+                ));
             }
             Ok(name)
         };
