@@ -22,6 +22,7 @@ pub struct CacheSection {
     /// An existing folder, best on a drive of its own; `cache` in the data folder by default.
     pub folder: Option<PathBuf>,
     /// How many times its size the tier may write per day; 0 means no limit.
+    #[serde(deserialize_with = "units::number")]
     pub writes_per_day: Option<f64>,
     /// How long an orderly stop may take to write the values that are only in memory.
     #[serde(deserialize_with = "span::deserialize")]

@@ -309,7 +309,8 @@ pub(super) mod span {
     }
 
     pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-        let Some(text) = Option::<String>::deserialize(from)? else { return Ok(None) };
+        let no_text = |_| D::Error::custom("expected a duration with its unit, such as \"30s\" or \"24h\"");
+        let Some(text) = Option::<String>::deserialize(from).map_err(no_text)? else { return Ok(None) };
         let span = humantime::parse_duration(&text);
         span.map(Some).map_err(|error| D::Error::custom(format!("{text:?} is not a duration such as \"24h\": {error}")))
     }

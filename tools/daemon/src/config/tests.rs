@@ -264,6 +264,22 @@ fn origin_and_objects_settings_are_loaded_and_invalid_ones_are_refused_by_key() 
 }
 
 #[test]
+fn a_setting_of_the_disk_tier_in_another_spelling_is_refused_with_an_example() {
+    in_jail(|jail| {
+        for (line, key, example) in [
+            ("writes_per_day = '1,5'", "cache.writes_per_day", "0.5"),
+            ("stop_timeout = 30", "cache.stop_timeout", "30s"),
+        ] {
+            let error = data_with(jail, &format!("[cache]\nsize = '1GiB'\n{line}"), &[]).unwrap_err().to_string();
+            assert!(error.contains(key) && error.contains(example), "{error}");
+        }
+        let file = data_with(jail, "[cache]\nwrites_per_day = 3", &["cache.stop_timeout=5s"]).unwrap();
+        assert_eq!((file.cache.writes_per_day, file.cache.stop_timeout.map(|it| it.as_secs())), (Some(3.0), Some(5)));
+        Ok(())
+    });
+}
+
+#[test]
 fn no_error_quotes_a_master_key() {
     in_jail(|jail| {
         let path = jail.directory().join("meta.toml");

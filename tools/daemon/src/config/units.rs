@@ -1,4 +1,4 @@
-//! Reads sizes and rates that are given as a number of bytes or as text with a unit, and lists of names.
+//! Reads sizes and rates that are given as a number of bytes or as text with a unit, plain numbers, and lists of names.
 
 use quarry_tools_common::size;
 use serde::{
@@ -15,6 +15,11 @@ pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
 /// Reads a size per second. The suffix `/s` is optional.
 pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     from.deserialize_any(Bytes { suffix: "/s", expected: "a rate such as \"100MiB/s\", or 0" }).map(Some)
+}
+
+/// Reads `3` or `0.5`.
+pub(super) fn number<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
+    Option::deserialize(from).map_err(|_| Error::custom("expected a number such as 3 or 0.5, without quotes"))
 }
 
 /// Reads `["a", "b"]` or `"a,b"`.
