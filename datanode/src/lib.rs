@@ -48,6 +48,8 @@ pub use memory::claims;
 pub use node::DataNode;
 pub use origins::OriginConfig;
 pub use service::probe::DataProbe;
+#[cfg(feature = "sim")]
+pub use tier::sim::SimRing;
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {

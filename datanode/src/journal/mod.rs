@@ -29,7 +29,7 @@ mod index;
 mod inspect;
 mod located;
 mod log;
-#[cfg(feature = "sim")]
+#[cfg(any(test, feature = "sim"))]
 mod mutant;
 mod recover;
 mod reservation;
@@ -54,7 +54,7 @@ pub use inspect::{
 };
 pub(crate) use located::Located;
 pub use log::Log;
-#[cfg(feature = "sim")]
+#[cfg(any(test, feature = "sim"))]
 pub use mutant::Mutant;
 pub use recover::Finding;
 pub use reservation::Reservation;

@@ -10,6 +10,8 @@ pub(crate) mod calls;
 mod label;
 pub(crate) mod metrics;
 mod ring;
+#[cfg(feature = "sim")]
+pub(crate) mod sim;
 #[cfg(test)]
 mod tests;
 

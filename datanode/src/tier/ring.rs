@@ -11,6 +11,8 @@
 //! segment, so positions do not repeat.
 
 use super::label::{self, Label, Shape, Unreadable};
+#[cfg(any(test, feature = "sim"))]
+use crate::journal::Mutant;
 use crate::{
     copies::own_slab::frame_bytes,
     entropy,
@@ -61,15 +63,6 @@ pub(super) enum OpenError {
     Io(#[from] io::Error),
 }
 
-/// A check of [`Ring::read`] that a test turns off, to show that it is needed.
-#[cfg(test)]
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum SkippedCheck {
-    Header,
-    Checksum,
-    Tail,
-}
-
 pub(super) struct Ring {
     disk: Arc<dyn Disk>,
     pool: Pool,
@@ -84,12 +77,10 @@ pub(super) struct Ring {
     tail: AtomicU64,
     /// Whether a segment was skipped in the last lap, because the file system had no room for it.
     is_full: AtomicBool,
-    #[cfg(test)]
-    pub(super) mutant: Option<SkippedCheck>,
 }
 
 impl Ring {
-    /// Opens the ring in `disk`. If its size or key has changed, or its label is lost, an empty one with a new ID replaces it.
+    /// Opens the ring in `disk`. If its size or key has changed, an empty one with a new ID replaces it.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         owner: (ClusterUuid, NodeId),
@@ -100,28 +91,20 @@ impl Ring {
         let segment_bytes = size_bytes / segments / disk.block_bytes() * disk.block_bytes();
         let shape = Shape { segment_bytes, segments, key: key.as_ref().map_or(0, |key| key.id().get()) };
         let pool = Pool::default();
-        let found = match read_range(&*disk, &pool, label::FILE, 0..disk.block_bytes().max(4096)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Unreadable::Damaged),
-            file => Label::decode(&file?),
-        };
-        let label = match found {
-            Err(Unreadable::Version(version)) => {
-                return Err(OpenError::Foreign(format!("its folder has format {version}, which needs a newer build")));
-            }
-            Ok(Label { owner: (cluster, node), .. }) if (cluster, node) != owner => {
-                return Err(OpenError::Foreign(format!(
-                    "its folder belongs to data node {} of cluster {cluster}",
-                    node.0
-                )));
-            }
-            Ok(label) if label.shape == shape => label,
+        let label = match find_label(&*disk, &pool, owner)? {
+            Some(label) if label.shape == shape => label,
             found => {
-                let may_be_plain = found.map_or(true, |label| label.shape.key == 0);
-                remove_segments(&*disk, &pool, may_be_plain && key.is_some())?;
+                let is_plain = found.is_some_and(|label| label.shape.key == 0);
+                remove_segments(&*disk, &pool, is_plain && key.is_some())?;
                 let label = Label { owner, id: entropy::key().max(1), shape, next_segment: 0 };
                 disk.replace(label::FILE, &label.encode())?;
                 label
             }
+        };
+        #[cfg(feature = "sim")]
+        let label = Label {
+            next_segment: label.next_segment.saturating_sub(Mutant::RingReusesSegment.is_active().into()),
+            ..label
         };
         disk.check_folder()?;
         Ok(Self {
@@ -134,8 +117,6 @@ impl Ring {
             tail: AtomicU64::new(label.next_segment.saturating_sub(segments) * segment_bytes),
             label: Mutex::new(label),
             is_full: AtomicBool::new(false),
-            #[cfg(test)]
-            mutant: None,
         })
     }
 
@@ -301,8 +282,8 @@ impl Ring {
         };
         // Only now: a record that was overwritten meanwhile could mix two payloads with an equal checksum.
         let span = self.span();
-        #[cfg(test)]
-        let span = if self.mutant == Some(SkippedCheck::Tail) { 0..u64::MAX } else { span };
+        #[cfg(any(test, feature = "sim"))]
+        let span = if Mutant::RingIgnoresTail.is_active() { 0..u64::MAX } else { span };
         let open = |(position, header): &Wanted| {
             let record = size(position - start)..size(position - start + self.record_bytes(header));
             let bytes = buffer.bytes_mut().get_mut(record.clone()).filter(|_| span.contains(position))?;
@@ -322,11 +303,11 @@ impl Ring {
                 return false;
             }
         }
-        #[cfg(test)]
-        match self.mutant {
-            Some(SkippedCheck::Header) => return has_checksum(frame, header),
-            Some(SkippedCheck::Checksum) => return has_header(frame, header),
-            Some(SkippedCheck::Tail) | None => {}
+        #[cfg(feature = "sim")]
+        if Mutant::RingIgnoresHeader.is_active() {
+            return has_checksum(frame, header);
+        } else if Mutant::RingIgnoresChecksum.is_active() {
+            return has_header(frame, header);
         }
         has_header(frame, header) && has_checksum(frame, header)
     }
@@ -342,10 +323,36 @@ fn has_checksum(frame: &[u8], header: &FrameHeader) -> bool {
     journal::checksum(&frame[header.bytes()..]) == header.payload_crc
 }
 
+/// The label of this node's ring, or `None` if the folder has no ring. Files whose owner is unknown count as foreign.
+fn find_label(disk: &dyn Disk, pool: &Pool, owner: (ClusterUuid, NodeId)) -> Result<Option<Label>, OpenError> {
+    let foreign = |why: &str| Err(OpenError::Foreign(format!("its folder {why}")));
+    let file = match read_range(disk, pool, label::FILE, 0..disk.block_bytes().max(4096)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let has_segments = disk.list()?.keys().any(|name| is_segment(name));
+            return if has_segments {
+                foreign("has segments, but not the file ring that names their owner")
+            } else {
+                Ok(None)
+            };
+        }
+        file => file?,
+    };
+    match Label::decode(&file) {
+        Ok(label) if label.owner == owner => Ok(Some(label)),
+        Ok(Label { owner: (cluster, node), .. }) => {
+            foreign(&format!("belongs to data node {} of cluster {cluster}", node.0))
+        }
+        Err(Unreadable::Version(version)) => foreign(&format!("has format {version}, which needs a newer build")),
+        Err(Unreadable::Damaged) => foreign("has a file ring that is damaged or not Quarry's"),
+    }
+}
+
+fn is_segment(name: &str) -> bool {
+    name.strip_prefix(SEGMENT_PREFIX).is_some_and(|it| it.len() == 3 && it.parse::<u8>().is_ok())
+}
+
 /// Removes the segments of an earlier ring. With `is_zeroed`, overwrites them first.
 fn remove_segments(disk: &dyn Disk, pool: &Pool, is_zeroed: bool) -> io::Result<()> {
-    let is_segment =
-        |name: &str| name.strip_prefix(SEGMENT_PREFIX).is_some_and(|it| it.len() == 3 && it.parse::<u8>().is_ok());
     for (file, bytes) in disk.list()?.into_iter().filter(|(name, _)| is_segment(name)) {
         if is_zeroed {
             let mut zeros = pool.take(size(PIECE_BYTES));

@@ -1,7 +1,7 @@
-//! The ring on a simulated disk that flips bits, loses power, and returns to old images.
+//! The ring on a simulated disk. The simulator adds flipped bits, power cuts and old images.
 
-use super::ring::{OpenError, Ring, SkippedCheck, Wanted};
-use crate::journal::{Disk as _, SimDisk};
+use super::ring::{OpenError, Ring, Wanted};
+use crate::journal::{Disk as _, Mutant, SimDisk};
 use quarry_encryption::DataKey;
 use quarry_wire::{
     frame::{FrameHeader, FrameKind},
@@ -50,62 +50,18 @@ fn read(ring: &Ring, wanted: &Wanted) -> Option<bool> {
     Some(bytes == frame(wanted.1.version.clock.0).1)
 }
 
-/// Runs one seed. Returns the hits, the misses and the reads of wrong bytes.
-fn simulate(seed: u64, key: Option<&Arc<DataKey>>, mutant: Option<SkippedCheck>) -> [usize; 3] {
-    let mut state = seed;
-    let mut draw = |end: u64| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) % end
-    };
-    let mut disk = SimDisk::new(seed);
-    let (mut ring, mut image) = (open(&disk, key), disk.after_power_cut());
-    let (mut recorded, mut counts) = (Vec::new(), [0; 3]);
-    for number in 0..150 {
-        recorded.push(append(&ring, number));
-        let (file, length) =
-            disk.list().unwrap().into_iter().nth(usize::try_from(draw(9)).unwrap()).unwrap_or_default();
-        match draw(30) {
-            0..=3 if length > 100 => {
-                let at = usize::try_from(draw(length)).unwrap();
-                disk.edit(&file, |bytes| bytes[at] ^= 1);
-            }
-            4 => image = disk.after_power_cut(),
-            fault @ (5 | 6) => {
-                disk = if fault == 5 { &disk } else { &image }.after_power_cut();
-                ring = open(&disk, key);
-            }
-            _ => {}
-        }
-        ring.mutant = mutant;
-        for wanted in recorded.iter().rev().take(40).step_by(5) {
-            counts[read(&ring, wanted).map_or(1, |is_right| if is_right { 0 } else { 2 })] += 1;
-        }
-    }
-    counts
-}
-
-#[test]
-fn flipped_bits_old_images_and_power_cuts_give_misses_and_never_wrong_bytes() {
-    for (seed, key) in (0..6).zip([None, Some(Arc::new(DataKey::generate()))].iter().cycle()) {
-        let [hits, misses, wrong] = simulate(seed, key.as_ref(), None);
-        assert!(hits > 100 && misses > 10 && wrong == 0, "seed {seed}: {hits} hits, {misses} misses, {wrong} wrong");
-    }
-    for mutant in [SkippedCheck::Header, SkippedCheck::Checksum] {
-        assert!((0..20).any(|seed| simulate(seed, None, Some(mutant))[2] > 0), "{mutant:?} survived");
-    }
-}
-
 #[test]
 fn a_record_that_is_half_overwritten_is_lost_although_its_checksum_is_equal() {
     let disk = SimDisk::new(1);
-    let mut ring = open(&disk, None);
+    let ring = open(&disk, None);
     let old = append(&ring, 0);
     (1..).find(|number| append(&ring, *number).0 == SIZE).unwrap();
     // A read that overlaps the write may see the old header before the new payload.
     disk.edit("segment-000", |bytes| old.1.write_to(bytes));
     assert_eq!(read(&ring, &old), None);
-    ring.mutant = Some(SkippedCheck::Tail);
+    Mutant::inject(Some(Mutant::RingIgnoresTail));
     assert_eq!(read(&ring, &old), Some(false));
+    Mutant::inject(None);
 }
 
 #[test]
@@ -145,4 +101,19 @@ fn a_full_file_system_makes_the_ring_smaller_and_a_foreign_one_is_left_alone() {
     let other = Ring::open(Arc::new(disk.clone()), (OWNER.0, NodeId(102)), 2 * SIZE, None);
     assert!(matches!(other, Err(OpenError::Foreign(why)) if why.contains("data node 101")));
     assert_eq!(disk.list().unwrap(), before);
+}
+
+#[test]
+fn segments_without_a_readable_label_are_left_alone() {
+    let damages: [fn(&SimDisk); 2] =
+        [|disk| disk.remove("ring").unwrap(), |disk| disk.edit("ring", |bytes| bytes[20] ^= 1)];
+    for damage in damages {
+        let disk = SimDisk::new(1);
+        append(&open(&disk, None), 0);
+        damage(&disk);
+        let before = disk.list().unwrap();
+        let opened = Ring::open(Arc::new(disk.clone()), OWNER, SIZE, None);
+        assert!(matches!(opened, Err(OpenError::Foreign(why)) if why.contains("file ring")));
+        assert_eq!(disk.list().unwrap(), before);
+    }
 }

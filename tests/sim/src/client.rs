@@ -2,7 +2,7 @@
 
 use crate::{
     meta::Meta,
-    run::Mutant,
+    scenario::Mutant,
     world::{Failed, SHARDS, World},
 };
 use quarry_meta::sim::Done;
@@ -79,7 +79,7 @@ impl ClientLog {
         self.order.get()
     }
 
-    fn record(&self, key: u64, operation: Operation<Version>) {
+    pub(crate) fn record(&self, key: u64, operation: Operation<Version>) {
         sim::note(format_args!("key {key}: {:?} {:?}", operation.request, operation.reply));
         self.operations.borrow_mut().entry(key).or_default().push(operation);
     }

@@ -6,7 +6,8 @@
 
 use crate::{
     client::{Client, ClientLog, KEYS, any_node},
-    run::{FAULT_DURATION, Mutant, bootstrap_with, finish_clients},
+    run::{FAULT_DURATION, bootstrap_with, finish_clients},
+    scenario::Mutant,
     world::{SHARDS, World},
 };
 use quarry_meta::sim::SimDetector;

@@ -13,10 +13,12 @@
 //! | `chaos` | fault injection |
 //! | `client` | clients and their recorded results |
 //! | `checks` | invariants checked after every step |
+//! | `scenario` | the scenarios and the injected bugs |
 //! | `run` | the phases of one run |
 //! | `durable` | the scenario with journals on data nodes |
 //! | `grey` | the scenario with meta nodes that cannot hear data nodes |
 //! | `objects` | the scenarios with objects and their origin |
+//! | `tier` | the scenarios with a disk tier on data nodes |
 
 mod chaos;
 mod checks;
@@ -27,9 +29,12 @@ mod grey;
 mod meta;
 mod objects;
 mod run;
+mod scenario;
 #[cfg(test)]
 mod silence;
+mod tier;
 mod unreplicated;
 mod world;
 
-pub use run::{Mutant, Report, Scenario, run, run_scenario};
+pub use run::{Report, run, run_scenario};
+pub use scenario::{Mutant, Scenario};

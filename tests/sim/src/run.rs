@@ -5,8 +5,11 @@ use crate::{
     checks::Checks,
     client::{Client, ClientLog, KEYS, NAMESPACE},
     durable, eviction, grey, objects,
+    scenario::{Mutant, Scenario},
+    tier,
     world::{NODES, SHARDS, World},
 };
+use quarry_datanode::journal;
 use quarry_meta_state::{
     RequestId, Shard,
     directory::{Cluster, DirectoryCommand, DirectoryOutcome, Policy},
@@ -48,113 +51,6 @@ const RECOVERY: Duration = Duration::from_secs(30);
 const DRAIN: Duration = Duration::from_secs(60);
 /// How many acknowledged commits are repeated at the end.
 const REPEATED_COMMITS: usize = 40;
-
-/// An injected bug that the simulation must detect.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Mutant {
-    /// The log acknowledges writes before syncing them.
-    AcknowledgedEarly,
-    /// Leaders serve reads without confirming their leadership.
-    UnconfirmedReads,
-    /// Freed memory skips the quarantine after its last lease.
-    NoQuarantine,
-    /// A node votes with an empty folder under its old number.
-    UnmarkedVoter,
-    /// The second holder attests a page without waiting for its sync.
-    OneFsync,
-    /// Journal replay skips damaged records without reporting them.
-    ReplayPastDamage,
-    /// A holder forgets the older pages of a key as soon as it has journaled a newer one.
-    NewerPageDisplaces,
-    /// Repair commits its copy like a put, even if the value was deleted meanwhile.
-    RepairResurrects,
-    /// A checkpoint is newer than the journal: it claims records that are not written yet.
-    CheckpointAhead,
-    /// The journal keeps no free segment for cleaning.
-    NoCleaningReserve,
-    /// The journal may not use its reserve to rewrite pages under a new data key.
-    RewriteWithoutReserve,
-    /// A holder does not report a page that it has lost, so the shard keeps counting it.
-    LostPageCounted,
-    /// A data node joins on an empty folder although the shards list pages on its absent disk.
-    EmptyFolderJoins,
-    /// An uploader takes "already exists" for the success of its commit.
-    TrustAny409,
-    /// Block IDs lack the object's version, so the lives of a key share their staged blocks.
-    UnversionedBlocks,
-    /// An uploader frees the pages when it sends the commit, without a HEAD that confirms the object.
-    UnpinAtCommit,
-    /// A data node takes an empty mount point for the folder origin, and reports every key absent.
-    UnverifiedFolder,
-    /// A delete ends as soon as the origin lacks the object, although a commit may still arrive.
-    NoTombstone,
-    /// A data node serves a cached reply of the origin that is older than a delete.
-    StaleFill,
-    /// An overwrite is uploaded although a request of an earlier version may still arrive.
-    NoWaitOut,
-    /// Leaders give leases that eviction does not know of.
-    UnrecordedLeases,
-    /// Data nodes do not name their position in a shard's history.
-    NoPositions,
-    /// A leader takes its own silence of a data node for that of its peers.
-    LeaderVotesForAll,
-    /// A meta node keeps its leaderships although only its peers hear a data node.
-    DeafLeaderStays,
-}
-
-impl Mutant {
-    /// The cheapest scenario that reaches the bug.
-    #[must_use]
-    pub const fn scenario(self) -> Scenario {
-        match self {
-            Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::NoQuarantine | Self::UnmarkedVoter => {
-                Scenario::Cache
-            }
-            Self::TrustAny409
-            | Self::UnversionedBlocks
-            | Self::UnpinAtCommit
-            | Self::UnverifiedFolder
-            | Self::NoTombstone
-            | Self::StaleFill => Scenario::Objects,
-            Self::NoWaitOut => Scenario::Overwrites,
-            Self::UnrecordedLeases => Scenario::Eviction,
-            Self::NoPositions => Scenario::Rollback,
-            Self::LeaderVotesForAll | Self::DeafLeaderStays => Scenario::Grey,
-            _ => Scenario::Journals,
-        }
-    }
-}
-
-/// The workload and the components that fail.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Scenario {
-    /// Cache values, with faults of the meta nodes.
-    Cache,
-    /// Durable values, with faults of the meta nodes and the data nodes.
-    Durable,
-    /// Durable values, with faults of the data nodes. The shards run without Raft, which is much faster.
-    Journals,
-    /// Objects, with faults of the origin and the uploaders. The shards run without Raft.
-    Objects,
-    /// Like `objects`, in a namespace with the option overwrite.
-    Overwrites,
-    /// Like `objects` or `overwrites`, with Raft and faults of the meta nodes.
-    Uploads,
-    /// Like `cache`, while slabs are evicted with a quarantine that counts from their own leases.
-    Eviction,
-    /// Like `journals`, and at the end the shards are rolled back to an older copy.
-    Rollback,
-    /// Cache values, while meta nodes cannot hear some or all data nodes.
-    Grey,
-}
-
-impl Scenario {
-    /// The command that replays a seed.
-    #[must_use]
-    pub fn replay_command(self, seed: u64) -> String {
-        format!("cargo xtask sim --scenario {self:?} --from {seed} --seeds 1").to_lowercase()
-    }
-}
 
 /// The result of one seed.
 #[derive(Debug)]
@@ -258,6 +154,7 @@ pub fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>, verbo
 async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize) {
     let profile = FaultProfile::draw();
     sim::note(format_args!("fault profile: {profile:?}"));
+    journal::Mutant::inject(mutant.and_then(Mutant::in_data_node));
     let world = match World::new(mutant, checks) {
         Ok(world) => world,
         Err(error) => panic!("no folder for snapshots: {error}"),
@@ -273,10 +170,12 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
         LocalSet::new().run_until(Box::pin(grey::scenario(&world, &log))).await;
     } else {
         let phases = async {
-            if matches!(scenario, Scenario::Journals | Scenario::Objects | Scenario::Overwrites | Scenario::Rollback) {
+            if !scenario.has_raft() {
                 world.start_unreplicated();
             }
-            if matches!(scenario, Scenario::Objects | Scenario::Overwrites | Scenario::Uploads) {
+            if scenario.has_tier() {
+                tier::scenario(&world, profile, &log, seed % 3 == 2).await;
+            } else if matches!(scenario, Scenario::Objects | Scenario::Overwrites | Scenario::Uploads) {
                 let overwrites = scenario == Scenario::Overwrites || scenario == Scenario::Uploads && sim::chance(500);
                 objects::scenario(&world, profile, &log, overwrites).await;
             } else {
@@ -289,8 +188,8 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
     }
     // The history of an interrupted run lacks the operations in flight.
     let is_interrupted = scenario != Scenario::Cache && world.checks.has_violation();
-    let checked =
-        if is_interrupted || scenario == Scenario::Eviction { (0, 0) } else { check_linearizable(&world, &log) };
+    let loses_values = scenario == Scenario::Eviction || scenario.has_tier();
+    let checked = if is_interrupted || loses_values { (0, 0) } else { check_linearizable(&world, &log) };
     world.end().await;
     checked
 }

@@ -101,7 +101,13 @@ impl Unreplicated {
         avoid: &BTreeSet<NodeId>,
     ) -> Done<ShardOutcome> {
         let bounds = Bounds { avoid: avoid.clone(), ..Bounds::default() };
-        let planned = self.shards[&shard].planner_within(now(), &bounds).grant_durable(NODE, request, terms);
+        let state = &self.shards[&shard];
+        let mut planner = state.planner_within(now(), &bounds);
+        let planned = if state.is_durable(request.namespace) {
+            planner.grant_durable(NODE, request, terms)
+        } else {
+            planner.grant(NODE, request)
+        };
         match planned {
             Ok(command) => self.apply(shard, command),
             Err(refusal) => Done { at: now(), outcome: ShardOutcome::Grant(Err(refusal)) },

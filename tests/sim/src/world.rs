@@ -1,8 +1,8 @@
 //! The simulated cluster: starts and crashes three nodes, and delivers client calls unreliably.
 
-use crate::{checks::Checks, meta::Meta, run::Mutant, unreplicated::Unreplicated};
+use crate::{checks::Checks, meta::Meta, scenario::Mutant, unreplicated::Unreplicated};
 use quarry_meta::sim::{SimDetector, SimMeta};
-use quarry_meta_state::shard::Settings;
+use quarry_meta_state::{Shard, shard::Settings};
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{
     FolderId, Host, HostConfig, RaftNodeId, Role, Timing,
@@ -206,6 +206,11 @@ impl World {
     /// The meta node that claims to lead a shard.
     pub(crate) fn leading(&self, shard: ShardId) -> Option<Meta> {
         self.unreplicated().or_else(|| self.meta(self.leader(shard.0 as usize)?).map(Meta::Replica))
+    }
+
+    /// Reads a shard at the node that claims to lead it, as the leader's background tasks do.
+    pub(crate) fn read_leader<R>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> R) -> Option<R> {
+        Some(self.leading(shard)?.read_shard(shard, read))
     }
 
     /// Sets the roster of `node`, which must be running, to each node's original folder ID.

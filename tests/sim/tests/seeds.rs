@@ -182,6 +182,43 @@ fn the_same_seed_is_the_same_history_of_the_objects() {
     assert_eq!(trace(), trace());
 }
 
+#[test]
+fn the_disk_tier_gives_misses_and_never_wrong_or_deleted_values() {
+    let faults = ["kill", "declared dead", "power cut", "flipped bits", "old image", "new disk", "full file system"];
+    let results = ["failed disk", "unusable disk", "damaged record", "overwritten record", "overtaken load", "load"];
+    let mut missing = [&faults[..], &results, &["verified read"]].concat();
+    for seed in 0..40 {
+        let report = run_without_violations(Scenario::Rings, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed reached {missing:?}");
+}
+
+#[test]
+fn the_disk_tier_survives_faults_of_the_meta_nodes() {
+    let report = run_without_violations(Scenario::Tier, 1);
+    assert!(report.coverage.contains_key("load"), "hardly anything happened: {report:?}");
+}
+
+#[test]
+fn the_same_seed_is_the_same_history_of_the_rings() {
+    // This seed encrypts, so the bytes on its disks differ between runs.
+    let trace = || run_without_violations(Scenario::Rings, 2).trace;
+    assert_eq!(trace(), trace());
+}
+
+#[test]
+fn each_missing_guard_of_the_disk_tier_is_found() {
+    assert_detected(Mutant::UncheckedHeader, MUTANT_SEEDS, "No wrong value");
+    assert_detected(Mutant::UncheckedPayload, MUTANT_SEEDS, "No wrong value");
+    assert_detected(Mutant::RepeatedPositions, MUTANT_SEEDS, "Recorded values survive");
+    assert_detected(Mutant::LoadResurrects, MUTANT_SEEDS, "Deleted stays deleted");
+    assert_detected(Mutant::DeleteSkipsAbsentDisk, MUTANT_SEEDS, "Deleted stays deleted");
+}
+
 /// Asserts that at least one seed detects the mutant. A code change can alter which seeds do.
 fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone + Debug, named: &str) {
     let run = |seed| run_scenario(mutant.scenario(), seed, Some(mutant), false);

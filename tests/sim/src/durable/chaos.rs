@@ -112,7 +112,8 @@ async fn follow_meta_blackouts(cluster: &Cluster, end: Instant) {
 
 /// Ends the node's incarnation as the failure detector does, even if the node still runs.
 fn declare_dead(cluster: &Cluster, node: &DataNode) {
-    let Some(Some(incarnation)) = cluster.read_leader(ShardId(1), |state| state.journal_incarnation(node.id)) else {
+    let Some(Some(incarnation)) = cluster.world.read_leader(ShardId(1), |state| state.journal_incarnation(node.id))
+    else {
         return;
     };
     node.store.borrow().event("declared dead");

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     client::{Client, ClientLog, NAMESPACE, attested, key},
-    run::Mutant,
+    scenario::Mutant,
     world::SHARDS,
 };
 use quarry_meta_state::{
@@ -207,7 +207,7 @@ impl DurableClient {
     /// Evicts the key's slab if the value is in memory, and starts a load otherwise.
     async fn load_or_evict(&mut self, number: u64) -> Option<()> {
         let shard = shard_of(number);
-        let resolved = self.cluster.read_leader(shard, |state| state.resolve(NAMESPACE, &key(number)))??;
+        let resolved = self.cluster.world.read_leader(shard, |state| state.resolve(NAMESPACE, &key(number)))??;
         match resolved.copies.first() {
             Some(copy) => _ = self.client.propose(shard, ShardCommand::Evict { victims: vec![copy.grant] }).await,
             None => _ = spawn_local(load(Rc::clone(&self.cluster), number)),
@@ -236,7 +236,7 @@ async fn load(cluster: Rc<Cluster>, number: u64) -> Option<()> {
     let shard = shard_of(number);
     let mut client = Client::internal(&cluster.world);
     let limits = LoadLimits { avoid: cluster.unusable(0), ..LoadLimits::default() };
-    let plan = cluster.read_leader(shard, |state| {
+    let plan = cluster.world.read_leader(shard, |state| {
         state.plan_load(NodeId(1), state.log_time(), NAMESPACE, &[key(number)], &limits)
     })??;
     let ShardOutcome::Grant(Ok(grant)) = client.propose(shard, plan.command).await? else { return None };

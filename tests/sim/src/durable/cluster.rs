@@ -2,8 +2,7 @@
 
 use super::{node::DataNode, values::pick};
 use crate::world::World;
-use quarry_meta_state::Shard;
-use quarry_wire::ids::{NodeId, ShardId};
+use quarry_wire::ids::NodeId;
 use std::{collections::BTreeSet, rc::Rc};
 
 pub(super) struct Cluster {
@@ -34,10 +33,5 @@ impl Cluster {
     /// The nodes that are down or have fewer than `bytes` free in their journals.
     pub(super) fn unusable(&self, bytes: u64) -> BTreeSet<NodeId> {
         self.nodes().filter(|node| node.free_bytes().is_none_or(|free| free < bytes)).map(|node| node.id).collect()
-    }
-
-    /// Reads a shard at the node that claims to lead it, as the leader's background tasks do.
-    pub(super) fn read_leader<R>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> R) -> Option<R> {
-        Some(self.world.leading(shard)?.read_shard(shard, read))
     }
 }

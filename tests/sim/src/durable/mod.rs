@@ -31,12 +31,11 @@ use crate::{
     chaos::{FaultProfile, inject_faults},
     client::{Client, ClientLog},
     meta::Meta,
-    run::{self, FAULT_DURATION, Mutant},
+    run::{self, FAULT_DURATION},
     world::World,
 };
 use client::DurableClient;
 use cluster::Cluster;
-use quarry_datanode::journal;
 use quarry_meta_state::{
     directory::Policy,
     shard::{ColdCommand, ShardCommand, durable::DurableCommand},
@@ -67,13 +66,6 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
 }
 
 async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, options: Options) {
-    journal::Mutant::inject(match world.mutant() {
-        Some(Mutant::ReplayPastDamage) => Some(journal::Mutant::ReplayPastDamage),
-        Some(Mutant::CheckpointAhead) => Some(journal::Mutant::CheckpointAhead),
-        Some(Mutant::NoCleaningReserve) => Some(journal::Mutant::NoReserve),
-        Some(Mutant::RewriteWithoutReserve) => Some(journal::Mutant::RewriteWithoutReserve),
-        _ => None,
-    });
     let cluster = match start(world, options).await {
         Ok(cluster) => cluster,
         Err(why) => return world.checks.violation(format!("bootstrap failed: {why}")),

@@ -4,7 +4,8 @@ use super::{store::Store, values::shard_of};
 use crate::{
     client::{Client, any_node},
     meta::Meta,
-    run::{Mutant, REGION_BYTES, propose_to_directory},
+    run::{REGION_BYTES, propose_to_directory},
+    scenario::Mutant,
     world::{SHARDS, World},
 };
 use quarry_datanode::{

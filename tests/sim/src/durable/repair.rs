@@ -2,7 +2,7 @@
 //! they race each other.
 
 use super::{client::DurableClient, cluster::Cluster};
-use crate::{client::Client, run::Mutant};
+use crate::{client::Client, scenario::Mutant};
 use quarry_meta_state::{
     Shard,
     shard::{
@@ -33,10 +33,10 @@ pub(super) async fn run(cluster: Rc<Cluster>, shard: ShardId) {
             pages_max: 6,
             ..RepairLimits::default()
         };
-        let mut plan = cluster.read_leader(shard, |state| state.plan_repairs(&limits)).unwrap_or_default();
+        let mut plan = cluster.world.read_leader(shard, |state| state.plan_repairs(&limits)).unwrap_or_default();
         let is_move = plan.is_empty();
         if is_move {
-            plan = cluster.read_leader(shard, |state| plan_moves(&cluster, state)).unwrap_or_default();
+            plan = cluster.world.read_leader(shard, |state| plan_moves(&cluster, state)).unwrap_or_default();
         }
         if plan.is_empty() {
             continue;
@@ -63,7 +63,7 @@ fn plan_moves(cluster: &Cluster, state: &Shard) -> Vec<PlannedRepair> {
 
 async fn copy_page(cluster: Rc<Cluster>, repair: PlannedRepair, grant: GrantId, slot: SlotIndex) -> Option<()> {
     let (source, target) = (cluster.node(repair.source), cluster.node(repair.target));
-    let incarnation = cluster.read_leader(grant.shard, |state| state.journal_incarnation(target.id))??;
+    let incarnation = cluster.world.read_leader(grant.shard, |state| state.journal_incarnation(target.id))??;
     target.transmit().await?;
     let payload = source.fetch(&repair.page.name)?;
     sleep(sim::between(Duration::ZERO, INTERVAL)).await;

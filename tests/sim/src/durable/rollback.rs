@@ -22,7 +22,7 @@ const REPORTED: Duration = Duration::from_secs(4);
 /// Checks that the faults so far, which lose no history, have made no witness.
 pub(super) fn check_no_witness(cluster: &Cluster) {
     for shard in World::shards() {
-        if cluster.read_leader(shard, |state| !state.witnesses().is_empty()) == Some(true) {
+        if cluster.world.read_leader(shard, |state| !state.witnesses().is_empty()) == Some(true) {
             cluster.world.checks.violation(format!("Lost history is noticed: {shard} has a false witness"));
         }
     }

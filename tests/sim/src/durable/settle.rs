@@ -14,7 +14,7 @@ const SETTLE: Duration = Duration::from_secs(20);
 pub(super) async fn check_copies(cluster: &Cluster) {
     let until = Instant::now() + SETTLE;
     let check =
-        |shard| cluster.read_leader(shard, |state| check_shard(cluster, state)).ok_or("a shard has no leader")?;
+        |shard| cluster.world.read_leader(shard, |state| check_shard(cluster, state)).ok_or("a shard has no leader")?;
     while !cluster.world.checks.has_violation() {
         match World::shards().try_for_each(check) {
             Ok(()) => return,

@@ -6,7 +6,7 @@ use super::{
     origin::{Commit, LENGTH, Upload},
     pause, propose,
 };
-use crate::{client::Client, run::Mutant, world::World};
+use crate::{client::Client, scenario::Mutant, world::World};
 use quarry_meta::sim::{AttemptIo, ChangeResult, OriginError};
 use quarry_meta_state::{
     Shard,

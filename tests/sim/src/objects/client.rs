@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     client::{Client, ClientLog, attested},
-    run::Mutant,
+    scenario::Mutant,
     world::World,
 };
 use quarry_meta_state::{

@@ -22,7 +22,8 @@ mod uploader;
 use crate::{
     chaos::{FaultProfile, inject_faults},
     client::{Client, ClientLog},
-    run::{self, FAULT_DURATION, Mutant},
+    run::{self, FAULT_DURATION},
+    scenario::Mutant,
     world::{SHARDS, World},
 };
 use client::{ObjectClient, Recheck};

@@ -1,0 +1,58 @@
+//! The ring as the simulator drives it. Requires the `sim` feature.
+
+use super::ring::Ring;
+use crate::journal::SimDisk;
+use bytes::Bytes;
+use quarry_encryption::DataKey;
+use quarry_wire::{
+    frame::FrameHeader,
+    ids::{ClusterUuid, NodeId},
+};
+use std::{io, ops::Range, sync::Arc};
+
+/// The production ring on a simulated disk.
+pub struct SimRing(Ring);
+
+impl SimRing {
+    /// Opens the ring of `node`, or creates it on an empty disk.
+    ///
+    /// # Errors
+    /// If the disk fails or is foreign.
+    pub fn open(disk: &SimDisk, node: NodeId, size_bytes: u64, key: Option<Arc<DataKey>>) -> io::Result<Self> {
+        let ring = Ring::open(Arc::new(disk.clone()), (ClusterUuid([0; 16]), node), size_bytes, key);
+        ring.map(Self).map_err(io::Error::other)
+    }
+
+    /// The ID of the disk. No seed determines it.
+    #[must_use]
+    pub const fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// The positions that may hold records.
+    #[must_use]
+    pub fn span(&self) -> Range<u64> {
+        self.0.span()
+    }
+
+    /// Writes frames, which `fill` copies by their index. Returns the position of each intact one.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn append(
+        &self,
+        headers: &[FrameHeader],
+        fill: impl Fn(usize, &mut [u8]) -> bool,
+    ) -> io::Result<Vec<Option<u64>>> {
+        Ok(self.0.append(headers, fill)?.0)
+    }
+
+    /// Returns the frame at each position, if it is intact and has this header.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn read(&self, wanted: &[(u64, FrameHeader)]) -> io::Result<Vec<Option<Bytes>>> {
+        let runs = self.0.runs(wanted).into_iter().map(|run| self.0.read(&wanted[run]));
+        Ok(runs.collect::<io::Result<Vec<_>>>()?.concat())
+    }
+}
