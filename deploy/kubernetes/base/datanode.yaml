@@ -26,7 +26,7 @@ spec:
   replicas: 3
   podManagementPolicy: Parallel
   # Updates restart one pod at a time, without a drain. To keep cache values that have one copy, use OnDelete and the
-  # rolling restart of docs/operate/maintain.md.
+  # rolling restart of docs/operate/kubernetes.md.
   updateStrategy: { type: RollingUpdate }
   # The time for a restarted node to report its journal and regain its cache copies, at repair.rate (100 MiB/s per
   # shard). Raise it with the node's memory.
