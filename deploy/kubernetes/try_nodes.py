@@ -138,11 +138,19 @@ class Cluster:
         run(admin, str(self.bin / "quarry"), "namespace", "create", "tried")
         run(client, str(self.bin / "quarry"), "put", "key", "-", input="value of a pod")
         assert run(client, str(self.bin / "quarry"), "get", "key") == "value of a pod"
-        for process, _, _ in self.running.values():
-            process.send_signal(signal.SIGTERM)
-        for pod, (process, _, _) in self.running.items():
-            assert process.wait(timeout=45) == 0, f"{pod} ended with {process.returncode}"
+        self.stop("datanode")
+        self.stop("meta")
+        if tiers := list(self.folder.glob("*/cache")):
+            segments = [file for tier in tiers for file in tier.glob("segment-*")]
+            assert any(b"value of a pod" in file.read_bytes() for file in segments), "no disk tier has the value"
         print(f"{len(self.running)} pods found their numbers, keys, addresses and labels: {', '.join(self.running)}")
+
+    def stop(self, role: str) -> None:
+        processes = {pod: process for pod, (process, _, _) in self.running.items() if role in pod}
+        for process in processes.values():
+            process.send_signal(signal.SIGTERM)
+        for pod, process in processes.items():
+            assert process.wait(timeout=45) == 0, f"{pod} ended with {process.returncode}"
 
     def volumes(self, pod: str, spec: Object) -> Places:
         """Populates a pod's volumes as a kubelet would, and returns their host paths."""
@@ -231,7 +239,7 @@ class Cluster:
         for name in os.listdir(places["config"]):
             path = places["config"] / name
             path.write_text(move(path.read_text()))
-        env = self.environment(container, fields)
+        env = {name: move(value) for name, value in self.environment(container, fields).items()}
         # All pods share this host, so each listens on its own address, with the ports from its manifest.
         ports = {port["name"]: port["containerPort"] for port in container["ports"]}
         env["QUARRY_NODE__LISTEN"] = f"{ip}:{ports['grpc']}"

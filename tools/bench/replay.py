@@ -74,7 +74,7 @@ class Replay:
             return [caches.Redis(args.memory * MIB)]
         if args.store == "mooncake":
             lease_ms = max(MOONCAKE_LEASE_MS_MIN, round(MOONCAKE_LEASE_MS / args.speed))
-            return [caches.Mooncake(args.memory * MIB, lease_ms, self.source, target)]
+            return [caches.Mooncake(args.memory * MIB, lease_ms, self.source, target, disk_bytes=args.disk * MIB)]
         network = Network(Options(copies=args.copies))
         self.cluster, self.nodes = Cluster(network, METAS[:1]), list(range(FIRST_NODE, FIRST_NODE + args.nodes))
         for node in self.nodes:
@@ -158,7 +158,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--kill", action="store_true", help="kills one data node at the end")
     numbers: list[tuple[str, float, str]] = [
         ("memory", 1024, "MiB in all"),
-        ("disk", 0, "MiB of Quarry's disk tiers in all; their files are in memory too"),
+        ("disk", 0, "MiB of the disk tiers in all, for Quarry or Mooncake; their files are in memory too"),
         ("writes", 0.0, "cache.writes_per_day; 0 is no limit, and a data node's default is 3"),
         ("budget", float(caches.BUDGET_SECONDS), "seconds for each call of Quarry; an engine's default is 1"),
         ("block", 160, "KiB per block"),
@@ -179,8 +179,10 @@ def parse() -> argparse.Namespace:
         parser.error(f"there is no file {args.trace}")
     if too_low := [name for name, default, _ in numbers if default and getattr(args, name) <= 0]:
         parser.error(f"--{too_low[0]} must be above 0")
-    if args.store != "quarry" and (args.kill or args.copies > 1 or args.disk):
-        parser.error("--kill, --copies and --disk work only with Quarry")
+    if args.store != "quarry" and (args.kill or args.copies > 1 or args.writes):
+        parser.error("--kill, --copies and --writes work only with Quarry")
+    if args.store == "redis" and args.disk:
+        parser.error("Redis has no disk tier")
     if args.kill and args.disk:
         parser.error("--kill does not work with --disk: disk.py measures restarts")
     return args

@@ -49,13 +49,15 @@ class Quarry:
 class Mooncake:
     """Its eviction ignores who wrote a value, so one client, which also lends the memory, stands for all engines."""
 
-    def __init__(self, memory_bytes: int, lease_ms: int, *pools: Any) -> None:
+    def __init__(self, memory_bytes: int, lease_ms: int, *pools: Any, disk_bytes: int = 0) -> None:
         os.environ["MC_TCP_BIND_ADDRESS"] = LOOPBACK
-        _serve(mooncake_master(LOOPBACK, lease_ms))
+        offload = self._offload(disk_bytes) if disk_bytes else {}
+        _serve([*mooncake_master(LOOPBACK, lease_ms), f"--enable_offload={bool(offload)}".lower()])
         from mooncake.store import MooncakeDistributedStore
 
         self.client = MooncakeDistributedStore()
-        assert self.client.setup(LOOPBACK, "P2PHANDSHAKE", memory_bytes, 1 << 20, "tcp", "", f"{LOOPBACK}:{PORT}") == 0
+        master = f"{LOOPBACK}:{PORT}"
+        assert self.client.setup(LOOPBACK, "P2PHANDSHAKE", memory_bytes, 1 << 20, "tcp", "", master, **offload) == 0
         assert all(self.client.register_buffer(pool.ctypes.data, pool.nbytes) == 0 for pool in pools)
 
     def lookup(self, keys: list[str]) -> list[bool]:
@@ -69,6 +71,20 @@ class Mooncake:
 
     def store(self, keys: list[str], blocks: Sequence[Any]) -> list[bool]:
         return [it == 0 for it in self.client.batch_put_from(keys, *self._spans(blocks))]
+
+    @staticmethod
+    def _offload(disk_bytes: int) -> dict[str, Any]:
+        """Configures the SSD tier, and returns its arguments of `setup`."""
+        settings = {
+            "TOTAL_SIZE_LIMIT_BYTES": 2 * disk_bytes,
+            "BUCKET_MAX_TOTAL_SIZE": disk_bytes,
+            "BUCKET_EVICTION_POLICY": "fifo",
+            # It writes once per heartbeat, and the default of 10 s is too long for a replay that runs faster than time.
+            "HEARTBEAT_INTERVAL_SECONDS": 1,
+        }
+        os.environ.update({f"MOONCAKE_OFFLOAD_{name}": str(value) for name, value in settings.items()})
+        os.mkdir("offload")
+        return {"enable_ssd_offload": True, "ssd_offload_path": os.path.abspath("offload")}
 
     @staticmethod
     def _spans(blocks: Sequence[Any]) -> tuple[list[int], list[int]]:

@@ -31,10 +31,11 @@ pub(crate) struct DeployArgs {
 /// The PyPI packages that validate manifests and run compose files.
 const PACKAGES: [&str; 2] = ["kubernetes-validate==1.37.0", "podman-compose==1.6.0"];
 /// The name of each rendered file, and its folder in deploy/kubernetes.
-const OVERLAYS: [(&str, &str); 5] = [
+const OVERLAYS: [(&str, &str); 6] = [
     ("example", "overlays/example"),
     ("rdma", "overlays/rdma"),
     ("encrypted", "overlays/encrypted"),
+    ("disk-tier", "overlays/disk-tier"),
     ("gateway", "gateway"),
     ("admin", "admin"),
 ];
@@ -125,8 +126,10 @@ fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(
         let mut validate = Command::new(tools.join("bin/kubernetes-validate"));
         execute("kubernetes-validate", validate.args(["--strict", "--quiet"]).arg(&path))?;
     }
-    let mut nodes = Command::new(tools.join("bin/python"));
-    nodes.arg(work.join("kubernetes/try_nodes.py")).arg(work.join("example.yaml")).arg(binaries);
-    execute("deploy/kubernetes/try_nodes.py", &mut nodes)?;
+    for rendered in ["example.yaml", "disk-tier.yaml"] {
+        let mut nodes = Command::new(tools.join("bin/python"));
+        nodes.arg(work.join("kubernetes/try_nodes.py")).arg(work.join(rendered)).arg(binaries);
+        execute("deploy/kubernetes/try_nodes.py", &mut nodes)?;
+    }
     Ok(())
 }
