@@ -61,6 +61,8 @@ async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_del
     for number in 1..24 {
         assert_eq!(found(number).await, number > 2, "{number}");
     }
+    let health = cluster.raft_admin(&["health"]).await.stdout;
+    assert!(health.contains("the disk tier of data node 101 has recently lost 1 damaged value"), "{health}");
 }
 
 #[tokio::test]

@@ -114,6 +114,11 @@ impl TierCalls {
                 }
             }
         }
+        // A record that the ring has overwritten is lost, but not damaged.
+        let damaged = lost.iter().filter(|index| wanted[**index as usize].0 >= ring.span().start).count();
+        if damaged > 0 {
+            tier.record_damage(damaged);
+        }
         metrics::loaded(
             frames.iter().zip(&written).filter(|(_, it)| it.is_some()).map(|(it, _)| it.bytes()).sum(),
             lost.len(),

@@ -44,6 +44,8 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 /// The pause before a failed or foreign disk is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+/// Damage is reported until none has been found for this long.
+const DAMAGE_REPORTED_FOR: Duration = Duration::from_secs(3600);
 /// A stopping node no longer waits once no leader has had work for it for this long.
 const STOP_SILENCE: Duration = Duration::from_secs(4);
 
@@ -62,10 +64,18 @@ struct Shared {
     /// When each operation in flight began, by a random number.
     running: BTreeMap<u64, Instant>,
     last_write: Instant,
+    /// The values that loads have found damaged since the last quiet period, and when they found the last.
+    damage: Option<(usize, Instant)>,
     /// Not 0 once the node is stopping.
     stop: u64,
     /// The shards that have nothing more to write before the stop, and the number of all shards.
     spilled: (BTreeSet<u32>, usize),
+}
+
+impl Shared {
+    fn recent_damage(&self) -> Option<usize> {
+        self.damage.filter(|(_, last)| last.elapsed() < DAMAGE_REPORTED_FOR).map(|(values, _)| values)
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the only use of the wall clock: all nodes renew their budgets together")]
@@ -80,6 +90,7 @@ impl DiskTier {
             budget: Budget::new(config.size_bytes, config.writes_per_day, wall_seconds()),
             running: BTreeMap::new(),
             last_write: Instant::now(),
+            damage: None,
             stop: 0,
             spilled: (BTreeSet::new(), usize::MAX),
         };
@@ -139,6 +150,15 @@ impl DiskTier {
         shared.ring = Err((state, why));
     }
 
+    fn record_damage(&self, values: usize) {
+        let mut shared = self.shared.lock();
+        let earlier = shared.recent_damage();
+        if earlier.is_none() {
+            tracing::warn!(folder = %self.config.folder.display(), values, "values in the disk tier are damaged, and miss");
+        }
+        shared.damage = Some((earlier.unwrap_or(0) + values, Instant::now()));
+    }
+
     fn ring(&self) -> Result<Arc<Ring>, Refusal> {
         self.shared.lock().ring.clone().map_err(|_| refusals::not_ready("the disk tier is not open", 1_000))
     }
@@ -183,6 +203,9 @@ impl DiskTier {
                 let span = ring.span();
                 (status.id, status.tail, status.head, status.frame_bytes_max) =
                     (ring.id, span.start, span.end, ring.frame_bytes_max());
+                if let Some(values) = shared.recent_damage() {
+                    status.problem = format!("{values} damaged {}", if values == 1 { "value" } else { "values" });
+                }
                 match (is_slow, ring.is_full()) {
                     (true, _) => State::Slow,
                     (false, true) => State::Full,

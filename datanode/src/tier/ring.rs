@@ -67,6 +67,7 @@ pub(super) struct Ring {
     disk: Arc<dyn Disk>,
     pool: Pool,
     key: Option<Arc<DataKey>>,
+    owner: (ClusterUuid, NodeId),
     pub(super) id: u64,
     shape: Shape,
     /// Locked during an append.
@@ -111,6 +112,7 @@ impl Ring {
             disk,
             pool,
             key,
+            owner,
             id: label.id,
             shape,
             head: AtomicU64::new(label.next_segment * segment_bytes),
@@ -137,9 +139,14 @@ impl Ring {
         self.shape.segment_bytes - RECORD_ALIGN
     }
 
-    /// Fails if the folder was removed or replaced.
+    /// Fails if the folder was removed, replaced or emptied, or if the next start could not read its label.
     pub(super) fn check_folder(&self) -> io::Result<()> {
-        self.disk.check_folder()
+        self.disk.check_folder()?;
+        match find_label(&*self.disk, &self.pool, self.owner) {
+            Ok(Some(label)) if label.id == self.id => Ok(()),
+            Err(OpenError::Io(error)) => Err(error),
+            _ => Err(io::Error::other("its file ring was removed or changed while the node ran")),
+        }
     }
 
     /// Frees buffers that were not used since the last call.
@@ -228,6 +235,8 @@ impl Ring {
 
     /// Moves the head to the next segment whose file exists or can be allocated.
     fn begin_segment(&self, label: &mut Label) -> io::Result<()> {
+        // A new label must not hide that the folder was emptied.
+        self.check_folder()?;
         let Shape { segment_bytes, segments, .. } = self.shape;
         let mut number = label.next_segment;
         while let Err(error) = self.disk.resize(&self.locate(number * segment_bytes).0, segment_bytes) {

@@ -109,8 +109,11 @@ fn segments_without_a_readable_label_are_left_alone() {
         [|disk| disk.remove("ring").unwrap(), |disk| disk.edit("ring", |bytes| bytes[20] ^= 1)];
     for damage in damages {
         let disk = SimDisk::new(1);
-        append(&open(&disk, None), 0);
+        let ring = open(&disk, None);
+        append(&ring, 0);
+        ring.check_folder().unwrap();
         damage(&disk);
+        assert!(ring.check_folder().is_err());
         let before = disk.list().unwrap();
         let opened = Ring::open(Arc::new(disk.clone()), OWNER, SIZE, None);
         assert!(matches!(opened, Err(OpenError::Foreign(why)) if why.contains("file ring")));

@@ -52,12 +52,7 @@ async fn inject(cluster: &Cluster, node: &DataNode, kind: u64) {
         }
         8 | 9 => {
             node.event("flipped bits");
-            let in_label = sim::chance(200);
-            node.flip_bits(in_label);
-            if in_label {
-                // Only a start reads the label.
-                node.kill();
-            }
+            node.flip_bits(sim::chance(200));
         }
         10..=12 => node.save_image(),
         13 | 14 => {

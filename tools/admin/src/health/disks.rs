@@ -13,11 +13,16 @@ pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace])
 pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref()?;
     let fault = match disk.state() {
+        State::Working if !disk.problem.is_empty() => {
+            format!("has recently lost {}: unless its machine has lost power, test the drive", disk.problem)
+        }
         State::Opening | State::Working => return None,
         State::Full => "is smaller than cache.size, because its file system is full: free some space".to_owned(),
         State::Slow => "does not answer in time, so its values miss: check the drive and its load".to_owned(),
         State::Failed => format!("has failed, so its values miss: {}; check the drive and cache.folder", disk.problem),
-        State::Foreign => format!("is not used: {}; mount the right disk, or empty cache.folder", disk.problem),
+        State::Foreign => {
+            format!("is not used: {}; mount the right disk, or delete the files ring and segment-* there", disk.problem)
+        }
     };
     Some(format!("the disk tier of data node {} {fault}", node.node))
 }
