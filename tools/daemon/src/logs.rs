@@ -17,8 +17,9 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Default filter of daemons. openraft's lower levels are useful only to developers.
-pub const DAEMON: &str = "info,openraft=error";
+/// Default filter of daemons. openraft's lower levels are useful only to developers. Its `raft_inner` logs each request
+/// that meets a stopping group, although the caller gets that error too.
+pub const DAEMON: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 /// Default filter of commands, which print their errors themselves.
 pub const COMMAND: &str = "off";
 

@@ -23,6 +23,9 @@ use std::process::ExitCode;
 /// The prefix of error messages.
 const PROGRAM: &str = "quarry";
 
+/// How long the exit waits for abandoned blocking work. A name lookup cannot be cancelled, and may hang for a minute.
+const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -47,7 +50,11 @@ pub fn main() -> ExitCode {
         quarry_fabric::keep_freed_memory(few_processors());
     }
     let result = match runtime(is_gateway) {
-        Ok(runtime) => runtime.block_on(Box::pin(run(command, cli.log_format, cli.output))),
+        Ok(runtime) => {
+            let result = runtime.block_on(Box::pin(run(command, cli.log_format, cli.output)));
+            runtime.shutdown_timeout(EXIT_TIMEOUT);
+            result
+        }
         Err(error) => Err(Failure::error(error)),
     };
     match result {

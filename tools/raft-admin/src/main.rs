@@ -149,7 +149,12 @@ fn main() -> ExitCode {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
-        Ok(runtime) => runtime.block_on(Box::pin(run(cli.command, cli.output))),
+        Ok(runtime) => {
+            let result = runtime.block_on(Box::pin(run(cli.command, cli.output)));
+            // An abandoned name lookup cannot be cancelled, and may hang for a minute.
+            runtime.shutdown_timeout(Duration::from_secs(1));
+            result
+        }
         Err(error) => Err(error.into()),
     };
     match result {
