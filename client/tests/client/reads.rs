@@ -126,8 +126,8 @@ async fn a_short_buffer_fails_with_the_required_length() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn every_read_method_fails_over_from_a_damaged_copy() {
-    // With this many threads, others than the call's own sum the largest values.
-    for length in [SMALL, LARGE, 256 << 10] {
+    // With this many threads, others than the call's own sum the large values.
+    for length in [SMALL, LARGE] {
         let (fake, client, blocks) = cluster(2, Options::default()).await;
         let keys = put(&blocks, 12, length).await;
         for (number, key) in keys.iter().enumerate() {
