@@ -48,6 +48,7 @@ from fleet.trace import Request
 
 CALL_BYTES = 32 * MIB
 LOOKUP_KEYS = 400
+EVICTION_SECONDS = 10
 # A block's content starts at one of this many offsets of the source.
 OFFSETS = 1 << 20
 MOONCAKE_LEASE_MS, MOONCAKE_LEASE_MS_MIN = 10_000, 2000
@@ -111,6 +112,9 @@ class Replay:
         def survey() -> tuple[int, int]:
             return self.held(requests), sum(self.load_prefix(self.engines[0], keys) for keys in prompts)
 
+        # A survey leases every block, so eviction frees more memory for as long as it expects further stores.
+        survey()
+        time.sleep(EVICTION_SECONDS)
         blocks, hits = survey()
         self.cluster.kill(FIRST_NODE)
         blocks_left, hits_left = survey()

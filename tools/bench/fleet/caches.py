@@ -78,6 +78,7 @@ class Mooncake:
         settings = {
             "TOTAL_SIZE_LIMIT_BYTES": 2 * disk_bytes,
             "BUCKET_MAX_TOTAL_SIZE": disk_bytes,
+            # On the trace of conversations, this gives slightly more hits than "lru".
             "BUCKET_EVICTION_POLICY": "fifo",
             # It writes once per heartbeat, and the default of 10 s is too long for a replay that runs faster than time.
             "HEARTBEAT_INTERVAL_SECONDS": 1,
