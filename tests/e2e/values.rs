@@ -1,20 +1,13 @@
 //! Single values: written, replaced, deleted, read back, and the limits of keys and values.
 
-use quarry_client::{CallError, DeleteError, GetError, Options, PutError, PutMode, Refusal};
-use quarry_tests::{
-    Seed, TestCluster,
-    calls::CallFailure,
-    cluster::{create_namespace, fresh_name},
-    raw::{CopyLocation, Granted},
-    seed::pattern,
-    shared, soon,
-};
+use quarry_client::{CallError, DeleteError, GetError, Options, PutError, PutMode};
+use quarry_tests::{Seed, TestCluster, cluster::create_namespace, seed::pattern, shared, soon, wait::TIMEOUT};
 use quarry_wire::{
     frame::header_bytes,
     limits::{EXTENT_BYTES, KEY_BYTES_MAX, extent_bytes},
 };
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{MissedTickBehavior, interval};
 
 #[tokio::test]
 async fn a_value_is_read_back_as_it_was_written_from_two_copies() {
@@ -199,52 +192,31 @@ async fn closed_client_returns_closed() {
 
 #[tokio::test]
 async fn regranting_an_idle_slab_keeps_the_lane_of_its_writer() {
-    let cluster = TestCluster::start_with(|spec| spec.region_bytes = vec![64 << 20]).await;
-    let client = cluster.client_with(Options { idle: Duration::from_secs(2), ..Options::default() }).await;
-    let blocks = create_namespace(&client, 2, None).await;
+    let cluster = TestCluster::start_small(1, 64 << 20).await;
+    let client =
+        cluster.client_with(Options { idle: Duration::from_secs(2), timeout: TIMEOUT, ..Options::default() }).await;
+    let blocks = create_namespace(&client, 1, None).await;
     // Two slabs share a lane. One goes idle and another writer arms its space, while puts continue on the second.
     let raw = cluster.raw().await;
     let namespace = blocks.info().id;
-    let key = fresh_name("small");
-    blocks.put(&key, vec![1; 4 << 10]).await.unwrap();
-    let small = raw.copies(namespace, &key).await;
-    let mut written = Instant::now();
-    blocks.put_with("large", vec![0; 64 << 10], PutMode::Replace).await.unwrap();
-    let mut taken: Vec<Granted> = Vec::new();
-    soon("another writer has the idle slab's space", async || {
-        // Write often enough to keep the slab open, but not so often that its slots run out.
-        if written.elapsed() > Duration::from_millis(500) {
-            written = Instant::now();
-            blocks.put_with("large", vec![0; 64 << 10], PutMode::Replace).await.unwrap();
-        }
-        if !client.stats().control_calls.contains_key("Seal") {
-            return None;
-        }
-        let granted = match raw.take(namespace, 4 << 20, Duration::from_secs(20)).await {
-            Ok(granted) => granted,
-            Err(CallFailure::Refused(Refusal::NoSpace(_))) => return None,
-            Err(other) => panic!("{other:?}"),
-        };
-        let overlaps = granted.grant.holders.iter().any(|holder| {
-            let span = granted.grant.span(holder);
-            let behind =
-                |copy: &&CopyLocation| copy.region == holder.region && span.contains(&(copy.offset + (8 << 10)));
-            small.iter().find(behind).is_some()
-        });
-        taken.push(granted);
-        overlaps.then_some(())
+    blocks.put("small", vec![1; 4 << 10]).await.unwrap();
+    let unused = raw.copies(namespace, "small").await[0].offset + (8 << 10);
+    let put = async |byte| blocks.put_with("large", vec![byte; 64 << 10], PutMode::Replace).await.unwrap();
+    // Often enough to keep the second slab open, but not so often that its slots run out.
+    let mut pace = interval(Duration::from_millis(500));
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    soon("the idle slab is sealed", async || {
+        pace.tick().await;
+        put(0).await;
+        client.stats().control_calls.contains_key("Seal").then_some(())
     })
     .await;
-    let overlapping = taken.pop().unwrap();
+    // No put runs meanwhile, or the client could take that space itself.
+    let overlapping = raw.take_until(namespace, |grant| grant.span(&grant.holders[0]).contains(&unused)).await;
     raw.arm_all(&overlapping).await;
-    // Free memory for the client's next slab.
-    for granted in &taken {
-        raw.seal(granted, 0).await.unwrap();
-    }
-    for round in 1..4_u8 {
-        let bytes = vec![round; 64 << 10];
-        blocks.put_with("large", bytes.clone(), PutMode::Replace).await.unwrap();
-        assert!(blocks.get("large").await.unwrap().unwrap().bytes == bytes);
+    for round in 1..4 {
+        put(round).await;
+        assert!(blocks.get("large").await.unwrap().unwrap().bytes == vec![round; 64 << 10]);
     }
     raw.seal(&overlapping, 0).await.unwrap();
     assert_eq!(client.stats().lost_lane_writes, 0);

@@ -11,9 +11,9 @@ use quarry_tests::{
     calls::refusal,
     cluster::create_namespace,
     raw::{Armed, GrantParams, Granted, RawWriter, reader},
-    shared, soon,
+    shared,
 };
-use quarry_wire::{ids::NamespaceId, region::RegionRecord};
+use quarry_wire::{grant::Grant, ids::NamespaceId, region::RegionRecord};
 use std::time::Duration;
 
 /// Long enough for a refusal to arrive, and short enough that a silently dropped write does not stall the suite.
@@ -150,32 +150,17 @@ async fn write_key_works_only_on_its_own_lane() {
     other.works().await;
 }
 
-/// A cluster whose memory [`overlapping`] exhausts well within [`TTL`]. Without eviction, no refusal waits for it.
+/// A cluster whose memory [`overlapping`] exhausts quickly.
 async fn small_cluster() -> TestCluster {
     TestCluster::start_small(1, 64 << 20).await
 }
 
-/// Returns a grant that overlaps `earlier` at [`NODE`]. `earlier` must be sealed. The planner reuses the space of
-/// recently ended grants last, so this takes all other space first.
+/// Returns a grant that overlaps `earlier` at [`NODE`]. `earlier` must be sealed.
 async fn overlapping(raw: &RawWriter, earlier: &Granted) -> Granted {
-    let span = earlier.grant.span(earlier.grant.holder(NODE).unwrap());
-    let namespace = earlier.grant.namespace;
-    let mut others = Vec::new();
-    let next = soon("the space is granted again", async || {
-        let next = raw.take(namespace, 4 << 20, TTL).await.unwrap();
-        let found = next.grant.span(next.grant.holder(NODE).unwrap());
-        if found.start < span.end && span.start < found.end {
-            return Some(next);
-        }
-        others.push(next);
-        None
-    })
-    .await;
-    // Release the other grants: with all memory granted, values are evicted as soon as they are committed.
-    for other in &others {
-        raw.seal(other, 0).await.unwrap();
-    }
-    next
+    let span_of = |grant: &Grant| grant.span(grant.holder(NODE).unwrap());
+    let span = span_of(&earlier.grant);
+    raw.take_until(earlier.grant.namespace, |next| span_of(next).start < span.end && span.start < span_of(next).end)
+        .await
 }
 
 fn arm_refused(found: Refusal) -> Reason {

@@ -18,6 +18,7 @@ use quarry_wire::{
     frame,
     grant::Grant,
     ids::{GrantId, Incarnation, NamespaceId, NodeId, RegionId, SlotIndex, WriterId},
+    limits::GRANT_TTL_MAX,
     region::RegionRecord,
     signed::Signed,
     version::HybridClock,
@@ -183,6 +184,30 @@ impl RawWriter {
             }
         }
         self.grant(&params(4096)).await
+    }
+
+    /// Returns a grant of which `is_wanted` holds. The planner reuses the space of recently ended grants last, so this
+    /// takes all other space first, and returns it afterwards. The cluster must not evict, or each refusal waits for that.
+    ///
+    /// # Panics
+    /// If no such grant comes in time.
+    pub async fn take_until(&self, namespace: NamespaceId, is_wanted: impl Fn(&Grant) -> bool) -> Granted {
+        let mut others = Vec::new();
+        let wanted = soon("the space is granted again", async || {
+            loop {
+                match self.take(namespace, 4 << 20, GRANT_TTL_MAX).await {
+                    Ok(granted) if is_wanted(&granted.grant) => return Some(granted),
+                    Ok(other) => others.push(other),
+                    Err(CallFailure::Refused(Refusal::NoSpace(_))) => return None,
+                    Err(failure) => panic!("{failure:?}"),
+                }
+            }
+        })
+        .await;
+        for other in &others {
+            self.seal(other, 0).await.expect("an open grant can be sealed");
+        }
+        wanted
     }
 
     /// Arms a grant at a holder.
