@@ -212,6 +212,22 @@ async fn cache_scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<Clien
     local.run_until(phases).await;
 }
 
+/// Runs `data_faults` until the time that it is given, beside faults of the meta nodes or, without Raft, lost calls.
+pub(crate) async fn inject_with_data_faults(
+    world: &Rc<World>,
+    profile: FaultProfile,
+    data_faults: impl AsyncFnOnce(Instant),
+) {
+    let end = Instant::now() + FAULT_DURATION;
+    if world.has_raft() {
+        tokio::join!(chaos::inject_faults(world, profile, end), data_faults(end));
+    } else {
+        world.lost_per_mille.replace(20);
+        data_faults(end).await;
+        world.lost_per_mille.replace(0);
+    }
+}
+
 /// Lets the healed cluster recover, stops the clients, and checks their memory, grants and commits.
 pub(crate) async fn finish_clients(world: &Rc<World>, log: &Rc<ClientLog>, clients: Vec<JoinHandle<()>>) {
     recover(world).await;

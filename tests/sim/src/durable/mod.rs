@@ -28,10 +28,10 @@ mod store;
 mod values;
 
 use crate::{
-    chaos::{FaultProfile, inject_faults},
+    chaos::FaultProfile,
     client::{Client, ClientLog},
     meta::Meta,
-    run::{self, FAULT_DURATION},
+    run,
     world::World,
 };
 use client::DurableClient;
@@ -43,10 +43,7 @@ use quarry_meta_state::{
 use quarry_raft::sim;
 use quarry_wire::grant::Class;
 use std::{rc::Rc, time::Duration};
-use tokio::{
-    task::spawn_local,
-    time::{Instant, timeout},
-};
+use tokio::{task::spawn_local, time::timeout};
 
 const CLIENTS: u8 = 3;
 
@@ -71,14 +68,7 @@ async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog
         Err(why) => return world.checks.violation(format!("bootstrap failed: {why}")),
     };
     let clients = (1..=CLIENTS).map(|number| spawn_local(DurableClient::new(number, &cluster, log).work())).collect();
-    let end = Instant::now() + FAULT_DURATION;
-    if world.has_raft() {
-        tokio::join!(inject_faults(world, profile, end), chaos::inject_faults(&cluster, end));
-    } else {
-        world.lost_per_mille.replace(20);
-        chaos::inject_faults(&cluster, end).await;
-        world.lost_per_mille.replace(0);
-    }
+    run::inject_with_data_faults(world, profile, async |end| chaos::inject_faults(&cluster, end).await).await;
     run::finish_clients(world, log, clients).await;
     settle::check_copies(&cluster).await;
     let mut reader = DurableClient::new(CLIENTS + 1, &cluster, log);

@@ -17,9 +17,9 @@ mod leader;
 mod node;
 
 use crate::{
-    chaos::{FaultProfile, inject_faults},
+    chaos::FaultProfile,
     client::{Client, ClientLog},
-    run::{self, FAULT_DURATION},
+    run,
     world::World,
 };
 use client::TierClient;
@@ -29,7 +29,7 @@ use quarry_meta_state::{directory::Policy, shard::ShardCommand};
 use quarry_raft::sim;
 use quarry_wire::{grant::Class, ids::NodeId};
 use std::{rc::Rc, sync::Arc};
-use tokio::{task::spawn_local, time::Instant};
+use tokio::task::spawn_local;
 
 const CLIENTS: u8 = 3;
 const DATA_NODES: [u64; 2] = [11, 12];
@@ -61,14 +61,7 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
     for shard in World::shards() {
         tasks.push(spawn_local(leader::run(Rc::clone(&cluster), shard)));
     }
-    let end = Instant::now() + FAULT_DURATION;
-    if world.has_raft() {
-        tokio::join!(inject_faults(world, profile, end), chaos::inject_faults(&cluster, end));
-    } else {
-        world.lost_per_mille.replace(20);
-        chaos::inject_faults(&cluster, end).await;
-        world.lost_per_mille.replace(0);
-    }
+    run::inject_with_data_faults(world, profile, async |end| chaos::inject_faults(&cluster, end).await).await;
     run::finish_clients(world, log, tasks).await;
     for (key, operations) in log.operations.borrow().iter() {
         if let Err(why) = history::check(operations) {
