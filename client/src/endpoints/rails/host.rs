@@ -131,3 +131,19 @@ fn routed_address(peer: IpAddr) -> Option<IpAddr> {
     socket.connect((peer, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(name: &str) -> Option<String> {
+        LocalRails::new(Some(vec![name.to_owned()]), &Options::default()).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_rail_must_exist_on_this_host_and_so_must_its_card() {
+        assert_eq!(refusal("tcp:lo"), None);
+        assert!(refusal("no-such-link").is_some_and(|why| why.contains("match an address of this host")));
+        assert_eq!(refusal("verbs:lo").is_some_and(|why| why.contains("has no RDMA card")), !*HAS_CARD);
+    }
+}
