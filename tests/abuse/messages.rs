@@ -310,6 +310,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         tally,
         seen,
         repeats_below: 2,
+        were_loading: 2,
     };
     send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
     let (renew, release) = (pins.clone(), pins);

@@ -168,6 +168,7 @@ impl Index {
             tally: cargo.tally,
             seen: session.control.view().read().seen(),
             repeats_below: u32::MAX,
+            were_loading: 0,
         };
         // One call waits only briefly for values on disk. A long budget waits for as long as their number falls.
         let (sent, mut reply) = loop {
@@ -182,7 +183,7 @@ impl Index {
             if !(1..request.repeats_below).contains(&reply.loading) {
                 break (sent, reply);
             }
-            request.repeats_below = reply.loading;
+            (request.repeats_below, request.were_loading) = (reply.loading, reply.loading);
         };
         cargo.tally = None;
         cargo.releases.retain(|_| !reply.released);

@@ -128,7 +128,12 @@ impl DiskTier {
                     break self.shared.lock().ring = Err((State::Opening, String::new()));
                 }
                 ring.trim();
-                drop(self.operate(Instant::now() + CHECK_PERIOD, move || ring.check_folder()).await);
+                drop(
+                    self.operate(Instant::now() + CHECK_PERIOD, move || {
+                        ring.check_folder().and_then(|()| ring.check_room())
+                    })
+                    .await,
+                );
                 sleep(CHECK_PERIOD).await;
             }
         }
@@ -203,9 +208,7 @@ impl DiskTier {
                 let span = ring.span();
                 (status.id, status.tail, status.head, status.frame_bytes_max) =
                     (ring.id, span.start, span.end, ring.frame_bytes_max());
-                if let Some(values) = shared.recent_damage() {
-                    status.problem = format!("{values} damaged {}", if values == 1 { "value" } else { "values" });
-                }
+                status.damaged_values = shared.recent_damage().unwrap_or(0) as u64;
                 match (is_slow, ring.is_full()) {
                     (true, _) => State::Slow,
                     (false, true) => State::Full,

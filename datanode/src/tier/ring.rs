@@ -78,6 +78,8 @@ pub(super) struct Ring {
     tail: AtomicU64,
     /// Whether a segment was skipped in the last lap, because the file system had no room for it.
     is_full: AtomicBool,
+    /// Whether the file system has too little room for the segments that the first lap has yet to allocate.
+    lacks_room: AtomicBool,
 }
 
 impl Ring {
@@ -119,6 +121,7 @@ impl Ring {
             tail: AtomicU64::new(label.next_segment.saturating_sub(segments) * segment_bytes),
             label: Mutex::new(label),
             is_full: AtomicBool::new(false),
+            lacks_room: AtomicBool::new(false),
         })
     }
 
@@ -127,8 +130,9 @@ impl Ring {
         self.tail.load(Ordering::SeqCst)..self.head.load(Ordering::SeqCst)
     }
 
+    /// Whether the ring cannot have its whole size.
     pub(super) fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
+        self.is_full.load(Ordering::Relaxed) || self.lacks_room.load(Ordering::Relaxed)
     }
 
     pub(super) fn key(&self) -> Option<&DataKey> {
@@ -147,6 +151,15 @@ impl Ring {
             Err(OpenError::Io(error)) => Err(error),
             _ => Err(io::Error::other("its file ring was removed or changed while the node ran")),
         }
+    }
+
+    /// Lets [`is_full`](Self::is_full) report a file system that is too small, long before the ring has filled it.
+    pub(super) fn check_room(&self) -> io::Result<()> {
+        let Shape { segment_bytes, segments, .. } = self.shape;
+        let unallocated = segments.saturating_sub(self.span().end.div_ceil(segment_bytes)) * segment_bytes;
+        let lacks_room = unallocated > 0 && unallocated > self.disk.space()?.available_bytes;
+        self.lacks_room.store(lacks_room, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Frees buffers that were not used since the last call.

@@ -104,6 +104,21 @@ fn a_full_file_system_makes_the_ring_smaller_and_a_foreign_one_is_left_alone() {
 }
 
 #[test]
+fn a_file_system_that_is_too_small_is_reported_before_it_is_full() {
+    let disk = SimDisk::new(1);
+    let ring = open(&disk, None);
+    let is_reported_at = |bytes| {
+        disk.set_size(bytes);
+        ring.check_room().unwrap();
+        ring.is_full()
+    };
+    assert!(is_reported_at(SIZE - 1));
+    (0..).find(|number| append(&ring, *number).0 >= SIZE / 2).unwrap();
+    assert!(is_reported_at(SIZE - 1));
+    assert!(!is_reported_at(SIZE + 4096), "the ring's own files count as room");
+}
+
+#[test]
 fn segments_without_a_readable_label_are_left_alone() {
     let damages: [fn(&SimDisk); 2] =
         [|disk| disk.remove("ring").unwrap(), |disk| disk.edit("ring", |bytes| bytes[20] ^= 1)];

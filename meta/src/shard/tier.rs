@@ -33,16 +33,36 @@ impl TierWork {
     }
 }
 
+/// The place of a call among the calls of one lookup. The default is a single call.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Repeats {
+    /// The caller asks again if some values are late, but fewer than this.
+    pub(crate) below: usize,
+    /// The values that were late in the call before this one, or 0 in the first.
+    pub(crate) were_late: usize,
+}
+
+impl Repeats {
+    /// What a call adds to the counts of memory, disk and late, so that all calls together count each value once.
+    fn count(self, resident: usize, loaded: usize, late: usize) -> [usize; 3] {
+        let missed = if (1..self.below).contains(&late) { 0 } else { late };
+        match self.were_late {
+            0 => [resident, loaded, missed],
+            were_late => [0, were_late.saturating_sub(late).min(resident + loaded), missed],
+        }
+    }
+}
+
 impl HostedShard {
     /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `patience`.
-    /// Returns the number that are late if it is below `repeats_below`, in which case the caller asks again, and else 0.
+    /// Returns the number that are late if the caller will ask again, and else 0.
     pub(crate) async fn load_from_disk(
         &self,
         namespace: NamespaceId,
         keys: &[Key],
         is_wanted: impl Fn(u64) -> bool,
         patience: Duration,
-        repeats_below: usize,
+        repeats: Repeats,
     ) -> usize {
         let in_memory =
             |state: &Shard, keys: &[Key]| keys.iter().filter(|key| state.place_of(namespace, key).is_some()).count();
@@ -62,10 +82,22 @@ impl HostedShard {
             loaded = self.hosted.read(|state| in_memory(state, &on_disk));
         }
         let late = on_disk.len() - loaded;
-        let is_repeated = (1..repeats_below).contains(&late);
-        // The last call counts what the earlier ones have loaded as found in memory.
-        let (resident, missed) = if is_repeated { (0, 0) } else { (resident, late) };
-        self.meters(namespace).inspect(|meters| meters.found_by_tier(resident, loaded, missed));
+        let [memory, disk, missed] = repeats.count(resident, loaded, late);
+        self.meters(namespace).inspect(|meters| meters.found_by_tier(memory, disk, missed));
         late - missed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_calls_of_one_lookup_count_each_value_once() {
+        assert_eq!(Repeats::default().count(3, 2, 5), [3, 2, 5]);
+        // Of ten values, three are in memory. One arrives between the first two calls, and one never does.
+        assert_eq!(Repeats { below: usize::MAX, were_late: 0 }.count(3, 2, 5), [3, 2, 0]);
+        assert_eq!(Repeats { below: 5, were_late: 5 }.count(6, 3, 1), [0, 4, 0]);
+        assert_eq!(Repeats { below: 1, were_late: 1 }.count(9, 0, 1), [0, 0, 1]);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
         messages::millis_u32,
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
-    shard::{HostedShard, read_leases},
+    shard::{HostedShard, read_leases, tier::Repeats},
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
@@ -79,7 +79,8 @@ pub(crate) async fn lookup(
         // A caller without a pin is about to store, and reads only manifests.
         let is_wanted = |bytes| duration.is_some() || request.manifest_bytes == Some(bytes);
         let patience = deadline.saturating_duration_since(Instant::now()) / 4;
-        let loading = shard.load_from_disk(namespace, &keys, is_wanted, patience, request.repeats_below as usize).await;
+        let repeats = Repeats { below: request.repeats_below as usize, were_late: request.were_loading as usize };
+        let loading = shard.load_from_disk(namespace, &keys, is_wanted, patience, repeats).await;
         if loading > 0 {
             return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
         }

@@ -17,7 +17,7 @@ use crate::{
         messages::millis_u32,
         validate::{check_readable, key_of_shard, pin_duration, request_id},
     },
-    shard::{HostedShard, loads::Demand},
+    shard::{HostedShard, loads::Demand, tier::Repeats},
 };
 use quarry_meta_state::{
     Shard,
@@ -70,7 +70,8 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
-    shard.load_from_disk(namespace, &keys, |_| true, deadline.saturating_duration_since(Instant::now()) / 4, 0).await;
+    let patience = deadline.saturating_duration_since(Instant::now()) / 4;
+    shard.load_from_disk(namespace, &keys, |_| true, patience, Repeats::default()).await;
     let done = match confirm_miss(shard, &command, deadline).await? {
         Some(missed) => missed,
         None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,

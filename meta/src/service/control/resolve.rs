@@ -20,6 +20,7 @@ use crate::{
         read_leases,
         read_leases::Leased,
         recent::RecentLeases,
+        tier::Repeats,
         tree::{Tree, TreeCache},
     },
 };
@@ -60,7 +61,7 @@ pub(crate) async fn resolve(
         let wanted = Duration::from_millis(request.lease_ms.into());
         let left = deadline.saturating_duration_since(Instant::now());
         let patience = if wanted.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted) } / 2;
-        shard.load_from_disk(namespace, &keys, |_| true, patience, 0).await;
+        shard.load_from_disk(namespace, &keys, |_| true, patience, Repeats::default()).await;
         let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
         let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
         if wanted.is_zero() || !reply.items.iter().any(is_unloaded) || !shard.hosted.read(|it| it.is_durable(namespace))

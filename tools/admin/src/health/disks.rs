@@ -1,6 +1,7 @@
 //! Describes a disk tier that does not work as configured.
 
 use quarry_proto::v1::{self, disk_status::State};
+use quarry_tools_common::output::plural;
 
 /// Names the namespaces that a node's disk excludes, but that are not among the `known` ones.
 pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace]) -> Option<String> {
@@ -13,11 +14,14 @@ pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace])
 pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref()?;
     let fault = match disk.state() {
-        State::Working if !disk.problem.is_empty() => {
-            format!("has recently lost {}: unless its machine has lost power, test the drive", disk.problem)
+        State::Working if disk.damaged_values > 0 => {
+            let values = plural(disk.damaged_values, "damaged value");
+            format!("has recently lost {values}: unless its machine has lost power, test the drive")
         }
         State::Opening | State::Working => return None,
-        State::Full => "is smaller than cache.size, because its file system is full: free some space".to_owned(),
+        State::Full => {
+            "has less room than cache.size on its file system: free some space, or lower the size".to_owned()
+        }
         State::Slow => "does not answer in time, so its values miss: check the drive and its load".to_owned(),
         State::Failed => format!("has failed, so its values miss: {}; check the drive and cache.folder", disk.problem),
         State::Foreign => {
