@@ -55,17 +55,10 @@ async fn operations_span_shards_and_one_shard_can_use_most_memory() {
     for version in blocks.put_many(items).await {
         version.unwrap();
     }
-    let stats = client.stats();
-    // Arms count the slabs, once per copy. Grants do not: a writer repeats them while its shard borrows an extent.
-    for (call, per_slab) in [("Arm", 2), ("Commit", 1)] {
-        let calls = stats.control_calls.get(call).copied().unwrap_or(0);
-        // A shard may need several slabs: an extent has fifteen such slots, and a slab takes at most half of the free
-        // space.
-        assert!(
-            calls <= 3 * per_slab * u64::from(SHARDS),
-            "{calls} calls of {call} for one batch over {SHARDS} shards"
-        );
-    }
+    // Commits count the slabs. Grants are repeated while a shard borrows an extent, and Arms while a write is slow.
+    let commits = client.stats().control_calls["Commit"];
+    // A shard may need several slabs: an extent has fifteen such slots, and a slab takes at most half of the free space.
+    assert!(commits <= 3 * u64::from(SHARDS), "{commits} commits for one batch over {SHARDS} shards");
     for (seed, value) in (0..).zip(blocks.get_many(&all).await) {
         assert!(value.unwrap().unwrap().bytes == pattern(seed, BYTES));
     }

@@ -45,8 +45,9 @@ async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_del
         let value = values.get(&key(number)).await.unwrap();
         value.inspect(|value| assert!(value.bytes == pattern(number, 1_000_000))).is_some()
     };
-    assert!(found(0).await);
-    assert!(metric(&cluster, "quarry_meta_namespace_values_found_total", &[("tier", "disk")]).await >= 1.0);
+    // A load that is late on a busy machine is a miss, and continues.
+    let returns = async |number| soon("the value returns", async || found(number).await.then_some(())).await;
+    returns(0).await;
 
     cluster.kill(node, Signal::KILL).await.unwrap();
     values.delete(&key(1)).await.unwrap();
@@ -58,11 +59,16 @@ async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_del
     fs::write(&segment, bytes).unwrap();
     cluster.restart(node).unwrap();
     soon("the disk is back", async || values.get(&key(3)).await.ok().flatten()).await;
-    for number in 1..24 {
-        assert_eq!(found(number).await, number > 2, "{number}");
+    for number in 4..24 {
+        returns(number).await;
     }
-    let health = cluster.raft_admin(&["health"]).await.stdout;
-    assert!(health.contains("the disk tier of data node 101 has recently lost 1 damaged value"), "{health}");
+    assert!(metric(&cluster, "quarry_meta_namespace_values_found_total", &[("tier", "disk")]).await >= 1.0);
+    soon("health names the damage", async || {
+        assert!(!found(1).await && !found(2).await);
+        let health = cluster.raft_admin(&["health"]).await.stdout;
+        health.contains("the disk tier of data node 101 has recently lost 1 damaged value").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -24,8 +24,9 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let Value::Array(rows) = report["rows"].take() else { panic!("no rows: {report}") };
     for row in &rows {
         let number = |name: &str| row[name].as_f64();
-        // A put that waits for neither a slab nor the window has a wait time of zero.
-        let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
+        // A put may wait for neither a slab nor the window, and a tiny run may have a single get, which misses.
+        let may_be_zero = ["/wait", "/hits"].iter().any(|end| row["case"].as_str().unwrap().ends_with(end));
+        let least = if may_be_zero { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
         assert!(
             ["GiB/s", "us", "1/s", "B", "B/B", "% of a core", "%", "CPU s/GiB"]
@@ -37,7 +38,8 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
         }
         match (number("reference_value"), number("ratio")) {
             (Some(reference), Some(ratio)) => {
-                assert!((ratio * reference / number("value").unwrap() - 1.0).abs() < 1e-9, "{row}");
+                let value = number("value").unwrap();
+                assert!((ratio * reference - value).abs() <= 1e-9 * value, "{row}");
                 assert!(!row["reference"].as_str().unwrap().is_empty(), "{row}");
             }
             (None, None) => {}
