@@ -32,6 +32,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(200);
 /// How long the cluster may take to reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// The cases of [`Fleet::inject_fault`].
+const FAULT_DRAWS: u64 = 7;
 
 struct Fleet {
     world: Rc<World>,
@@ -41,7 +43,8 @@ struct Fleet {
     cuts: RefCell<BTreeSet<(u64, RaftNodeId)>>,
 }
 
-pub(crate) async fn scenario(world: &Rc<World>, log: &Rc<ClientLog>) {
+/// The digits of `seed` in base [`FAULT_DRAWS`] choose the first two faults, so a seed has them in every build.
+pub(crate) async fn scenario(world: &Rc<World>, log: &Rc<ClientLog>, seed: u64) {
     let policy = Policy { least: 1, ..Policy::new(Class::Cache, 2) };
     if let Err(why) = bootstrap_with(world, &DATA_NODES, policy).await {
         return world.checks.violation(format!("bootstrap failed: {why}"));
@@ -55,10 +58,11 @@ pub(crate) async fn scenario(world: &Rc<World>, log: &Rc<ClientLog>) {
     }
     let clients = (1..=2).map(|number| spawn_local(Client::new(number, world, log).work(KEYS))).collect();
     let end = Instant::now() + FAULT_DURATION;
+    let mut chosen = [seed, seed / FAULT_DRAWS].map(|it| it % FAULT_DRAWS).into_iter();
     while Instant::now() < end && !world.checks.has_violation() {
         // The longer pauses outlast a new leader's grace, which would hide a needless death.
         sleep(sim::between(TIMEOUT, 3 * TIMEOUT)).await;
-        fleet.inject_fault().await;
+        fleet.inject_fault(chosen.next().unwrap_or_else(|| sim::roll(FAULT_DRAWS))).await;
         fleet.heal().await;
         fleet.check_deaths(&[]);
     }
@@ -122,13 +126,13 @@ impl Fleet {
         self.cuts.borrow_mut().extend(nodes.iter().map(|node| (*node, meta)));
     }
 
-    async fn inject_fault(&self) {
+    async fn inject_fault(&self, draw: u64) {
         let world = &self.world;
         let group = if sim::chance(600) { 0 } else { 1 };
         let leader = world.leader(group).unwrap_or_else(any_node);
         let peer = RaftNodeId((leader.0 + sim::roll(2)) % 3 + 1);
         let mut deaf = vec![leader];
-        let (fault, nodes) = match sim::roll(7) {
+        let (fault, nodes) = match draw {
             0 => ("deaf leader", DATA_NODES.to_vec()),
             1 | 2 => ("partly deaf leader", some_nodes()),
             3 => {

@@ -167,7 +167,7 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
         }
         cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
     } else if scenario == Scenario::Grey {
-        LocalSet::new().run_until(Box::pin(grey::scenario(&world, &log))).await;
+        LocalSet::new().run_until(Box::pin(grey::scenario(&world, &log, seed))).await;
     } else {
         let phases = async {
             if !scenario.has_raft() {

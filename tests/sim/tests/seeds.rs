@@ -19,6 +19,16 @@ fn run_without_violations(scenario: Scenario, seed: u64) -> Report {
     report
 }
 
+/// Runs all `seeds` without violations, and asserts that each of the `events` happens in one of them.
+fn assert_reached(scenario: Scenario, seeds: impl IntoIterator<Item = u64>, events: &[&str]) {
+    let mut missing = events.to_vec();
+    for seed in seeds {
+        let report = run_without_violations(scenario, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+    }
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+}
+
 #[test]
 fn every_invariant_holds_through_crashes_and_partitions() {
     for seed in STANDARD_SEEDS {
@@ -29,26 +39,14 @@ fn every_invariant_holds_through_crashes_and_partitions() {
 
 #[test]
 fn leases_hold_while_cold_slabs_are_reused_at_once() {
-    let mut missing = vec!["cold victim", "leased victim", "eviction in doubt"];
-    for seed in STANDARD_SEEDS {
-        let report = run_without_violations(Scenario::Eviction, seed);
-        missing.retain(|event| !report.coverage.contains_key(*event));
-    }
-    assert!(missing.is_empty(), "no seed reached {missing:?}");
+    assert_reached(Scenario::Eviction, STANDARD_SEEDS, &["cold victim", "leased victim", "eviction in doubt"]);
 }
 
 #[test]
 fn no_memory_is_voided_while_meta_nodes_cannot_hear_data_nodes() {
-    let mut missing = vec!["deaf leader", "partly deaf leader", "two deaf meta nodes", "outage", "declared dead"];
-    // The first two reach every event today. The others are for builds in which they draw other faults.
-    for seed in [12, 15].into_iter().chain(16..60) {
-        let report = run_without_violations(Scenario::Grey, seed);
-        missing.retain(|event| !report.coverage.contains_key(*event));
-        if missing.is_empty() {
-            return;
-        }
-    }
-    panic!("no seed reached {missing:?}");
+    // These seeds begin with the faults 0 and 1, and 3 and 6.
+    let events = ["deaf leader", "partly deaf leader", "two deaf meta nodes", "outage", "declared dead"];
+    assert_reached(Scenario::Grey, [7, 45], &events);
 }
 
 #[test]
@@ -87,7 +85,7 @@ fn durable_values_survive_power_cuts_of_meta_and_data_nodes() {
 
 #[test]
 fn durable_values_survive_every_kind_of_disk_fault() {
-    let mut missing = vec![
+    let events = [
         "absent disk",
         "blackout",
         "cleaning moved pages",
@@ -109,11 +107,7 @@ fn durable_values_survive_every_kind_of_disk_fault() {
         "verified read",
         "waited for the disk",
     ];
-    for seed in 0..12 {
-        let report = run_without_violations(Scenario::Journals, seed);
-        missing.retain(|event| !report.coverage.contains_key(*event));
-    }
-    assert!(missing.is_empty(), "no seed reached {missing:?}");
+    assert_reached(Scenario::Journals, 0..12, &events);
 }
 
 #[test]
@@ -141,28 +135,20 @@ fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin
     let leaders = ["deposed uploader", "paused uploader", "waited for a lease", "request refused as late"];
     let results = ["uploaded", "failed", "conflict", "expired", "tombstone ended", "read of the origin", "cache hit"];
     let vanished = ["vanished with pages", "vanished without pages"];
-    let mut missing = [&origins[..], &faults, &leaders, &results, &vanished].concat();
-    for seed in 0..20 {
-        let report = run_without_violations(Scenario::Objects, seed);
-        missing.retain(|event| !report.coverage.contains_key(*event));
-    }
-    assert!(missing.is_empty(), "no seed reached {missing:?}");
+    let events = [&origins[..], &faults, &leaders, &results, &vanished].concat();
+    assert_reached(Scenario::Objects, 0..20, &events);
 }
 
 #[test]
 fn objects_stay_overwritten_through_every_fault_of_every_origin() {
-    let mut missing = vec![
+    let events = [
         "overwritten",
         "tombstone taken over",
         "waited for an earlier version",
         "replaced in the origin",
         "replaced upload finished",
     ];
-    for seed in 0..12 {
-        let report = run_without_violations(Scenario::Overwrites, seed);
-        missing.retain(|event| !report.coverage.contains_key(*event));
-    }
-    assert!(missing.is_empty(), "no seed reached {missing:?}");
+    assert_reached(Scenario::Overwrites, 0..12, &events);
 }
 
 #[test]
