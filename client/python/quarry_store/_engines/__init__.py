@@ -1,1 +1,5 @@
-"""How the adapters for SGLang and vLLM derive their keys."""
+"""What the adapters for vLLM, SGLang and LMCache need besides the block client.
+
+`releases`, `faults`, `hooks`, `weights` and `fingerprint` serve all engines. For each engine, `*_compat` has the
+differences between its releases, and `*_keys` derives its keys.
+"""

@@ -1,0 +1,45 @@
+"""Keeps an adapter's exceptions away from a running engine, which would end on them."""
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+_LOG_INTERVAL = 10.0
+
+_logger = logging.getLogger("quarry_store")
+
+
+def contained(
+    fallback: Callable[..., Any] = lambda *_, **__: None,
+) -> Callable[[Callable[Parameters, Result]], Callable[Parameters, Result]]:
+    """If the decorated method raises an exception, logs it and returns what `fallback` returns for the same arguments.
+
+    A fault tends to repeat with every request, so each method logs at most once in 10 s.
+    """
+
+    def decorate(method: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
+        count, logged_at = 0, -math.inf
+
+        @wraps(method)
+        def call(*arguments: Parameters.args, **options: Parameters.kwargs) -> Result:
+            nonlocal count, logged_at
+            try:
+                return method(*arguments, **options)
+            except Exception:
+                count += 1
+                if time.monotonic() - logged_at >= _LOG_INTERVAL:
+                    logged_at = time.monotonic()
+                    name = method.__qualname__
+                    _logger.exception("Quarry's adapter failed in %s, counted as a miss (%d so far)", name, count)
+            result: Result = fallback(*arguments, **options)
+            return result
+
+        return call
+
+    return decorate

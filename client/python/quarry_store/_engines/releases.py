@@ -1,0 +1,93 @@
+"""The releases of each engine that its adapter supports, and the check at the engine's start."""
+
+import importlib
+import logging
+import pkgutil
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TypeAlias
+
+from ..errors import ConfigurationError
+
+Release: TypeAlias = tuple[int, ...]
+
+# A checkout without tags reports 0.0.0 or 0.1.devN, whatever its age.
+_UNTAGGED = re.compile(r"0\.0\.0|0\.1\.dev")
+
+_logger = logging.getLogger("quarry_store")
+
+
+@dataclass
+class Engine:
+    """An engine and its tested range. A bound includes its patch releases: (0, 36) covers 0.36.1."""
+
+    name: str
+    package: str
+    oldest: Release
+    newest: Release
+    why_not_older: str
+    """Completes the sentence "Older releases ...", in a refusal."""
+
+    @cached_property
+    def version(self) -> str:
+        """The installed version, as the engine spells it."""
+        return str(getattr(importlib.import_module(self.package), "__version__", "unknown"))
+
+    @cached_property
+    def release(self) -> Release | None:
+        """The numbers of the installed version. None if a build from source does not state them."""
+        numbers = re.match(r"\d+(\.\d+)+", self.version)
+        if numbers is None or _UNTAGGED.match(self.version):
+            return None
+        return tuple(map(int, numbers[0].split(".")))
+
+    def is_before(self, release: Release) -> bool:
+        """Whether the installed release is older than `release`. A build of unknown age counts as new."""
+        return self.release is not None and self.release < release
+
+    @property
+    def is_tested(self) -> bool:
+        if self.release is None or self.is_before(self.oldest):
+            return False
+        return self.release[: len(self.newest)] <= self.newest
+
+    @contextmanager
+    def importing(self, *calls: str) -> Iterator[None]:
+        """Surrounds an adapter's imports. Refuses a release that is too old, or lacks one of them or of `calls`.
+
+        A call is named as in `"package.module:Class.method"`.
+        """
+        if self.is_before(self.oldest):
+            raise self._refusal(f"Older releases {self.why_not_older}.")
+        with self.starting():
+            yield
+            for call in calls:
+                pkgutil.resolve_name(call)
+        if not self.is_tested:
+            _logger.warning(
+                "Quarry is tested with %s %s, but not with %s. It has the calls that the adapter uses, so it starts.",
+                self.name,
+                self._range(),
+                self.version,
+            )
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Surrounds an adapter's start. Names the release if an untested one has changed the adapter's interface."""
+        try:
+            yield
+        except (AttributeError, ImportError, TypeError) as error:
+            if self.is_tested:
+                raise
+            raise self._refusal(f"Its interface has changed: {error}.") from error
+
+    def _refusal(self, reason: str) -> ConfigurationError:
+        return ConfigurationError(
+            f"Quarry does not support {self.name} {self.version}: install {self.name} {self._range()}. {reason}"
+        )
+
+    def _range(self) -> str:
+        return " to ".join(".".join(map(str, bound)) for bound in (self.oldest, self.newest))
