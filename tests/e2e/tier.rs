@@ -59,7 +59,7 @@ async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_del
     fs::write(&segment, bytes).unwrap();
     cluster.restart(node).unwrap();
     soon("the disk is back", async || values.get(&key(3)).await.ok().flatten()).await;
-    for number in 4..24 {
+    for number in 3..24 {
         returns(number).await;
     }
     assert!(metric(&cluster, "quarry_meta_namespace_values_found_total", &[("tier", "disk")]).await >= 1.0);
