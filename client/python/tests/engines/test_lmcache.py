@@ -2,12 +2,13 @@
 
 import json
 import os
+import re
 import select
 import shlex
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,18 +17,23 @@ os.environ["DO_NOT_TRACK"] = "1"
 
 import pytest
 import torch
+from lmcache.v1.distributed import storage_manager
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchHandle, PrefetchTaskSpec
 from lmcache.v1.distributed.config import parse_args
 from lmcache.v1.distributed.serde import AsyncSerdeProcessor, Deserializer, Serializer, register_serde_factory
-from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
+from lmcache.v1.distributed.storage_manager import StorageManager
 from lmcache.v1.memory_management import MemoryObj
 from lmcache.v1.platform import current_device_spec
 from prometheus_client import REGISTRY
 
 from quarry_store import LocalCluster, Namespace
+from quarry_store._engines.lmcache_compat import LMCACHE
+from quarry_store.blocks import BlockClient, Queue
 from quarry_store.errors import ConfigurationError
 from quarry_store.lmcache import QuarryL2Adapter
-from support import MIB, code_blocks, damage, eventually, frozen, nodes, payload
+from support import MIB, code_blocks, damage, eventually, frozen, nodes, payload, run_python
+
+IS_0_5_6 = LMCACHE.is_before((0, 5, 7))
 
 
 def layout(*shape: int, dtype: torch.dtype = torch.bfloat16) -> MemoryLayoutDesc:
@@ -46,14 +52,14 @@ def row(count: int, shape: MemoryLayoutDesc = SMALL, **fields: Any) -> GroupedOb
 
 def content(key: ObjectKey, size: int) -> bytes:
     """Small integers in bfloat16, which survive FP8 and compress."""
-    numbers = torch.frombuffer(bytearray(payload(key, size // 2)), dtype=torch.uint8) % 16
+    numbers = torch.frombuffer(bytearray(payload(key, size // 2)), dtype=torch.uint8) % 8
     return numbers.to(torch.bfloat16).view(torch.uint8).numpy().tobytes()
 
 
 class Server:
     """The storage half of an LMCache server."""
 
-    def __init__(self, *, l1_mib: int = 64, serde: dict[str, str] | None = None, **settings: object) -> None:
+    def __init__(self, *, l1_mib: int = 64, serde: dict[str, Any] | None = None, **settings: object) -> None:
         words = shlex.split(code_blocks("docs/use/engines/lmcache.md", "sh")[0])
         *arguments, text = words[words.index("server") + 1 :]
         adapter = json.loads(text)
@@ -82,7 +88,10 @@ class Server:
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(self.adapter, "pop_completed_store_tasks", observe)
-            self.manager.finish_write(chunks.keys, l1_owners_of(objects))
+            if IS_0_5_6:
+                self.manager.finish_write(chunks.keys)
+            else:
+                self.manager.finish_write(chunks.keys, storage_manager.l1_owners_of(objects))
             [result] = eventually(lambda: results).values()
         return result.is_successful()
 
@@ -158,8 +167,36 @@ def test_servers_share_chunks_only_with_the_same_salt_and_warn_without_one(
     assert start(salt="1").store(row(1))
     assert [start(salt=salt).fetch(row(1)) for salt in (1, "2", None)] == [[1], [0], [0]]
     [warning] = [it.getMessage() for it in caplog.records if it.name == "quarry_store"]
-    assert "LoRA" in warning
-    assert "cache_salt" in warning
+    for word in ("revision", "quantization", "RoPE", "LoRA", "cache_salt"):
+        assert word in warning
+
+
+def test_a_key_without_a_serde_keeps_its_released_form(
+    start: Start, cluster: LocalCluster, namespace: Namespace
+) -> None:
+    [key] = row(1).keys
+    assert start(salt="1").store(row(1))
+    released = f'["lmcache", "qwen", 0, 0, "torch.bfloat16[2, 2, 256, 64]", "", "{key.chunk_hash.hex()}", "1"]'
+    with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
+        assert blocks.lookup([released]).wait().ok == [True]
+
+
+def test_a_field_that_a_newer_release_adds_to_its_keys_separates_chunks(start: Start) -> None:
+    @dataclass(frozen=True)
+    class Key:
+        chunk_hash: bytes
+        model_name: str = "qwen"
+        kv_rank: int = 0
+        object_group_id: int = 0
+        cache_salt: str = ""
+        revision: str = ""
+
+    server = start()
+    assert server.store(row(1))
+    keys = [Key(payload(0, 32)), Key(payload(0, 32), revision="2")]
+    task = server.adapter.submit_lookup_and_lock_task(keys, {0: SMALL})
+    [found] = eventually(lambda: [it for it in [server.adapter.query_lookup_and_lock_result(task)] if it is not None])
+    assert [found.test(0), found.test(1)] == [True, False]
 
 
 def test_a_long_hit_is_not_shortened(start: Start) -> None:
@@ -254,6 +291,27 @@ def test_serialized_chunks_load_only_through_their_serde(
     assert not any(b"another request" in bytes(value) for value in namespace.get_many(list(namespace.list())))
 
 
+def test_each_serde_has_its_own_chunks_unless_it_differs_only_in_workers_or_paths(start: Start, tmp_path: Path) -> None:
+    def aesgcm(name: str, seed: str, **more: object) -> dict[str, object]:
+        (tmp_path / name).write_bytes(payload(seed, 32))
+        return {"type": "aesgcm", "master_key_path": str(tmp_path / name), **more}
+
+    # Both FP8 formats have the same size, so one would load as the other.
+    for serde in (
+        {"type": "fp8"},
+        {"type": "fp8", "fp8_dtype": "float8_e5m2"},
+        None,
+        aesgcm("a", "1"),
+        aesgcm("b", "2"),
+    ):
+        server = start(serde=serde)
+        assert server.fetch(row(1)) == [0]
+        assert server.store(row(1))
+        server.manager.clear(force=True)
+        assert server.fetch(row(1)) == [1]
+    assert start(serde=aesgcm("c", "2", max_workers=2)).fetch(row(1)) == [1]
+
+
 def test_a_serialized_chunk_of_unknown_layout_is_not_stored(start: Start, namespace: Namespace) -> None:
     assert not start(serde={"type": "fp8"}).store(row(1))
     assert not list(namespace.list())
@@ -271,13 +329,13 @@ def test_chunks_load_into_memory_that_the_lazy_allocator_added(start: Start, mon
 
 
 def test_abandoned_lookups_leave_bounded_state(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store.lmcache._RESULTS_MAX", 4)
-    monkeypatch.setattr("quarry_store.lmcache._LAYOUTS_MAX", 4)
+    monkeypatch.setattr("quarry_store._engines.lmcache_tasks._RESULTS_MAX", 4)
+    monkeypatch.setattr("quarry_store._engines.lmcache_keys._LAYOUTS_MAX", 4)
     adapter = start().adapter
     for model in range(10):
         task = adapter.submit_lookup_and_lock_task(row(1, model_name=str(model)).keys, {0: SMALL})
         eventually(lambda task=task: adapter.query_lookup_and_lock_result(-1) or task in adapter._lookups._results)
-    assert len(adapter._lookups._results) == len(adapter._names._layouts) == 4
+    assert len(adapter._lookups._results) == len(adapter._keys._layouts) == 4
 
 
 def test_a_wrong_setting_or_an_l1_without_host_memory_is_refused(start: Start, cluster: LocalCluster) -> None:
@@ -287,12 +345,87 @@ def test_a_wrong_setting_or_an_l1_without_host_memory_is_refused(start: Start, c
         QuarryL2Adapter({"cluster": str(cluster.file)})
 
 
-def test_a_touch_in_lmcache_reaches_the_cluster_and_jobs_are_exported(start: Start, namespace: Namespace) -> None:
-    server, chunks = start(), row(1)
-    assert server.store(chunks)
-    assert start().fetch(chunks) == [1]
+def broken(*arguments: object, **options: object) -> None:
+    raise RuntimeError("a bug in the adapter")
+
+
+@pytest.mark.parametrize("call", ["lookup", "load", "unlock"])
+def test_an_exception_during_a_request_ends_it(start: Start, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    assert start().store(row(2))
+    server = start()
+    with monkeypatch.context() as patch:
+        patch.setattr(BlockClient, call, broken)
+        assert server.collect(server.submit(row(2))) == [2 if call == "unlock" else 0]
+    assert server.collect(server.submit(row(2))) == [2]
+
+
+def test_an_exception_during_a_store_fails_its_task(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = start()
+    with monkeypatch.context() as patch:
+        patch.setattr(BlockClient, "store", broken)
+        assert not server.store(row(1))
+    assert server.store(row(1, model_name="llama"))
+
+
+def test_a_result_that_could_not_be_collected_is_collected_later(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = start()
+    monkeypatch.setattr(Queue, "drain", lambda _: monkeypatch.undo() or broken())
+    assert server.store(row(1))
+
+
+def test_the_release_is_checked_at_the_start(cluster: LocalCluster, namespace: Namespace) -> None:
+    script = """
+        import abc, ctypes, logging, sys
+        import lmcache
+        from lmcache.v1.distributed.internal_api import L1MemoryDesc
+        from lmcache.v1.distributed.l2_adapters import create_l2_adapter
+        from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
+        from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
+        from lmcache.v1.memory_management import MemoryObj
+        from quarry_store.errors import ConfigurationError
+
+        logging.getLogger("quarry_store").addHandler(logging.StreamHandler(sys.stdout))
+        settings = {"cluster": sys.argv[1], "namespace": sys.argv[2], "salt": "1"}
+        l1 = ctypes.create_string_buffer(4096)
+
+        def start(version):
+            lmcache.__version__ = version
+            for module in ("quarry_store.lmcache", "quarry_store._engines.lmcache_compat"):
+                sys.modules.pop(module, None)
+            config = PluginL2AdapterConfig("quarry_store.lmcache", "QuarryL2Adapter", settings)
+            try:
+                create_l2_adapter(config, L1MemoryDesc(ctypes.addressof(l1), 4096, 1)).close()
+                print("started", version)
+            except ConfigurationError as error:
+                print(error)
+
+        start("0.5.5")
+        start("0.5.8")
+        L2AdapterInterface.flush = abc.abstractmethod(lambda self: None)
+        abc.update_abstractmethods(L2AdapterInterface)
+        start("0.6.0")
+        del MemoryObj.get_shapes
+        start("0.7.0")
+    """
+    output = run_python(script, cluster.file, namespace.name)
+    assert "does not support LMCache 0.5.5: install LMCache 0.5.6 to 0.5.7. Older releases" in output
+    assert "but not with 0.5.8" in output
+    assert "started 0.5.8" in output
+    assert re.search("does not support LMCache 0.6.0.*flush", output)
+    assert re.search("does not support LMCache 0.7.0.*get_shapes", output)
+
+
+def test_jobs_are_exported(start: Start, namespace: Namespace) -> None:
+    assert start().store(row(1))
+    assert start().fetch(row(1)) == [1]
     labels = {"namespace": namespace.name, "kind": "load"}
     assert REGISTRY.get_sample_value("quarry_blocks_succeeded_total", labels) == 1
+
+
+@pytest.mark.skipif(IS_0_5_6, reason="LMCache 0.5.6 does not report hits in L1 to its adapters")
+def test_a_touch_in_lmcache_reaches_the_cluster(start: Start) -> None:
+    server, chunks = start(), row(1)
+    assert server.store(chunks)
 
     def lookups() -> int:
         return server.adapter._client.stats().connection.calls["Lookup"]

@@ -1,0 +1,79 @@
+"""Runs the tasks of LMCache's controllers. A request waits for its task, so each one ends and signals its event fd."""
+
+import itertools
+import os
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ..blocks import Job, Queue
+from .faults import contained
+
+# Far above the number of concurrent requests, because a request whose result is dropped would never end.
+_RESULTS_MAX = 65536
+
+
+class Work(NamedTuple):
+    job: Job
+    size_bytes: int = 0
+
+
+class Result(NamedTuple):
+    ok: list[bool]
+    """For each chunk, whether it was found, loaded or stored."""
+    size_bytes: int
+
+
+class Tasks:
+    """The tasks of one kind: lookups, loads or stores."""
+
+    def __init__(self) -> None:
+        self._ids = itertools.count()
+        self._queue: Queue[tuple[int, int]] = Queue()
+        self._lock = threading.Lock()
+        self._results: OrderedDict[int, Result] = OrderedDict()
+
+    def fileno(self) -> int:
+        return self._queue.fileno()
+
+    def submit(self, chunks: int, prepare: Callable[[], Work | None]) -> int:
+        """Starts a task and returns its ID. All chunks miss if `prepare` returns None or raises an exception."""
+        task_id = next(self._ids)
+        if not self._start(task_id, prepare):
+            with self._lock:
+                self._results[task_id] = Result([False] * chunks, 0)
+            self._signal()
+        return task_id
+
+    def pop(self, task_id: int) -> Result | None:
+        with self._lock:
+            self._collect()
+            result = self._results.pop(task_id, None)
+            # The prefetch controller abandons the tasks of a request that raised an exception.
+            while len(self._results) > _RESULTS_MAX:
+                self._results.popitem(last=False)
+            return result
+
+    def pop_all(self) -> dict[int, Result]:
+        with self._lock:
+            self._collect()
+            results, self._results = self._results, OrderedDict()
+            return results
+
+    @contained(lambda *_: False)
+    def _start(self, task_id: int, prepare: Callable[[], Work | None]) -> bool:
+        work = prepare()
+        if work is None:
+            return False
+        self._queue.submit(work.job, (task_id, work.size_bytes))
+        return True
+
+    # A running job still uses its buffers, so it cannot be reported as a miss. The signal makes LMCache ask again.
+    @contained(lambda self: self._signal())
+    def _collect(self) -> None:
+        for (task_id, size_bytes), outcome in self._queue.drain():
+            self._results[task_id] = Result(outcome.ok, size_bytes)
+
+    def _signal(self) -> None:
+        os.eventfd_write(self.fileno(), 1)
