@@ -1,91 +1,124 @@
-"""A storage backend for SGLang's HiCache. Each page of the host pool is one block.
+"""A storage backend for SGLang's HiCache. Each page of each host pool is one block.
 
 SGLang looks up, loads and stores on three worker threads, so each call waits for its job. It does not tell a backend
 when it abandons a hit, so the lock of a page that is never loaded ends after `lock_ttl`.
 """
 
-from collections.abc import Mapping, Sequence
-from itertools import compress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import compress, islice
 from typing import Any, NoReturn
 
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, PoolName
-from sglang.srt.mem_cache.pool_host import HostKVCache
-from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKVPoolHost
-from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
-from torch import Tensor
-
-from ._engines.intercept import Method, intercept
-from ._engines.sglang_keys import Keys, Scope
-from .blocks import SETTINGS, BlockClient, memory_at
+from ._engines.faults import contained
+from ._engines.sglang_compat import HYBRID_CONTROLLER, SGLANG
+from .blocks import SETTINGS, BlockClient
 from .errors import ConfigurationError
 from .prometheus import export
 
+with SGLANG.importing(f"{HYBRID_CONTROLLER}.should_backup"):
+    from sglang.srt.mem_cache.hicache_storage import (
+        HiCacheStorage,
+        HiCacheStorageConfig,
+        PoolName,
+        PoolTransfer,
+        PoolTransferResult,
+    )
+    from sglang.srt.mem_cache.pool_host import HostKVCache
+    from torch import Tensor
+
+    from ._engines.sglang_hits import candidate_pages, leading, needed_pages, restorable_lengths
+    from ._engines.sglang_keys import HOOKS, Keys, Scope
+    from ._engines.sglang_locks import Locks, Page
+    from ._engines.sglang_pools import Pool, open_pool
+
 __all__ = ["QuarryStorage"]
 
-# Other subclasses are refused, because some keep a part of each page, such as its scales, in further buffers.
-_POOL_TYPES = (MHATokenToKVPoolHost, AsymmetricMHATokenToKVPoolHost, MLATokenToKVPoolHost)
+_KV = str(PoolName.KV)
+_LOCK_TTL = 60.0
+
+
+def _no_pages(_storage: object, keys: Sequence[str], *_: object, **__: object) -> list[bool]:
+    return [False] * len(keys)
+
+
+def _no_transfers(
+    _storage: object, transfers: Sequence[PoolTransfer], *_: object, **__: object
+) -> dict[str, list[bool]]:
+    return _by_pool(transfers, [[False] * len(transfer.keys or ()) for transfer in transfers])
 
 
 class QuarryStorage(HiCacheStorage):
-    """The zero-copy interface of a `dynamic` backend, for models with one host pool."""
+    """The zero-copy interface of a `dynamic` backend: the `v1` calls for the KV pool, and `v2` for further pools."""
+
+    # Makes every rank store the attention heads of its draft model, even beside a replicated KV pool.
+    rank_keyed_mha_drafts = True
 
     def __init__(self, config: HiCacheStorageConfig, _factory_arguments: object = None) -> None:
+        with SGLANG.starting():
+            settings = _settings(config.extra_config)
         self._config = config
-        self.client = BlockClient.from_config(_settings(config.extra_config))
+        self._pools: dict[str, Pool] = {}
+        self.client = BlockClient.from_config(settings)
+        self._locks = Locks(self.client, float(settings["lock_ttl"]))
         export(self.client)
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
-        if type(mem_pool_host) not in _POOL_TYPES:
-            self._refuse(f"the host pool type {type(mem_pool_host).__name__}")
-        if mem_pool_host.kv_buffer is None:
-            self._refuse("ranks without their own host memory (MLA host deduplication)")
-        if self._config.should_split_heads:
-            self._refuse("tp_lcm_size")
-        if self._config.dcp_size > 1:
-            # Each rank holds other tokens of a page, although SGLang reports the pages as replicated.
-            self._refuse("--dcp-size above 1")
-        super().register_mem_pool_host(mem_pool_host)
-        self._keys = Keys(self._config, mem_pool_host)
-        for buffer in mem_pool_host.get_hybrid_pool_buffer():
-            self.client.register(buffer)
+        with self._starting():
+            super().register_mem_pool_host(mem_pool_host)
+            self._register(_KV, mem_pool_host)
+            self._keys = Keys(self._config, mem_pool_host)
+            # A changed interface should fail now, and not with every request.
+            self._keys.scope()
 
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
-        """SGLang announces every pool here, including the one that it has already registered."""
-        if host_pool_name != PoolName.KV:
-            self._refuse(f"models with a second host pool ({host_pool_name})")
+        """SGLang announces every pool here, including the KV pool that it has already registered."""
+        with self._starting():
+            super().register_mem_host_pool_v2(host_pool, host_pool_name)
+            if host_pool_name != _KV:
+                self._register(str(host_pool_name), host_pool)
 
+    @contained(lambda *_, **__: 0)
     def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:
         """Locks the pages before the first miss and returns their number."""
-        names, group = self._names(keys)
-        found = self.client.lookup(names, group=group).wait().ok
-        hits = [*found, False].index(False)
-        self.client.unlock(compress(names[hits:], found[hits:]))
-        return hits
+        return int(self._lookup(keys, []).kv_hit_pages)
 
+    @contained(lambda *_, **__: PoolTransferResult(0, {}, []))
+    def batch_exists_v2(
+        self, keys: Sequence[str], pool_transfers: Sequence[PoolTransfer] | None = None, extra_info: object = None
+    ) -> PoolTransferResult:
+        """Returns the prefixes that all pools can restore, and locks the pages that the longest one needs."""
+        return self._lookup(keys, pool_transfers or [])
+
+    @contained(_no_pages)
     def batch_get_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
         """Loads and unlocks pages. SGLang recomputes from the first page that fails."""
-        names, group = self._names(keys)
-        try:
-            return self.client.load(names, self._pages(host_indices), group=group).wait().ok
-        finally:
-            self.client.unlock(names)
+        return self._load([PoolTransfer(PoolName.KV, host_indices, keys=keys)])[0]
 
+    @contained(_no_transfers)
+    def batch_get_v2(self, transfers: Sequence[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
+        return _by_pool(transfers, self._load(transfers))
+
+    @contained(_no_pages)
     def batch_set_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
-        names, group = self._names(keys)
-        return self.client.store(names, self._pages(host_indices), group=group).wait().ok
+        return self._store([PoolTransfer(PoolName.KV, host_indices, keys=keys)])[0]
 
+    @contained(_no_transfers)
+    def batch_set_v2(self, transfers: Sequence[PoolTransfer], extra_info: object = None) -> dict[str, list[bool]]:
+        return _by_pool(transfers, self._store(transfers))
+
+    @contained(lambda *_, **__: False)
     def exists(self, key: str) -> bool:
         """Leaves no lock, because no load follows."""
-        names, group = self._names([key])
-        [found] = self.client.lookup(names, group=group).wait().ok
-        if found:
-            self.client.unlock(names)
-        return found
+        if not self._lookup([key], []).kv_hit_pages:
+            return False
+        self._locks.release([(_KV, key)], [], [])
+        return True
 
     def clear(self) -> None:
         """Deletes the pages of this model and weight version, for all servers. SGLang only logs an error."""
         self.client.clear(self._keys.scope().group)
 
+    @contained()
     def close(self) -> None:
         self.client.close()
 
@@ -95,50 +128,119 @@ class QuarryStorage(HiCacheStorage):
     # The base class requires these, but SGLang does not call them with `interface_v1`.
     get = set = batch_get = batch_set = _copying_call
 
-    def _names(self, keys: Sequence[str]) -> tuple[list[str], str]:
-        """Returns the names of one operation's pages, and their group."""
-        scope = keys[0].scope if keys and isinstance(keys[0], _QueuedKey) else self._keys.scope()
-        return [scope.prefix + key for key in keys], scope.group
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        try:
+            with SGLANG.starting():
+                yield
+        except Exception:
+            # SGLang does not close a backend after every failed registration.
+            self.close()
+            raise
 
-    def _pages(self, host_indices: Tensor) -> list[list[memoryview]]:
-        """Returns the buffers of each page. `host_indices` has one entry per token."""
-        pool = self.mem_pool_host
-        addresses, sizes = pool.get_page_buffer_meta(host_indices)
-        views = [memory_at(address, size, pool) for address, size in zip(addresses, sizes, strict=True)]
-        if not views:
-            return []
-        per_page = len(views) * pool.page_size // len(host_indices)
-        return [views[start : start + per_page] for start in range(0, len(views), per_page)]
+    def _register(self, name: str, host: HostKVCache) -> None:
+        pool = open_pool(name, host, self._config)
+        # SGLang may announce one pool under several names.
+        if all(known.host is not host for known in self._pools.values()):
+            for buffer in pool.buffers():
+                self.client.register(buffer)
+        self._pools[name] = pool
 
-    def _refuse(self, feature: str) -> NoReturn:
-        # SGLang does not close a backend after every failed registration.
-        self.close()
-        raise ConfigurationError(f"the Quarry backend does not support {feature}")
+    def _lookup(self, hashes: Sequence[str], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
+        # A KV pool without bytes proves nothing on its own.
+        if HOOKS.failure or not (transfers or self._pools[_KV].blocks_per_page):
+            return PoolTransferResult(0, {}, [])
+        self._locks.expire()
+        scope = self._keys.scope()
+        locked: dict[Page, list[str]] = {}
+        try:
+            [found] = self._find(scope, [(_KV, hashes)], locked)
+            length = leading(found)
+            hits = {PoolName.KV: length}
+            restorable = list(range(1, length + 1))
+
+            candidates = [(str(it.name), [hashes[page] for page in candidate_pages(it, length)]) for it in transfers]
+            for transfer, found in zip(transfers, self._find(scope, candidates, locked), strict=True):
+                lengths = restorable_lengths(transfer, found)
+                hits[transfer.name] = max(lengths, default=0)
+                restorable = sorted({*restorable} & {*lengths})
+
+            length = max(restorable, default=0)
+            needed = {(_KV, page) for page in hashes[:length]}
+            needed |= {(str(it.name), hashes[page]) for it in transfers for page in needed_pages(it, length)}
+            last = [it for it in transfers if it.indices_from_pool != PoolName.KV]
+            self._locks.hold({page: locked.pop(page) for page in needed}, transfers, last)
+            return PoolTransferResult(length, {name: pages for name, pages in hits.items() if pages}, restorable)
+        finally:
+            self.client.unlock([key for keys in locked.values() for key in keys])
+
+    def _find(
+        self, scope: Scope, pages: Sequence[tuple[str, Sequence[str]]], locked: dict[Page, list[str]]
+    ) -> list[list[bool]]:
+        """Looks up the pages of several pools in one job, and adds the blocks that it has locked to `locked`."""
+        keys = [[self._pools[name].keys(scope.prefix, [page]) for page in hashes] for name, hashes in pages]
+        flat = [key for pool in keys for page in pool for key in page]
+        ok = iter(self.client.lookup(flat, group=scope.group).wait().ok if flat else ())
+        results = []
+        for (name, hashes), keys_by_page in zip(pages, keys, strict=True):
+            found = []
+            for page, page_keys in zip(hashes, keys_by_page, strict=True):
+                blocks = list(islice(ok, len(page_keys)))
+                locked.setdefault((name, page), []).extend(compress(page_keys, blocks))
+                found.append(all(blocks))
+            results.append(found)
+        return results
+
+    def _load(self, transfers: Sequence[PoolTransfer]) -> list[list[bool]]:
+        pages = [(str(transfer.name), page) for transfer in transfers for page in transfer.keys or ()]
+        failed = pages
+        try:
+            results = self._transfer(transfers, is_load=True)
+            loaded = [ok for result in results for ok in result]
+            failed = [page for page, ok in zip(pages, loaded, strict=True) if not ok]
+            return results
+        finally:
+            self._locks.release(pages, failed, transfers)
+
+    def _store(self, transfers: Sequence[PoolTransfer]) -> list[list[bool]]:
+        return self._transfer(transfers, is_load=False)
+
+    def _transfer(self, transfers: Sequence[PoolTransfer], *, is_load: bool) -> list[list[bool]]:
+        """Moves the pages of all transfers in one job. Returns whether each page of each transfer succeeded."""
+        if HOOKS.failure:
+            return [[False] * len(transfer.keys or ()) for transfer in transfers]
+        batches = [_Batch(self._pools[str(transfer.name)], transfer) for transfer in transfers]
+        if is_load:
+            scope, job = self._keys.scope(), self.client.load
+        else:
+            hashes = next((batch.hashes for batch in batches if batch.hashes), [])
+            scope, job = self._keys.scope_of_store(hashes), self.client.store
+        keys = [key for batch in batches for key in batch.pool.keys(scope.prefix, batch.hashes)]
+        blocks = [block for batch in batches for block in batch.blocks]
+        ok = iter(job(keys, blocks, group=scope.group).wait().ok if keys else ())
+        results = []
+        for batch in batches:
+            results.append([all(list(islice(ok, batch.pool.blocks_per_page))) for _ in batch.hashes])
+            if is_load and batch.hashes:
+                batch.pool.accept(batch.slots, batch.blocks, results[-1])
+        return results
 
 
-class _QueuedKey(str):
-    """A page's hash, with the scope at the time when its store was queued."""
+class _Batch:
+    """The pages of one transfer."""
 
-    scope: Scope
+    def __init__(self, pool: Pool, transfer: PoolTransfer) -> None:
+        self.pool, self.slots = pool, transfer.host_indices
+        self.hashes: Sequence[str] = transfer.keys or []
+        self.blocks = pool.blocks(len(self.hashes), self.slots) if self.hashes else []
 
 
-@intercept("sglang.srt.managers.cache_controller:HiCacheController", "write_storage")
-@intercept("sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController", "write_storage")
-def _queue_store(
-    original: Method,
-    controller: Any,
-    host_indices: Tensor,
-    token_ids: Any,
-    hash_value: Any = None,
-    *rest: Any,
-    **options: Any,
-) -> Any:
-    """The weights may change before SGLang's thread passes these keys to the backend."""
-    if hash_value and isinstance(backend := controller.storage_backend, QuarryStorage):
-        scope, hash_value = backend._keys.scope(), list(map(_QueuedKey, hash_value))
-        for key in hash_value:
-            key.scope = scope
-    return original(controller, host_indices, token_ids, hash_value, *rest, **options)
+def _by_pool(transfers: Sequence[PoolTransfer], results: Sequence[list[bool]]) -> dict[str, list[bool]]:
+    """A pool can have several transfers in one call."""
+    by_pool: dict[str, list[bool]] = {}
+    for transfer, result in zip(transfers, results, strict=True):
+        by_pool.setdefault(transfer.name, []).extend(result)
+    return by_pool
 
 
 def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -149,4 +251,6 @@ def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
     # Other backends have a "host" at the top level, which a shared config may keep.
     if not isinstance(settings, Mapping) or (SETTINGS.keys() - {"host", "zone"}) & extra_config.keys():
         raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
+    if settings.get("lock_ttl") is None:
+        return {**settings, "lock_ttl": _LOCK_TTL}
     return settings

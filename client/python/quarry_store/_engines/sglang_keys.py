@@ -1,10 +1,11 @@
-"""The keys of SGLang's pages. They name what determines a page's bytes, and follow the weight updates of the process.
+"""The part of a key that all pools of a server have in common. It follows the weight updates of the process.
 
-SGLang's page hash adds the tokens, the LoRA ID and the cache salt.
+`sglang_pools` adds the pool and the rank. SGLang's page hash adds the tokens, the LoRA ID and the cache salt.
 """
 
 import json
 import logging
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
@@ -12,27 +13,19 @@ from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.runtime_context import get_context, get_lora, get_model, get_serving, get_spec
 
 from .fingerprint import fingerprint, is_snapshot
-from .intercept import Method, intercept
+from .hooks import Call, Hooks
+from .sglang_compat import CONTROLLER, HYBRID_CONTROLLER, UPDATER
+from .sglang_config import configuration_digest
 from .weights import UNVERSIONED, Weights
 
-_UPDATER = "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater"
-# Rare options that change the KV. They enter a key only if they are set.
-_OPTIONS = (
-    "inkling2_loop_num_passes",
-    "inkling2_loop_share_cache",
-    "modelopt_checkpoint_restore_path",
-    "modelopt_quant",
-    "quantize_and_serve",
-    "rl_quant_profile",
-    "training_free_loop",
-)
+HOOKS = Hooks()
 
 _logger = logging.getLogger("quarry_store")
 
 
 class Scope(NamedTuple):
     prefix: str
-    """Precedes the hash of each page."""
+    """Begins the key of each page."""
     group: str
     """Names the model and its weights, but neither the rank nor the page format."""
 
@@ -40,41 +33,38 @@ class Scope(NamedTuple):
 class Keys:
     """The keys of one rank."""
 
-    def __init__(self, config: HiCacheStorageConfig, pool: HostKVCache) -> None:
-        self._config, self._pool = config, pool
-        self._model, self._spec = get_model(), get_spec()
+    def __init__(self, config: HiCacheStorageConfig, kv_pool: HostKVCache) -> None:
+        self._config, self._model = config, get_model()
+        self._configuration = configuration_digest()
         self._server = _Server.current()
-        self._server.host_pool = pool
         self._content = _content() if self._server.version == UNVERSIONED else {}
+        self._server.host_pool = kv_pool
 
     def scope(self) -> Scope:
         """The scope of the pages that the server computes now."""
-        config, pool, model, version = self._config, self._pool, self._model, self._server.version
+        config, model, version = self._config, self._model, self._server.version
         weights = [model.revision, version]
+        content = self._content if version == UNVERSIONED else {}
         identity = {
             "engine": "sglang",
-            # SGLang appends the KV dtype and the page format to `model_name`.
-            "model": [config.model_name, model.model_path, model.json_model_override_args],
+            # SGLang appends the page format to `model_name`.
+            "model": [config.model_name, model.model_path],
+            "configuration": self._configuration,
             "weights": weights,
-            "precision": [model.dtype, model.quantization, model.quantization_param_path],
-            "draft": [self._spec.speculative_draft_model_path, self._spec.speculative_draft_model_revision],
-            "page": [type(pool).__name__, pool.layout, pool.page_size, pool.size_per_token],
-            "layers": [pool.start_layer, pool.layer_num],
-            # Only rank 0 stores replicated pages, and all ranks load them.
-            "tp": None if config.is_rank_replicated else [config.tp_rank, config.tp_size],
+            "content": content,
+            "random weights": model.load_format == "dummy",
+            "private": self._server.weights.private_tag(version),
             "pp": [config.pp_rank, config.pp_size],
             "cp": [config.attn_cp_rank, config.attn_cp_size],
         }
-        content = self._content if version == UNVERSIONED else {}
-        optional = {
-            "random weights": model.load_format == "dummy",
-            **{name: getattr(model, name, None) for name in _OPTIONS},
-            "content": content,
-            "private": self._server.weights.private_tag(version),
-        }
-        identity |= {name: value for name, value in optional.items() if value}
         group = ["sglang", self._server.serving.served_model_name, model.model_path, weights, content]
         return Scope(json.dumps(identity), json.dumps(group))
+
+    def scope_of_store(self, hashes: Sequence[str]) -> Scope:
+        """The scope at the time when SGLang queued the store of these pages."""
+        if hashes and isinstance(hashes[0], _QueuedHash):
+            return hashes[0].scope
+        return self.scope()
 
 
 def _content() -> dict[str, str]:
@@ -91,6 +81,12 @@ def _content() -> dict[str, str]:
             model.model_path,
         )
     return content
+
+
+class _QueuedHash(str):
+    """A page's hash, with the scope at the time when its store was queued."""
+
+    scope: Scope
 
 
 class _Server:
@@ -125,43 +121,66 @@ class _Server:
         return version
 
     def end_update(self, updater: Any) -> None:
-        """Trainers often flush before an update instead of after it, so this looks at the pools."""
-        device, host = updater.get_model_runner().token_to_kv_pool_allocator, self.host_pool
-        on_device = device is None or device.size - device.available_size() >= device.page_size
+        """Trainers often flush before an update instead of after it, so this looks at the pools.
+
+        A running load has host pages too. Its remaining pools therefore miss, instead of coming from the new weights.
+        """
+        host = self.host_pool
         on_host = host is not None and host.available_size() < host.logical_size
-        self.weights.end_update(holds_kv=on_device or on_host)
+        self.weights.end_update(holds_kv=on_host or _is_in_use(updater.get_model_runner().token_to_kv_pool_allocator))
 
 
-@intercept(_UPDATER, "update_weights_from_disk", "update_weights_from_ipc")
-def _update(original: Method, updater: Any, *arguments: Any, **options: Any) -> Any:
-    # The expert balancer reloads unchanged weights with a filter.
-    if "weight_name_filter" in options:
-        return original(updater, *arguments, **options)
-    server = _Server.current()
-    server.weights.begin_update(server.version)
-    try:
-        return original(updater, *arguments, **options)
-    finally:
-        server.end_update(updater)
+def _is_in_use(allocator: Any) -> bool:
+    if allocator is None:
+        return True
+    # With a sliding window, the allocator reports its smaller pool, which can be empty while the other holds KV.
+    allocators = [allocator, getattr(allocator, "full_attn_allocator", None)]
+    return any(it.size - it.available_size() >= it.page_size for it in allocators if it is not None)
 
 
-@intercept(_UPDATER, "begin_weight_update")
-def _begin_session(original: Method, updater: Any, *arguments: Any, **options: Any) -> Any:
-    """All other kinds of updates run in a session."""
-    server = _Server.current()
-    server.weights.begin_update(server.version)
-    return original(updater, *arguments, **options)
+def _changes_weights(call: Call) -> bool:
+    """The expert balancer reloads unchanged weights with a filter."""
+    return call.arguments.get("weight_name_filter") is None
 
 
-@intercept(_UPDATER, "end_weight_update")
-def _end_session(original: Method, updater: Any, *arguments: Any, **options: Any) -> Any:
-    try:
-        return original(updater, *arguments, **options)
-    finally:
-        _Server.current().end_update(updater)
+# Updates that come neither from disk nor by IPC run in a session.
+@HOOKS.before(UPDATER, "update_weights_from_disk", "update_weights_from_ipc", "begin_weight_update")
+def _begin_update(call: Call) -> None:
+    if _changes_weights(call):
+        server = _Server.current()
+        server.weights.begin_update(server.version)
 
 
-@intercept("sglang.srt.managers.cache_controller:HiCacheController", "reset")
-def _flush(original: Method, controller: Any) -> None:
-    original(controller)
+@HOOKS.after(UPDATER, "update_weights_from_disk", "update_weights_from_ipc", "end_weight_update")
+def _end_update(call: Call) -> None:
+    if _changes_weights(call):
+        _Server.current().end_update(call.target)
+
+
+@HOOKS.before(CONTROLLER, "write_storage")
+@HOOKS.before(HYBRID_CONTROLLER, "write_storage")
+def _queue_store(call: Call) -> None:
+    """The weights may change before SGLang's thread passes these pages to the backend."""
+    # Another backend may have replaced Quarry's, and SGLang's failure injector wraps the one that it tests.
+    backend = call.target.storage_backend
+    keys = getattr(getattr(backend, "_backend", backend), "_keys", None)
+    if not isinstance(keys, Keys):
+        return
+    scope = keys.scope()
+    call.arguments["hash_value"] = _with_scope(call.arguments["hash_value"], scope)
+    for transfer in call.arguments.get("extra_pools") or ():
+        transfer.keys = _with_scope(transfer.keys, scope)
+
+
+def _with_scope(hashes: Sequence[str] | None, scope: Scope) -> Sequence[str] | None:
+    if hashes is None:
+        return None
+    queued = list(map(_QueuedHash, hashes))
+    for page in queued:
+        page.scope = scope
+    return queued
+
+
+@HOOKS.after(CONTROLLER, "reset")
+def _flush(call: Call) -> None:
     _Server.current().weights.flush()

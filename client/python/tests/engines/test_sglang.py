@@ -1,175 +1,38 @@
 """The HiCache backend, driven by SGLang's radix cache, cache controller and host pools."""
 
-import argparse
-import atexit
 import json
-import os
-import shlex
-import sysconfig
+import sys
 import threading
-import uuid
-from array import array
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, patch
 
-os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", DO_NOT_TRACK="1", VLLM_NO_USAGE_STATS="1")
+import sglang_imports  # noqa: F401
 
+# isort: split
 import pytest
 import torch
-from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
-from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
-from sglang.srt.mem_cache.cache_init_params import CacheInitParams
-from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TreeSlot
-from sglang.srt.mem_cache.memory_pool import DSATokenToKVPool, MHATokenToKVPool, MLATokenToKVPool, ReqToTokenPool
-from sglang.srt.mem_cache.radix_cache import RadixKey
-from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
-from sglang.srt.mem_cache.utils import get_storage_hash_str
-from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import SpawnRanks, get_context, publish, reset_context
-from sglang.srt.server_args import ServerArgs
+from sglang.srt.runtime_context import get_context
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store.blocks import BlockClient
+from quarry_store._engines.sglang_compat import SGLANG
+from quarry_store._engines.sglang_keys import HOOKS
 from quarry_store.errors import ConfigurationError
 from quarry_store.sglang import QuarryStorage
-from support import code_blocks, damage, eventually, frozen, nodes, payload
+from sglang_engine import CONFIG, Engine, Start, starter
+from sglang_models import IS_OLD, PAGE
+from support import damage, eventually, frozen, nodes
 
-PAGE = 64
-LATENT = {"kv_lora_rank": 512, "qk_rope_head_dim": 64}
-MODELS = {
-    "mha": (MHATokenToKVPool, {"head_num": 8, "head_dim": 128}),
-    "narrow": (MHATokenToKVPool, {"head_num": 1, "head_dim": 16}),
-    "asymmetric": (MHATokenToKVPool, {"head_num": 4, "head_dim": 192, "v_head_dim": 128}),
-    "mla": (MLATokenToKVPool, LATENT),
-    "sparse": (DSATokenToKVPool, {**LATENT, "index_head_dim": 128, "kv_cache_dim": 576}),
-}
-
-
-def documented_arguments(flags: str, extra: dict[str, Any], settings: dict[str, Any]) -> ServerArgs:
-    words = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
-    parser = argparse.ArgumentParser()
-    ServerArgs.add_cli_args(parser)
-    # SGLang reads no model files for the path `dummy`.
-    local = "--model-path dummy --device cpu --hicache-ratio 4 --hicache-storage-prefetch-policy wait_complete"
-    parsed = parser.parse_args([*words[3:], *local.split(), *flags.split()])
-    config = json.loads(parsed.hicache_storage_backend_extra_config)
-    config["quarry"].update(settings)
-    parsed.hicache_storage_backend_extra_config = json.dumps({**config, **extra})
-    return ServerArgs.from_cli_args(parsed)
-
-
-class Engine:
-    """The cache of one rank. It serves one prompt, and its methods stand in for the scheduler."""
-
-    def __init__(
-        self,
-        arguments: ServerArgs,
-        model: str = "mha",
-        rank: int = 0,
-        dtype: torch.dtype = torch.bfloat16,
-        pages: int = 6,
-    ) -> None:
-        publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=rank))
-        self.tokens = array("q", range(pages * PAGE))
-        self.keys = get_storage_hash_str(RadixKey(self.tokens), page_size=PAGE)
-        pool_type, shape = MODELS[model]
-        common = {"size": len(self.tokens), "page_size": PAGE, "dtype": dtype, "device": "cpu"}
-        device_pool = pool_type(layer_num=4, enable_memory_saver=False, **common, **shape)
-        parameters = CacheInitParams(
-            disable=False,
-            req_to_token_pool=ReqToTokenPool(1, len(self.tokens), "cpu", False),
-            token_to_kv_pool_allocator=PagedTokenToKVPoolAllocator(kvcache=device_pool, need_sort=False, **common),
-            page_size=arguments.page_size,
-            tree_slots=(TreeSlot(component="FULL", family=TREE_TOKEN),),
-        )
-        self.cache = UnifiedRadixCache(parameters)
-        self.cache.init_hicache(arguments, parameters)
-        atexit.unregister(self.cache.shutdown)
-        self.controller = self.cache.cache_controller
-        self.pool = self.controller.storage_host_pool
-        self.storage = self.controller.storage_backend
-
-    def store(self, pages: slice = slice(None)) -> list[bytes]:
-        """Backs up random pages and returns those that were stored. Their order in the pool is reversed."""
-        for buffer in self.pool.get_hybrid_pool_buffer():
-            noise = torch.frombuffer(bytearray(payload(uuid.uuid4(), buffer.nbytes)), dtype=torch.uint8)
-            buffer.view(torch.uint8).view(-1).copy_(noise)
-        keys = self.keys[pages]
-        indices = self.pool.alloc(len(keys) * PAGE).view(-1, PAGE).flip(0).flatten()
-        self.controller.write_storage(indices, self.tokens, keys)
-        return self.read(indices[: self.controller.ack_backup_queue.get(timeout=60).completed_tokens])
-
-    def lookup(self, **options: str) -> int:
-        """Starts a request and returns the number of pages found. The load waits for `load`."""
-        self.request = CacheRequestHandle(uuid.uuid4().hex, 0)
-        root = self.cache.match_prefix(MatchPrefixParams(key=RadixKey(array("q")))).last_host_node
-        self.cache.prefetch_from_storage(self.request, root, self.tokens, **options)
-        self.operation = eventually(lambda: self.controller.prefetch_hit_queue.queue)[0]
-        return self.operation.storage_hit_count // PAGE
-
-    def load(self) -> list[bytes]:
-        """Ends the request's prefetch and returns the pages that the radix cache accepted."""
-
-        def step() -> bool:
-            self.cache.check_hicache_events()
-            return self.cache.check_prefetch_progress(self.request)
-
-        eventually(step)
-        length = self.cache.match_prefix(MatchPrefixParams(key=RadixKey(self.tokens))).host_hit_length
-        return self.read(self.operation.host_indices[:length]) if length else []
-
-    def update(self, version: str | None = None) -> None:
-        """Runs an update session on a model without layers."""
-        runner = Mock(token_to_kv_pool_allocator=self.cache.token_to_kv_pool_allocator)
-        unused = ["model_config", "custom_weight_loaders", "update_model_fields", "recapture_cuda_graph"]
-        place = {"tp_rank": 0, "device": "cpu", "gpu_id": 0, **dict.fromkeys(unused)}
-        updater = WeightUpdater(get_model=torch.nn.Module, get_model_runner=lambda: runner, **place)
-        # The search for quantised layers imports all of SGLang's layers, and their packages.
-        with patch("sglang.srt.model_loader.loader._modules_with_quant_method", return_value=[]):
-            updater.begin_weight_update()
-            if version:
-                get_context().override("scheduler.weight_version", weight_version=version)
-            updater.end_weight_update(run_post_load=False)
-
-    def read(self, indices: torch.Tensor) -> list[bytes]:
-        """Copies pages by indexing, independently of the addresses that the backend uses."""
-
-        def page(start: int) -> torch.Tensor:
-            if isinstance(self.pool.kv_buffer, tuple):
-                return torch.cat([buffer[start : start + PAGE].flatten() for buffer in self.pool.kv_buffer])
-            return self.pool.get_data_page(start)
-
-        return [page(start).view(torch.uint8).numpy().tobytes() for start in indices[::PAGE].tolist()]
-
-
-Start = Callable[..., Engine]
+YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 512, "rope_theta": 10000.0}
+DYNAMIC = {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 10000.0}}
 
 
 @pytest.fixture
-def start(cluster: LocalCluster, namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    # Pinning host memory needs a GPU.
-    monkeypatch.setattr("sglang.srt.mem_cache.pool_host.common._cuda_host_register", lambda *_: None)
-    # SGLang compiles its page hash with this environment's ninja.
-    monkeypatch.setenv("PATH", sysconfig.get_path("scripts"), prepend=os.pathsep)
-    defaults = {"cluster": str(cluster.file), "namespace": namespace.name, "budget": 30, "lock_ttl": 300}
-    engines = []
-
-    def start(
-        flags: str = "", extra: dict[str, Any] | None = None, settings: dict[str, Any] | None = None, **options: Any
-    ) -> Engine:
-        engine = Engine(documented_arguments(flags, extra or {}, defaults | (settings or {})), **options)
-        engines.append(engine)
-        return engine
-
-    yield start
-    # Each controller takes up to a second to stop.
-    with ThreadPoolExecutor() as threads:
-        list(threads.map(lambda engine: engine.controller.detach_storage_backend(), engines))
-    reset_context()
+def start(
+    cluster: LocalCluster, namespace: Namespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Iterator[Start]:
+    yield from starter(cluster, namespace, monkeypatch, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -260,7 +123,15 @@ def test_a_stalled_cluster_causes_misses_until_it_recovers(
         ({}, {"flags": "--modelopt-quant fp8"}),
         ({}, {"flags": "--hicache-mem-layout page_head"}),
         ({}, {"flags": "--tp-size 2"}),
-        ({"dtype": torch.float8_e5m2}, {"dtype": torch.float8_e4m3fn}),
+        ({}, {"flags": """--json-model-override-args '{"rms_norm_eps": 0.1}'"""}),
+        ({}, {"flags": "--mamba-ssm-dtype float16"}),
+        ({}, {"flags": "--speculative-draft-model-quantization fp8"}),
+        ({}, {"config": {"rope_parameters": YARN}}),
+        ({"config": DYNAMIC}, {"config": DYNAMIC, "flags": "--context-length 1024"}),
+        (
+            {"flags": "--kv-cache-dtype fp8_e5m2", "dtype": torch.float8_e5m2},
+            {"flags": "--kv-cache-dtype fp8_e4m3", "dtype": torch.float8_e4m3fn},
+        ),
         ({"flags": "--tp-size 2"}, {"flags": "--tp-size 2", "rank": 1}),
         ({"flags": "--pp-size 2"}, {"flags": "--pp-size 2", "rank": 1}),
     ],
@@ -271,6 +142,44 @@ def test_instances_whose_bytes_differ_share_no_pages(
 ) -> None:
     assert start(model="narrow", **first).store()
     assert start(model="narrow", **second).lookup() == 0
+
+
+@pytest.mark.parametrize(
+    ("flag", "contents"),
+    [
+        ("--quantization-param-path", ['{"scale": 1}', '{"scale": 2}']),
+        ("--decrypted-config-file", [json.dumps(CONFIG), json.dumps(CONFIG | {"rope_parameters": YARN})]),
+    ],
+    ids=["scales", "configuration"],
+)
+def test_a_file_counts_by_its_content_and_not_by_its_path(
+    start: Start, tmp_path: Path, flag: str, contents: list[str]
+) -> None:
+    def engine(name: str, content: str) -> Engine:
+        (tmp_path / name).write_text(content)
+        return start(f"{flag} {tmp_path / name}", model="narrow")
+
+    assert engine("a.json", contents[0]).store()
+    assert engine("b.json", contents[0]).lookup() == 6
+    assert engine("a.json", contents[1]).lookup() == 0
+
+
+def test_an_environment_switch_that_changes_the_bytes_separates_instances(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert start(model="narrow").store()
+    monkeypatch.setenv("SGLANG_ROPE_CACHE_FP32", "1")
+    assert start(model="narrow").lookup() == 0
+
+
+def test_instances_that_differ_only_in_their_operation_share_pages(start: Start) -> None:
+    config = {"rope_parameters": YARN}
+    pages = start(model="narrow", config=config).store()
+    flags = """--port 31000 --log-level debug --mem-fraction-static 0.5 --hicache-ratio 3 --context-length 1024
+        --chunked-prefill-size 512 --max-running-requests 3 --attention-backend triton --dtype bfloat16"""
+    reader = start(flags, model="narrow", config=config)
+    assert reader.lookup() == 6
+    assert reader.load() == pages
 
 
 def test_a_request_with_a_cache_salt_misses_unsalted_pages(start: Start) -> None:
@@ -291,19 +200,6 @@ def test_decode_context_parallelism_is_refused_by_sglang_and_by_the_backend(star
         backend.register_mem_pool_host(engine.pool)
     with pytest.raises(NotImplementedError, match="DCP"):
         start("--tp-size 2 --dcp-size 2", model="mla")
-
-
-def test_the_keys_of_versioned_weights_never_change(start: Start, cluster: LocalCluster, namespace: Namespace) -> None:
-    engine = start(model="narrow")
-    assert engine.store()
-    prefix = (
-        '{"engine": "sglang", "model": ["dtype_bfloat16", "dummy", "{}"], "weights": [null, "1"], '
-        '"precision": ["auto", null, null], "draft": [null, null], '
-        '"page": ["MHATokenToKVPoolHost", "page_first", 64, 256], "layers": [0, 4], '
-        '"tp": [0, 1], "pp": [0, 1], "cp": [0, 1]}'
-    )
-    with BlockClient(cluster.file, namespace.name, budget=30) as blocks:
-        assert all(blocks.lookup(prefix + key for key in engine.keys).wait().ok)
 
 
 def test_keys_follow_an_update_and_a_queued_store_keeps_its_version(start: Start) -> None:
@@ -373,10 +269,55 @@ def test_a_request_to_clear_the_storage_deletes_the_pages_of_this_model_on_all_r
         ({"extra": {"interface_v1": 0}}, "interface_v1"),
         ({"extra": {"namespace": "kv"}}, 'under "quarry"'),
         ({"settings": {"bugdet": 1}}, "bugdet"),
-        ({"extra": {"tp_lcm_size": 2}, "flags": "--hicache-mem-layout page_head"}, "tp_lcm_size"),
-        ({"model": "sparse"}, r"second host pool \(indexer\)"),
     ],
 )
 def test_an_unsupported_configuration_is_refused_at_start(start: Start, options: dict[str, Any], cause: str) -> None:
     with pytest.raises(ConfigurationError, match=cause):
         start(**options)
+
+
+def test_an_exception_of_the_adapter_is_a_miss_and_leaves_no_lock(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert start(model="narrow").store()
+    reader = start(model="narrow")
+    assert reader.lookup() == 6
+    too_few_slots = reader.pool.alloc(PAGE)
+    assert reader.storage.batch_get_v1(reader.keys, too_few_slots) == [False] * 6
+    assert reader.storage.batch_set_v1(reader.keys, too_few_slots) == [False] * 6
+    assert reader.storage.client.locked == 0
+    assert "Quarry's adapter failed in QuarryStorage.batch_get_v1" in caplog.text
+
+
+def test_a_hook_that_fails_stops_the_sharing_but_not_the_update(
+    start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(HOOKS, "failure", None)
+    assert start("--weight-version 2", model="narrow").store()
+    engine = start(model="narrow")
+    engine.update("2", runner="a runner without an allocator")
+    assert engine.lookup() == 0
+    assert engine.store() == []
+    assert engine.storage.batch_get_v1(engine.keys, engine.pool.alloc(6 * PAGE)) == [False] * 6
+    counts = engine.storage.client.stats()
+    assert counts.lookups.jobs == counts.loads.jobs == counts.stores.jobs == 0
+    assert "cannot follow its weight updates" in caplog.text
+
+
+def test_sglang_passes_on_what_the_adapter_says_of_another_release(
+    start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def start_as(version: str) -> Engine:
+        monkeypatch.setattr(SGLANG, "version", version)
+        monkeypatch.setattr(SGLANG, "release", tuple(map(int, version.split("."))))
+        monkeypatch.delitem(sys.modules, "quarry_store.sglang", raising=False)
+        return start(model="narrow")
+
+    with pytest.raises(ConfigurationError, match=r"SGLang 0\.5\.22: install SGLang 0\.5\.23 to 1\.0\.1\. Older"):
+        start_as("0.5.22")
+    if not IS_OLD:
+        assert start_as("9.0.0").store()
+        assert "but not with 9.0.0" in caplog.text
+    monkeypatch.delattr("sglang.srt.mem_cache.hicache_storage.PoolTransferResult")
+    with pytest.raises(ConfigurationError, match=r"SGLang 9\.0\.0.*PoolTransferResult"):
+        start_as("9.0.0")
