@@ -3,8 +3,12 @@
 vLLM asks for one chunk at a time, and asks again in each scheduler step while the answer is RETRY. The tier collects a
 step's new keys, looks them up in one background job, and keeps the answers until their request runs or ends.
 vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
+
+An exception would end the engine, so each call contains it. vLLM also waits for every job's result and for every
+RETRY, so a call that fails still reports its job and ends its lookups as misses.
 """
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -12,7 +16,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from vllm.v1.kv_offload.base import (
+from ._engines.faults import contained
+from ._engines.vllm_compat import (
+    LOOKUP_STARTS_LOAD,
+    VLLM,
+    JobResult,
     Locality,
     LookupResult,
     Medium,
@@ -20,11 +28,13 @@ from vllm.v1.kv_offload.base import (
     OffloadKey,
     ReqContext,
     ScheduleEndContext,
+    Tier,
+    TransferJob,
+    allocate,
+    engine_config,
 )
-from vllm.v1.kv_offload.tiering.backpressure import BackpressureDetector
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
-
-from ._engines.vllm_keys import Keys
+from ._engines.vllm_identity import identity
+from ._engines.vllm_keys import HOOKS, Keys
 from .blocks import BlockClient, Job, Outcome, Queue
 from .prometheus import export
 
@@ -33,6 +43,8 @@ __all__ = ["QuarryTier"]
 # The CPU tier may evict a loaded chunk before its request runs. Without a limit, waiting requests could evict each
 # other's chunks forever.
 _LOADS_PER_CHUNK_MAX = 3
+
+_logger = logging.getLogger("quarry_store")
 
 
 @dataclass
@@ -45,7 +57,7 @@ class _Request:
     """How often each chunk was loaded."""
 
 
-class QuarryTier(SecondaryTierManager):
+class QuarryTier(Tier):
     """Stores each chunk of the CPU tier, which holds the data of all ranks, as one block."""
 
     medium = Medium.STORAGE
@@ -53,20 +65,27 @@ class QuarryTier(SecondaryTierManager):
     def __init__(
         self,
         offloading_spec: OffloadingSpec,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        backpressure_detector: BackpressureDetector | None = None,
+        primary_kv_view: memoryview | None = None,
+        tier_type: str = "QuarryTier",
+        backpressure_detector: object = None,
         access_mode: str = "readwrite",
         locality: str = "REMOTE",
         salt: str = "",
+        parent_ctx: object = None,
         **settings: Any,
     ) -> None:
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, access_mode)
-        self.locality = Locality(locality)
-        self._keys = Keys(offloading_spec, self.block_size_bytes, salt)
+        with VLLM.starting():
+            super().__init__(
+                offloading_spec, primary_kv_view, parent_ctx, tier_type, backpressure_detector, access_mode
+            )
+            self.locality = Locality(locality)
+            engine = engine_config()
+            description = identity(engine.vllm_config, offloading_spec, self.block_size_bytes, salt)
+            self._keys = Keys(offloading_spec.config.engine_id, description)
+            _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
         self.client = BlockClient.from_config(settings)
         export(self.client)
-        self._pool = primary_kv_view.cast("B")
+        self._pool = self.memory.cast("B")
         self.client.register(self._pool)
         self._queue: Queue[Callable[[Outcome], None]] = Queue()
         self._running = 0
@@ -75,28 +94,41 @@ class QuarryTier(SecondaryTierManager):
         self._step_lookups: list[tuple[_Request, OffloadKey]] = []
         self._step_hits: list[tuple[_Request, OffloadKey]] = []
 
+    @contained(lambda *_, **__: LookupResult.MISS)
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         self._keys.holds_kv = True
+        if HOOKS.failure:
+            return LookupResult.MISS
         request = self._request(req_context)
         if key not in request.answers:
             request.answers[key] = LookupResult.RETRY
             self._step_lookups.append((request, key))
-        elif request.answers[key] is LookupResult.HIT:
+        elif request.answers[key] is LookupResult.HIT and LOOKUP_STARTS_LOAD:
             self._step_hits.append((request, key))
         return request.answers[key]
 
+    @contained(lambda tier, job_metadata: tier._fail(job_metadata))
     def submit_load(self, job_metadata: TransferJob) -> None:
+        if not allocate(job_metadata):
+            # vLLM expects success, and recomputes the chunks.
+            self._results.append(JobResult(job_metadata.job_id, success=True))
+            return
         load = self.client.load(self._names(job_metadata.keys), self._chunks(job_metadata))
         request = self._requests.get(job_metadata.req_context.req_id, _Request())
         # The load now holds the pins. Its keys miss unless it succeeds, so a failed load is not repeated.
         self._give_up(request, job_metadata.keys)
         self._submit(load, partial(self._finish_load, request, job_metadata))
 
+    @contained(lambda tier, job_metadata: tier._fail(job_metadata))
     def submit_store(self, job_metadata: TransferJob) -> None:
         self._keys.holds_kv = True
+        if HOOKS.failure:
+            self._fail(job_metadata)
+            return
         store = self.client.store(self._names(job_metadata.keys), self._chunks(job_metadata))
         self._submit(store, partial(self._report, job_metadata))
 
+    @contained(lambda tier, *_, **__: tier._miss_all())
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         self._keys.holds_kv |= bool(context.new_req_ids)
         # vLLM has started to load every hit that fits into the CPU tier. If the others were reported again, they would
@@ -111,9 +143,11 @@ class QuarryTier(SecondaryTierManager):
         if batch:
             self._submit(self.client.lookup(self._names(key for _, key in batch)), partial(self._finish_lookup, batch))
 
+    @contained()
     def on_request_finished(self, req_context: ReqContext) -> None:
         self._forget(req_context.req_id)
 
+    @contained(lambda _: [])
     def get_finished_jobs(self) -> list[JobResult]:
         self._poll()
         results, self._results = self._results, []
@@ -123,12 +157,14 @@ class QuarryTier(SecondaryTierManager):
         """Keeps an idle engine stepping, so that the late hits of an aborted request are unlocked."""
         return self._running > 0
 
+    @contained()
     def drain_jobs(self) -> None:
         """Waits for all jobs. Each of their steps has a deadline."""
         while self._running:
             self._queue.wait(timeout=1.0)
             self._poll()
 
+    @contained()
     def shutdown(self) -> None:
         self.drain_jobs()
         self.client.close()
@@ -144,6 +180,7 @@ class QuarryTier(SecondaryTierManager):
             self._running -= 1
             finish(outcome)
 
+    @contained(lambda tier, *_: tier._miss_all())
     def _finish_lookup(self, batch: list[tuple[_Request, OffloadKey]], outcome: Outcome) -> None:
         abandoned = []
         for (request, key), found in zip(batch, outcome.ok, strict=True):
@@ -153,6 +190,7 @@ class QuarryTier(SecondaryTierManager):
                 abandoned.append(key)
         self.client.unlock(self._names(abandoned))
 
+    @contained(lambda tier, _request, job, _outcome: tier._fail(job))
     def _finish_load(self, request: _Request, job: TransferJob, outcome: Outcome) -> None:
         for key in _successful_keys(job, outcome):
             request.loads[key] += 1
@@ -160,6 +198,7 @@ class QuarryTier(SecondaryTierManager):
                 del request.answers[key]
         self._report(job, outcome)
 
+    @contained(lambda tier, job, _outcome: tier._fail(job))
     def _report(self, job: TransferJob, outcome: Outcome) -> None:
         keys = _successful_keys(job, outcome)
         result = JobResult(
@@ -170,6 +209,19 @@ class QuarryTier(SecondaryTierManager):
             transfer_bytes=len(keys) * self.block_size_bytes,
         )
         self._results.append(result)
+
+    def _fail(self, job: TransferJob) -> None:
+        """Reports a job that accesses no memory as failed. After a load, vLLM must not find the same hits again."""
+        self._results.append(JobResult(job.job_id, success=False))
+        if job.is_promotion:
+            self._miss_all()
+
+    def _miss_all(self) -> None:
+        """Ends the waiting lookups without a call that could fail again. Their locks end after `lock_ttl`."""
+        self._step_hits.clear()
+        self._step_lookups.clear()
+        for request in self._requests.values():
+            request.answers = dict.fromkeys(request.answers, LookupResult.MISS)
 
     def _request(self, context: ReqContext) -> _Request:
         if context.req_id not in self._requests:
@@ -198,3 +250,12 @@ class QuarryTier(SecondaryTierManager):
 
 def _successful_keys(job: TransferJob, outcome: Outcome) -> list[OffloadKey]:
     return [key for key, ok in zip(job.keys, outcome.ok, strict=True) if ok]
+
+
+def _warn_of_lost_hits(kv_cache_config: Any, blocks_per_chunk: int) -> None:
+    if kv_cache_config.has_mamba_layers and blocks_per_chunk > 1:
+        _logger.warning(
+            "This model has recurrent state, which vLLM offloads only if a prompt ends in the first block of a chunk. "
+            'With %d blocks per chunk, most prompts will miss in Quarry. Set "blocks_per_chunk" to 1.',
+            blocks_per_chunk,
+        )

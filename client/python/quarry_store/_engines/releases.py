@@ -61,7 +61,7 @@ class Engine:
         A call is named as in `"package.module:Class.method"`.
         """
         if self.is_before(self.oldest):
-            raise self._refusal(f"Older releases {self.why_not_older}.")
+            raise self.refusal(f"Older releases {self.why_not_older}.")
         with self.starting():
             yield
             for call in calls:
@@ -82,9 +82,9 @@ class Engine:
         except (AttributeError, ImportError, TypeError) as error:
             if self.is_tested:
                 raise
-            raise self._refusal(f"Its interface has changed: {error}.") from error
+            raise self.refusal(f"Its interface has changed: {error}.") from error
 
-    def _refusal(self, reason: str) -> ConfigurationError:
+    def refusal(self, reason: str) -> ConfigurationError:
         return ConfigurationError(
             f"Quarry does not support {self.name} {self.version}: install {self.name} {self._range()}. {reason}"
         )

@@ -1,0 +1,117 @@
+"""The names that the adapter imports from vLLM, and the differences between its supported releases."""
+
+import inspect
+from typing import Any, NamedTuple
+
+from ..errors import ConfigurationError
+from .releases import Engine
+
+__all__ = [
+    "LOOKUP_STARTS_LOAD",
+    "VLLM",
+    "EngineConfig",
+    "FileMapper",
+    "JobResult",
+    "Locality",
+    "LookupResult",
+    "Medium",
+    "OffloadKey",
+    "OffloadingSpec",
+    "ReqContext",
+    "ScheduleEndContext",
+    "Tier",
+    "TransferJob",
+    "allocate",
+    "current_platform",
+    "engine_config",
+    "envs",
+]
+
+VLLM = Engine("vLLM", "vllm", (0, 34), (0, 36), why_not_older="have another interface for tiers, or none")
+
+_TIERING = "vllm.v1.kv_offload.tiering.base"
+_CALLS = [f"{_TIERING}:SecondaryTierManager.block_size_bytes"]
+if not VLLM.is_before((0, 36)):
+    _CALLS += [f"{_TIERING}:ParentContext", f"{_TIERING}:TransferJob.materialize"]
+_IMPLEMENTED = {"drain_jobs", "get_finished_jobs", "lookup", "submit_load", "submit_store"}
+if VLLM.is_before((0, 35)):
+    _IMPLEMENTED.add("on_new_request")
+
+with VLLM.importing(*_CALLS):
+    from vllm import envs
+    from vllm.platforms import current_platform
+    from vllm.v1.kv_offload.base import (
+        Locality,
+        LookupResult,
+        Medium,
+        OffloadingSpec,
+        OffloadKey,
+        ReqContext,
+        RequestOffloadingContext,
+        ScheduleEndContext,
+    )
+    from vllm.v1.kv_offload.file_mapper import FileMapper
+    from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
+
+    if unknown := SecondaryTierManager.__abstractmethods__ - _IMPLEMENTED:
+        raise TypeError(f"a tier must implement {', '.join(sorted(unknown))}")
+
+LOOKUP_STARTS_LOAD = VLLM.is_before((0, 36))
+"""Whether vLLM loads a hit in the step of its lookup or never. From 0.36 on, it may load it in a later step."""
+
+
+class Tier(SecondaryTierManager):
+    """vLLM's base class, with one constructor for all releases."""
+
+    memory: memoryview
+    """The chunks of the CPU tier."""
+
+    def __init__(
+        self,
+        spec: OffloadingSpec,
+        primary_kv_view: memoryview | None,
+        parent_ctx: Any,
+        tier_type: str,
+        backpressure_detector: object,
+        access_mode: str,
+    ) -> None:
+        if not VLLM.is_before((0, 36)):
+            super().__init__(spec, parent_ctx, tier_type, backpressure_detector, access_mode)
+            primary_kv_view = parent_ctx.kv_view
+        elif not VLLM.is_before((0, 35)):
+            super().__init__(spec, primary_kv_view, tier_type, backpressure_detector, access_mode)
+        elif access_mode == "readwrite":
+            super().__init__(spec, primary_kv_view, tier_type, backpressure_detector)
+        else:
+            raise ConfigurationError(f"vLLM {VLLM.version} has no access_mode for tiers: remove it, or install 0.35")
+        assert primary_kv_view is not None
+        self.memory = primary_kv_view
+
+    if VLLM.is_before((0, 35)):
+
+        def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
+            return RequestOffloadingContext()
+
+
+def allocate(job: TransferJob) -> bool:
+    """Gives a load its chunks in the CPU tier. Returns False if there is no room, or the load was cancelled."""
+    return VLLM.is_before((0, 36)) or bool(job.materialize())
+
+
+class EngineConfig(NamedTuple):
+    vllm_config: Any
+    kv_cache_config: Any
+
+
+def engine_config() -> EngineConfig:
+    """The configuration of the engine that is constructing a tier.
+
+    vLLM passes a tier only a summary, which lacks the RoPE settings, revision and quantization. A hook cannot catch the
+    rest, because vLLM may first import the adapter inside the connector's constructor. This reads its arguments.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "__init__" and frame.f_locals.keys() >= set(EngineConfig._fields):
+            return EngineConfig(frame.f_locals["vllm_config"], frame.f_locals["kv_cache_config"])
+        frame = frame.f_back
+    raise VLLM.refusal("Its connector does not show the model's configuration, without which keys would be ambiguous.")

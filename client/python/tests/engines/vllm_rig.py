@@ -1,0 +1,232 @@
+"""vLLM's scheduler, connector, tiering manager and CPU tier drive the adapter. Only the GPU worker is replaced."""
+
+import json
+import os
+import shlex
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+os.environ.update(VLLM_NO_USAGE_STATS="1", DO_NOT_TRACK="1", HF_HUB_OFFLINE="1")
+
+import numpy as np
+import pytest
+import torch
+from pydantic import TypeAdapter
+from vllm import ModelRegistry, SamplingParams
+from vllm.config import (
+    CacheConfig,
+    DeviceConfig,
+    KVTransferConfig,
+    ModelConfig,
+    SchedulerConfig,
+    VllmConfig,
+)
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
+    OffloadingConnectorMetadata,
+    OffloadingWorkerMetadata,
+)
+from vllm.utils.hashing import sha256
+from vllm.v1 import kv_cache_interface
+from vllm.v1.core import kv_cache_planning, kv_cache_utils
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.request import Request
+from vllm.v1.structured_output import StructuredOutputManager
+
+from quarry_store import LocalCluster, Namespace
+from quarry_store._engines.vllm_compat import VLLM
+from support import MIB, code_blocks, eventually, payload
+
+Layers = list[Any]
+Start = Callable[..., "Engine"]
+Adjust = Callable[[VllmConfig], object]
+
+BLOCK_TOKENS = 16
+CHUNK_TOKENS = 4 * BLOCK_TOKENS
+CHUNK_BYTES = 3 * MIB
+# Four chunks, and the last token, which vLLM always computes.
+PROMPT = range(4 * CHUNK_TOKENS + 1)
+
+
+def attention(*, heads: int = 8, dtype: torch.dtype = torch.bfloat16, **window: int) -> Any:
+    """One layer of one worker, with full attention or a `sliding_window`."""
+    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": heads, "head_size": 128, "dtype": dtype}
+    if VLLM.is_before((0, 35)):
+        spec = kv_cache_interface.SlidingWindowSpec if window else kv_cache_interface.FullAttentionSpec
+        return spec(**shape, **window)
+    manager = SlidingWindowManager if window else FullAttentionManager
+    return manager.layer_config(kv_cache_interface.AttentionSpec(**shape), **window)
+
+
+FULL = [attention()] * 12
+HYBRID = FULL[:6] + [attention(sliding_window=CHUNK_TOKENS)] * 6
+
+
+class EmptyForCausalLM(torch.nn.Module):
+    """vLLM inspects the model's class. A built-in one would be imported in a slow subprocess."""
+
+    def __init__(self, vllm_config: VllmConfig, prefix: str = "") -> None: ...
+    def embed_input_ids(self, input_ids: torch.Tensor) -> None: ...
+    def forward(self, input_ids: torch.Tensor, positions: torch.Tensor) -> None: ...
+    def compute_logits(self, hidden_states: torch.Tensor) -> None: ...
+
+
+def documented_config(cpu_chunks: int, settings: dict[str, object], connector: dict[str, object]) -> KVTransferConfig:
+    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm.md", "sh")[0])
+    assert option == "--kv-transfer-config"
+    config = TypeAdapter(KVTransferConfig).validate_json(text)
+    sizes = {"cpu_bytes_to_use": cpu_chunks * CHUNK_BYTES, "blocks_per_chunk": CHUNK_TOKENS // BLOCK_TOKENS}
+    config.kv_connector_extra_config.update(sizes | connector)
+    config.kv_connector_extra_config["secondary_tiers"][0].update(settings)
+    return config
+
+
+def new_scheduler(model: ModelConfig, layers: Layers, transfer: KVTransferConfig, adjust: Adjust) -> Scheduler:
+    config = VllmConfig(
+        model_config=model,
+        device_config=DeviceConfig("cpu"),
+        cache_config=CacheConfig(block_size=BLOCK_TOKENS),
+        scheduler_config=SchedulerConfig(max_model_len=1024, is_encoder_decoder=False, async_scheduling=False),
+        kv_transfer_config=transfer,
+    )
+    config.cache_config.kv_cache_layout = "LBNHC"
+    # vLLM turns hybrid caches off if it finds no device.
+    config.scheduler_config.disable_hybrid_kv_cache_manager = False
+    adjust(config)
+    worker = {f"model.layers.{index}.attn": layer for index, layer in enumerate(layers)}
+    workers = [worker] * config.parallel_config.world_size
+    groups = kv_cache_planning.get_global_kv_cache_groups(config, workers)
+    plan = config, workers, [1024 * MIB] * len(workers), groups
+    if VLLM.is_before((0, 36)):
+        cache = kv_cache_utils.generate_scheduler_kv_cache_config(kv_cache_planning.get_kv_cache_configs(*plan))
+    else:
+        cache, _ = kv_cache_planning.plan_kv_cache(*plan)
+    cache.hash_block_size = cache.cache_hit_alignment_tokens = BLOCK_TOKENS
+    config.cache_config.num_gpu_blocks = cache.num_blocks
+    kv_cache_utils.init_none_hash(sha256)
+    return Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS)
+
+
+class Engine:
+    """A scheduler, and a worker that derives each chunk's bytes from its key and checks all that it receives."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.connector = scheduler.connector.connector_scheduler
+        self.manager = self.connector.manager
+        (self.tier,) = self.manager.secondary_tiers
+        self.stored = []
+        self.cached_tokens = {}
+        # The constructor would start workers.
+        self.core = EngineCore.__new__(EngineCore)
+        self.core.vllm_config, self.core.scheduler, self.core.model_executor = scheduler.vllm_config, scheduler, Mock()
+
+    def add(self, prompt: range = PROMPT) -> str:
+        hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, sha256, 0)
+        request = Request(uuid.uuid4().hex, list(prompt), SamplingParams(max_tokens=1), None, block_hasher=hasher)
+        self.scheduler.add_request(request)
+        return request.request_id
+
+    def step(self) -> bool:
+        """Returns whether the engine is idle afterwards."""
+        plan = self.scheduler.schedule()
+        self.cached_tokens.update({it.req_id: it.num_computed_tokens for it in plan.scheduled_new_reqs})
+        ids = list(plan.num_scheduled_tokens)
+        transfers = self._transfer(plan.kv_connector_metadata)
+        output = ModelRunnerOutput(req_ids=ids, sampled_token_ids=[[0] for _ in ids], kv_connector_output=transfers)
+        self.scheduler.update_from_output(plan, output)
+        return not self.scheduler.has_requests()
+
+    def step_and_wait(self) -> None:
+        self.step()
+        self.tier.drain_jobs()
+
+    def finish(self, request: str) -> int | None:
+        """Returns how many of the request's tokens came from a cache, and checks that nothing is left behind."""
+        eventually(self.step)
+        assert self.tier.client.locked == 0
+        assert not self.tier._requests
+        return self.cached_tokens.get(request)
+
+    def run(self, prompt: range = PROMPT) -> int | None:
+        return self.finish(self.add(prompt))
+
+    def update(self, version: str | None = None) -> None:
+        for method in ("start_weight_update", "update_weights", "finish_weight_update"):
+            self.core.collective_rpc(method)
+        if version:
+            self.core.set_weight_version(version)
+
+    def reset(self) -> None:
+        assert self.core.reset_prefix_cache(reset_connector=True)
+        eventually(self.step)
+
+    def _transfer(self, jobs: OffloadingConnectorMetadata) -> KVConnectorOutput:
+        for key, chunk in self._chunks(jobs.store_jobs):
+            chunk[:] = np.frombuffer(payload(key, chunk.size), chunk.dtype)
+            self.stored.append(key)
+        for key, chunk in self._chunks(jobs.load_jobs):
+            assert np.array_equal(chunk, np.frombuffer(payload(key, chunk.size), chunk.dtype))
+        workers = self.scheduler.vllm_config.parallel_config.world_size
+        return KVConnectorOutput(
+            finished_recving={job.req_id for job in jobs.load_jobs.values() if not job.sync},
+            kv_connector_worker_meta=OffloadingWorkerMetadata(dict.fromkeys(jobs.store_jobs | jobs.load_jobs, workers)),
+        )
+
+    def _chunks(self, jobs: Iterable[int]) -> Iterator[tuple[bytes, np.ndarray]]:
+        primary = self.manager.primary_tier
+        statuses = self.connector._jobs if VLLM.is_before((0, 35)) else self.connector._job_statuses
+        for job in jobs:
+            for key in statuses[job].keys:
+                yield key, np.asarray(primary.get_kv_memoryview())[primary._policy.get(key).chunk_id]
+
+
+def model_config(folder: Path, **options: object) -> ModelConfig:
+    defaults = {"skip_tokenizer_init": True, "dtype": "bfloat16", "max_model_len": 1024}
+    return ModelConfig(str(folder), **defaults | options)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A model without weights."""
+    folder = tmp_path_factory.mktemp("model")
+    config = {"model_type": "llama", "architectures": ["EmptyForCausalLM"], "num_key_value_heads": 8}
+    (folder / "config.json").write_text(json.dumps(config))
+    ModelRegistry.register_model("EmptyForCausalLM", EmptyForCausalLM)
+    return folder
+
+
+@pytest.fixture
+def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
+    """Starts engines that share a namespace. `model` has options of the model, and `settings` are the tier's."""
+    with ExitStack() as cleanup:
+
+        def start(
+            own_cluster: LocalCluster | None = None,
+            *,
+            layers: Layers = FULL,
+            cpu_chunks: int = 16,
+            model: dict[str, object] | None = None,
+            connector: dict[str, object] | None = None,
+            adjust: Adjust = lambda _: None,
+            **settings: object,
+        ) -> Engine:
+            defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30}
+            if own_cluster is None:
+                defaults["namespace"] = namespace.name
+            transfer = documented_config(cpu_chunks, defaults | settings, connector or {})
+            scheduler = new_scheduler(model_config(folder, **model or {}), layers, transfer, adjust)
+            cleanup.callback(scheduler.shutdown)
+            return Engine(scheduler)
+
+        yield start
+
+
+def spy(engine: Engine, method: str) -> AbstractContextManager[Mock]:
+    return patch.object(engine.tier.client, method, wraps=getattr(engine.tier.client, method))
