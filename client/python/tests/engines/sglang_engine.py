@@ -202,6 +202,8 @@ def starter(
     """The body of a fixture. Its engines share the namespace, and stop when the test ends."""
     # Pinning host memory needs a GPU.
     monkeypatch.setattr("sglang.srt.mem_cache.pool_host.common._cuda_host_register", lambda *_, **__: None)
+    # By default, SGLang allocates no host pool unless 10 GiB stay free.
+    monkeypatch.setattr("sglang.srt.mem_cache.pool_host.base.HICACHE_HOST_MEMORY_RESERVE_BYTES", 0)
     # SGLang compiles its page hash with this environment's ninja.
     monkeypatch.setenv("PATH", sysconfig.get_path("scripts"), prepend=os.pathsep)
     defaults = {"cluster": str(cluster.file), "namespace": namespace.name, "budget": 30, "lock_ttl": 300}

@@ -1,10 +1,14 @@
-"""`python -m sglang.launch_server` without a GPU. It skips pinning, and replaces HiCache's two CUDA copy kernels."""
+"""`python -m sglang.launch_server` without a GPU.
+
+It skips pinning, replaces HiCache's two CUDA copy kernels, and lets torch's attention read a sliding window's pool.
+"""
 
 import runpy
 from typing import Any
 
 import torch
-from sglang.srt.mem_cache.pool_host import common, mha
+from sglang.srt.layers.attention.attention_registry import register_attention_backend
+from sglang.srt.mem_cache.pool_host import base, common, mha
 
 
 def load(pool: Any, device_pool: object, host: Any, device: Any, layer: int, io_backend: str, **_: object) -> None:
@@ -17,10 +21,22 @@ def back_up(pool: Any, device_pool: object, host: Any, device: Any, io_backend: 
     pool.v_buffer[host] = torch.stack([layer[device] for layer in pool.device_v_buffers], 1)
 
 
+def attention_with_window(runner: Any) -> Any:
+    # Importing a backend takes seconds, which only the scheduler has to spend.
+    from sglang_attention import WindowAttention
+
+    return WindowAttention(runner)
+
+
 # The scheduler is a spawned process that imports this file again.
 common._cuda_host_register = lambda *_, **__: None
+# By default, SGLang allocates no host pool unless 10 GiB stay free.
+base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30
 mha.MHATokenToKVPoolHost.load_to_device_per_layer = load
 mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
+# SGLang demands `intel_amx` for gpt-oss, and then falls back to `torch_native` if the processor lacks AMX.
+for name in ("intel_amx", "torch_native"):
+    register_attention_backend(name)(attention_with_window)
 torch.cpu.Stream.synchronize = lambda _: None
 
 if __name__ == "__main__":

@@ -59,12 +59,17 @@ class Server:
 
     def ask(self, prompt: str) -> Answer:
         """Generates an answer, and then empties SGLang's own cache. SGLang refuses that until its stores have ended."""
+        return self.ask_with_logprobs(prompt)[0]
+
+    def ask_with_logprobs(self, prompt: str) -> tuple[Answer, list[float]]:
+        """Like `ask`, and also returns the log probability of each token of the answer."""
         sampling = {"temperature": 0, "max_new_tokens": 12}
-        reply = json.loads(self.post("/generate", text=prompt, sampling_params=sampling))
+        reply = json.loads(self.post("/generate", text=prompt, sampling_params=sampling, return_logprob=True))
         eventually(lambda: self._request("/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
-        answer = Answer(reply["output_ids"], (reply["meta_info"].get("cached_tokens_details") or {}).get("storage", 0))
-        print(f"{answer.loaded} of {reply['meta_info']['prompt_tokens']} tokens from Quarry: {reply['text']!r}")
-        return answer
+        meta = reply["meta_info"]
+        answer = Answer(reply["output_ids"], (meta.get("cached_tokens_details") or {}).get("storage", 0))
+        print(f"{answer.loaded} of {meta['prompt_tokens']} tokens from Quarry: {reply['text']!r}")
+        return answer, [logprob for logprob, *_ in meta["output_token_logprobs"]]
 
     def _request(self, path: str, fields: dict[str, Any]) -> tuple[int, bytes]:
         with closing(HTTPConnection(HOST, PORT, timeout=TIMEOUT)) as connection:
@@ -75,12 +80,12 @@ class Server:
 
 
 @contextmanager
-def serve(model: Path, cluster: Path) -> Iterator[Server]:
+def serve(model: Path, cluster: Path, *arguments: str, **extra_config: object) -> Iterator[Server]:
     _, _, _, *flags, text = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
-    config = json.loads(text)
+    config = json.loads(text) | extra_config
     config["quarry"].update(cluster=str(cluster), budget=60)
     command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]
-    command += ["--model-path", str(model)]
+    command += ["--model-path", str(model), *arguments]
     with (
         NamedTemporaryFile() as log,
         subprocess.Popen(command, env=os.environ | ENVIRONMENT, stdout=log, stderr=log, process_group=0) as process,

@@ -1,0 +1,3 @@
+"""A server calls neither of these."""
+
+HTML = display = None
