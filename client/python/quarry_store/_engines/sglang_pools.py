@@ -163,7 +163,9 @@ def _with_split_heads(name: str, host: HostKVCache, config: HiCacheStorageConfig
     """Cuts a page into the blocks that the ranks of a server with `tp_lcm_size` ranks would store."""
     slices = config.tp_lcm_size // config.tp_size
     shards = [[config.tp_rank * slices + index, config.tp_lcm_size] for index in range(slices)]
-    if host.layout == "page_head" and getattr(host, "head_num", 1) % slices == 0:
+    # A pool with a format of its own keeps the device's byte order, whatever its layout says.
+    is_by_head = host.layout == "page_head" and not getattr(host, "storage_format_tag", None)
+    if is_by_head and getattr(host, "head_num", 1) % slices == 0:
         try:
             if (pool := Pool(name, host, shards)).is_complete():
                 return pool

@@ -11,14 +11,22 @@ from sglang.srt.layers.attention.attention_registry import register_attention_ba
 from sglang.srt.mem_cache.pool_host import base, common, mha
 
 
+def tokens(pool: Any, host: Any) -> tuple[Any, ...]:
+    """Indexes a host buffer by token. The result has the axes token, head and layer, or token, layer and head."""
+    if pool.layout == "page_head":
+        return host // pool.page_size, slice(None), host % pool.page_size
+    return (host,)
+
+
 def load(pool: Any, device_pool: object, host: Any, device: Any, layer: int, io_backend: str, **_: object) -> None:
-    pool.device_k_buffers[layer][device] = pool.k_buffer[host, layer]
-    pool.device_v_buffers[layer][device] = pool.v_buffer[host, layer]
+    pool.device_k_buffers[layer][device] = pool.k_buffer[*tokens(pool, host), layer]
+    pool.device_v_buffers[layer][device] = pool.v_buffer[*tokens(pool, host), layer]
 
 
 def back_up(pool: Any, device_pool: object, host: Any, device: Any, io_backend: str) -> None:
-    pool.k_buffer[host] = torch.stack([layer[device] for layer in pool.device_k_buffers], 1)
-    pool.v_buffer[host] = torch.stack([layer[device] for layer in pool.device_v_buffers], 1)
+    axis = 2 if pool.layout == "page_head" else 1
+    pool.k_buffer[tokens(pool, host)] = torch.stack([layer[device] for layer in pool.device_k_buffers], axis)
+    pool.v_buffer[tokens(pool, host)] = torch.stack([layer[device] for layer in pool.device_v_buffers], axis)
 
 
 def attention_with_window(runner: Any) -> Any:

@@ -38,6 +38,8 @@ ENVIRONMENT = {
     "PYTHONDONTWRITEBYTECODE": "",
     "PYTHONPATH": str(HERE / "stand_ins"),
     "SGLANG_HOST_IP": HOST,
+    # Ranks then talk through Gloo, instead of calling the empty stand-in for NCCL.
+    "SGLANG_NCCL_SO_PATH": os.devnull,
     "SGLANG_USE_CPU_ENGINE": "1",
 }
 

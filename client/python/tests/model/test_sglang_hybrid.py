@@ -81,3 +81,17 @@ def test_a_server_whose_configuration_file_has_other_rope_settings_loads_nothing
         answer, logprobs = server.ask_with_logprobs(PROMPT)
     assert answer.loaded == 0
     assert logprobs != pytest.approx(cold[1], abs=1e-3)
+
+
+def test_a_server_with_two_ranks_loads_the_pages_of_a_server_with_one(
+    model: Path, cluster: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flags = (*FLAGS, "--hicache-mem-layout", "page_head")
+    with serve(model, cluster, *flags, tp_lcm_size=2) as server:
+        first, first_logprobs = server.ask_with_logprobs(PROMPT)
+    # By default, SGLang needs a NUMA node for each rank.
+    monkeypatch.setenv("SGLANG_CPU_OMP_THREADS_BIND", "0|0")
+    with serve(model, cluster, *flags, "--tp-size", "2", tp_lcm_size=2) as server:
+        second, second_logprobs = server.ask_with_logprobs(PROMPT)
+    assert [first, second] == [Answer(first.tokens, 0), Answer(first.tokens, LOADED)]
+    assert second_logprobs == pytest.approx(first_logprobs, abs=1e-3)
