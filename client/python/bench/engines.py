@@ -154,8 +154,8 @@ def report(results: dict[str, Result]) -> list[dict[str, object]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--conversations", type=int, default=5)
-    parser.add_argument("--stores", nargs="+", choices=STORES, default=["quarry", "mooncake", "none"])
+    parser.add_argument("--conversations", type=int, default=4)
+    parser.add_argument("--stores", nargs="+", choices=STORES, default=list(STORES))
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
     if arguments.conversations < 1:
