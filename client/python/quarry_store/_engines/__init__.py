@@ -1,5 +1,5 @@
 """What the adapters for vLLM, SGLang and LMCache need besides the block client.
 
-`releases`, `faults`, `hooks`, `weights` and `fingerprint` serve all engines. For each engine, `*_compat` has the
-differences between its releases, and `*_keys` derives its keys.
+`releases`, `faults`, `hooks`, `weights`, `fingerprint` and `plain` serve all engines. For each engine, `*_compat` has
+the differences between its releases, and `*_keys` derives its keys.
 """

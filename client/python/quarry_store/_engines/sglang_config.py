@@ -8,7 +8,6 @@ import hashlib
 import json
 import logging
 import os
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ import torch
 from sglang.srt.runtime_context import get_context, process_model_config
 
 from .fingerprint import fingerprint
+from .plain import plain
 from .sglang_compat import SGLANG
 
 _ARGUMENTS = (
@@ -113,9 +113,6 @@ _VARIABLES = (
     "SGLANG_DISABLE_AITER_FUSED_FP8_DSA_INDEXER",
     "SGLANG_DISABLE_DSA_INDEXER_FUSION",
 )
-# SGLang adds `context_len` to the model's configuration.
-_IGNORED_FIELDS = ("_name_or_path", "context_len", "transformers_version")
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 _logger = logging.getLogger("quarry_store")
 
@@ -124,7 +121,7 @@ def configuration_digest() -> str:
     """Hashes the description of this process's configuration, and logs it so that two servers can be compared."""
     arguments, model = get_context().resolved_server_args_dict(), process_model_config()
     # This is the model's configuration after overrides and `--decrypted-config-file`.
-    fields = _plain(model.hf_config)
+    fields = _without_length(plain(model.hf_config))
     description = {
         # The byte order within a page is no part of SGLang's interface.
         "release": SGLANG.release or SGLANG.version,
@@ -137,25 +134,19 @@ def configuration_digest() -> str:
         "files": {name: fingerprint(path) or path for name in _FILE_ARGUMENTS if (path := arguments.get(name))},
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
     }
-    text = json.dumps(_plain(description), sort_keys=True)
+    text = json.dumps(plain(description), sort_keys=True)
     digest = hashlib.sha256(text.encode()).hexdigest()
     _logger.debug("Quarry's keys contain the configuration %s: %s", digest, text)
     return digest
 
 
-def _plain(value: Any) -> Any:
-    """Converts a value to JSON's types, with the same result in every process."""
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    if isinstance(value, Mapping):
-        return {str(name): _plain(item) for name, item in value.items() if name not in _IGNORED_FIELDS}
-    if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
-    if isinstance(value, set | frozenset):
-        return sorted(map(str, value))
-    if hasattr(value, "to_dict"):
-        return _plain(value.to_dict())
-    return _ADDRESS.sub("", str(value))
+def _without_length(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """SGLang adds `context_len` to the configuration of the model and of its parts."""
+    return {
+        name: _without_length(value) if isinstance(value, Mapping) else value
+        for name, value in fields.items()
+        if name != "context_len"
+    }
 
 
 def _rope_settings(fields: Mapping[str, Any], *, is_rope: bool = False) -> Iterator[Mapping[str, Any]]:

@@ -7,10 +7,10 @@ model and the cache, every setting therefore counts unless it is listed here as 
 import dataclasses
 import logging
 from collections.abc import Iterator, Mapping, Set
-from enum import Enum
 from typing import Any
 
 from .fingerprint import fingerprint, is_snapshot
+from .plain import plain
 from .vllm_compat import VLLM, FileMapper, OffloadingSpec, current_platform, envs
 
 _HARMLESS_IN_MODEL = {
@@ -37,8 +37,10 @@ _HARMLESS_IN_CACHE = {
     *("num_gpu_blocks_override", "simple_cpu_offload_num_blocks"),
     # Which blocks the engine keeps.
     *("enable_prefix_caching", "prefix_cache_retention_interval"),
-    # These count through their effect, which `_format` describes.
-    *("cache_dtype", "user_specified_block_size"),
+    # These count through their effect, which `_format` describes. A worker fills some in, so their values also depend
+    # on whether it shares the scheduler's process.
+    *("cache_dtype", "cache_hit_alignment_tokens", "effective_attention_block_size", "hash_block_size"),
+    "user_specified_block_size",
 }
 # The other sections mostly tune speed. These of their settings change the KV.
 _RELEVANT = {
@@ -78,7 +80,7 @@ def identity(config: Any, spec: OffloadingSpec, chunk_bytes: int, salt: str) -> 
     }
     for section, names in _RELEVANT.items():
         fields[section] = _fields_that_are_set(getattr(config, section), names)
-    return _plain(fields)
+    return plain(fields)
 
 
 def _format(spec: OffloadingSpec, chunk_bytes: int) -> dict[str, Any]:
@@ -97,7 +99,7 @@ def _format(spec: OffloadingSpec, chunk_bytes: int) -> dict[str, Any]:
 def _model(model: Any, load: Any, salt: str) -> dict[str, Any]:
     fields = _fields_except(model, _HARMLESS_IN_MODEL)
     # vLLM has applied `--hf-overrides` to this.
-    fields["architecture"] = _without_provenance(model.hf_config.to_dict())
+    fields["architecture"] = plain(model.hf_config)
     commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
     fields["revision"] = commit or model.revision
     if not salt and not commit and not is_snapshot(model.model):
@@ -135,15 +137,6 @@ def _content(model: str) -> str | None:
     return content
 
 
-def _without_provenance(architecture: Mapping[Any, Any]) -> dict[Any, Any]:
-    """Drops the entries in which Transformers notes where and by which version a configuration was read."""
-    return {
-        name: _without_provenance(value) if isinstance(value, Mapping) else value
-        for name, value in architecture.items()
-        if name not in ("_name_or_path", "transformers_version")
-    }
-
-
 def _rope_types(architecture: Mapping[Any, Any]) -> Iterator[str]:
     """A model may have one for each of its parts and kinds of layers."""
     for name, value in architecture.items():
@@ -161,20 +154,3 @@ def _fields_except(section: Any, harmless: Set[str]) -> dict[str, Any]:
 def _fields_that_are_set(section: Any, names: tuple[str, ...]) -> dict[str, Any]:
     """An absent section thus equals one without these settings: `--enable-lora` alone changes no block."""
     return {name: value for name in names if (value := getattr(section, name, None))}
-
-
-def _plain(value: Any) -> Any:
-    """Converts a value for JSON, with the same result in every process."""
-    if isinstance(value, Enum):
-        return value.name
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _plain(_fields_except(value, frozenset()))
-    if isinstance(value, Mapping):
-        return {str(name): _plain(item) for name, item in value.items()}
-    if isinstance(value, Set):
-        return sorted(map(_plain, value), key=repr)
-    if isinstance(value, list | tuple):
-        return list(map(_plain, value))
-    return repr(value)

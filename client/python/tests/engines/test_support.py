@@ -8,6 +8,7 @@ import pytest
 
 from quarry_store._engines.faults import contained
 from quarry_store._engines.hooks import Call, Hooks
+from quarry_store._engines.plain import plain
 from quarry_store._engines.releases import Engine
 from quarry_store.errors import ConfigurationError
 
@@ -54,6 +55,15 @@ def test_an_untested_release_starts_with_a_warning_only_if_it_has_the_calls(
     with engine.importing("engine:Core.update"):
         pass
     assert f"but not with {version}" in caplog.text
+
+
+def test_a_setting_without_a_text_of_its_own_is_described_by_its_content() -> None:
+    class Scaling:
+        def __init__(self, factor: int) -> None:
+            self.factor = factor
+
+    assert plain({"rope": Scaling(2), "_name_or_path": "/models/a"}) == plain({"rope": Scaling(2)})
+    assert plain(Scaling(2)) != plain(Scaling(4))
 
 
 def test_a_repeated_exception_yields_the_fallback_and_one_log_line(caplog: pytest.LogCaptureFixture) -> None:

@@ -9,12 +9,12 @@ from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.vllm_compat import VLLM
 from quarry_store.errors import ConfigurationError
 from support import damage, eventually, frozen, nodes, payload
-from vllm_rig import CHUNK_BYTES, CHUNK_TOKENS, FULL, HYBRID, Layers, Start, folder, spy, start
+from vllm_rig import CHUNK_BYTES, CHUNK_TOKENS, FULL, HYBRID, LATENT, Layers, Start, folder, spy, start
 
 __all__ = ["folder", "start"]
 
 
-@pytest.mark.parametrize("layers", [FULL, HYBRID], ids=["full", "hybrid"])
+@pytest.mark.parametrize("layers", [FULL, HYBRID, LATENT], ids=["full", "hybrid", "latent"])
 def test_a_second_engine_loads_the_whole_prefix(start: Start, layers: Layers) -> None:
     assert start(layers=layers).run() == 0
     assert start(layers=layers).run() == 4 * CHUNK_TOKENS

@@ -64,6 +64,7 @@ ALIKE = {
     "serving": {"model": {"served_model_name": "alias", "seed": 7, "enforce_eager": True, "max_logprobs": 3}},
     "an override without effect": {"model": {"hf_overrides": {"num_key_value_heads": 8}}},
     "loader": {"adjust": setting("load_config", "load_format", "safetensors")},
+    "a worker in the same process": {"adjust": setting("cache_config", "hash_block_size", 16)},
     "LoRA": {"adjust": lambda config: setattr(config, "lora_config", LoRAConfig())},
     "data parallel size": {"adjust": setting("parallel_config", "data_parallel_size", 2)},
 }

@@ -64,6 +64,13 @@ def attention(*, heads: int = 8, dtype: torch.dtype = torch.bfloat16, **window: 
     return manager.layer_config(kv_cache_interface.AttentionSpec(**shape), **window)
 
 
+def latent_attention() -> Any:
+    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": 1, "head_size": 576, "dtype": torch.bfloat16}
+    spec = kv_cache_interface.MLAAttentionSpec(**shape)
+    return spec if VLLM.is_before((0, 35)) else FullAttentionManager.layer_config(spec)
+
+
+LATENT = [latent_attention()] * 12
 FULL = [attention()] * 12
 HYBRID = FULL[:6] + [attention(sliding_window=CHUNK_TOKENS)] * 6
 
