@@ -3,23 +3,22 @@
 import json
 import os
 import shlex
-import signal
-import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 from typing import Any, NamedTuple
 
+from server_process import running
 from support import code_blocks, eventually
 
 HERE = Path(__file__).parent
 # The tests run one server at a time, in their own network namespace.
 HOST, PORT = "127.0.0.1", 30000
 TIMEOUT = 900
+READY = "fired up"
 # SGLang refuses weight updates without one.
 ADMIN_KEY = "test"
 FLAGS = f"""
@@ -88,18 +87,5 @@ def serve(model: Path, cluster: Path, *arguments: str, **extra_config: object) -
     config["quarry"].update(cluster=str(cluster), budget=60)
     command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]
     command += ["--model-path", str(model), *arguments]
-    with (
-        NamedTemporaryFile() as log,
-        subprocess.Popen(command, env=os.environ | ENVIRONMENT, stdout=log, stderr=log, process_group=0) as process,
-    ):
-        server = Server(Path(log.name))
-        try:
-            eventually(lambda: process.poll() is not None or "fired up" in server.log.read_text(), TIMEOUT)
-            assert process.poll() is None
-            yield server
-        except BaseException:
-            print(server.log.read_text())
-            raise
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+    with running(command, ENVIRONMENT, READY) as log:
+        yield Server(log)

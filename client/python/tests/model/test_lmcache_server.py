@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from processes import running
 from quarry_store import LocalCluster
+from server_process import running
 from support import code_blocks, eventually
 from vllm_server import ENVIRONMENT, FLAGS, Server, free_port
 from weights import download

@@ -3,24 +3,23 @@
 import json
 import os
 import shlex
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import quarry_store
 from quarry_store._cluster.local import find_command
-from server import ENVIRONMENT, FLAGS, HERE, TIMEOUT, Server
-from support import code_blocks, eventually
+from server import ENVIRONMENT, FLAGS, HERE, READY, Server
+from server_process import running
+from support import code_blocks
 from weights import download
 
 pytestmark = pytest.mark.timeout(3600)
 
-# vLLM cannot run a model without its compiled kernels, so this stops at the tensors that the loader hands to the model.
+# This stops at the tensors that the loader hands to the model, to compare them.
 VLLM_LOADER = """
 import argparse, torch
 from safetensors.torch import load_file
@@ -81,20 +80,10 @@ def test_the_loader_of_vllm_yields_the_stored_tensors(environment: dict[str, str
     subprocess.run([sys.executable, "-P", "-c", VLLM_LOADER, str(stored), *flags], env=environment, check=True)
 
 
-def test_sglang_answers_with_the_streamed_weights(environment: dict[str, str], tmp_path: Path) -> None:
+def test_sglang_answers_with_the_streamed_weights(environment: dict[str, str]) -> None:
     _, _, _, *flags = shlex.split(documented("sglang.launch_server"))
     command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, *FLAGS.split()]
-    server = Server(tmp_path / "log")
-    with (
-        server.log.open("w") as log,
-        subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0) as process,
-    ):
-        try:
-            eventually(lambda: process.poll() is not None or "fired up" in server.log.read_text(), TIMEOUT)
-            sampling = {"temperature": 0, "max_new_tokens": 2}
-            reply = server.post("/generate", text="The capital of France is", sampling_params=sampling)
-        finally:
-            print(server.log.read_text())
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+    with running(command, environment, READY) as log:
+        sampling = {"temperature": 0, "max_new_tokens": 2}
+        reply = Server(log).post("/generate", text="The capital of France is", sampling_params=sampling)
     assert json.loads(reply)["text"] == " Paris."

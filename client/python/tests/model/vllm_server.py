@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from processes import running
+from server_process import running
 from support import code_blocks, eventually
 
 HOST = "127.0.0.1"
@@ -71,7 +71,7 @@ class Server:
 
     def request(self, method: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
         with closing(HTTPConnection(HOST, self.port, timeout=TIMEOUT)) as connection:
-            connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json"})
+            connection.request(method, path, json.dumps(body) if body else None, {"Content-Type": "application/json"})
             response = connection.getresponse()
             content = response.read()
         assert response.status == HTTPStatus.OK, content

@@ -10,7 +10,6 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 START_TIMEOUT = 900
-_STOP_TIMEOUT = 20
 
 
 class ExitedError(Exception):
@@ -35,7 +34,8 @@ def running(command: Sequence[str], environment: Mapping[str, str], ready: str) 
                 print(log.read_text(errors="replace"))
                 raise
         finally:
-            _stop(process)
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 def _wait_until_ready(process: subprocess.Popen[bytes], log: Path, ready: str) -> None:
@@ -46,12 +46,3 @@ def _wait_until_ready(process: subprocess.Popen[bytes], log: Path, ready: str) -
         if time.monotonic() > deadline:
             raise TimeoutError(f"not ready after {START_TIMEOUT} s:\n{log.read_text(errors='replace')}")
         time.sleep(0.2)
-
-
-def _stop(process: subprocess.Popen[bytes]) -> None:
-    """An orderly stop lets an engine delete its files in /dev/shm."""
-    process.terminate()
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(_STOP_TIMEOUT)
-    with suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)

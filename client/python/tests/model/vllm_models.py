@@ -1,0 +1,47 @@
+"""Small models of the families whose caches differ from plain attention. Each uses SmolLM2's tokenizer."""
+
+import json
+import shutil
+from pathlib import Path
+
+_WIDTH = 128
+
+
+def write_sliding_window(original: Path, folder: Path) -> None:
+    """SmolLM2's weights, with a window of 128 tokens in every second layer."""
+    shutil.copytree(original, folder)
+    config = json.loads((folder / "config.json").read_text())
+    layers = ["sliding_attention", "full_attention"] * (config["num_hidden_layers"] // 2)
+    (folder / "config.json").write_text(json.dumps(config | {"sliding_window": 128, "layer_types": layers}))
+
+
+def write_recurrent(original: Path, folder: Path) -> None:
+    """A random LFM2, whose convolutions keep recurrent state."""
+    layers = ["conv", "full_attention"] * 2
+    _write_random(original, folder, "lfm2", layer_types=layers, conv_dim=_WIDTH, block_dim=_WIDTH)
+
+
+def write_even_heads(original: Path, folder: Path) -> None:
+    """A random Llama. Two ranks cannot divide SmolLM2's three KV heads."""
+    _write_random(original, folder, "llama")
+
+
+def _write_random(original: Path, folder: Path, model_type: str, **settings: object) -> None:
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    shutil.copytree(original, folder, ignore=shutil.ignore_patterns("*.safetensors", "config.json"))
+    config = AutoConfig.for_model(
+        model_type,
+        vocab_size=json.loads((original / "config.json").read_text())["vocab_size"],
+        hidden_size=_WIDTH,
+        intermediate_size=2 * _WIDTH,
+        num_hidden_layers=4,
+        num_attention_heads=2,
+        num_key_value_heads=2,
+        # With the usual small weights, the answer would hardly depend on the cache.
+        initializer_range=0.2,
+        **settings,
+    )
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
