@@ -2,11 +2,13 @@
 //! wrong value*).
 
 use quarry_client::{Namespace, PutItem, PutMode};
+use quarry_proto::refusal::Refusal;
 use quarry_tests::{
     Member, Signal, TestCluster,
+    calls::CallFailure,
     cluster::create_namespace,
     eventually,
-    raw::{CopyLocation, Granted, RawWriter},
+    raw::{CopyLocation, GrantParams, Granted, RawWriter},
     seed::pattern,
     sockets, soon,
     victim::Victim,
@@ -28,6 +30,8 @@ const REUSED_WITHIN: Duration = Duration::from_secs(60);
 const TRANSFER_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// More grants than it takes to exhaust a 256 MiB region.
 const PIECES_MAX: u32 = 1000;
+/// The smallest slot that a shard grants. It covers two units of [`FRAME_ALIGN`].
+const SLOT_BYTES_MIN: u32 = 128;
 /// The byte that overwrites the old values.
 const FILL_BYTE: u8 = 0xee;
 
@@ -145,15 +149,35 @@ async fn reuse_memory(raw: &RawWriter, blocks: &Namespace, places: &[CopyLocatio
     eventually(REUSED_WITHIN, "the memory of replaced values is granted again", async || {
         // Take all free memory without pausing. The loop is bounded because expiring grants keep freeing memory.
         for _ in 0..PIECES_MAX {
-            let Ok(granted) = raw.take(blocks.info().id, 4 << 20, Duration::from_secs(30)).await else { break };
+            let Some(granted) = take_any(raw, blocks).await else { break };
             overwrite(raw, &granted, &mut taken).await;
-            if taken.iter().flat_map(|(_, units)| units).all(|taken| *taken) {
+            // A hole of one unit is smaller than any slot, so it cannot be granted.
+            if taken.iter().all(|(_, units)| units.windows(2).all(|pair| pair[0] || pair[1])) {
                 return Some(());
             }
         }
         None
     })
     .await;
+}
+
+/// Takes a piece of free memory, however small. A freed range is no multiple of the usual sizes, and its rest can hold
+/// the end of a frame.
+async fn take_any(raw: &RawWriter, blocks: &Namespace) -> Option<Granted> {
+    let (namespace, ttl) = (blocks.info().id, Duration::from_secs(30));
+    let mut result = raw.take(namespace, 4 << 20, ttl).await;
+    if matches!(result, Err(CallFailure::Refused(Refusal::NoSpace(_)))) {
+        result =
+            raw.grant(&GrantParams { namespace, slot_size: SLOT_BYTES_MIN, slots: 1, ttl, avoid: Vec::new() }).await;
+    }
+    match result {
+        Ok(granted) => Some(granted),
+        Err(CallFailure::Refused(Refusal::NoSpace(_))) => None,
+        Err(failure) => {
+            eprintln!("a grant failed, and is requested again: {failure:?}");
+            None
+        }
+    }
 }
 
 /// Overwrites the slab if it overlaps one of the places, and marks the units that it covers.
