@@ -153,7 +153,7 @@ fn objects_stay_overwritten_through_every_fault_of_every_origin() {
 
 #[test]
 fn an_overwrite_that_ignores_earlier_requests_is_found() {
-    assert_detected(Mutant::NoWaitOut, MUTANT_SEEDS, "");
+    assert_detected(Mutant::NoWaitOut, MUTANT_SEEDS, "Overwritten stays overwritten");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone 
 
 #[test]
 fn a_log_that_acknowledges_before_it_syncs_is_found() {
-    assert_detected(Mutant::AcknowledgedEarly, [1, 2, 3, 6, 8, 9, 18, 23], "");
+    assert_detected(Mutant::AcknowledgedEarly, [1, 2, 3, 6, 8, 9, 18, 23], "equal states");
 }
 
 #[test]
