@@ -37,8 +37,8 @@ def build_sdist(sdist_directory: str, config_settings: Mapping[str, str] | None 
 
 
 def _build(hook: Callable[[str, Mapping[str, str]], str], directory: str, settings: Mapping[str, str]) -> str:
-    # Right after `tools/setup` has installed Rust, the shell's PATH does not include it.
-    os.environ["PATH"] += f"{os.pathsep}{os.environ.get('CARGO_HOME', Path.home() / '.cargo')}/bin"
+    # Right after `tools/setup` has installed Rust, the shell's PATH has none, or an older one.
+    os.environ["PATH"] = f"{os.environ.get('CARGO_HOME', Path.home() / '.cargo')}/bin{os.pathsep}{os.environ['PATH']}"
     if not shutil.which("cargo"):
         raise SystemExit("building quarry-store needs Rust: run tools/setup in the repository")
     profile = settings.get("profile", "dist")

@@ -66,19 +66,18 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
         fs::remove_dir_all(&clone).map_err(io(&clone))?;
     }
     execute("git clone", Command::new("git").args(["clone", "--quiet", "--no-hardlinks"]).arg(repository).arg(&clone))?;
-    let rustup = home("RUSTUP_HOME", ".rustup")?;
     let cargo = home("CARGO_HOME", ".cargo")?;
     // The mounts disappear with the namespace when the shell exits.
     let script = r#"
         set -eu
-        root=$1 rustup=$2 cargo=$3 run=$4
-        mkdir -p "$root/opt/rustup" "$root/opt/cargo/bin" "$root/proc" "$root/dev" "$root/sys"
+        root=$1 cargo=$2 run=$3
+        mkdir -p "$root/opt/rust" "$root/opt/cargo" "$root/proc" "$root/dev" "$root/sys"
         # As on a real machine, the root is a mount point, and localhost has an address.
         mount --bind "$root" "$root"
         echo '127.0.0.1 localhost' >"$root/etc/hosts"
-        mount --bind "$rustup" "$root/opt/rustup"
-        mount -o remount,bind,ro "$root/opt/rustup"
-        for part in registry git bin; do
+        mount --bind "$(rustc --print sysroot)" "$root/opt/rust"
+        mount -o remount,bind,ro "$root/opt/rust"
+        for part in registry git; do
             if [ -e "$cargo/$part" ]; then cp -a "$cargo/$part" "$root/opt/cargo/"; fi
         done
         for part in config.toml config; do
@@ -89,8 +88,8 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
         mount -t proc proc "$root/proc"
         cp /etc/resolv.conf "$root/etc/resolv.conf"
         exec chroot "$root" /usr/bin/env -i HOME=/root CI=true TERM=dumb LANG=C.UTF-8 \
-            RUSTUP_HOME=/opt/rustup CARGO_HOME=/opt/cargo \
-            PATH=/opt/cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+            CARGO_HOME=/opt/cargo \
+            PATH=/opt/rust/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
             ${http_proxy:+http_proxy="$http_proxy"} ${https_proxy:+https_proxy="$https_proxy"} \
             /bin/bash -c "cd /quarry && $run" < /dev/null
     "#;
@@ -107,7 +106,7 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
         script,
         "bare",
     ]);
-    shell.arg(&root).arg(rustup).arg(cargo).arg(&args.run);
+    shell.current_dir(repository).arg(std::path::absolute(&root).map_err(io(&root))?).arg(cargo).arg(&args.run);
     execute("the run in the bare root (it needs to be root)", &mut shell)?;
     Ok(format!("passed from a clean clone on a minimal Debian 12: {}", args.run))
 }
