@@ -20,7 +20,7 @@ step() {
     fi
     printf '%-6s %-16s took %5s, CPU %5s, ended at %5s%s\n' "$result" "$name" "$(minutes $((SECONDS - began)))" \
         "$(minutes $(($(tail -n 1 "$log.time"))))" "$(minutes "$SECONDS")" \
-        "$(awk '/^test result: / { n += $4 } /^=+ [0-9]+ passed/ { n += $2 } END { if (n) print ", " n " passed" }' "$log")"
+        "$(awk '/^test result: / { n += $4 } /^--- PASS: / { n++ } /^=+ [0-9]+ passed/ { n += $2 } END { if (n) print ", " n " passed" }' "$log")"
     rm "$log.time"
 }
 
@@ -35,6 +35,23 @@ stop_if_failed() {
     done <"$logs/failed"
     echo "$0: failed: $(paste -sd ' ' "$logs/failed"); the output is in $logs" >&2
     exit 1
+}
+
+# Prints the last line, which counts the tests of all steps. A Rust test is skipped if one step ignored it and none ran it.
+summarize() {
+    awk -v list="$logs/skipped" '
+        /^test result: / { passed += $4 }
+        /^--- PASS: / { passed++ }
+        /^--- SKIP: / || /^SKIPPED / { print > list }
+        /^--- SKIP: / { skipped++ }
+        /^=+ [0-9]+ passed/ { passed += $2; for (n = 3; n < NF; n++) if ($(n + 1) ~ /^skipped/) skipped += $n }
+        /^test .* \.\.\. / && !/ \.\.\. ignored/ { ran[$2] }
+        /^test .* \.\.\. ignored/ && !/ignored, started by / { ignored[$2] = $0 }
+        END {
+            for (name in ignored) if (!(name in ran)) { skipped++; print ignored[name] > list }
+            if (skipped) print "The skipped tests and their reasons are in " list "."
+            printf "%d passed, 0 failed, %d skipped\n", passed, skipped
+        }' "$logs"/*.log
 }
 
 # An interrupted script ends its background jobs.

@@ -34,7 +34,7 @@ fn marked(number: u64) -> bytes::Bytes {
 
 /// The child process: proposes commands and prints a line after each acknowledgement.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by the other tests of this file, in a process of its own"]
+#[ignore = "started by the other tests of this file, in a process of its own"]
 async fn child_that_proposes() {
     let number = |name: &str| std::env::var(name).unwrap().parse::<u64>().unwrap();
     let (first, writers, each) = (number(FIRST), number(WRITERS), number(EACH));

@@ -285,21 +285,15 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs promtool"]
     fn promtool_accepts_the_metrics() {
-        let spawned = Command::new("promtool")
+        let mut promtool = Command::new("promtool")
             .args(["check", "metrics"])
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .stdout(Stdio::piped())
-            .spawn();
-        let mut promtool = match spawned {
-            Ok(promtool) => promtool,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("promtool is not installed: skipping this check");
-                return;
-            }
-            Err(error) => panic!("{error}"),
-        };
+            .spawn()
+            .expect("promtool is installed");
         promtool.stdin.take().unwrap().write_all(rendered().as_bytes()).unwrap();
         let output = promtool.wait_with_output().unwrap();
         let diagnostics =

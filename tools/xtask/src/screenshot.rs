@@ -25,10 +25,20 @@ pub(crate) enum ScreenshotError {
 
 pub(crate) fn run(root: &Path) -> Result<String, ScreenshotError> {
     let file = root.join("docs/status-page.png");
-    // Use a temporary name, so that a skipped test cannot pass the old image off as new.
+    // Use a temporary name, so that the old image stays if the new one is too large.
     let taken = file.with_extension("new.png");
     let mut test = Command::new(env!("CARGO"));
-    test.current_dir(root).args(["test", "--locked", "--package", "quarry", "--test", "quarry", "--", "browser"]);
+    test.current_dir(root).args([
+        "test",
+        "--locked",
+        "--package",
+        "quarry",
+        "--test",
+        "quarry",
+        "--",
+        "--ignored",
+        "browser",
+    ]);
     execute("cargo test", test.env("QUARRY_SCREENSHOT", &taken))?;
     let absent = |source| ScreenshotError::Absent { path: taken.clone(), source };
     let found = fs::metadata(&taken).map_err(absent)?.len();

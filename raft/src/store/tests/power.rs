@@ -56,7 +56,7 @@ impl Steps {
 
 /// Runs under `strace`, in a process of its own. Ends without closing anything.
 #[tokio::test]
-#[ignore = "a part of the test below, which starts it"]
+#[ignore = "started by the test below"]
 async fn traced_child() {
     let Ok(dir) = std::env::var("QUARRY_POWER_DIR") else { return };
     let run: usize = std::env::var("QUARRY_POWER_RUN").unwrap().parse().unwrap();

@@ -1,4 +1,4 @@
-//! Tests the status page in headless Chromium over its debugging pipe. Skipped with a notice if Chromium is missing.
+//! Tests the status page in headless Chromium over its debugging pipe.
 //!
 //! `QUARRY_SCREENSHOT=FILE` saves a screenshot 1280 pixels wide; `cargo xtask screenshot` sets it.
 
@@ -28,11 +28,11 @@ struct Browser {
 }
 
 impl Browser {
-    /// Returns `None` if Chromium is not installed.
-    fn start(dir: &Path) -> Option<Self> {
+    fn start(dir: &Path) -> Self {
         let found = ["chromium", "chromium-browser", "google-chrome"].into_iter().find(|name| {
             Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
-        })?;
+        });
+        let found = found.expect("Chromium is installed");
         let (orders, answers) = (dir.join("orders"), dir.join("answers"));
         for pipe in [&orders, &answers] {
             assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
@@ -68,7 +68,7 @@ impl Browser {
         for domain in ["Page", "Runtime", "Log"] {
             browser.call(&format!("{domain}.enable"), &json!({}));
         }
-        Some(browser)
+        browser
     }
 
     fn call(&mut self, method: &str, parameters: &Value) -> Value {
@@ -166,12 +166,10 @@ async fn load(cluster: Cluster, worker: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium"]
 async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(mut browser) = Browser::start(dir.path()) else {
-        eprintln!("Chromium is not installed: skipping the browser test");
-        return;
-    };
+    let mut browser = Browser::start(dir.path());
     let screenshot = std::env::var_os("QUARRY_SCREENSHOT");
     let spec =
         LocalSpec { region_bytes: vec![48 << 20, 32 << 20], ..LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into()) };

@@ -6,7 +6,7 @@ use quarry_daemon::metrics::catalogue;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     process::{Command, Output},
 };
@@ -19,20 +19,11 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Runs a tool. Returns `None` if it is not installed.
-fn tool(name: &str, arguments: &[&str], folder: &Path) -> Option<Output> {
-    match Command::new(name).args(arguments).current_dir(folder).output() {
-        Ok(output) => Some(output),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            eprintln!("{name} is not installed: skipping this check");
-            None
-        }
-        Err(error) => panic!("{name}: {error}"),
-    }
+fn tool(name: &str, arguments: &[&str], folder: &Path) -> Output {
+    Command::new(name).args(arguments).current_dir(folder).output().unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-fn assert_success(output: Option<Output>) {
-    let Some(output) = output else { return };
+fn assert_success(output: &Output) {
     let diagnostics = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{diagnostics}");
 }
@@ -113,14 +104,16 @@ fn every_alert_links_to_an_existing_runbook() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_the_rules_and_their_tests_pass() {
     let folder = root().join("deploy/prometheus");
-    assert_success(tool("promtool", &["check", "rules", "rules.yml"], &folder));
-    assert_success(tool("promtool", &["test", "rules", "rules_test.yml"], &folder));
-    assert_success(tool("promtool", &["check", "config", "prometheus.example.yml"], &folder));
+    assert_success(&tool("promtool", &["check", "rules", "rules.yml"], &folder));
+    assert_success(&tool("promtool", &["test", "rules", "rules_test.yml"], &folder));
+    assert_success(&tool("promtool", &["check", "config", "prometheus.example.yml"], &folder));
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_every_dashboard_expression() {
     // Substitute Grafana's variables and wrap the expressions in rules, so that one call checks them all.
     let mut rules = "groups:\n  - name: dashboard\n    rules:\n".to_owned();
@@ -131,7 +124,7 @@ fn promtool_accepts_every_dashboard_expression() {
     }
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("rules.yml"), rules).unwrap();
-    assert_success(tool("promtool", &["check", "rules", "rules.yml"], dir.path()));
+    assert_success(&tool("promtool", &["check", "rules", "rules.yml"], dir.path()));
 }
 
 #[test]
@@ -150,10 +143,11 @@ fn the_dashboard_keeps_its_uid_and_uses_the_selected_data_source() {
 }
 
 #[test]
+#[ignore = "needs kubectl"]
 fn kustomize_builds_the_manifests() {
-    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
-    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/gateway"], &root()));
-    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/admin"], &root()));
+    assert_success(&tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
+    assert_success(&tool("kubectl", &["kustomize", "deploy/kubernetes/gateway"], &root()));
+    assert_success(&tool("kubectl", &["kustomize", "deploy/kubernetes/admin"], &root()));
 }
 
 #[test]
@@ -165,7 +159,7 @@ fn every_example_configuration_is_valid_with_generated_keys() {
         .args(["1=meta-1:7400", "2=meta-2:7400", "3=meta-3:7400", "--", "101", "102"])
         .env("QUARRY", env!("CARGO_BIN_EXE_quarry"))
         .output();
-    assert_success(Some(made.unwrap()));
+    assert_success(&made.unwrap());
     let plan = BootstrapPlan::read(&files.join("bootstrap.toml")).unwrap();
     assert_eq!(plan.metas.iter().map(|meta| meta.node).collect::<Vec<_>>(), [1, 2, 3]);
     for (role, config, key) in [
@@ -186,7 +180,7 @@ fn every_example_configuration_is_valid_with_generated_keys() {
             check.env("QUARRY_NODE__ADVERTISE", format!("{key}:7500"));
         }
         check.arg("--cluster").arg(files.join("cluster.toml")).arg("--key").arg(files.join(key).join("node.key"));
-        assert_success(Some(check.output().unwrap()));
+        assert_success(&check.output().unwrap());
     }
 }
 
@@ -199,6 +193,7 @@ fn the_rdma_overlay_selects_the_verbs_provider() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_accepts_the_units() {
     let dir = tempfile::tempdir().unwrap();
     for unit in ["quarry-meta@", "quarry-datanode@"] {
@@ -215,7 +210,7 @@ fn systemd_accepts_the_units() {
         read("deploy/systemd/quarry-gateway.service").replace("/usr/bin/quarry", env!("CARGO_BIN_EXE_quarry"));
     fs::write(dir.path().join("quarry-gateway.service"), gateway).unwrap();
     for unit in ["quarry-meta@1.service", "quarry-datanode@1.service", "quarry-gateway.service"] {
-        let Some(output) = tool("systemd-analyze", &["verify", &format!("./{unit}")], dir.path()) else { return };
+        let output = tool("systemd-analyze", &["verify", &format!("./{unit}")], dir.path());
         let diagnostics = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success() && !diagnostics.contains("Unknown"), "{unit}: {diagnostics}");
     }

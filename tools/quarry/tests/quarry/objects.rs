@@ -433,11 +433,9 @@ async fn a_download_into_a_file_starts_over_if_the_origins_object_was_replaced()
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_download_replaces_another_users_file_and_widens_no_access() {
-    if !rustix::process::getuid().is_root() {
-        eprintln!("skipped: only root can create another user's file");
-        return;
-    }
+    assert!(rustix::process::getuid().is_root(), "only root can create another user's file");
     let saved = Saved::new("").await;
     saved.pipe("put weights", b"new");
     let file = saved.path("weights");
