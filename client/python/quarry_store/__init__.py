@@ -4,6 +4,8 @@
 adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 """
 
+from importlib import metadata as _metadata
+
 from ._cluster.client import AsyncClient, Client, connect, connect_async
 from ._cluster.local import LocalCluster, LocalGateway, up
 from ._core.stats import Stats
@@ -41,6 +43,8 @@ from .errors import (
     UploadError,
     UploadTimeoutError,
 )
+
+__version__ = _metadata.version("quarry-store")
 
 __all__ = [
     "AlreadyExistsError",
