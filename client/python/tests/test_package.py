@@ -1,5 +1,7 @@
 """The docs' examples and the type stubs."""
 
+import json
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -8,11 +10,35 @@ import pytest
 
 import quarry_store
 from quarry_store import LocalCluster
+from quarry_store._cluster.local import find_command
 from support import ROOT, code_blocks, run_python
 
 
 def test_the_readme_prints_a_stored_value() -> None:
-    assert run_python(*code_blocks("README.md", "python")) == "b'hello'\n"
+    assert run_python(code_blocks("README.md", "python")[0]) == "b'hello'\n"
+
+
+def test_the_readme_saves_and_resumes_a_model(own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
+    subprocess.run([find_command(), "namespace", "create", "runs", "--class", "objects"], check=True)
+    save, resume = code_blocks("README.md", "python")[1].split("step = ")
+    before = "import torch\nmodel = torch.nn.Linear(4, 4)\n"
+    forget = "saved = model.weight.clone()\nmodel = torch.nn.Linear(4, 4)\n"
+    after = "print(step, torch.equal(model.weight, saved))"
+    assert run_python(f"{before}{save}{forget}step = {resume}{after}") == "100 True\n"
+
+
+def test_the_readme_connects_vllm_as_the_guide_does() -> None:
+    def command(page: str) -> tuple[list[str], object]:
+        [block] = [it for it in code_blocks(page, "sh") if "vllm serve" in it]
+        *words, config = shlex.split(block[block.index("vllm serve") :])
+        return words, json.loads(config)
+
+    assert command("README.md") == command("docs/use/engines/vllm.md")
+
+
+def test_the_package_has_the_version_of_its_command() -> None:
+    assert subprocess.check_output([find_command(), "--version"], text=True).split()[1] == quarry_store.__version__
 
 
 @pytest.mark.parametrize(

@@ -189,18 +189,17 @@ fn load_or_default<T: DeserializeOwned + Default>(path: &Path) -> Result<T, Figu
 /// The path and text of every file that depends on the results.
 fn generate(repository: &Path, results: &Results, links: &Links) -> Result<Vec<(String, String)>, FiguresError> {
     let mut files = Vec::new();
-    let pages = [
-        (PERFORMANCE, tables::performance(results), links.table()),
-        (README, tables::readme(results), links.headline()),
-    ];
-    for (page, blocks, links) in pages {
+    let mut performance = tables::performance(results);
+    performance.push(("links", links.table()));
+    for (page, blocks) in [(PERFORMANCE, performance), (README, tables::readme(results))] {
         let mut text = page::read(&repository.join(page))?;
-        for (name, block) in blocks.into_iter().chain([("links", links)]) {
+        for (name, block) in blocks {
             text = page::replace_block(&text, name, &block).ok_or(FiguresError::NoMarkers { page, name })?;
         }
         files.push((page.to_owned(), text));
     }
-    files.extend(plots::all(results).map(|(name, chart)| (format!("{FOLDER}/{name}.svg"), chart.svg())));
+    let charts = plots::all(results).into_iter().chain([("links", links.chart())]);
+    files.extend(charts.map(|(name, chart)| (format!("{FOLDER}/{name}.svg"), chart.svg())));
     Ok(files)
 }
 

@@ -1,8 +1,12 @@
-//! The results of `tools/bench/links.py`, and the blocks that show them.
+//! The results of `tools/bench/links.py`, and the table and chart that show them.
 
-use super::tables::{MISSING, NOT_MEASURED, line, table};
+use super::{
+    bars::{Bar, Chart, Group},
+    plots::{BLUE, GREY, ORANGE},
+    tables::{MISSING, NOT_MEASURED, line, table},
+};
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The ID and the name of each store.
 const STORES: [(&str, &str); 3] = [("quarry", "Quarry"), ("mooncake", "Mooncake"), ("sockets", "plain sockets")];
@@ -19,8 +23,14 @@ const ROWS: [Row; 9] = [
     ("checkpoint", "load own", "eight clients load their own object"),
     ("checkpoint", "load same", "eight clients load the same object"),
 ];
-/// The cases in the README.
-const HEADLINE: [&str; 3] = ["scale", "hot", "one"];
+/// A chart has room only for short labels.
+const CHART_ROWS: [Row; 5] = [
+    ("scale", "put", "eight clients put"),
+    ("scale", "get", "eight clients get"),
+    ("hot", "get", "eight get one prefix"),
+    ("one", "put", "one fast client puts"),
+    ("one", "get", "one fast client gets"),
+];
 
 #[derive(Default, Debug, Deserialize)]
 pub(super) struct Links(Vec<Measured>);
@@ -60,14 +70,19 @@ impl Links {
         format!("{}\n{}", table(&header, ROWS.iter().map(row)), self.sources())
     }
 
-    pub(super) fn headline(&self) -> String {
-        if self.0.is_empty() {
-            return NOT_MEASURED.to_owned();
+    /// The README's chart.
+    pub(super) fn chart(&self) -> Chart {
+        let group = |row: &Row| {
+            let (_, _, label) = row;
+            let values = STORES.map(|(store, _)| self.figures(store, row).map(|it| it.of_ideal));
+            let bars = values.into_iter().zip(self.shares(row)).map(|(value, label)| Bar { value, label });
+            Group { label: (*label).to_owned(), bars: bars.collect() }
+        };
+        Chart {
+            title: "KV blocks on eight data nodes: share of the links' rate",
+            series: STORES.map(|(_, name)| name).into_iter().zip([BLUE, ORANGE, GREY]).collect(),
+            groups: CHART_ROWS.iter().map(group).collect(),
         }
-        let rows = ROWS.iter().filter(|(case, ..)| HEADLINE.contains(case));
-        let machines: BTreeSet<&str> = self.0.iter().map(|it| it.machine.as_str()).collect();
-        let shares = table(&header(), rows.map(|row| line(row.2, self.shares(row))));
-        format!("{shares}\nMeasured by `cargo xtask figures --links` on {}.", Vec::from_iter(machines).join(" and "))
     }
 
     fn figures(&self, store: &str, (case, phase, _): &Row) -> Option<&Figures> {
@@ -129,7 +144,7 @@ mod tests {
         let sources = "- quarry: one run on 2026-01-02; m. The CPU was at least 25 % idle.\n\
                        - mooncake: one run on 2026-01-02; m. The CPU was at least 75 % idle.\n";
         assert!(table.ends_with(sources), "{table}");
-        let headline = links.headline();
-        assert!(headline.contains("| eight clients put | 0.80 |") && !headline.contains("joined"), "{headline}");
+        let chart = links.chart().svg();
+        assert!(chart.contains(">0.60 (10.0 % failed)<") && !chart.contains("joined"), "{chart}");
     }
 }

@@ -7,10 +7,10 @@ use super::{
 };
 
 /// These differ in lightness too, for readers who cannot tell the hues apart.
-const BLUE: &str = "#1f5fa8";
-const ORANGE: &str = "#e69f00";
+pub(super) const BLUE: &str = "#1f5fa8";
+pub(super) const ORANGE: &str = "#e69f00";
 const GREEN: &str = "#7fcdbb";
-const GREY: &str = "#b8bec6";
+pub(super) const GREY: &str = "#b8bec6";
 
 /// Each plot with the name of its file.
 pub(super) fn all(results: &Results) -> [(&'static str, Chart); 3] {

@@ -2,6 +2,7 @@
 
 use super::results::{Call, Results, Store};
 use crate::prepare::SCRIPTS;
+use std::fmt::Write as _;
 
 /// The name of a block's markers, and its text.
 type Block = (&'static str, String);
@@ -26,40 +27,27 @@ pub(super) fn performance(results: &Results) -> Vec<Block> {
     ]
 }
 
+/// Where Quarry is ahead and where it is behind. The README's chart shows the links.
 pub(super) fn readme(results: &Results) -> Vec<Block> {
-    let full = |store: Store| {
-        format!("{} ({})", rate(results.value(&store.full("put"))), percent(results.value(&store.full("hits"))))
-    };
-    let prompt = |label, step, shape| line(label, Store::ALL.map(|store| whole(results.prompt_us(store, step, shape))));
-    let mut rows = vec![
-        prompt("an engine looks up a prompt of 4 × 256 KiB and misses, µs", "miss", "4x256KiB"),
-        prompt("it finds and loads that prompt, µs", "hit", "4x256KiB"),
-        prompt("it finds and loads a prompt of 48 × 2 MiB, µs", "hit", "48x2MiB"),
-        line("puts of 1 MiB into a full cache, GiB/s (hit rate)", Store::ALL.map(full)),
+    let prompt = |step, shape| Store::ALL.map(|store| results.prompt_us(store, step, shape));
+    let small_put = Call { is_put: true, batch: 1, kib: 4 };
+    let figures = [
+        ("Finding and loading a long prompt of 96 MiB", prompt("hit", "48x2MiB")),
+        ("Finding and loading a short prompt of 1 MiB", prompt("hit", "4x256KiB")),
+        ("The lookup of that short prompt alone", prompt("lookup", "4x256KiB")),
+        ("A single put of 4 KiB", Store::ALL.map(|store| results.call_us(store, small_put))),
     ];
-    for (batch, kib) in [(100, 1024), (100, 4), (1, 4)] {
-        for call in [false, true].map(|is_put| Call { is_put, batch, kib }) {
-            let times = Store::ALL.map(|store| results.call_us(store, call));
-            rows.push(if kib < 1024 {
-                line(&format!("{call}, µs"), times.map(whole))
-            } else {
-                line(&format!("{call}, GiB/s"), times.map(|micros| rate(micros.map(|it| call.gib_per_second(it)))))
-            });
-        }
+    let mut text = String::new();
+    for (what, micros) in figures {
+        let [quarry, mooncake, redis] = micros.map(|it| rate(it.map(|micros| micros / 1e3)));
+        let _ = writeln!(text, "- {what} takes **{quarry} ms**. Mooncake takes {mooncake} ms, and Redis {redis} ms.");
     }
-    let machine = results.run_of(&Store::Quarry.full("put")).and_then(|run| run.machine.as_ref()).map_or_else(
-        || NOT_MEASURED.to_owned(),
-        |it| format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
-    );
-    let small = "put/4KiB/batch100/copies1";
-    let ours = whole(results.value(small));
-    let theirs = whole(results.reference(small));
-    let text = format!(
-        "{}\n{machine}\nGets are cold. From Rust, Redis leads further: a put of 100 × 4 KiB takes {ours} µs in Quarry, \
-         and {theirs} µs in Redis.",
-        table("from Python, one copy | Quarry | Mooncake | Redis", rows)
-    );
-    vec![("figures", text)]
+    let machine = results.run_of(&Store::Quarry.full("put")).and_then(|run| run.machine.as_ref());
+    let source = match machine {
+        Some(it) => format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
+        None => NOT_MEASURED.to_owned(),
+    };
+    vec![("figures", format!("{text}\n{source}"))]
 }
 
 /// Describes each run. A later one repeats only what differs from the first.
@@ -312,12 +300,14 @@ mod tests {
             ("full/python/quarry/slowest", 31_200.0, None),
             ("full/python/quarry/memory", 85.0, None),
             ("full/python/quarry/refused", 0.0, None),
-            ("calls/python/put/1024KiB/batch100", 48_828.125, None),
         ]);
         let page = full_stores(&results);
         assert!(page.contains("| Quarry | 2.00 | 1.50 | 99.5 % | 31 | 85 % | 0 % |\n| Mooncake | – | – |"), "{page}");
-        let (_, readme) = &readme(&results)[0];
-        assert!(readme.contains("GiB/s (hit rate) | 1.50 (99.5 %) | – (–) | – (–) |"), "{readme}");
-        assert!(readme.contains("| put 100 × 1 MiB, GiB/s | 2.00 | – | – |"), "{readme}");
+    }
+
+    #[test]
+    fn the_readme_states_times_in_milliseconds() {
+        let (_, text) = &readme(&Results::of(&[("calls/python/put/4KiB/batch1", 1_500.0, None)]))[0];
+        assert!(text.contains("put of 4 KiB takes **1.50 ms**. Mooncake takes – ms"), "{text}");
     }
 }
