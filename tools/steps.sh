@@ -44,7 +44,12 @@ summarize() {
         /^--- PASS: / { passed++ }
         /^--- SKIP: / || /^SKIPPED / { print > list }
         /^--- SKIP: / { skipped++ }
-        /^=+ [0-9]+ passed/ { passed += $2; for (n = 3; n < NF; n++) if ($(n + 1) ~ /^skipped/) skipped += $n }
+        /^=+ [0-9]+ .* in [0-9.]+s/ {
+            for (n = 2; n < NF; n++) {
+                if ($(n + 1) ~ /^passed/) passed += $n
+                if ($(n + 1) ~ /^skipped/) skipped += $n
+            }
+        }
         /^test .* \.\.\. / && !/ \.\.\. ignored/ { ran[$2] }
         /^test .* \.\.\. ignored/ && !/ignored, started by / { ignored[$2] = $0 }
         END {
