@@ -36,7 +36,9 @@ pub(crate) async fn run_inside(name: &str) {
     // An unprivileged user needs a user namespace to configure the network.
     let as_root: &[&str] = if rustix::process::getuid().is_root() { &[] } else { &["--user", "--map-root-user"] };
     command.args(as_root).arg("--net").arg("--").arg(own).args([name, "--exact", "--nocapture"]);
-    command.env(INSIDE, "1").stdin(Stdio::null()).kill_on_drop(true);
+    // In a user namespace every user is root, so the port locks in /tmp would be those of the real root.
+    let temporary = tempfile::tempdir().unwrap();
+    command.env(INSIDE, "1").env("TMPDIR", temporary.path()).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends in time");
     let output = output.unwrap_or_else(|error| panic!("unshare cannot be run ({error}): tools/setup installs it"));
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
