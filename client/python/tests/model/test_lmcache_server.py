@@ -34,7 +34,7 @@ def lmcache_server(cluster: Path) -> Iterator[int]:
     adapter = json.loads(text)
     adapter["adapter_params"].update(cluster=str(cluster), budget=60)
     port = free_port()
-    command = [sys.executable, "-m", "lmcache.cli.main", *arguments, json.dumps(adapter), "--l1-size-gb", "0.25"]
+    command = [sys.executable, "-P", "-m", "lmcache.cli.main", *arguments, json.dumps(adapter), "--l1-size-gb", "0.25"]
     command += ["--port", str(port), "--http-port", str(free_port()), "--disable-metrics"]
     # By default, LMCache serves only engines whose GPU memory it can map.
     command += ["--supported-transfer-mode", "engine_driven"]
