@@ -143,9 +143,20 @@ class BlockClient:
         self._errors.record(self.outage)
 
     @classmethod
-    def from_config(cls, config: Mapping[str, Any]) -> Self:
-        """Connects with an engine's JSON settings. Numbers may be quoted, and null selects the default."""
-        return cls(**{name: _setting(name, value) for name, value in config.items() if value is not None})
+    def from_config(cls, config: Mapping[str, Any], *, others: Sequence[str] = ()) -> Self:
+        """Connects with an engine's JSON settings. Numbers may be quoted, and null selects the default.
+
+        `others` names the settings that the caller reads itself. They are skipped, and listed if a name is unknown.
+        """
+        settings = {}
+        for name, value in config.items():
+            if value is None or name in others:
+                continue
+            if name not in SETTINGS:
+                known = ", ".join([*SETTINGS, *others])
+                raise ConfigurationError(f"unknown Quarry setting {name!r}; the settings are {known}")
+            settings[name] = _setting(name, value)
+        return cls(**settings)
 
     @property
     def locked(self) -> int:
@@ -222,8 +233,6 @@ def _views(block: Any) -> list[memoryview]:
 
 
 def _setting(name: str, value: object) -> Any:
-    if name not in SETTINGS:
-        raise ConfigurationError(f"unknown Quarry setting {name!r}; the settings are {', '.join(SETTINGS)}")
     try:
         return SETTINGS[name](str(value))
     except ValueError:

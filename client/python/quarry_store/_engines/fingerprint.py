@@ -7,10 +7,11 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 _WEIGHTS = re.compile(r"(?!\.|optimizer|scheduler|rng_state|training_args).*\.(safetensors|bin|pt|pth|gguf)")
 _DEFINITIONS = re.compile(r"(?!\.)((adapter_|.*quant.*)?config\.json|params\.json|.*\.py)")
-_SNAPSHOT = re.compile(r".*/models--[^/]+/snapshots/[0-9a-f]{40}(/.*)?")
+_SNAPSHOT = re.compile(r".*/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})(?P<rest>/.*)?")
 _SPAN_BYTES = 4 << 20
 _READ_BYTES_MAX = 16 << 30
 _THREADS = 8
@@ -18,9 +19,24 @@ _THREADS = 8
 _logger = logging.getLogger("quarry_store")
 
 
+class HubModel(NamedTuple):
+    """A model on Hugging Face. Unlike a path in a local cache, this is the same on every host."""
+
+    name: str
+    commit: str
+
+
+def hub_model(path: str) -> HubModel | None:
+    """The model that a path in Hugging Face's cache holds. The name includes a folder or file within the repository."""
+    match = _SNAPSHOT.fullmatch(path)
+    if match is None:
+        return None
+    return HubModel(match["name"].replace("--", "/") + (match["rest"] or "").rstrip("/"), match["commit"])
+
+
 def is_snapshot(path: str) -> bool:
     """Whether the path is in Hugging Face's cache, where it already names a commit."""
-    return _SNAPSHOT.fullmatch(path) is not None
+    return hub_model(path) is not None
 
 
 def fingerprint(path: str) -> str | None:

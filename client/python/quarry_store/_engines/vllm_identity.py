@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterator, Mapping, Set
 from typing import Any
 
-from .fingerprint import fingerprint, is_snapshot
+from .fingerprint import HubModel, fingerprint, hub_model
 from .plain import plain
 from .vllm_compat import VLLM, FileMapper, OffloadingSpec, current_platform, envs
 
@@ -28,7 +28,7 @@ _HARMLESS_IN_MODEL = {
     "sleep_preserve_parameter_names",
     # These count through their effect, which `_model` describes.
     *("hf_config", "hf_config_path", "hf_overrides", "hf_text_config", "max_model_len", "multimodal_config"),
-    *("revision", "seed", "spec_target_max_model_len"),
+    *("model", "revision", "seed", "spec_target_max_model_len"),
 }
 _HARMLESS_IN_CACHE = {
     # Memory.
@@ -88,7 +88,8 @@ def _format(spec: OffloadingSpec, chunk_bytes: int) -> dict[str, Any]:
     config = spec.config
     mapper = FileMapper.from_offloading_spec("", spec, config.cache.blocks_per_chunk, parallel_agnostic=True)
     return {
-        "run": mapper.get_run_config(),
+        # `_model` names the model.
+        "run": {name: value for name, value in mapper.get_run_config().items() if name != "model_name"},
         "rank": mapper.rank,
         "groups": config.groups,
         "layout": config.kv_cache_layout,
@@ -100,10 +101,7 @@ def _model(model: Any, load: Any, salt: str) -> dict[str, Any]:
     fields = _fields_except(model, _HARMLESS_IN_MODEL)
     # vLLM has applied `--hf-overrides` to this.
     fields["architecture"] = plain(model.hf_config)
-    commit = getattr(model.revision, "resolved", None) or getattr(model.hf_config, "_commit_hash", None)
-    fields["revision"] = commit or model.revision
-    if not salt and not commit and not is_snapshot(model.model):
-        fields["content"] = _content(model.model)
+    fields["weights"] = _weights(model, salt)
     if not _ROPES_FOR_ANY_LENGTH.issuperset(_rope_types(fields["architecture"])):
         fields["max_model_len"] = model.max_model_len
     if load.load_format not in _PLAIN_LOADERS:
@@ -126,15 +124,22 @@ def _draft(config: Any, salt: str) -> dict[str, Any] | None:
     return {"model": _model(speculation.draft_model_config, load, salt), **settings}
 
 
-def _content(model: str) -> str | None:
-    content = fingerprint(model)
+def _weights(model: Any, salt: str) -> object:
+    # Online, vLLM resolves the revision. Offline, it replaces the name by a path in the cache.
+    if commit := getattr(model.revision, "resolved", None):
+        return HubModel(model.model, commit)
+    if cached := hub_model(model.model):
+        return cached
+    if salt:
+        return [model.model, model.revision, None]
+    content = fingerprint(model.model)
     if content is None:
         _logger.warning(
             "Quarry knows the model %r only by its name, so other weights of that name would share its blocks. "
             'Set "salt" in the settings of the tier.',
-            model,
+            model.model,
         )
-    return content
+    return [model.model, model.revision, content]
 
 
 def _rope_types(architecture: Mapping[Any, Any]) -> Iterator[str]:

@@ -125,7 +125,7 @@ def test_shutdown_during_a_load_lets_vllm_unmap_the_cpu_tier(start: Start) -> No
 
 
 def test_a_misspelled_setting_is_refused_at_start(start: Start) -> None:
-    with pytest.raises(ConfigurationError, match="budgte"):
+    with pytest.raises(ConfigurationError, match=r"budgte.*budget.*salt"):
         start(budgte=1)
 
 

@@ -91,11 +91,19 @@ def test_the_length_separates_engines_whose_rope_depends_on_it(start: Start) -> 
 
 
 def test_the_commit_names_a_model_from_a_hub(start: Start, caplog: pytest.LogCaptureFixture) -> None:
-    def run(branch: str, commit: str) -> int | None:
-        revision = ResolvedRevision(resolved=commit * 40, initial=branch)
-        return start(adjust=setting("model_config", "revision", revision)).run()
+    def online(branch: str, commit: str) -> int | None:
+        def adjust(config: VllmConfig) -> None:
+            config.model_config.model = "org/model"
+            config.model_config.revision = ResolvedRevision(resolved=commit * 40, initial=branch)
 
-    assert [run("main", "a"), run("main", "b"), run("v1", "a")] == [0, 0, HIT]
+        return start(adjust=adjust).run()
+
+    def offline(cache: str, commit: str) -> int | None:
+        path = f"{cache}/models--org--model/snapshots/{commit * 40}"
+        return start(adjust=setting("model_config", "model", path)).run()
+
+    assert [online("main", "a"), online("main", "b"), online("v1", "a")] == [0, 0, HIT]
+    assert [offline("/cache", "a"), offline("/cache", "c"), offline("/other/cache", "c")] == [HIT, 0, HIT]
     assert "only by its name" not in caplog.text
 
 

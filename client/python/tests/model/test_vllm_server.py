@@ -11,7 +11,7 @@ from quarry_store import LocalCluster
 from support import frozen, nodes
 from vllm_models import write_even_heads, write_recurrent, write_sliding_window
 from vllm_server import BLOCK_TOKENS, Answer, Server, documented_transfer, serve
-from weights import download
+from weights import MODEL, download
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -60,10 +60,14 @@ def first(cluster: LocalCluster, model: Path) -> Iterator[Server]:
 
 
 @pytest.fixture(scope="module")
-def second(cluster: LocalCluster, model: Path) -> Iterator[Server]:
+def second(cluster: LocalCluster, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """Differs from the first only in what does not matter."""
     flags = ["--kv-cache-memory-bytes", "100M", "--max-model-len", "1024", "--served-model-name", "alias"]
-    with serve(model, documented_transfer(cluster.file), *flags, "--disable-log-stats") as server:
+    # It finds the model by its name, in a cache at another path.
+    cache = tmp_path_factory.mktemp("hub")
+    (cache / model.parents[1].name).symlink_to(model.parents[1])
+    transfer, variables = documented_transfer(cluster.file), {"HF_HUB_CACHE": str(cache)}
+    with serve(MODEL, transfer, *flags, "--disable-log-stats", environment=variables) as server:
         yield server
 
 
