@@ -4,7 +4,7 @@
 set -euo pipefail
 python=$(realpath "$(dirname "$0")/..")
 target=$(cd "$python/../.." && realpath -m "${CARGO_TARGET_DIR:-target}")
-mooncake=mooncake-transfer-engine-non-cuda==0.3.13.post1
+mooncake="mooncake-transfer-engine-non-cuda==0.3.13.post1"
 
 "$python/../../tools/test-python" --packages
 export PATH=$target/python/bin:$PATH
