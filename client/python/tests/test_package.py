@@ -63,7 +63,8 @@ def test_two_processes_share_blocks_as_the_manual_says(
     own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
-    prefill, decode, adapter = code_blocks("docs/use/engines/README.md", "python")
+    prefill, decode = code_blocks("docs/use/engines/README.md", "python")
+    [adapter] = code_blocks("docs/use/engines/custom.md", "python")
     assert run_python(prefill) == "stored [True, True, True]\n"
     assert run_python(decode) == "found [True, True, True, False] loaded [0, 1, 2]\n"
     assert run_python(adapter) == ""
