@@ -13,7 +13,8 @@ const UNPREPARED: &str = "QUARRY_TEST_UNPREPARED";
 extern "C" fn handler(_signal: libc::c_int) {}
 
 fn is_loaded() -> bool {
-    fs::read_to_string("/proc/self/maps").unwrap().contains("libfabric.so")
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    maps.contains("libfabric.so") || maps.contains("libquarry-fabric-")
 }
 
 /// The function that handles SIGTERM.

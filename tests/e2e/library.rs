@@ -3,11 +3,11 @@
 use quarry_tests::shared;
 use std::{collections::BTreeSet, fs};
 
-/// The libfabric files that a process has mapped.
+/// The files of the host's or the bundled libfabric that a process has mapped.
 fn loaded(pid: u32) -> BTreeSet<String> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
     let paths = maps.lines().filter_map(|line| Some(line[line.find('/')?..].to_owned()));
-    paths.filter(|path| path.contains("libfabric.so")).collect()
+    paths.filter(|path| path.contains("libfabric.so") || path.contains("libquarry-fabric-")).collect()
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ fn mapped(name: &str) -> BTreeSet<String> {
 #[test]
 fn only_the_expected_libfabric_is_loaded() {
     let (major, minor) = library_version();
-    let loaded = mapped("libfabric.so");
+    let loaded = &mapped("libfabric.so") | &mapped("libquarry-fabric-");
     assert_eq!(loaded.len(), 1, "{loaded:?}");
     eprintln!("libfabric {major}.{minor} from {loaded:?}");
     if let Ok(wanted) = std::env::var("QUARRY_TEST_LIBFABRIC") {

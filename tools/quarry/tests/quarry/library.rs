@@ -15,7 +15,7 @@ async fn only_commands_that_transfer_values_need_libfabric() {
         let mut command = quarry();
         command.args(arguments).env("QUARRY_CLUSTER", &cluster).env("QUARRY_NAMESPACE", "kv");
         if !has_library {
-            command.env("LD_LIBRARY_PATH", broken.path());
+            command.env("LD_LIBRARY_PATH", broken.path()).env("QUARRY_LIBFABRIC", "host");
         }
         command.output().unwrap()
     };
