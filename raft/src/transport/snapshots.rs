@@ -161,10 +161,12 @@ fn identity(start: &pb::SnapshotStart) -> Result<SnapshotId, pb::Reason> {
     Ok(SnapshotId { length: start.length, digest })
 }
 
-/// The number of bytes of this snapshot already received.
+/// The number of bytes of this snapshot already received. A broken transfer may still be storing its last chunks, so this
+/// waits for it. The sender would otherwise resume too early, and send them again.
 pub(super) async fn received_bytes(handler: &dyn PeerHandler, start: &pb::SnapshotStart) -> Result<u64, pb::Reason> {
     let snapshot_id = identity(start)?;
     let snapshots = handler.snapshots();
+    let _guard = snapshots.incoming().lock().await.ok_or(pb::Reason::Busy)?;
     blocking(move || snapshots.incoming().received_bytes(snapshot_id)).await.map_err(|error| {
         tracing::error!(%error, group = start.group, "cannot inspect the partial snapshot");
         pb::Reason::Stopped

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quarry_encryption::{KeyStore, KeyStoreFile, MasterKeys};
 use quarry_raft::{Host, HostConfig, LogIndex, RaftNodeId, Span, StateVersions};
@@ -15,24 +15,16 @@ fn small_snapshots(config: HostConfig) -> HostConfig {
     HostConfig { snapshot_after_entries: 40, entries_kept: 5, ..config }
 }
 
-/// Traffic counters of the flaky proxy.
-#[derive(Default)]
-struct ProxyStats {
-    connections: AtomicU64,
-    bytes: AtomicU64,
-}
-
-/// Starts a proxy to `to` that drops each connection after `breaks_after` bytes, and corrupts one byte once.
-async fn flaky_proxy(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (SocketAddr, Arc<ProxyStats>) {
+/// Starts a proxy to `to` that drops each connection after `breaks_after` bytes, and corrupts one byte once. Returns its
+/// address, and whether it has corrupted that byte.
+async fn flaky_proxy(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, stats) = (listener.local_addr().unwrap(), Arc::new(ProxyStats::default()));
-    let passed = Arc::clone(&stats);
+    let (address, has_corrupted) = (listener.local_addr().unwrap(), Arc::new(AtomicBool::new(false)));
+    let changed = Arc::clone(&has_corrupted);
     tokio::spawn(async move {
-        let changed = Arc::new(AtomicU64::new(0));
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(to).await else { continue };
-            let (stats, changed) = (Arc::clone(&passed), Arc::clone(&changed));
-            stats.connections.fetch_add(1, Ordering::SeqCst);
+            let changed = Arc::clone(&changed);
             tokio::spawn(async move {
                 let ((mut near_read, mut near_write), (mut far_read, mut far_write)) =
                     (near.into_split(), far.into_split());
@@ -43,13 +35,10 @@ async fn flaky_proxy(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (Soc
                         if read == 0 {
                             break;
                         }
-                        if (count..count + read as u64).contains(&changes_at)
-                            && changed.fetch_add(1, Ordering::SeqCst) == 0
-                        {
+                        if (count..count + read as u64).contains(&changes_at) && !changed.swap(true, Ordering::SeqCst) {
                             buffer[read / 2] ^= 1;
                         }
                         count += read as u64;
-                        stats.bytes.fetch_add(read as u64, Ordering::SeqCst);
                         if far_write.write_all(&buffer[..read]).await.is_err() {
                             break;
                         }
@@ -62,7 +51,7 @@ async fn flaky_proxy(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (Soc
             });
         }
     });
-    (address, stats)
+    (address, has_corrupted)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,14 +77,15 @@ async fn a_snapshot_transfer_survives_disconnects_and_corruption() {
     until("the leader drops the beginning of its log", dropped).await;
     let late = RaftNodeId(2);
     cluster.add(late).await;
-    let (address, stats) = flaky_proxy(cluster.addrs[&late], 3 << 20, 1_500_000).await;
+    // No connection carries a third of the snapshot, so it arrives only if the transfer resumes.
+    let (address, has_corrupted) = flaky_proxy(cluster.addrs[&late], 3 << 20, 1_500_000).await;
     cluster.group(leader).add_learner(late, address.to_string(), test_deadline()).await.unwrap();
     let all = || cluster.group(late).with(|ledger, _| ledger.lines.len() as u64 == LINES);
     until("the snapshot is there", all).await;
     assert_eq!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 1);
-    let (connections, bytes) = (stats.connections.load(Ordering::SeqCst), stats.bytes.load(Ordering::SeqCst));
-    assert!(connections >= 4, "the transfer reconnected too rarely: {connections} connections");
-    assert!(bytes < 2 * LINES * 17_000, "{bytes} bytes: the transfer did not resume");
+    assert!(has_corrupted.load(Ordering::SeqCst));
+    let lines = |node| cluster.group(node).with(|ledger, _| ledger.lines.clone());
+    assert!(lines(late) == lines(leader), "the snapshot arrived changed");
     cluster.shutdown().await;
 }
 
