@@ -4,7 +4,6 @@ use crate::{cluster, content, timeless};
 use quarry_client::{
     CallError, DeleteError, GetError, Key, NamespaceError, NamespaceSpec, Options, PutError, PutItem, PutMode,
 };
-use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_client_can_read_a_written_value() {
@@ -33,36 +32,6 @@ async fn values_of_every_size_round_trip() {
         blocks.put(&key, bytes.clone()).await.unwrap();
         assert!(blocks.get(&key).await.unwrap().unwrap().bytes == bytes, "{size} bytes came back changed");
     }
-    client.close().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn large_batches_need_few_rpcs_and_leased_gets_need_none() {
-    // On a busy host, a repeated call would add to the counts.
-    let timeout = Duration::from_secs(120);
-    let options = Options { timeout, attempt_timeout: timeout / 2, ..timeless() };
-    let (fake, client, blocks) = cluster(2, options).await;
-    let keys: Vec<Key> = (0..1000).map(|number| Key::new(format!("block-{number}")).unwrap()).collect();
-    let items = keys.iter().zip(0..).map(|(key, seed)| PutItem::create(key.clone(), content(seed, 65_536))).collect();
-    let before = client.stats().control_calls_total();
-    for result in blocks.put_many(items).await {
-        result.unwrap();
-    }
-    // A write that takes long, as on a busy host, probes its holder with further `Arm` calls.
-    let stats = client.stats();
-    assert!(stats.control_calls_total() - stats.control_calls["Arm"] - before <= 20, "{:?}", stats.control_calls);
-    assert!(fake.grants().iter().all(|slots| *slots > 100), "the first grant covers the demand");
-    for _ in 0..2 {
-        for (value, seed) in blocks.get_many(&keys).await.into_iter().zip(0..) {
-            assert!(value.unwrap().unwrap().bytes == content(seed, 65_536));
-        }
-    }
-    let stats = client.stats();
-    assert_eq!(stats.control_calls["Resolve"], 2, "one per shard, none while leased");
-    assert_eq!(stats.cache_hits, 1000);
-    // A slow path gets operations of as little as 256 KiB, which are four frames.
-    assert!(stats.fabric_reads < 700, "{} reads for 2000 blocks: adjacent frames are coalesced", stats.fabric_reads);
-    assert!(stats.fabric_writes < 700, "{} writes for 2000 frames: adjacent frames are coalesced", stats.fabric_writes);
     client.close().await.unwrap();
 }
 

@@ -103,6 +103,7 @@ pub(crate) struct Faults {
 struct Holder {
     id: NodeId,
     key: SecretKey,
+    provider: Provider,
     memory: Arc<Memory>,
     read_epoch: Mutex<ReadEpoch>,
     lane: Mutex<Endpoint>,
@@ -121,8 +122,15 @@ struct ReadEpoch {
 
 impl ReadEpoch {
     /// Registers `memory` for `epoch` and signs the record with `key`.
-    fn open(id: NodeId, key: &SecretKey, memory: &Arc<Memory>, epoch: u64, port: Option<u16>) -> Self {
-        let reader = endpoint_at(port);
+    fn open(
+        id: NodeId,
+        key: &SecretKey,
+        memory: &Arc<Memory>,
+        epoch: u64,
+        provider: &Provider,
+        port: Option<u16>,
+    ) -> Self {
+        let reader = endpoint(provider, port);
         let read_key = Some(id.0 << 32 | epoch);
         let readable = reader.register(memory, 0..memory.len(), Access::RemoteRead, read_key).unwrap();
         let record = RegionRecord {
@@ -132,7 +140,7 @@ impl ReadEpoch {
             length: REGION_BYTES,
             base: readable.base(),
             read_key: readable.key(),
-            provider: provider().name().to_owned(),
+            provider: provider.name().to_owned(),
             address: FabricName::new(reader.address().as_bytes()).unwrap(),
         };
         let record = key.sign(CLUSTER, GENERATION, serial(id), record).encode().into();
@@ -186,6 +194,8 @@ pub(crate) struct ClusterState {
     pub(crate) faults: Mutex<Faults>,
     /// What each resolve accepted.
     pub(crate) confirmations: Mutex<Vec<Confirmation>>,
+    /// `RegionRecord` calls wait while a test holds this.
+    pub(crate) record_gate: tokio::sync::Mutex<()>,
 }
 
 /// A running fake cluster. Dropping it stops the servers.
@@ -211,13 +221,13 @@ fn provider() -> Provider {
     std::env::var("QUARRY_TEST_PROVIDER").map_or_else(|_| Provider::detect(), |name| Provider::named(&name)).unwrap()
 }
 
-fn endpoint() -> Endpoint {
-    endpoint_at(None)
-}
-
-fn endpoint_at(port: Option<u16>) -> Endpoint {
-    let config =
-        EndpointConfig { provider: provider(), bind: IpAddr::V4(Ipv4Addr::LOCALHOST), port, spin: Duration::ZERO };
+fn endpoint(provider: &Provider, port: Option<u16>) -> Endpoint {
+    let config = EndpointConfig {
+        provider: provider.clone(),
+        bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        port,
+        spin: Duration::ZERO,
+    };
     Endpoint::open(config).unwrap()
 }
 
@@ -229,6 +239,15 @@ impl FakeCluster {
 
     /// Like [`Self::start`], with one data node on the address 127.0.0.N for each N in `hosts`.
     pub(crate) async fn start_on(hosts: &[u8]) -> Self {
+        Self::start_with(hosts, &provider()).await
+    }
+
+    /// Like [`Self::start`], on the in-memory fabric.
+    pub(crate) async fn start_in_memory(nodes: usize) -> Self {
+        Self::start_with(&vec![1; nodes], &Provider::named("fake").unwrap()).await
+    }
+
+    async fn start_with(hosts: &[u8], provider: &Provider) -> Self {
         let root = SecretKey::from_seed(&[1; 32]);
         let mut holders = Vec::new();
         let mut listeners = Vec::new();
@@ -237,11 +256,11 @@ impl FakeCluster {
             let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 0, *host), 0)).await.unwrap();
             let key = SecretKey::from_seed(&[u8::try_from(id.0).unwrap(); 32]);
             let memory = Memory::allocate(usize::try_from(REGION_BYTES).unwrap()).unwrap();
-            let read_epoch = Mutex::new(ReadEpoch::open(id, &key, &memory, 1, None));
+            let read_epoch = Mutex::new(ReadEpoch::open(id, &key, &memory, 1, provider, None));
             let address = listener.local_addr().unwrap();
             listeners.push(listener);
-            let armed = Mutex::default();
-            holders.push(Holder { id, key, memory, read_epoch, lane: Mutex::new(endpoint()), armed, address });
+            let (lane, armed) = (Mutex::new(endpoint(provider, None)), Mutex::default());
+            holders.push(Holder { id, key, provider: provider.clone(), memory, read_epoch, lane, armed, address });
         }
         let meta_listeners =
             [TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap()];
@@ -255,6 +274,7 @@ impl FakeCluster {
             state: Mutex::new(State { next_offset: 4096, ..State::default() }),
             faults: Mutex::default(),
             confirmations: Mutex::default(),
+            record_gate: tokio::sync::Mutex::default(),
         });
         let mut servers = Vec::new();
         for (index, listener) in meta_listeners.into_iter().enumerate() {
@@ -414,9 +434,10 @@ impl FakeCluster {
 
     /// Force-closes a holder's lane, which fences earlier writers. Later grants use a new lane.
     pub(crate) fn close_lane(&self, holder: usize) {
-        let mut lane = self.cluster.holders[holder].lane.lock();
+        let holder = &self.cluster.holders[holder];
+        let mut lane = holder.lane.lock();
         lane.close();
-        *lane = endpoint();
+        *lane = endpoint(&holder.provider, None);
     }
 
     /// Stops serving reads on a holder.
@@ -430,7 +451,7 @@ impl FakeCluster {
         let mut read_epoch = holder.read_epoch.lock();
         let (epoch, port) = (read_epoch.epoch + 1, read_epoch.reader.address().port());
         read_epoch.reader.close();
-        *read_epoch = ReadEpoch::open(holder.id, &holder.key, &holder.memory, epoch, port);
+        *read_epoch = ReadEpoch::open(holder.id, &holder.key, &holder.memory, epoch, &holder.provider, port);
     }
 
     /// Publishes revocation list `number`, which revokes the certificates of `holders`.
@@ -448,7 +469,7 @@ impl FakeCluster {
         read_epoch.reader.close();
         let (other, key) = (NodeId(77), SecretKey::from_seed(&[77; 32]));
         let memory = Memory::allocate(usize::try_from(REGION_BYTES).unwrap()).unwrap();
-        *read_epoch = ReadEpoch::open(other, &key, &memory, 9, port);
+        *read_epoch = ReadEpoch::open(other, &key, &memory, 9, &holder.provider, port);
     }
 }
 
@@ -1000,7 +1021,7 @@ impl DataNode for NodeServer {
             lane_address: Bytes::copy_from_slice(address.as_bytes()),
             write_key: region.key(),
             base: region.base(),
-            provider: provider().name().to_owned(),
+            provider: self.holder().provider.name().to_owned(),
             ..Default::default()
         }))
     }
@@ -1022,8 +1043,10 @@ impl DataNode for NodeServer {
             lost
         };
         let sync_time = self.cluster.faults.lock().journals.sync_time.get(&self.holder().id.0).copied();
-        // Give concurrent puts time to queue for the next Commit.
-        tokio::time::sleep(sync_time.unwrap_or(Duration::from_millis(2))).await;
+        // Give concurrent puts time to queue for the next Commit. Tests on the in-memory fabric stop the clock.
+        if self.holder().provider.name() != "fake" {
+            tokio::time::sleep(sync_time.unwrap_or(Duration::from_millis(2))).await;
+        }
         let reply = self.cluster.commit(&request)?;
         if lost {
             return Err(Status::unavailable("injected reply loss"));
@@ -1040,6 +1063,7 @@ impl DataNode for NodeServer {
 
     async fn region_record(&self, _: Request<v1::RegionRecordRequest>) -> Reply<v1::RegionRecordReply> {
         self.cluster.hang_if_silent().await;
+        drop(self.cluster.record_gate.lock().await);
         let rotating = {
             let mut faults = self.cluster.faults.lock();
             faults.rotating = faults.rotating.saturating_sub(1);

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod basics;
+mod counts;
 mod damage;
 mod dealing;
 mod durable_reads;

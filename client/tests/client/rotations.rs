@@ -75,25 +75,6 @@ async fn readers_wait_for_a_rotation_until_their_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_one_region_share_a_record_lookup() {
-    let (fake, client, blocks, keys) = single_copy_values().await;
-    read_all(ReadMethod::Get, &client, &blocks, &keys).await;
-    fake.rotate(0);
-    fake.faults().rotating = 3;
-    let readers = (0..32).map(|number: usize| {
-        let (blocks, key) = (blocks.clone(), keys[number % keys.len()].clone());
-        tokio::spawn(async move { blocks.get(key.as_bytes()).await.unwrap().unwrap() })
-    });
-    for reader in readers.collect::<Vec<_>>() {
-        reader.await.unwrap();
-    }
-    let calls = client.stats().control_calls["RegionRecord"];
-    // A reader whose second read is torn down with the connection asks again, which happens often on a busy machine.
-    assert!((3..32).contains(&calls), "{calls} lookups for 32 readers");
-    client.close().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_get_fails_over_when_another_node_takes_a_holders_address() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys: Vec<Key> = (0..20).map(|number| Key::new(format!("key-{number}")).unwrap()).collect();
