@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack
 
 from . import _native
+from ._core.logs import log_aside
 from ._core import logs
 from ._core.batches import Key, key_list
 from ._core.buffers import Data, memory_at, shared
@@ -45,7 +46,6 @@ SETTINGS: Mapping[str, type] = {
 }
 """The keys and types that `BlockClient.from_config` accepts."""
 
-_logger = logging.getLogger("quarry_store")
 _WARNING_INTERVAL = 10.0
 
 
@@ -72,7 +72,7 @@ class _ErrorLog:
         self.count += 1
         if time.monotonic() - self._warned >= _WARNING_INTERVAL:
             self._warned = time.monotonic()
-            _logger.warning("Quarry error, counted as a cache miss (%d so far): %s", self.count, error)
+            log_aside(logging.WARNING, "Quarry error, counted as a cache miss (%d so far): %s", self.count, error)
 
 
 class Job:

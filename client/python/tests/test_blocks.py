@@ -184,7 +184,8 @@ def test_a_store_in_trouble_never_stops_or_slows_a_request(
                 for outcome in (blocks.lookup(sizes).wait(), load(blocks, sizes), blocks.store(["new"], [b"1"]).wait()):
                     assert outcome.ok == [False]
                     assert SKIPPED in str(outcome.error)
-        assert 1 <= len(caplog.records) < 5
+        eventually(lambda: caplog.records)
+        assert len(caplog.records) < 5
         eventually(lambda: load(blocks, sizes) == hits(1))
 
 

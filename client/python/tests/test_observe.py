@@ -77,6 +77,24 @@ print("end")
     assert output == "end\n"
 
 
+def test_a_stuck_handler_holds_up_no_failed_job_of_an_engine(cluster: LocalCluster, namespace: Namespace) -> None:
+    output = run_python(f"""
+import logging, os, threading
+from quarry_store.blocks import BlockClient
+class Stuck(logging.Handler):
+    def emit(self, record):
+        reached.set()
+        threading.Event().wait()
+reached = threading.Event()
+logging.basicConfig(handlers=[Stuck()])
+blocks = BlockClient({str(cluster.file)!r}, {namespace.name!r}, budget=60)
+blocks.store(["key"], [b"123"]).wait()
+print(blocks.load(["key"], [bytearray(2)]).wait().ok, reached.wait(30), flush=True)
+os._exit(0)
+""")
+    assert output == "[False] True\n"
+
+
 def test_statistics_count_jobs_blocks_and_bytes(cluster: LocalCluster, namespace: Namespace) -> None:
     with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
         blocks.store(["a", "b"], [b"12345", b"678"]).wait()

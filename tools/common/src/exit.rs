@@ -167,16 +167,18 @@ impl Failure {
 
     /// Prints the failure to standard error and returns its exit code.
     pub fn report(&self, program: &str, format: Format) -> ExitCode {
-        match format {
-            Format::Json => stderr::line(self.json()),
-            Format::Text => {
-                stderr::line(format_args!("{program}: {self}"));
-                if let Some(hint) = &self.hint {
-                    stderr::line(format_args!("  hint: {hint}"));
-                }
-            }
-        }
+        stderr::line(self.text(program, format));
         self.code.into()
+    }
+
+    /// What [`Self::report`] prints.
+    #[must_use]
+    pub fn text(&self, program: &str, format: Format) -> String {
+        match (format, &self.hint) {
+            (Format::Json, _) => self.json().to_string(),
+            (Format::Text, Some(hint)) => format!("{program}: {self}\n  hint: {hint}"),
+            (Format::Text, None) => format!("{program}: {self}"),
+        }
     }
 }
 

@@ -10,18 +10,3 @@ use std::{
 pub fn line(text: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
-
-/// A writer to standard error that ignores errors.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Stderr;
-
-impl io::Write for Stderr {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let _ = io::stderr().lock().write_all(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}

@@ -5,8 +5,8 @@
 //! `docs/reference/metrics.md` from [`catalogue`].
 
 use metrics::{
-    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, describe_gauge, gauge,
-    with_local_recorder,
+    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, describe_counter, describe_gauge,
+    gauge, with_local_recorder,
 };
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use quarry_build_id::{BUILD_ID, VERSION};
@@ -90,6 +90,7 @@ fn describe_all() {
     quarry_fabric::describe_metrics();
     quarry_client::describe_metrics();
     quarry_gateway::describe_metrics();
+    describe_counter!(crate::logs::DROPPED, Unit::Count, "Log lines that standard error did not take.");
     describe_gauge!(BUILD_INFO, Unit::Count, "Always 1: the version and build, role and node of this process.");
     describe_gauge!(START_TIME, Unit::Seconds, "When this process started, in seconds since 1970.");
     describe_gauge!(OPEN_FDS, Unit::Count, "Files and sockets that this process has open.");

@@ -8,6 +8,7 @@ use cli::{Cli, Command};
 use commands::launcher::launcher;
 use quarry_bench::{bench, demo};
 use quarry_build_id::BUILD_ID;
+use quarry_daemon::logs;
 use quarry_daemon::{
     args::{DaemonArgs, LogFormat},
     serve::ShutdownSignals,
@@ -49,6 +50,13 @@ pub fn main() -> ExitCode {
     if is_gateway || matches!(command, Command::Meta(_) | Command::Datanode(_)) {
         quarry_fabric::keep_freed_memory(few_processors());
     }
+    let is_daemon = is_daemon(&command);
+    if let Err(error) = logs::start_writer() {
+        return Failure::error(error).report(PROGRAM, cli.output);
+    }
+    if is_daemon {
+        logs::queue_panics();
+    }
     let result = match runtime(is_gateway) {
         Ok(runtime) => {
             let result = runtime.block_on(Box::pin(run(command, cli.log_format, cli.output)));
@@ -57,10 +65,19 @@ pub fn main() -> ExitCode {
         }
         Err(error) => Err(Failure::error(error)),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(PROGRAM, cli.output),
+    // A daemon must exit even if its log is not read. A command waits for its reader, which may be a pager.
+    if let Err(failure) = &result
+        && is_daemon
+    {
+        logs::finish(Some(&failure.text(PROGRAM, cli.output)));
+        return failure.code.into();
     }
+    logs::finish(None);
+    result.map_or_else(|failure| failure.report(PROGRAM, cli.output), |()| ExitCode::SUCCESS)
+}
+
+const fn is_daemon(command: &Command) -> bool {
+    matches!(command, Command::Meta(_) | Command::Datanode(_) | Command::Gateway(_))
 }
 
 /// Builds the Tokio runtime. With at most two processors it has one worker, unless `TOKIO_WORKER_THREADS` is set: a
@@ -82,8 +99,8 @@ fn few_processors() -> bool {
 
 async fn run(command: Command, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
     // Daemons start logging once they know their node id.
-    if !matches!(command, Command::Meta(_) | Command::Datanode(_) | Command::Gateway(_)) {
-        quarry_daemon::logs::start(None, quarry_daemon::logs::COMMAND, log_format)?;
+    if !is_daemon(&command) {
+        logs::start(None, logs::COMMAND, log_format)?;
     }
     match command {
         Command::Meta(args) => {

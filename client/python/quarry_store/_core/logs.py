@@ -1,4 +1,4 @@
-"""Passes the Rust client's log events to the logger `quarry_store`. Only this module's thread takes the GIL."""
+"""Passes log events to the logger `quarry_store` from other threads, so that a stuck handler blocks no call."""
 
 import atexit
 import logging
@@ -7,6 +7,7 @@ import re
 import socket
 import threading
 from contextlib import suppress
+from functools import partial
 
 from .._native import open_log
 
@@ -14,10 +15,27 @@ _LEVELS = {logging.DEBUG: "debug", logging.INFO: "info"}
 _DIRECTIVE = re.compile(r"(\w+(::\w+)*=)?(off|error|warn|info|debug|trace)|quarry\w*(::\w+)*", re.ASCII)
 _DATAGRAM_BYTES_MAX = 16 << 10
 _FINISH_TIMEOUT = 1.0
+_HANDLER_TIMEOUT = 0.05
+_WAITING_MAX = 16
 
 _logger = logging.getLogger("quarry_store")
 # By process, because a forked child has none of its parent's threads.
 _started: dict[int, object] = {}
+_waiting: list[threading.Thread] = []
+
+
+def log_aside(level: int, message: str, *arguments: object, error: BaseException | None = None) -> None:
+    """Logs a rare message on a serving path. Only the first one that meets a stuck handler waits, for 50 ms."""
+    _waiting[:] = [thread for thread in _waiting if thread.is_alive()]
+    if len(_waiting) >= _WAITING_MAX:
+        return
+    log = partial(_logger.log, level, message, *arguments, exc_info=error)
+    thread = threading.Thread(target=log, name="quarry-log", daemon=True)
+    # No thread starts while the interpreter exits.
+    with suppress(RuntimeError):
+        thread.start()
+        thread.join(0 if _waiting else _HANDLER_TIMEOUT)
+        _waiting.append(thread)
 
 
 def start() -> None:

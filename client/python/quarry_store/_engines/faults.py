@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
+from .._core.logs import log_aside
+
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
 _LOG_INTERVAL = 10.0
-
-_logger = logging.getLogger("quarry_store")
 
 
 def contained(
@@ -31,12 +31,12 @@ def contained(
             nonlocal count, logged_at
             try:
                 return method(*arguments, **options)
-            except Exception:
+            except Exception as error:
                 count += 1
                 if time.monotonic() - logged_at >= _LOG_INTERVAL:
                     logged_at = time.monotonic()
-                    name = method.__qualname__
-                    _logger.exception("Quarry's adapter failed in %s, counted as a miss (%d so far)", name, count)
+                    message = "Quarry's adapter failed in %s, counted as a miss (%d so far)"
+                    log_aside(logging.ERROR, message, method.__qualname__, count, error=error)
             result: Result = fallback(*arguments, **options)
             return result
 

@@ -286,7 +286,7 @@ def test_an_exception_of_the_adapter_is_a_miss_and_leaves_no_lock(
     assert reader.storage.batch_get_v1(reader.keys, too_few_slots) == [False] * 6
     assert reader.storage.batch_set_v1(reader.keys, too_few_slots) == [False] * 6
     assert reader.storage.client.locked == 0
-    assert "Quarry's adapter failed in QuarryStorage.batch_get_v1" in caplog.text
+    eventually(lambda: "Quarry's adapter failed in QuarryStorage.batch_get_v1" in caplog.text)
 
 
 def test_a_hook_that_fails_stops_the_sharing_but_not_the_update(

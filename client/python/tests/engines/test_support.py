@@ -11,6 +11,7 @@ from quarry_store._engines.hooks import Call, Hooks
 from quarry_store._engines.plain import plain
 from quarry_store._engines.releases import Engine
 from quarry_store.errors import ConfigurationError
+from support import eventually
 
 Install = Callable[[str], Engine]
 
@@ -72,6 +73,7 @@ def test_a_repeated_exception_yields_the_fallback_and_one_log_line(caplog: pytes
         return [1 / key > 0 for key in keys]
 
     assert [lookup([1]), lookup([1, 0]), lookup([0])] == [[True], [False, False], [False]]
+    eventually(lambda: caplog.records)
     assert [record.exc_info[0] for record in caplog.records] == [ZeroDivisionError]
 
 

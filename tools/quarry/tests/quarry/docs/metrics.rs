@@ -14,7 +14,7 @@ units are seconds and bytes, and labels never hold a key.
 
 /// Each section's heading, the subsystems of its metrics, and its introduction.
 const SECTIONS: [(&str, &[&str], &str); 8] = [
-    ("Every node", &["build", "encryption", "process"], "Meta and data nodes export these."),
+    ("Every node", &["build", "encryption", "log", "process"], "Meta and data nodes export these."),
     (
         "Calls and connections",
         &["rpc", "listener", "tls"],
