@@ -292,9 +292,14 @@ impl Control {
         attempt: impl Future<Output = Result<R, Status>>,
     ) -> Result<R, Fault> {
         self.counters.record_call(method);
-        timeout_at(until, attempt).await.map_err(|_| Fault::TimedOut)?.map_err(|status| {
-            self.trust.trust_failure(address, &status).map_or_else(|| Fault::of(&status), Fault::Untrusted)
-        })
+        let fault = match timeout_at(until, attempt).await {
+            Ok(Ok(reply)) => return Ok(reply),
+            Ok(Err(status)) => {
+                self.trust.trust_failure(address, &status).map_or_else(|| Fault::of(&status), Fault::Untrusted)
+            }
+            Err(_) => Fault::TimedOut,
+        };
+        Err(self.trust.names().failure(address).map_or(fault, |error| Fault::Transport(error.to_string())))
     }
 
     /// Refreshes the view from the directory leader, or from any meta node if no leader is known.

@@ -202,8 +202,12 @@ async fn probe(address: &str, applicant: &Applicant<'_>, trust: &Trust) -> Probe
     };
     let status = rpc::node_status(&v1::NodeStatusRequest {}).send(dialer.connect_lazy(), None);
     let Ok(reply) = timeout(STATUS_TIMEOUT, status).await else {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-        return if matches!(connected, Ok(Ok(_))) { Probe::Unresponsive } else { Probe::Unreachable };
+        let connect = async { TcpStream::connect(&trust.names().resolve(address).await.ok()?[..]).await.ok() };
+        return if matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Some(_))) {
+            Probe::Unresponsive
+        } else {
+            Probe::Unreachable
+        };
     };
     match reply {
         Ok(status) if status.node != applicant.node.0 => Probe::Closed,

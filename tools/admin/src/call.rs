@@ -137,11 +137,12 @@ pub(super) fn send<'a>(
     call: &'a Encoded,
     deadline: Duration,
 ) -> Pending<'a, CallError> {
-    let until = tokio::time::Instant::now() + deadline;
-    Box::pin(with_channel(trust, expect, address, deadline, move |channel| call.send(channel, Some(until))))
+    let run = move |channel| call.send(channel, Some(tokio::time::Instant::now() + deadline));
+    Box::pin(with_channel(trust, expect, address, deadline, run))
 }
 
-/// Connects, and runs the calls of `run` on the channel. `deadline` limits both together.
+/// Connects, and runs the calls of `run` on the channel. `deadline` limits both together, and begins once the name
+/// has resolved.
 pub(crate) async fn with_channel<T, F: Future<Output = Result<T, Status>>>(
     trust: &Trust,
     expect: Expect,
@@ -150,6 +151,9 @@ pub(crate) async fn with_channel<T, F: Future<Output = Result<T, Status>>>(
     run: impl FnOnce(Channel) -> F,
 ) -> Result<T, CallError> {
     let dialer = Dialer::new(trust, expect, address).map_err(|_| CallError::Address { address: address.to_owned() })?;
+    if let Err(error) = trust.names().resolve(address).await {
+        return Err(CallError::Unreachable { address: address.to_owned(), why: error.to_string() });
+    }
     let answer = async { run(dialer.connect_timeout(deadline).connect().await.map_err(Status::unavailable)?).await };
     match tokio::time::timeout(deadline, answer).await {
         Ok(answer) => answer.map_err(|status| failed(address, deadline, &trust.explain(address, status))),

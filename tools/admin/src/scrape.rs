@@ -2,6 +2,7 @@
 //!
 //! The parser supports only the subset that Quarry's exporter writes.
 
+use quarry_trust::Names;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -53,8 +54,9 @@ pub struct Page {
 pub async fn get(address: &str, path: &str, limit: Duration) -> Result<Page, ScrapeError> {
     let unreachable =
         |why: String| ScrapeError::Unreachable { address: address.to_owned(), path: path.to_owned(), why };
+    let resolved = Names::default().resolve(address).await.map_err(|error| unreachable(error.to_string()))?;
     let exchange = async {
-        let mut stream = TcpStream::connect(address).await?;
+        let mut stream = TcpStream::connect(&resolved[..]).await?;
         // With HTTP/1.0 the response ends when the connection closes.
         let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;

@@ -137,7 +137,7 @@ struct ClusterArgs {
     /// Administrator credentials; overrides those in the cluster file.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
-    /// Timeout of each request.
+    /// Timeout of each request, after the lookup of its host name.
     #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry_tools_common::span::deadline)]
     timeout: Duration,
 }

@@ -89,6 +89,7 @@ impl ClusterView {
                 self.data_nodes.insert(NodeId(node.node), node.address.clone());
             }
         }
+        self.trust.names().prefetch(changes.data_nodes.iter().map(|node| node.address.as_str()));
         self.seen = at;
         true
     }

@@ -7,6 +7,7 @@
 use crate::{
     credentials::Credentials,
     identity::Identity,
+    names::{NameError, Names},
     revoked::Issued,
     stream::{Inner, Stream},
     validity::ValidityError,
@@ -20,6 +21,7 @@ use rustls::{AlertDescription, CertificateError, pki_types::ServerName};
 use std::{
     collections::BTreeMap,
     fmt, io,
+    net::SocketAddr,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -83,6 +85,9 @@ pub enum DialError {
     /// The server is unreachable.
     #[error("{0}")]
     Unreachable(#[from] io::Error),
+    /// The server's name has no address.
+    #[error(transparent)]
+    Name(#[from] NameError),
     /// The attempt timed out.
     #[error("no connection within {0:?}")]
     Late(Duration),
@@ -133,6 +138,7 @@ impl TrustFailures {
 pub struct Connector {
     pub(crate) credentials: Option<Arc<Credentials>>,
     pub(crate) failures: Arc<TrustFailures>,
+    pub(crate) names: Arc<Names>,
     pub(crate) expect: Expect,
 }
 
@@ -155,7 +161,7 @@ impl tower::Service<Uri> for Connector {
         let dial = self.clone();
         Box::pin(async move {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let dialled = timeout(DIAL_MAX, dial.connect(&address)).await.unwrap_or(Err(DialError::Late(DIAL_MAX)));
+            let dialled = dial.connect(&address).await;
             let why = match &dialled {
                 Err(DialError::Untrusted(why)) => Some(why.as_str()),
                 Ok(_) | Err(_) => None,
@@ -167,8 +173,17 @@ impl tower::Service<Uri> for Connector {
 }
 
 impl Connector {
-    async fn connect(&self, address: &str) -> Result<Stream<TcpStream>, DialError> {
-        let socket = TcpStream::connect(address).await?;
+    /// Connects to `host:port`, without HTTP/2.
+    ///
+    /// # Errors
+    /// [`DialError`].
+    pub async fn connect(&self, address: &str) -> Result<Stream<TcpStream>, DialError> {
+        let resolved = self.names.resolve(address).await?;
+        timeout(DIAL_MAX, self.connect_to(address, &resolved)).await.unwrap_or(Err(DialError::Late(DIAL_MAX)))
+    }
+
+    async fn connect_to(&self, address: &str, resolved: &[SocketAddr]) -> Result<Stream<TcpStream>, DialError> {
+        let socket = TcpStream::connect(resolved).await?;
         socket.set_nodelay(true)?;
         let Some(credentials) = &self.credentials else {
             let expects_http = Some((Arc::clone(&self.failures), address.to_owned()));

@@ -19,6 +19,7 @@ pub mod identity;
 mod limits;
 mod listener;
 mod multiplex;
+mod names;
 pub mod permissions;
 pub mod revoked;
 mod scope;
@@ -43,6 +44,7 @@ pub use listener::{
     listen,
 };
 pub use multiplex::Multiplexer;
+pub use names::{NameError, Names};
 pub use scope::{NamespaceNames, Scope, Scoped};
 pub use stream::{Connection, Stream};
 
@@ -68,13 +70,14 @@ pub fn describe_metrics() {
 pub struct Trust {
     credentials: Option<Arc<Credentials>>,
     failures: Arc<TrustFailures>,
+    names: Arc<Names>,
 }
 
 impl Trust {
     /// Disables TLS: callers are not authenticated and may make any call.
     #[must_use]
     pub fn off() -> Self {
-        Self { credentials: None, failures: Arc::default() }
+        Self { credentials: None, failures: Arc::default(), names: Arc::default() }
     }
 
     /// Enables mutual TLS with the given credentials file, cluster id and root key.
@@ -84,7 +87,7 @@ impl Trust {
     /// another root or cluster.
     pub fn mutual(credentials: &Path, cluster: ClusterUuid, root: PublicKey) -> Result<Self, CredentialsError> {
         let credentials = Some(Arc::new(Credentials::read(credentials, cluster, root)?));
-        Ok(Self { credentials, failures: Arc::default() })
+        Ok(Self { credentials, failures: Arc::default(), names: Arc::default() })
     }
 
     /// This process's identity, or `None` without TLS.
@@ -134,7 +137,14 @@ impl Trust {
     /// Creates a connector that requires the server to match `expect`.
     #[must_use]
     pub fn connector(&self, expect: Expect) -> Connector {
-        Connector { credentials: self.credentials.clone(), failures: Arc::clone(&self.failures), expect }
+        let Self { credentials, failures, names } = self.clone();
+        Connector { credentials, failures, names, expect }
+    }
+
+    /// The names that the connectors of this process resolve.
+    #[must_use]
+    pub fn names(&self) -> &Names {
+        &self.names
     }
 
     /// Converts the status of a failed call to `address` into [`Refusal::Untrusted`] if a trust failure caused it.
