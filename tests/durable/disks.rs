@@ -6,7 +6,13 @@ use crate::support::{
 };
 use quarry_client::{Availability, Options};
 use quarry_proto::v1::journal_status::State;
-use quarry_tests::{Member, Signal, TestCluster, seed::pattern, soon, strace::Strace, wait::TIMEOUT};
+use quarry_tests::{
+    Member, Signal, TestCluster,
+    seed::pattern,
+    soon,
+    strace::Strace,
+    wait::{TIMEOUT, patiently},
+};
 use std::{fs, os::unix::fs::FileExt as _, time::Duration};
 use tokio::time::Instant;
 
@@ -74,6 +80,20 @@ async fn a_put_waits_for_the_sync_of_a_slow_holder_that_it_needs() {
     let began = Instant::now();
     put_all(&values, 1..2, BYTES).await;
     assert!(began.elapsed() >= Duration::from_secs(4), "the put was acknowledged before the sync ended");
+}
+
+#[tokio::test]
+async fn a_put_moves_to_other_holders_when_a_disk_hangs() {
+    let cluster = Setup { data_nodes: 3, ..Setup::without_deaths() }.start().await;
+    let _strace = inject(&cluster, "fdatasync,fsync:delay_enter=600s").await;
+    // Writers take turns over the holders, so one of them meets the disk before it is known to hang.
+    soon("health names the disk", async || {
+        let (_client, values) = durable(&cluster, 2).await;
+        patiently(put_all(&values, 0..1, BYTES)).await;
+        assert_values(&values, 0..1, BYTES).await;
+        cluster.raft_admin(&["health"]).await.stdout.contains("the journal of data node 101 is slow").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

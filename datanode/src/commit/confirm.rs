@@ -160,7 +160,15 @@ impl Attestor {
         let (mut checked, durable) = self.check_headers(grant, writer, entries)?;
         if let Some(slab) = durable {
             let journaled = Box::pin(timeout_at(deadline, self.journal(slab, checked)));
-            checked = journaled.await.map_err(|_| ConfirmError::Syncing)??;
+            checked = match journaled.await {
+                Ok(checked) => checked?,
+                // The commit then gets an outcome, and its writer moves to other holders.
+                Err(_) if self.pages.is_disk_hung() => {
+                    let refused = (0..entries.len()).map(|index| (index, EntryRefusal::NotJournaled)).collect();
+                    Checked { attestations: Vec::new(), refused }
+                }
+                Err(_) => return Err(ConfirmError::Syncing),
+            };
         }
         let Checked { attestations, refused } = checked;
         self.meters.confirmed(attestations.len(), refused.len());

@@ -5,6 +5,7 @@
 //!
 //! A holder that is still syncing reports this, which distinguishes it from a dead one. If the commit needs that holder, the
 //! coordinator waits and finally tells the writer to retry, because the shard would record its refusal permanently.
+//! A holder whose disk hangs refuses instead.
 
 use super::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
 use futures::{FutureExt as _, future::Either};

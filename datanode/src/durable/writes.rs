@@ -65,6 +65,10 @@ impl PageWriter {
         pages.iter().zip(journaled).map(|(page, journaled)| journaled && is_held(page)).collect()
     }
 
+    pub(crate) fn is_disk_hung(&self) -> bool {
+        self.journal.is_hung()
+    }
+
     async fn write_chunks(self, slab: Arc<DurableSlab>, chunks: Vec<Vec<Page>>) {
         stream::iter(chunks).for_each_concurrent(CHUNKS_IN_FLIGHT_MAX, |chunk| self.write_chunk(&slab, chunk)).await;
     }

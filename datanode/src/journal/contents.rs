@@ -157,6 +157,12 @@ impl Contents {
         self.state.lock().index.damaged().take(limit).map(|entry| entry.page.name.clone()).collect()
     }
 
+    /// Whether the disk has held up all writes for longer than the slowest sync takes.
+    pub(crate) fn is_hung(&self) -> bool {
+        let now = self.disk.now();
+        self.state.lock().latency.is_hung(now)
+    }
+
     /// The current state. Does not wait for the disk.
     pub fn status(&self) -> Status {
         let now = self.disk.now();

@@ -171,6 +171,11 @@ impl Journal {
         self.contents.status()
     }
 
+    /// See [`Contents::is_hung`].
+    pub(crate) fn is_hung(&self) -> bool {
+        self.contents.is_hung()
+    }
+
     /// See [`Contents::usage`].
     #[must_use]
     pub fn usage(&self) -> Usage {

@@ -8,6 +8,10 @@ const NANOS_PER_BYTE: u64 = 10;
 const LATE: Duration = Duration::from_millis(35);
 /// One delay of this length makes the disk slow, also while it lasts.
 const STUCK: Duration = Duration::from_millis(250);
+/// Work that is not timed by its bytes, such as a checkpoint, makes the disk slow while it takes longer than this.
+const HELD_UP: Duration = Duration::from_secs(1);
+/// A sync on the slowest disk that commits wait for takes 5 s.
+const HUNG: Duration = Duration::from_secs(6);
 /// The verdict expires, because a node that receives no writes cannot show that it has recovered.
 const VERDICT_TTL: Duration = Duration::from_secs(10);
 
@@ -15,11 +19,17 @@ const VERDICT_TTL: Duration = Duration::from_secs(10);
 pub(crate) struct Latency {
     /// When the write in progress should complete.
     due: Option<Duration>,
+    /// When the writer last made progress. `None` while it waits for requests.
+    busy_since: Option<Duration>,
     last_was_late: bool,
     slow_until: Duration,
 }
 
 impl Latency {
+    pub(crate) fn set_busy(&mut self, since: Option<Duration>) {
+        self.busy_since = since;
+    }
+
     pub(crate) fn begin(&mut self, now: Duration, bytes: u64) {
         self.due = Some(now + Duration::from_nanos(bytes * NANOS_PER_BYTE));
     }
@@ -27,10 +37,19 @@ impl Latency {
     pub(crate) fn end(&mut self, now: Duration) {
         self.slow_until = if self.is_overdue(now) { now + VERDICT_TTL } else { Duration::ZERO };
         self.last_was_late = self.due.take().is_some_and(|due| now >= due + LATE);
+        self.busy_since = self.busy_since.map(|_| now);
     }
 
     pub(crate) fn is_slow(&self, now: Duration) -> bool {
-        now < self.slow_until || self.is_overdue(now)
+        now < self.slow_until || self.is_overdue(now) || self.delay(now) >= HELD_UP
+    }
+
+    pub(crate) fn is_hung(&self, now: Duration) -> bool {
+        self.delay(now) >= HUNG
+    }
+
+    fn delay(&self, now: Duration) -> Duration {
+        self.due.or(self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     fn is_overdue(&self, now: Duration) -> bool {
@@ -48,6 +67,17 @@ mod tests {
         latency.begin(Duration::ZERO, 4096);
         assert!(!latency.is_slow(Duration::from_millis(10)));
         assert!(latency.is_slow(Duration::from_millis(300)));
+    }
+
+    #[test]
+    fn any_work_that_holds_the_writer_makes_the_disk_slow_and_then_hung() {
+        let mut latency = Latency::default();
+        latency.set_busy(Some(Duration::ZERO));
+        let verdict = |latency: &Latency, now| (latency.is_slow(now), latency.is_hung(now));
+        let verdicts = [0, 1, 6].map(|seconds| verdict(&latency, Duration::from_secs(seconds)));
+        assert_eq!(verdicts, [(false, false), (true, false), (true, true)]);
+        latency.set_busy(None);
+        assert_eq!(verdict(&latency, HUNG), (false, false));
     }
 
     #[test]

@@ -35,7 +35,9 @@ pub(crate) fn run(mut log: Log, requests: &Receiver<Request>) {
     // After an error, background work waits for the next tick.
     let mut paused = false;
     let mut last_error = None;
+    let set_busy = |log: &Log, since| log.contents().state.lock().latency.set_busy(since);
     loop {
+        set_busy(&log, Some(now(&log)));
         let step = if paused { Ok(false) } else { log.maintain() };
         let busy = step == Ok(true);
         if let Err(error) = step {
@@ -43,7 +45,10 @@ pub(crate) fn run(mut log: Log, requests: &Receiver<Request>) {
             report(&mut last_error, error);
         }
         let timeout = if busy { Duration::ZERO } else { next_tick.saturating_sub(now(&log)) };
-        let timed_out = match requests.recv_timeout(timeout) {
+        set_busy(&log, None);
+        let received = requests.recv_timeout(timeout);
+        set_busy(&log, Some(now(&log)));
+        let timed_out = match received {
             Ok(first) => {
                 let waiting = iter::once(first).chain(requests.try_iter()).take(REQUESTS_PER_TURN_MAX);
                 let closing = serve(&mut log, waiting);
