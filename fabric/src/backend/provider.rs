@@ -25,6 +25,8 @@ const BUFFER_SIZE: &str = "FI_OFI_RXM_BUFFER_SIZE";
 const BUFFER_BYTES_DEFAULT: u64 = 16 << 10;
 /// rxm allocates and pins this many buffers at a time, whatever the length of its queues.
 const BUFFERS_PER_POOL: u64 = 1024;
+/// `fabric/bundle/build` lowers that to 64. This allows for a pool that has grown once.
+const BUFFERS_PER_BUNDLED_POOL: u64 = 128;
 /// An upper bound of the bytes that rxm adds to each buffer.
 const BUFFER_HEADER_BYTES: u64 = 1024;
 
@@ -207,7 +209,9 @@ impl Provider {
     /// An upper bound of the memory that an endpoint locks for its own buffers. Its first operation locks as much again.
     #[must_use]
     pub fn endpoint_locked_bytes(&self) -> u64 {
-        self.card.map_or(0, |card| BUFFERS_PER_POOL * (card.buffer_bytes + BUFFER_HEADER_BYTES))
+        let Some(card) = self.card else { return 0 };
+        let buffers = if crate::bundled_library().is_some() { BUFFERS_PER_BUNDLED_POOL } else { BUFFERS_PER_POOL };
+        buffers * (card.buffer_bytes + BUFFER_HEADER_BYTES)
     }
 
     /// The settings that a peer must share to connect, by the names of their environment variables.

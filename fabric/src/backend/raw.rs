@@ -440,7 +440,7 @@ struct Queue {
 /// The wait object of a completion queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitObject {
-    /// A file descriptor. This also starts the provider's own progress thread, if it has one.
+    /// A file descriptor.
     Descriptor,
     /// No wait object: the caller busy-polls.
     None,
