@@ -214,7 +214,9 @@ pub enum PutError {
         why: String,
     },
     /// This machine's clock is too far ahead of the cluster's.
-    #[error("this machine's clock is {ahead:?} ahead of the cluster's: synchronize it")]
+    #[error(
+        "this machine's clock is {ahead:?} ahead of the cluster's: synchronize it, or if it is right, the meta nodes'"
+    )]
     ClockAhead {
         /// The clock skew.
         ahead: Duration,

@@ -106,6 +106,11 @@ impl SimDetector {
         tokio::join!(biased; self.0.run_with(|peer, _| ask(peer)), Arc::clone(&self.0.leaderships).run());
     }
 
+    /// Runs only the leadership transfers, until dropped.
+    pub async fn balance(&self) {
+        Arc::clone(&self.0.leaderships).run().await;
+    }
+
     /// Receives a heartbeat.
     pub fn heartbeat(&self, node: NodeId) {
         self.0.liveness.record_heartbeat(node, Instant::now());
@@ -194,6 +199,14 @@ impl SimMeta {
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
+    }
+
+    /// Commits an entry without an effect in `group`. Returns whether that has succeeded by the deadline.
+    pub async fn stamp(&self, group: usize, deadline: Instant) -> bool {
+        match group.checked_sub(1) {
+            None => self.directory.propose(Directory::tick(), deadline).await.is_ok(),
+            Some(index) => self.shards[index].hosted.propose(Shard::tick(), deadline).await.is_ok(),
+        }
     }
 
     /// Proposes a command to the directory.

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
 use quarry_encryption::{DataKeyId, KeyStore};
 use tokio::sync::{Semaphore, watch};
@@ -16,7 +15,6 @@ use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::mark::{FolderId, MarkStatus, Roster};
 use crate::group::handler::{GroupHandler, LeaderContact};
-use crate::group::lease;
 use crate::group::replica::{Cell, Replica, blocking};
 use crate::group::{Group, Node};
 use crate::ids::{GroupId, RaftNodeId};
@@ -218,7 +216,7 @@ impl Host {
         let network = Network {
             group: id,
             links: Arc::clone(&inner.links),
-            append_limit: inner.config.timing.election_max,
+            timing: inner.config.timing,
             snapshot_slots: Arc::clone(&inner.snapshot_slots),
         };
         let replica = Replica::new(Arc::clone(cell), Arc::clone(&snapshots));
@@ -229,7 +227,6 @@ impl Host {
         raft.is_initialized().await.map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
         let leader_contact = LeaderContact::new();
         let may_campaign = Arc::new(AtomicBool::new(true));
-        let had_leader = raft.metrics().borrow_watched().vote.is_committed();
         let handler = GroupHandler {
             raft: raft.clone(),
             cell: Arc::clone(cell),
@@ -239,7 +236,6 @@ impl Host {
             timing: inner.config.timing,
             may_campaign: Arc::clone(&may_campaign),
             last_campaign: parking_lot::Mutex::new(None),
-            first_vote: lease::first_vote(inner.config.timing, tokio::time::Instant::now(), had_leader),
         };
         let added = inner.registry.add(id, Arc::new(handler));
         assert!(added, "groups are started one after the other");
@@ -304,8 +300,13 @@ impl Host {
             enable_leader_restore: Some(false),
             // A node that comes back from a partition must not unseat a healthy leader.
             enable_pre_vote: Some(true),
+            // A leader without a majority falls silent for this long. The followers that still hear it would otherwise
+            // refuse their votes to a connected majority (*A majority serves*).
+            quorum_loss_probe_interval: Some(millis(2 * config.timing.election_max)),
             ..Config::default()
         };
+        #[cfg(feature = "sim")]
+        let settings = crate::sim::with_injected_bug(settings);
         settings.validate().map_err(|error| RaftError::Settings { why: error.to_string() })
     }
 
@@ -335,6 +336,11 @@ impl Host {
     /// The process should exit.
     pub fn fault(&self) -> Option<String> {
         self.inner.store.committer().failed()
+    }
+
+    /// For how long the log's current write or sync has been running. Zero if there is none.
+    pub fn disk_wait(&self) -> Duration {
+        self.inner.store.committer().disk_wait()
     }
 
     /// Waits for a [`Host::fault`]. Never returns while the disk works.

@@ -32,7 +32,7 @@ use tonic::{Code, transport::Channel};
 /// Checks per timeout: four a second by default.
 const CHECKS_PER_TIMEOUT: u32 = 40;
 /// A reply that takes longer is not fresh, and does not count.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The failure detector of one meta node.
 pub(crate) struct Detector {
@@ -44,7 +44,7 @@ pub(crate) struct Detector {
 impl Detector {
     /// Runs until dropped, and asks the peers by gRPC.
     pub(crate) async fn run(self, trust: Trust) {
-        let peers = Peers { trust, channels: Mutex::default() };
+        let peers = Peers::new(trust);
         self.run_with(|peer, address| peers.silences(peer, address)).await;
     }
 
@@ -117,14 +117,18 @@ impl Detector {
 }
 
 /// The connections to the other meta nodes.
-struct Peers {
+pub(crate) struct Peers {
     trust: Trust,
     /// The channel of each peer whose last call succeeded.
     channels: Mutex<BTreeMap<NodeId, Channel>>,
 }
 
 impl Peers {
-    async fn silences(&self, peer: NodeId, address: String) -> Option<v1::SilencesReply> {
+    pub(crate) fn new(trust: Trust) -> Self {
+        Self { trust, channels: Mutex::default() }
+    }
+
+    pub(crate) async fn silences(&self, peer: NodeId, address: String) -> Option<v1::SilencesReply> {
         let open = self.channels.lock().remove(&peer);
         let dial = || Dialer::new(&self.trust, Expect::meta(peer), &address).ok().map(Dialer::connect_lazy);
         let channel = open.or_else(dial)?;
@@ -142,7 +146,8 @@ async fn call(channel: Channel) -> Option<v1::SilencesReply> {
     // An older build votes by its status, which is costlier and cannot show that this node is deaf.
     let status = rpc::status(&v1::StatusRequest {}).send(channel, None).await.ok()?;
     let silence = |it: &v1::DataNodeStatus| v1::Silence { node: it.node, silent_ms: it.silent_ms, third_last_ms: None };
-    Some(v1::SilencesReply { generation: status.generation, nodes: status.data_nodes.iter().map(silence).collect() })
+    let nodes = status.data_nodes.iter().map(silence).collect();
+    Some(v1::SilencesReply { generation: status.generation, nodes, wall_ms: 0 })
 }
 
 #[cfg(test)]
@@ -172,6 +177,6 @@ mod tests {
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
         let reply = call(Channel::from_shared(address).unwrap().connect_lazy()).await;
         let nodes = vec![v1::Silence { node: 101, silent_ms: 12_000, third_last_ms: None }];
-        assert_eq!(reply, Some(v1::SilencesReply { generation: 3, nodes }));
+        assert_eq!(reply, Some(v1::SilencesReply { generation: 3, nodes, wall_ms: 0 }));
     }
 }

@@ -201,7 +201,7 @@ impl NodeLiveness {
     /// The reply to `Silences`.
     pub(crate) fn report(&self, directory: &Directory, now: Instant) -> v1::SilencesReply {
         let nodes = self.silences(directory, now).into_values().collect();
-        v1::SilencesReply { generation: directory.generation().0, nodes }
+        v1::SilencesReply { generation: directory.generation().0, nodes, wall_ms: 0 }
     }
 
     /// The silence at `now` of each node that is up. It is zero for a node that was heard later, or is registering.

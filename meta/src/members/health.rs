@@ -7,7 +7,7 @@ use crate::{
     calls::refusals,
     config::MetaConfig,
     groups::Groups,
-    members::marks,
+    members::{impairments::Impairment, marks},
     replica::{hosted::Hosted, machine::Replicated},
 };
 use futures::future::join_all;
@@ -43,6 +43,7 @@ pub(crate) struct Health {
     removed: AtomicBool,
     /// Why this node will never serve again.
     excluded: std::sync::OnceLock<String>,
+    impairments: Mutex<Vec<Impairment>>,
 }
 
 impl Health {
@@ -51,7 +52,18 @@ impl Health {
             served: Mutex::new(Err("the first health check has not finished".to_owned())),
             removed: AtomicBool::new(false),
             excluded: std::sync::OnceLock::new(),
+            impairments: Mutex::default(),
         }
+    }
+
+    /// The faults of this node's machine, as sentences. They do not keep it from serving.
+    pub(crate) fn impairments(&self) -> Vec<String> {
+        self.impairments.lock().iter().map(ToString::to_string).collect()
+    }
+
+    /// Returns the previous ones.
+    pub(crate) fn replace_impairments(&self, found: Vec<Impairment>) -> Vec<Impairment> {
+        std::mem::replace(&mut *self.impairments.lock(), found)
     }
 
     /// Whether every group was served at the latest check; if not, why.

@@ -6,15 +6,20 @@
 //! Invariants:
 //! - A transfer never increases or reverses an imbalance, so leaderships do not oscillate.
 //! - The target is never draining, unresponsive or lagging.
+//! - A target that has failed to take over is left alone for a growing time.
 //! - No transfer starts while any group has no leader.
 
 use quarry_raft::{GroupId, RaftNodeId, Term};
+use quarry_wire::backoff::Backoff;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 use tokio::time::Instant;
+
+/// A node that reaches its leader but no majority looks like a good target, yet each transfer to it costs an election.
+const PAUSES_AFTER_FAILURE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 
 /// One node's view of all leaderships.
 #[derive(Debug, Clone)]
@@ -85,9 +90,18 @@ fn loads(view: &View) -> Option<BTreeMap<RaftNodeId, usize>> {
 pub(crate) struct Stability {
     led: BTreeMap<GroupId, (Term, Instant)>,
     transfer_targets: BTreeMap<(GroupId, RaftNodeId), Instant>,
+    /// When the last transfer to a node failed, and the pause after that.
+    failed: BTreeMap<RaftNodeId, (Instant, Duration)>,
 }
 
 impl Stability {
+    pub(crate) fn record_transfer(&mut self, now: Instant, to: RaftNodeId, has_moved: bool) {
+        let pause = self.failed.remove(&to).map_or(Duration::ZERO, |(_, pause)| pause);
+        if !has_moved {
+            self.failed.insert(to, (now, PAUSES_AFTER_FAILURE.after(pause)));
+        }
+    }
+
     /// Records the term in which this node leads, if any, and the eligible targets. Returns the targets that have been
     /// eligible for at least `stable_for`, provided that the term is at least as old.
     pub(crate) fn observe(
@@ -112,7 +126,8 @@ impl Stability {
         let settled = |node: &&RaftNodeId| {
             is_stable(*self.transfer_targets.entry((group, **node)).or_insert(now)) && term_is_stable
         };
-        eligible.iter().filter(settled).copied().collect()
+        let has_rested = |node: &&RaftNodeId| self.failed.get(*node).is_none_or(|(at, pause)| now >= *at + *pause);
+        eligible.iter().filter(settled).filter(has_rested).copied().collect()
     }
 }
 
@@ -121,6 +136,17 @@ mod tests {
     use super::*;
 
     const NODES: [RaftNodeId; 3] = [RaftNodeId(1), RaftNodeId(2), RaftNodeId(3)];
+
+    #[tokio::test(start_paused = true)]
+    async fn a_target_that_fails_to_take_over_rests_twice_as_long_each_time() {
+        let (start, target, mut stability) = (Instant::now(), BTreeSet::from([NODES[1]]), Stability::default());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (failed_at, rests_until) in [(0, 10), (10, 30), (30, 70)] {
+            stability.record_transfer(at(failed_at), NODES[1], false);
+            let mut targets = |now| stability.observe(now, GroupId(1), Some(Term(1)), &target, Duration::ZERO).len();
+            assert_eq!([targets(at(rests_until - 1)), targets(at(rests_until))], [0, 1]);
+        }
+    }
 
     /// The view of `me` when `leaders[i]` leads group `i` and every follower is eligible.
     fn view(me: RaftNodeId, leaders: &[RaftNodeId], draining: &[RaftNodeId]) -> View {

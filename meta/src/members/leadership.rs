@@ -1,8 +1,8 @@
 //! Transfers this node's Raft leaderships: for balancing, at an operator's request, or to drain the node.
 //!
 //! `leader_balance.rs` plans the balancing transfers. A draining node flags its Raft replies, campaigns only for groups
-//! that stay leaderless, and transfers any leadership that it still wins. A node drains on request, and while it is deaf
-//! to data nodes. Neither cause ends the other. The drain is not persisted, so a restart ends it.
+//! that stay leaderless, and transfers any leadership that it still wins. A node drains on request, while it is deaf
+//! to data nodes, and while it is impaired. No cause ends another. The drain is not persisted, so a restart ends it.
 //!
 //! Invariants: a node runs one transfer or one drain at a time, and a leader logs its last stamp before a transfer.
 
@@ -94,6 +94,7 @@ struct DrainCauses {
     /// By an operator, an invalid certificate or a shutdown.
     is_requested: bool,
     is_deaf: bool,
+    is_impaired: bool,
 }
 
 /// Transfers this node's Raft leaderships to other nodes.
@@ -143,8 +144,9 @@ impl Leaderships {
                 // Skip new leaders and returning followers for as long as another election could take.
                 let view = self.view(Some((&mut stability, 2 * timing.election_max)));
                 if let Some(transfer) = next_transfer(&view) {
-                    // The result is already logged, and the next iteration retries a failure.
-                    drop(self.execute(transfer, Instant::now() + timing.election_max).await);
+                    // The result is already logged.
+                    let has_moved = self.execute(transfer, Instant::now() + timing.election_max).await.is_ok();
+                    stability.record_transfer(Instant::now(), transfer.to, has_moved);
                 }
             }
         }
@@ -255,7 +257,7 @@ impl Leaderships {
         self.transfer_all(deadline).await
     }
 
-    /// Ends the requested drain, so that this node accepts leaderships again unless it is deaf.
+    /// Ends the requested drain, so that this node accepts leaderships again unless it is deaf or impaired.
     pub(crate) fn undo_drain(&self) {
         self.change_causes(|causes| causes.is_requested = false);
     }
@@ -269,10 +271,18 @@ impl Leaderships {
         }
     }
 
+    /// Starts or ends the drain of a node whose machine has a fault.
+    pub(crate) async fn set_impaired(&self, is_impaired: bool) {
+        self.change_causes(|causes| causes.is_impaired = is_impaired);
+        if is_impaired {
+            self.transfer_all(Instant::now() + self.timing.election_max).await;
+        }
+    }
+
     fn change_causes(&self, change: impl FnOnce(&mut DrainCauses)) {
         let mut causes = self.causes.lock();
         change(&mut causes);
-        let is_draining = causes.is_requested || causes.is_deaf;
+        let is_draining = causes.is_requested || causes.is_deaf || causes.is_impaired;
         self.host.set_draining(is_draining);
         self.allow_campaigns(!is_draining);
     }

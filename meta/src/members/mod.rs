@@ -5,6 +5,7 @@
 //! | `change` | the steps of a membership change (*Epochs are monotonic*) |
 //! | `exclusion` | detecting that this node was removed or is of an old generation |
 //! | `health` | whether this node serves, for load balancers and supervisors |
+//! | `impairments` | faults of this node's machine that make it a bad leader |
 //! | `marks` | the mark of a data folder in status reports |
 //! | `peers` | querying the status of other meta nodes |
 //! | `leader_balance` | planning leadership transfers |
@@ -14,6 +15,7 @@
 pub(crate) mod change;
 pub(crate) mod exclusion;
 pub(crate) mod health;
+pub(crate) mod impairments;
 pub(crate) mod leader_balance;
 pub(crate) mod leadership;
 pub(crate) mod marks;

@@ -41,6 +41,7 @@ const KEYS: &str = "quarry_meta_keys";
 const HORIZON: &str = "quarry_meta_lease_horizon_seconds";
 const DATA_NODES: &str = "quarry_meta_data_nodes";
 const UNHEARD_DATA_NODES: &str = "quarry_meta_unheard_data_nodes";
+const IMPAIRED: &str = "quarry_meta_impaired";
 const FAILED_PATHS: &str = "quarry_meta_failed_paths";
 const VOTERS: &str = "quarry_meta_voters";
 
@@ -96,6 +97,7 @@ pub fn describe_metrics() {
         Unit::Count,
         "Data nodes that another meta node hears and this one does not. Above 0, this node gives up its leaderships."
     );
+    describe_gauge!(IMPAIRED, "1 while this node's machine has a fault, by cause: clock, disk, connections.");
     describe_gauge!(GROUPS_LED, Unit::Count, "Raft groups that this node leads.");
     describe_counter!(
         LEADER_MOVES,
@@ -334,6 +336,10 @@ pub(crate) fn data_nodes(alive: usize, dead: usize) {
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; a cluster has few nodes")]
 pub(crate) fn unheard_data_nodes(count: usize) {
     gauge!(UNHEARD_DATA_NODES).set(count as f64);
+}
+
+pub(crate) fn impaired(cause: &'static str, is_impaired: bool) {
+    gauge!(IMPAIRED, "cause" => cause).set(f64::from(is_impaired));
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::{
     members::{
         change, exclusion, health,
         health::Health,
+        impairments::Examiner,
         leadership::Leaderships,
         upgrade::{INITIAL_VERSIONS, Upgrader},
     },
@@ -148,6 +149,15 @@ impl MetaNode {
             reporter.clone(),
         ));
         monitors.spawn(credentials::drain_while_invalid(Arc::clone(&config), Arc::clone(&leaderships)));
+        let examiner = Examiner {
+            config: Arc::clone(&config),
+            host: host.clone(),
+            groups: Arc::clone(&groups),
+            leaderships: Arc::clone(&leaderships),
+            health: Arc::clone(&health),
+            listens_at: address,
+        };
+        monitors.spawn(examiner.run());
 
         let counters = Counters::default();
         let status = Arc::new(StatusReporter::new(

@@ -18,7 +18,7 @@ use quarry_meta_state::{
     directory::{RegionState, Standing},
 };
 use quarry_proto::{counters::Counters, v1};
-use quarry_raft::{Host, Role as RaftRole};
+use quarry_raft::{Host, Role as RaftRole, Timing};
 use quarry_wire::{ids::NodeId, units::millis};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -83,14 +83,15 @@ impl StatusReporter {
             (directory.cluster().is_some(), directory.generation().0, data_nodes.collect(), neediest)
         });
         let cluster = if bootstrapped { self.config.cluster.0.to_vec() } else { Vec::new() };
-        let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted));
+        let timing = self.config.timing;
+        let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted, timing));
         let findings = self.liveness.findings();
         v1::StatusReply {
             node: self.config.node.0,
             cluster: cluster.into(),
             generation,
             build: env!("CARGO_PKG_VERSION").to_owned(),
-            groups: std::iter::once(group_status(&self.groups.directory)).chain(shards).collect(),
+            groups: std::iter::once(group_status(&self.groups.directory, timing)).chain(shards).collect(),
             data_nodes,
             failed_paths: self.failed_paths(),
             counters: self.counters.read(),
@@ -113,6 +114,7 @@ impl StatusReporter {
             outage_timeout_ms: findings.outage_timeout.map_or(0, millis),
             unheard: findings.unheard.iter().map(|node| node.0).collect(),
             draining: self.host.is_draining(),
+            impairments: self.health.impairments(),
             durable: self
                 .groups
                 .shards
@@ -152,8 +154,15 @@ impl StatusReporter {
     }
 }
 
-fn group_status<S: Replicated>(hosted: &Hosted<S>) -> v1::GroupStatus {
+fn group_status<S: Replicated>(hosted: &Hosted<S>, timing: Timing) -> v1::GroupStatus {
     let status = hosted.group.status();
+    let is_leader = status.role == RaftRole::Leader;
+    let mut unreached = Vec::new();
+    if is_leader {
+        let answering = hosted.group.answering(2 * timing.election_max);
+        let others = status.members.iter().filter(|(node, member)| member.voter && **node != status.node);
+        unreached.extend(others.filter(|(node, _)| !answering.contains(node)).map(|(node, _)| node.0));
+    }
     let role = match status.role {
         RaftRole::Leader => "leader",
         RaftRole::Follower => "follower",
@@ -175,6 +184,8 @@ fn group_status<S: Replicated>(hosted: &Hosted<S>) -> v1::GroupStatus {
         log_time_ms: hosted.read(Replicated::log_time).0,
         members: status.members.keys().map(|node| node.0).collect(),
         learners: status.members.iter().filter(|(_, it)| !it.voter).map(|(node, _)| node.0).collect(),
+        lacks_majority: is_leader && !hosted.group.is_followed(timing.election_max),
+        unreached,
         // Hashing the whole state is expensive, so only `StateHash` does it.
         hash: Vec::new().into(),
     }

@@ -1,7 +1,7 @@
 //! Meta nodes with skewed wall clocks (*Log time is monotonic*, *Leases hold*).
 
 use crate::{
-    cluster::{Cluster, Node},
+    cluster::{Cluster, Node, until},
     fakes::{DataNode, Writer, entry, wall_ms},
 };
 use quarry_meta::WallClock;
@@ -11,21 +11,23 @@ use quarry_proto::{
 };
 use quarry_wire::version::HybridClock;
 use std::{
-    sync::atomic::{AtomicI64, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::time::Instant;
 
 const HOUR_MS: i64 = 3_600_000;
-/// The wall clock offset of all nodes in this test.
+/// The wall clock offset of the node in the next test.
 static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wall_clock_jumps_affect_only_the_version_check() {
-    let cluster = Cluster::with(1, |config| {
+    // A node with peers would go on believing their last readings for a moment.
+    let cluster = Cluster::blank_of(1, 1, |config| {
         config.wall = WallClock::new(|| wall_ms().saturating_add_signed(AHEAD_MS.load(Ordering::SeqCst)));
     })
     .await;
+    cluster.bootstrap().await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let grant = writer.grant(&cluster).await;
@@ -50,7 +52,7 @@ async fn wall_clock_jumps_affect_only_the_version_check() {
         AHEAD_MS.store(ahead, Ordering::SeqCst);
         let commit = entry(slot, &format!("key-{slot}"));
         if ahead < 0 {
-            // Every version is in the future for these leaders. The refusal is definite: nothing is logged.
+            // Every version is in the future for this leader. The refusal is definite: nothing is logged.
             let refused = send(&commit).await;
             assert!(matches!(refused, Err(Refusal::VersionAhead(_))), "{refused:?}");
             AHEAD_MS.store(0, Ordering::SeqCst);
@@ -77,4 +79,45 @@ async fn wall_clock_jumps_affect_only_the_version_check() {
     assert!(matches!(refused, Err(Refusal::VersionAhead(_))), "{refused:?}");
     let next = v1::CommitEntry { slot: 6, clock: far.next(wall_ms()).0, ..future };
     assert_eq!(send(&next).await, Ok(Code::Committed));
+}
+
+/// The node whose clock is half an hour behind, or 0.
+static LATE_NODE: AtomicU64 = AtomicU64::new(0);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_clock_falls_behind_refuses_no_put_and_hands_over() {
+    let cluster = Cluster::with(1, |config| {
+        let node = config.node.0;
+        let behind_ms = move || if LATE_NODE.load(Ordering::SeqCst) == node { 1_800_000 } else { 0 };
+        config.wall = WallClock::new(move || wall_ms() - behind_ms());
+    })
+    .await;
+    let data_node = DataNode::join(&cluster, 11).await;
+    let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
+    let leader = cluster.leader(1).await;
+    let status = async |node: &Node| node.admin().status(v1::StatusRequest {}).await.unwrap().into_inner();
+    let send = async |entry: v1::CommitEntry| {
+        let (grant, entries) = (writer.grant(&cluster).await, [entry]);
+        let request = writer.publish(&grant, &entries, &[data_node.attest(&grant, &entries)]);
+        cluster.call_leader(async |node: &Node| node.control().publish(request.clone()).await).await
+    };
+    let late = cluster.nodes.iter().find(|node| node.id == leader).unwrap();
+    LATE_NODE.store(leader.0, Ordering::SeqCst);
+    until("the node knows that its clock is wrong", async || status(late).await.draining.then_some(())).await;
+    let impairments = status(late).await.impairments;
+    assert!(impairments.len() == 1 && impairments[0].contains(" s behind those of the other"), "{impairments:?}");
+    until("it leads nothing", async || status(late).await.groups.iter().all(|it| it.role != "leader").then_some(()))
+        .await;
+    for node in cluster.nodes.iter().filter(|node| node.id != leader) {
+        assert_eq!(status(node).await.impairments, Vec::<String>::new());
+    }
+    assert_eq!(send(entry(0, "after the transfer")).await.unwrap().outcomes[0].code(), Code::Committed);
+
+    // The next leader's clock falls behind too, and the put comes before it has noticed.
+    LATE_NODE.store(0, Ordering::SeqCst);
+    until("the node accepts leaderships again", async || (!status(late).await.draining).then_some(())).await;
+    LATE_NODE.store(cluster.leader(1).await.0, Ordering::SeqCst);
+    assert_eq!(send(entry(0, "before the transfer")).await.unwrap().outcomes[0].code(), Code::Committed);
+    let ahead = v1::CommitEntry { clock: HybridClock::at(wall_ms() + 1_800_000).0, ..entry(0, "from the future") };
+    assert!(matches!(send(ahead).await, Err(Refusal::VersionAhead(_))));
 }

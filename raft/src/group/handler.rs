@@ -10,7 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::config::Timing;
 use crate::group::Node;
@@ -63,8 +63,6 @@ pub(crate) struct GroupHandler {
     pub(crate) may_campaign: Arc<AtomicBool>,
     /// When `campaign_if_due` last started an election.
     pub(crate) last_campaign: Mutex<Option<Instant>>,
-    /// Until then, a leader may hold a lease from this node's previous run.
-    pub(crate) first_vote: Instant,
 }
 
 impl GroupHandler {
@@ -128,11 +126,7 @@ impl PeerHandler for GroupHandler {
         if kind == pb::Kind::Append {
             self.leader_contact.record();
         }
-        let first_vote = self.first_vote;
         Box::pin(async move {
-            if matches!(kind, pb::Kind::Vote | pb::Kind::PreVote) && Instant::now() < first_vote {
-                sleep_until(first_vote).await;
-            }
             let malformed = |_| pb::Reason::Malformed;
             match kind {
                 pb::Kind::Append => {

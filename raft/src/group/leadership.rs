@@ -102,8 +102,8 @@ impl<M: Machine> Group<M> {
         self.inner.raft.runtime_config().elect(allow);
     }
 
-    /// Starts an election now, subject to a pre-vote. This node's vote for itself ignores the leader lease, so a group
-    /// that serves [lease reads](Group::lease_read) must use [`Group::transfer_leader`] instead.
+    /// Starts an election now, subject to a pre-vote. Does nothing while this node has recently heard a leader, so only
+    /// [`Group::transfer_leader`] replaces a working one.
     ///
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].

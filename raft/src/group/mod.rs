@@ -7,7 +7,7 @@ pub(crate) mod election_order;
 pub(crate) mod fault;
 pub(crate) mod handler;
 mod leadership;
-pub(crate) mod lease;
+mod lease;
 mod membership;
 pub(crate) mod proposals;
 pub(crate) mod reads;

@@ -35,6 +35,19 @@ struct World {
     trace: Sha256,
     events: u64,
     verbose: bool,
+    has_loud_leaders: bool,
+}
+
+/// Injects a bug into the groups that start from now on: a leader without a majority keeps sending.
+pub fn inject_loud_leaders() {
+    WORLD.with_borrow_mut(|world| world.iter_mut().for_each(|world| world.has_loud_leaders = true));
+}
+
+pub(crate) fn with_injected_bug(mut settings: openraft::Config) -> openraft::Config {
+    if WORLD.with_borrow(|world| world.as_ref().is_some_and(|world| world.has_loud_leaders)) {
+        settings.quorum_loss_probe_interval = None;
+    }
+    settings
 }
 
 /// The result of a simulation.
@@ -64,7 +77,8 @@ impl Drop for WorldGuard {
 /// # Panics
 /// If this thread is in a world already, or `work` panics.
 pub fn run<T>(seed: u64, verbose: bool, work: impl Future<Output = T>) -> Run<T> {
-    let world = World { rng: mix(seed), began: None, trace: Sha256::new(), events: 0, verbose };
+    let world =
+        World { rng: mix(seed), began: None, trace: Sha256::new(), events: 0, verbose, has_loud_leaders: false };
     let outer = WORLD.with_borrow_mut(|place| place.replace(world));
     assert!(outer.is_none(), "one world at a time on a thread");
     let _guard = WorldGuard;

@@ -52,6 +52,20 @@ pub(crate) struct Committer {
     thread: Mutex<Option<JoinHandle<()>>>,
     /// The first sync error.
     fault: Arc<watch::Sender<Option<String>>>,
+    busy_since: Arc<BusySince>,
+}
+
+/// When the thread began its current call to the disk.
+#[derive(Default)]
+struct BusySince(Mutex<Option<Instant>>);
+
+impl BusySince {
+    fn during<T>(&self, call: impl FnOnce() -> T) -> T {
+        *self.0.lock() = Some(Instant::now());
+        let result = call();
+        *self.0.lock() = None;
+        result
+    }
 }
 
 /// The sending end of the job queue.
@@ -66,11 +80,17 @@ impl Committer {
     pub(crate) fn start(disk: impl Durable) -> io::Result<Self> {
         let (jobs, queue) = channel();
         let fault = Arc::new(watch::Sender::new(None));
+        let busy_since = Arc::new(BusySince::default());
         let thread = std::thread::Builder::new().name("raft-committer".to_owned()).spawn({
-            let fault = Arc::clone(&fault);
-            move || run(&disk, &queue, &fault)
+            let (fault, busy_since) = (Arc::clone(&fault), Arc::clone(&busy_since));
+            move || run(&disk, &queue, &fault, &busy_since)
         })?;
-        Ok(Self { jobs: Queue::Thread(jobs, thread.thread().clone()), thread: Mutex::new(Some(thread)), fault })
+        Ok(Self {
+            jobs: Queue::Thread(jobs, thread.thread().clone()),
+            thread: Mutex::new(Some(thread)),
+            fault,
+            busy_since,
+        })
     }
 
     /// Creates a committer backed by a simulation task.
@@ -79,7 +99,7 @@ impl Committer {
         jobs: tokio::sync::mpsc::UnboundedSender<Job>,
         fault: Arc<watch::Sender<Option<String>>>,
     ) -> Self {
-        Self { jobs: Queue::Task(jobs), thread: Mutex::new(None), fault }
+        Self { jobs: Queue::Task(jobs), thread: Mutex::new(None), fault, busy_since: Arc::default() }
     }
 
     /// Returns the job if the thread has stopped.
@@ -120,6 +140,10 @@ impl Committer {
         self.fault.borrow().clone()
     }
 
+    pub(crate) fn disk_wait(&self) -> Duration {
+        self.busy_since.0.lock().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     pub(crate) fn has_failed(&self) -> bool {
         self.fault.borrow().is_some()
     }
@@ -141,7 +165,7 @@ impl Committer {
     }
 }
 
-fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<String>>) {
+fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<String>>, busy_since: &BusySince) {
     let fsyncs = metrics::fsyncs();
     // The writes of the next round, in arrival order.
     let mut bodies: Vec<Body> = Vec::new();
@@ -176,7 +200,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
         let due = !waiting.is_empty() || stop || !bodies.is_empty();
         if fault.borrow().is_none() && due {
             let began = Instant::now();
-            let durable = disk.make_durable(&bodies);
+            let durable = busy_since.during(|| disk.make_durable(&bodies));
             bodies.clear();
             fsyncs.record(began.elapsed());
             if let Err(error) = durable {
@@ -194,7 +218,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
         if failed.is_some() {
             (bodies, purges) = (Vec::new(), Vec::new());
         } else if let Some(&(group, upto)) = purges.first() {
-            match disk.purge(group, upto) {
+            match busy_since.during(|| disk.purge(group, upto)) {
                 Ok(true) => {}
                 Ok(false) => drop(purges.remove(0)),
                 // The purge resumes when the group is next opened.

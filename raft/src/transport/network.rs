@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 use super::link::{Link, LinkError, Links};
 use super::messages::{AppendReply, VoteCall, decode, encode};
 use super::{appends, pb, snapshots};
+use crate::config::Timing;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::store::snapshot::SnapshotFile;
 use crate::types::{Snapshot, Types, Vote};
@@ -28,8 +29,7 @@ use crate::types::{Snapshot, Types, Vote};
 pub(crate) struct Network {
     pub(crate) group: GroupId,
     pub(crate) links: Arc<Links>,
-    /// How long a follower may take to store entries.
-    pub(crate) append_limit: Duration,
+    pub(crate) timing: Timing,
     /// Limits concurrent outgoing snapshots across all groups.
     pub(crate) snapshot_slots: Arc<Semaphore>,
 }
@@ -45,7 +45,7 @@ impl RaftNetworkFactory<Types> for Network {
             addr: node.addr.clone(),
             link: self.links.to(peer, &node.addr),
             links: Arc::clone(&self.links),
-            append_limit: self.append_limit,
+            timing: self.timing,
             snapshot_slots: Arc::clone(&self.snapshot_slots),
         }
     }
@@ -58,7 +58,7 @@ pub(crate) struct PeerNetwork {
     pub(super) addr: String,
     link: Link,
     pub(super) links: Arc<Links>,
-    append_limit: Duration,
+    timing: Timing,
     pub(super) snapshot_slots: Arc<Semaphore>,
 }
 
@@ -67,10 +67,10 @@ impl PeerNetwork {
     fn append(
         &self,
         request: &AppendEntriesRequest<Types>,
-        option: &RPCOption,
+        limit: Duration,
     ) -> impl Future<Output = Result<AppendResult<Types>, RPCError<Types>>> + Send + use<> {
         let (prev, last) = (request.prev_log_id, appends::last_of(request));
-        let reply = self.call::<_, AppendReply>(pb::Kind::Append, request, option.soft_ttl().max(self.append_limit));
+        let reply = self.call::<_, AppendReply>(pb::Kind::Append, request, limit);
         async move { reply.await?.into_result(prev, last).map_err(|error| RPCError::Network(NetworkError::new(&error))) }
     }
 
@@ -114,21 +114,25 @@ impl RaftNetworkV2<Types> for PeerNetwork {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        self.append(&request, &option).await
+        self.append(&request, self.timing.election_max).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
+        // openraft passes a heartbeat as a stream of exactly one request, and sends no other until that has ended. A lost
+        // one must therefore end before its follower campaigns. A shorter limit would discard the replies of a busy peer.
+        let is_heartbeat = input.size_hint() == (1, Some(1));
+        let limit = if is_heartbeat { self.timing.election_min } else { self.timing.election_max };
         let this = &*self;
-        let replies = appends::pipeline(input, move |request| this.append(request, &option));
+        let replies = appends::pipeline(input, move |request| this.append(request, limit));
         Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) })
     }
 

@@ -8,13 +8,8 @@ use quarry_raft::{
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-fn pick() -> RaftNodeId {
-    let ids: Vec<RaftNodeId> = World::ids().collect();
-    ids[usize::try_from(sim::roll(ids.len() as u64)).expect("there are three")]
-}
-
-fn others(node: RaftNodeId) -> impl Iterator<Item = RaftNodeId> {
-    World::ids().filter(move |other| *other != node)
+fn others(world: &World, node: RaftNodeId) -> impl Iterator<Item = RaftNodeId> + use<> {
+    world.ids().filter(move |other| *other != node)
 }
 
 /// Draws a network delay and loss rate.
@@ -89,27 +84,27 @@ pub(crate) async fn inject_faults(world: &Rc<World>, profile: FaultProfile, end:
 
 fn random_fault(world: &World) {
     match sim::roll(12) {
-        0 | 1 => cut_off(world, pick()),
+        0 | 1 => cut_off(world, world.any_node()),
         2 => {
-            let (from, to) = (pick(), pick());
+            let (from, to) = (world.any_node(), world.any_node());
             sim::note(format_args!("nothing passes from {from} to {to}"));
             world.net.cut(from, to);
         }
         3 => {
-            let node = pick();
+            let node = world.any_node();
             sim::note(format_args!("messages from {node} are dropped"));
-            others(node).for_each(|other| world.net.cut(node, other));
+            others(world, node).for_each(|other| world.net.cut(node, other));
         }
         4..=6 => {
             sim::note(format_args!("the network is healed"));
             world.net.heal();
         }
         7 | 8 => {
-            world.crash(pick());
+            world.crash(world.any_node());
         }
         9 if sim::chance(400) => {
             // A power loss on all machines.
-            World::ids().for_each(|node| world.crash(node));
+            world.ids().for_each(|node| world.crash(node));
         }
         10 => {
             let network_faults = network_faults();
@@ -123,7 +118,7 @@ fn random_fault(world: &World) {
 
 fn cut_off(world: &World, node: RaftNodeId) {
     sim::note(format_args!("{node} is cut off"));
-    for other in others(node) {
+    for other in others(world, node) {
         world.net.cut(node, other);
         world.net.cut(other, node);
     }
@@ -132,7 +127,7 @@ fn cut_off(world: &World, node: RaftNodeId) {
 /// Partitions a random group's leader from its peers, but not from clients, long enough for an election.
 async fn depose(world: &World) {
     let group = usize::try_from(sim::roll(u64::from(SHARDS) + 1)).expect("few groups");
-    cut_off(world, world.leader(group).unwrap_or_else(pick));
+    cut_off(world, world.leader(group).unwrap_or_else(|| world.any_node()));
     sleep(sim::between(Duration::from_secs(1), Duration::from_secs(6))).await;
     sim::note(format_args!("the network is healed"));
     world.net.heal();
@@ -140,8 +135,8 @@ async fn depose(world: &World) {
 
 /// Briefly cuts power to all machines, or to all but one.
 async fn power(world: &Rc<World>) {
-    let spared = sim::chance(500).then(pick);
-    World::ids().filter(|node| Some(*node) != spared).for_each(|node| world.crash(node));
+    let spared = sim::chance(500).then(|| world.any_node());
+    world.ids().filter(|node| Some(*node) != spared).for_each(|node| world.crash(node));
     sleep(sim::between(Duration::from_millis(10), Duration::from_secs(1))).await;
     start_all(world, false).await;
 }
@@ -150,7 +145,7 @@ async fn power(world: &Rc<World>) {
 /// is mounted again later.
 async fn lose_folder(world: &Rc<World>) {
     let a_while = || sleep(sim::between(Duration::from_secs(2), Duration::from_secs(4)));
-    let mut nodes: Vec<RaftNodeId> = World::ids().collect();
+    let mut nodes: Vec<RaftNodeId> = world.ids().collect();
     nodes.rotate_left(usize::try_from(sim::roll(3)).expect("below three"));
     let (lagging, intact, emptied) = (nodes[0], nodes[1], nodes[2]);
     world.crash(lagging);
@@ -167,7 +162,7 @@ async fn lose_folder(world: &Rc<World>) {
 
 /// Starts the stopped nodes; with `some`, only a random subset.
 async fn start_all(world: &Rc<World>, some: bool) {
-    for node in World::ids().filter(|node| !world.is_up(*node)) {
+    for node in world.ids().filter(|node| !world.is_up(*node)) {
         if some && sim::chance(300) {
             continue;
         }

@@ -108,10 +108,6 @@ pub(crate) struct Client {
     seen: BTreeMap<u64, Version>,
 }
 
-pub(crate) fn any_node() -> RaftNodeId {
-    RaftNodeId(1 + sim::roll(crate::world::NODES))
-}
-
 impl Client {
     pub(crate) fn new(number: u8, world: &Rc<World>, log: &Rc<ClientLog>) -> Self {
         Self {
@@ -165,7 +161,7 @@ impl Client {
             // Occasionally try a random node, whose view of the leadership may be stale.
             let random_node_per_mille = if self.reader { 20 } else { 100 };
             let known = self.leaders.get(&shard).copied().filter(|_| !sim::chance(random_node_per_mille));
-            let node = known.unwrap_or_else(any_node);
+            let node = known.unwrap_or_else(|| self.world.any_node());
             match self.world.call(node, &work).await {
                 Ok(done) => {
                     self.leaders.insert(shard, node);

@@ -5,7 +5,7 @@
 //! nodes that hear every data node. At the end a data node really crashes, and must be declared dead.
 
 use crate::{
-    client::{Client, ClientLog, KEYS, any_node},
+    client::{Client, ClientLog, KEYS},
     run::{FAULT_DURATION, bootstrap_with, finish_clients},
     scenario::Mutant,
     world::{SHARDS, World},
@@ -50,7 +50,7 @@ pub(crate) async fn scenario(world: &Rc<World>, log: &Rc<ClientLog>, seed: u64) 
         return world.checks.violation(format!("bootstrap failed: {why}"));
     }
     let fleet = Rc::new(Fleet { world: Rc::clone(world), detectors: RefCell::default(), cuts: RefCell::default() });
-    for meta in World::ids() {
+    for meta in world.ids() {
         spawn_local(Rc::clone(&fleet).detect(meta));
         for node in DATA_NODES {
             spawn_local(Rc::clone(&fleet).send_heartbeats(node, meta));
@@ -129,7 +129,7 @@ impl Fleet {
     async fn inject_fault(&self, draw: u64) {
         let world = &self.world;
         let group = if sim::chance(600) { 0 } else { 1 };
-        let leader = world.leader(group).unwrap_or_else(any_node);
+        let leader = world.leader(group).unwrap_or_else(|| world.any_node());
         let peer = RaftNodeId((leader.0 + sim::roll(2)) % 3 + 1);
         let mut deaf = vec![leader];
         let (fault, nodes) = match draw {
@@ -149,7 +149,7 @@ impl Fleet {
                 ("deaf leader with a one-way link", some_nodes())
             }
             _ => {
-                deaf = World::ids().collect();
+                deaf = world.ids().collect();
                 ("outage", DATA_NODES.to_vec())
             }
         };
@@ -171,7 +171,7 @@ impl Fleet {
     /// Ends all faults. The data nodes return one after another.
     async fn heal(&self) {
         self.world.net.heal();
-        for meta in World::ids() {
+        for meta in self.world.ids() {
             if let Err(why) = self.world.start(meta).await {
                 self.world.checks.violation(format!("{meta} does not start again: {why}"));
             }
@@ -181,15 +181,15 @@ impl Fleet {
             sleep(sim::between(Duration::ZERO, TIMEOUT / 4)).await;
         }
         sim::note(format_args!("all faults are healed"));
-        self.expect("no meta node drains", || !World::ids().any(|meta| self.world.is_draining(meta))).await;
+        self.expect("no meta node drains", || !self.world.ids().any(|meta| self.world.is_draining(meta))).await;
     }
 
     /// Crashes a data node, in half of the seeds with a meta node: the other two are still a majority.
     async fn crash_data_node(&self) {
         let node = some_nodes()[0];
-        World::ids().for_each(|meta| self.cut(&[node], meta));
+        self.world.ids().for_each(|meta| self.cut(&[node], meta));
         if sim::chance(500) {
-            self.world.crash(any_node());
+            self.world.crash(self.world.any_node());
         }
         self.expect("the crashed data node is dead", || self.dead_nodes().contains(&node)).await;
         self.check_deaths(&[node]);

@@ -1,4 +1,4 @@
-//! Simulated clusters: three meta nodes in one thread, under one seed.
+//! Simulated clusters: three or five meta nodes in one thread, under one seed.
 //!
 //! Raft, logs, snapshots, proposers, clocks, the feed, the lease horizon and the state machines run the production
 //! code. The log disk, the network and the clients are simulated. A seed produces the same trace in every process.
@@ -17,6 +17,7 @@
 //! | `run` | the phases of one run |
 //! | `durable` | the scenario with journals on data nodes |
 //! | `grey` | the scenario with meta nodes that cannot hear data nodes |
+//! | `partitions` | the scenario with five meta nodes and arbitrary cut links |
 //! | `objects` | the scenarios with objects and their origin |
 //! | `tier` | the scenarios with a disk tier on data nodes |
 
@@ -28,6 +29,7 @@ mod eviction;
 mod grey;
 mod meta;
 mod objects;
+mod partitions;
 mod run;
 mod scenario;
 #[cfg(test)]

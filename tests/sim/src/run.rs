@@ -4,10 +4,10 @@ use crate::{
     chaos::{self, FaultProfile},
     checks::Checks,
     client::{Client, ClientLog, KEYS, NAMESPACE},
-    durable, eviction, grey, objects,
+    durable, eviction, grey, objects, partitions,
     scenario::{Mutant, Scenario},
     tier,
-    world::{NODES, SHARDS, World},
+    world::{SHARDS, World},
 };
 use quarry_datanode::journal;
 use quarry_meta_state::{
@@ -155,7 +155,10 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
     let profile = FaultProfile::draw();
     sim::note(format_args!("fault profile: {profile:?}"));
     journal::Mutant::inject(mutant.and_then(Mutant::in_data_node));
-    let world = match World::new(mutant, checks) {
+    if mutant == Some(Mutant::LoudLeader) {
+        sim::inject_loud_leaders();
+    }
+    let world = match World::new(scenario.metas(), mutant, checks) {
         Ok(world) => world,
         Err(error) => panic!("no folder for snapshots: {error}"),
     };
@@ -168,6 +171,8 @@ async fn simulate(scenario: Scenario, seed: u64, mutant: Option<Mutant>, checks:
         cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
     } else if scenario == Scenario::Grey {
         LocalSet::new().run_until(Box::pin(grey::scenario(&world, &log, seed))).await;
+    } else if scenario == Scenario::Partitions {
+        LocalSet::new().run_until(Box::pin(partitions::scenario(&world, &log))).await;
     } else {
         let phases = async {
             if !scenario.has_raft() {
@@ -245,13 +250,9 @@ pub(crate) async fn finish_clients(world: &Rc<World>, log: &Rc<ClientLog>, clien
 /// Sends a directory command to each node in turn until one accepts it.
 pub(crate) async fn propose_to_directory(world: &World, command: DirectoryCommand) -> Result<DirectoryOutcome, String> {
     let until = Instant::now() + RECOVERY;
-    let mut node = 0;
-    while Instant::now() < until {
-        node = node % NODES + 1;
+    for node in world.ids().cycle().take_while(|_| Instant::now() < until) {
         let command = command.clone();
-        let done = world.call(quarry_raft::RaftNodeId(node), |meta, deadline| async move {
-            meta.propose_to_directory(command, deadline).await
-        });
+        let done = world.call(node, |meta, deadline| async move { meta.propose_to_directory(command, deadline).await });
         match done.await {
             Ok(done) => return Ok(done.outcome),
             Err(_) => sleep(Duration::from_millis(50)).await,
@@ -292,17 +293,17 @@ pub(crate) async fn bootstrap_with(world: &World, data_nodes: &[u64], policy: Po
 }
 
 async fn form_groups(world: &World) -> Result<(), String> {
-    for node in World::ids() {
+    for node in world.ids() {
         world.start(node).await?;
     }
     let first = world.meta(quarry_raft::RaftNodeId(1)).ok_or("node 1 is down")?;
     world.mark_founders(quarry_raft::RaftNodeId(1)).await?;
-    first.form(&World::members()).await.map_err(|error| error.to_string())
+    first.form(&world.members()).await.map_err(|error| error.to_string())
 }
 
 /// Whether every group has exactly one leader, known to all nodes.
 fn has_leaders(world: &World) -> bool {
-    let all: Option<Vec<_>> = World::ids().map(|node| world.meta(node).map(|meta| meta.status())).collect();
+    let all: Option<Vec<_>> = world.ids().map(|node| world.meta(node).map(|meta| meta.status())).collect();
     let Some(all) = all else { return false };
     (0..=SHARDS as usize).all(|group| {
         let leaders: BTreeSet<_> =

@@ -53,6 +53,8 @@ pub enum Mutant {
     LeaderVotesForAll,
     /// A meta node keeps its leaderships although only its peers hear a data node.
     DeafLeaderStays,
+    /// A leader without a majority keeps sending heartbeats.
+    LoudLeader,
     /// A load from the disk tier does not compare the header on disk.
     UncheckedHeader,
     /// A load from the disk tier does not compare the payload's checksum.
@@ -83,6 +85,7 @@ impl Mutant {
             Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
             Self::LeaderVotesForAll | Self::DeafLeaderStays => Scenario::Grey,
+            Self::LoudLeader => Scenario::Partitions,
             Self::UncheckedHeader
             | Self::UncheckedPayload
             | Self::RepeatedPositions
@@ -128,6 +131,8 @@ pub enum Scenario {
     Rollback,
     /// Cache values, while meta nodes cannot hear some or all data nodes.
     Grey,
+    /// Cache values on five meta nodes, with arbitrary sets of cut links and crashed nodes.
+    Partitions,
     /// Cache values with a disk tier, with faults of the meta nodes, the data nodes and their disks.
     Tier,
     /// Like `tier`, but the shards run without Raft.
@@ -135,6 +140,10 @@ pub enum Scenario {
 }
 
 impl Scenario {
+    pub(crate) const fn metas(self) -> u64 {
+        if matches!(self, Self::Partitions) { 5 } else { 3 }
+    }
+
     pub(crate) const fn has_raft(self) -> bool {
         !matches!(self, Self::Journals | Self::Objects | Self::Overwrites | Self::Rollback | Self::Rings)
     }

@@ -107,7 +107,7 @@ impl Kind {
     async fn send_to_leader(self, world: &World, request: RequestId) -> (LogTime, Option<RequestRefusal>) {
         let until = Instant::now() + CALL_TIMEOUT;
         loop {
-            for node in World::ids() {
+            for node in world.ids() {
                 match world.call(node, |meta, deadline| self.send(meta, deadline, request)).await {
                     Ok(done) => return done,
                     Err(Failed::Refused(Refusal::NotLeader(_) | Refusal::NotReady(_)) | Failed::Lost) => {}
@@ -127,7 +127,7 @@ fn reported_log_time(world: &World, node: RaftNodeId, group: usize) -> LogTime {
 }
 
 async fn scenario(checks: Arc<Checks>) {
-    let world = World::new(None, checks).unwrap();
+    let world = World::new(3, None, checks).unwrap();
     bootstrap(&world).await.unwrap();
     sleep(SILENCE).await;
     let stale = [0, 1].map(|group| reported_log_time(&world, RaftNodeId(1), group));

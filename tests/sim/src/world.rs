@@ -1,4 +1,4 @@
-//! The simulated cluster: starts and crashes three nodes, and delivers client calls unreliably.
+//! The simulated cluster: starts and crashes the meta nodes, and delivers client calls unreliably.
 
 use crate::{checks::Checks, meta::Meta, scenario::Mutant, unreplicated::Unreplicated};
 use quarry_meta::sim::{SimDetector, SimMeta};
@@ -22,8 +22,12 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) const NODES: u64 = 3;
 pub(crate) const SHARDS: u32 = 2;
+pub(crate) const TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(100),
+    election_min: Duration::from_millis(400),
+    election_max: Duration::from_millis(800),
+};
 /// The timeout of one client call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Rates of drifting clocks. The slowest is close to the limit of the leader lease, which is half the fastest.
@@ -71,6 +75,7 @@ struct Node {
 pub(crate) struct World {
     pub(crate) net: Net,
     pub(crate) checks: Arc<Checks>,
+    metas: u64,
     mutant: Option<Mutant>,
     folder: TempDir,
     nodes: RefCell<BTreeMap<RaftNodeId, Node>>,
@@ -81,7 +86,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(mutant: Option<Mutant>, checks: Arc<Checks>) -> io::Result<Rc<Self>> {
+    pub(crate) fn new(metas: u64, mutant: Option<Mutant>, checks: Arc<Checks>) -> io::Result<Rc<Self>> {
         let mut disk_profile = DiskProfile::default();
         if mutant == Some(Mutant::AcknowledgedEarly) {
             // Slow syncs widen the window in which a crash exposes the bug.
@@ -97,9 +102,10 @@ impl World {
         Ok(Rc::new(Self {
             net: Net::default(),
             checks,
+            metas,
             mutant,
             folder,
-            nodes: RefCell::new((1..=NODES).map(node).collect()),
+            nodes: RefCell::new((1..=metas).map(node).collect()),
             unreplicated: OnceCell::new(),
             lost_per_mille: RefCell::new(0),
         }))
@@ -117,8 +123,12 @@ impl World {
         self.mutant
     }
 
-    pub(crate) fn ids() -> impl Iterator<Item = RaftNodeId> {
-        (1..=NODES).map(RaftNodeId)
+    pub(crate) fn ids(&self) -> impl Iterator<Item = RaftNodeId> + Clone + use<> {
+        (1..=self.metas).map(RaftNodeId)
+    }
+
+    pub(crate) fn any_node(&self) -> RaftNodeId {
+        RaftNodeId(1 + sim::roll(self.metas))
     }
 
     pub(crate) fn shards() -> impl Iterator<Item = ShardId> {
@@ -126,8 +136,8 @@ impl World {
     }
 
     /// The addresses of all nodes.
-    pub(crate) fn members() -> BTreeMap<RaftNodeId, String> {
-        Self::ids().map(|id| (id, format!("meta-{id}:1"))).collect()
+    pub(crate) fn members(&self) -> BTreeMap<RaftNodeId, String> {
+        self.ids().map(|id| (id, format!("meta-{id}:1"))).collect()
     }
 
     fn settings(&self) -> Settings {
@@ -160,8 +170,9 @@ impl World {
             copy_files(&files, &folder).map_err(|error| format!("copy files: {error}"))?;
         }
         // A slow clock stretches every timer of Raft.
-        let timer = |millis| Duration::from_millis(millis).div_f64(clock_rate);
-        let timing = Timing { heartbeat: timer(100), election_min: timer(400), election_max: timer(800) };
+        let [heartbeat, election_min, election_max] =
+            [TIMING.heartbeat, TIMING.election_min, TIMING.election_max].map(|time| time.div_f64(clock_rate));
+        let timing = Timing { heartbeat, election_min, election_max };
         let config =
             HostConfig { timing, snapshot_after_entries: 150, entries_kept: 20, ..HostConfig::new(node, folder) };
         let host = Host::simulated(config, &disk, &self.net).map_err(|error| error.to_string())?;
@@ -178,7 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts an [`Unreplicated`] meta node in place of the three nodes. Requires a `LocalSet`.
+    /// Starts an [`Unreplicated`] meta node in place of the others. Requires a `LocalSet`.
     pub(crate) fn start_unreplicated(&self) {
         let new = || Rc::new(Unreplicated::new(self.settings(), Arc::clone(&self.checks)).into());
         let meta = Rc::clone(self.unreplicated.get_or_init(new));
@@ -200,7 +211,7 @@ impl World {
 
     /// All running meta nodes.
     pub(crate) fn metas(&self) -> impl Iterator<Item = Meta> {
-        Self::ids().filter_map(|node| self.meta(node)).map(Meta::Replica).chain(self.unreplicated())
+        self.ids().filter_map(|node| self.meta(node)).map(Meta::Replica).chain(self.unreplicated())
     }
 
     /// The meta node that claims to lead a shard.
@@ -216,7 +227,7 @@ impl World {
     /// Sets the roster of `node`, which must be running, to each node's original folder ID.
     pub(crate) async fn mark_founders(&self, node: RaftNodeId) -> Result<(), String> {
         let host = self.nodes.borrow()[&node].up.as_ref().ok_or("the node is down")?.host.clone();
-        host.mark(Self::ids().map(|node| (node, folder_id(1))).collect()).await.map_err(|error| error.to_string())
+        host.mark(self.ids().map(|node| (node, folder_id(1))).collect()).await.map_err(|error| error.to_string())
     }
 
     /// Crashes a node and mounts `volume` for its next start. Returns the volume that it had.
@@ -273,7 +284,7 @@ impl World {
 
     /// The node that claims to lead a group in the highest term.
     pub(crate) fn leader(&self, group: usize) -> Option<RaftNodeId> {
-        let leading = Self::ids().filter_map(|node| {
+        let leading = self.ids().filter_map(|node| {
             let status = self.meta(node)?.status().swap_remove(group);
             (status.role == Role::Leader).then_some((status.term, node))
         });

@@ -50,6 +50,16 @@ fn no_memory_is_voided_while_meta_nodes_cannot_hear_data_nodes() {
 }
 
 #[test]
+fn a_connected_majority_of_five_serves_whatever_else_is_cut() {
+    assert_reached(Scenario::Partitions, 0..3, &["connected majority"]);
+}
+
+#[test]
+fn a_leader_that_keeps_a_majority_from_voting_is_found() {
+    assert_detected(Mutant::LoudLeader, 0..20, "A majority serves");
+}
+
+#[test]
 fn a_death_without_a_majority_is_found() {
     assert_detected(Mutant::LeaderVotesForAll, 0..20, "No needless death");
 }

@@ -220,7 +220,7 @@ impl fmt::Display for Kind {
             }
             Self::VersionAhead(it) => write!(
                 f,
-                "the version's clock is {} ms, the leader's is {} ms: more than {} ms ahead; set the writer's clock",
+                "the version's clock is {} ms, the meta nodes' is {} ms: more than {} ms ahead; set the writer's clock",
                 it.version_ms, it.wall_ms, it.limit_ms
             ),
             Self::TooFewNodes(it) => {

@@ -201,7 +201,7 @@ fn entries(
         let clock = HybridClock(message.clock);
         let current = || namespace.and_then(|it| shard.hosted.read(|state| state.version(it, &key)));
         if clock.too_far_ahead(wall_ms, None) {
-            check_version(clock, wall_ms, current().map(|version| version.clock))?;
+            check_version(clock, config.wall.agreed_ms(), current().map(|version| version.clock))?;
         }
         entries.push(CommitEntry {
             slot: SlotIndex(message.slot),

@@ -72,7 +72,7 @@ impl ObjectsService {
     ) -> Result<v1::OpenObjectReply, Refusal> {
         let (shard, object) = self.session(required("session", request.session.take())?, &caller, "OpenObject")?;
         let request_id = request_id(request.request, 0)?;
-        check_version(object.version.clock, self.config.wall.now_ms(), None)?;
+        check_version(object.version.clock, self.config.wall.agreed_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
         let origin = OriginCheck { needs_check: request.needs_check, is_absent };
         let mut extra = extra_terms(&request)?;

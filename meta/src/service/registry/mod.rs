@@ -193,7 +193,10 @@ impl Registry for RegistryService {
     }
 
     async fn silences(&self, _: Request<v1::SilencesRequest>) -> Result<Response<v1::SilencesReply>, Status> {
-        let report = async { Ok(self.groups.directory.read(|state| self.liveness.report(state, Instant::now()))) };
+        let report = async {
+            let report = self.groups.directory.read(|state| self.liveness.report(state, Instant::now()));
+            Ok(v1::SilencesReply { wall_ms: self.config.wall.now_ms(), ..report })
+        };
         self.gate.call(report).await
     }
 

@@ -1,7 +1,7 @@
 //! Faults of data nodes and their disks, driven by the seed.
 
 use super::{cluster::Cluster, node::DataNode, store::Store};
-use crate::{run::propose_to_directory, world::World};
+use crate::run::propose_to_directory;
 use quarry_meta_state::directory::DirectoryCommand;
 use quarry_raft::sim;
 use quarry_wire::ids::{RegionIndex, ShardId};
@@ -100,7 +100,7 @@ async fn black_out(cluster: &Cluster) {
 async fn follow_meta_blackouts(cluster: &Cluster, end: Instant) {
     let mut was_down = false;
     while cluster.world.has_raft() && Instant::now() < end {
-        let is_down = !World::ids().any(|node| cluster.world.is_up(node));
+        let is_down = !cluster.world.ids().any(|node| cluster.world.is_up(node));
         if is_down && !was_down {
             cluster.world.checks.count("blackout with meta nodes");
             cluster.nodes().for_each(|node| inject(node, "power cut", Store::cut_power));

@@ -2,7 +2,7 @@
 
 use super::{store::Store, values::shard_of};
 use crate::{
-    client::{Client, any_node},
+    client::Client,
     meta::Meta,
     run::{REGION_BYTES, propose_to_directory},
     scenario::Mutant,
@@ -239,7 +239,7 @@ impl DataNode {
             let held = self.position(shard);
             match self
                 .world
-                .call(any_node(), |meta, _| async move { Ok(meta.read_shard(shard, |it| read(it, held))) })
+                .call(self.world.any_node(), |meta, _| async move { Ok(meta.read_shard(shard, |it| read(it, held))) })
                 .await
             {
                 Ok((true, _)) => return session.ended.cancel(),

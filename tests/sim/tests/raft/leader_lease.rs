@@ -106,6 +106,25 @@ fn a_restarted_follower_elects_no_successor_during_the_lease() {
 }
 
 #[test]
+fn one_lost_heartbeat_causes_no_election() {
+    sim::run(5, false, async {
+        let (cluster, [old, first, second]) = Cluster::start().await;
+        let term = cluster.groups[&old].status().term;
+        cluster.cut(old, first);
+        cluster.cut(old, second);
+        sleep(TIMING.heartbeat + 20 * MS).await;
+        cluster.net.heal();
+        let healed = Instant::now();
+        while healed.elapsed() < 3 * TIMING.election_max {
+            assert!(cluster.groups[&first].silence() < TIMING.election_max);
+            sleep(10 * MS).await;
+        }
+        assert!(cluster.groups.values().all(|group| group.status().term == term));
+        cluster.stop().await;
+    });
+}
+
+#[test]
 fn a_transfer_ends_the_lease() {
     sim::run(3, false, async {
         let (cluster, [old, successor, third]) = Cluster::start().await;

@@ -33,8 +33,12 @@ impl Health {
                             reply.groups.len()
                         ),
                     };
-                    let cause = deafness(&reply.unheard).unwrap_or_else(|| "is draining".to_owned());
+                    let cause = impairment(reply).or_else(|| deafness(&reply.unheard));
+                    let cause = cause.unwrap_or_else(|| "is draining".to_owned());
                     health.add(State::Degraded, format!("{} at {address} {cause}: {leads}", NodeId(reply.node)));
+                }
+                Ok(reply) if let Some(cause) = impairment(reply) => {
+                    health.add(State::Degraded, format!("{} at {address} {cause}", NodeId(reply.node)));
                 }
                 Ok(reply) => {
                     let is_cut_off = |it: &&v1::GroupStatus| {
@@ -62,6 +66,7 @@ impl Health {
             }
         }
         let mut fewest_voters = usize::MAX;
+        let mut cut_links = BTreeSet::new();
         for group in groups {
             let Some(leader) = leader_of(replies.iter().copied(), group) else {
                 health.add(State::Unavailable, format!("group {group} has no leader"));
@@ -73,8 +78,20 @@ impl Health {
                 let problem =
                     format!("{leader} is followed by only {following} of {} of group {group}", plural(voters, "voter"));
                 health.add(State::Unavailable, problem);
+            } else if let Some(led) = replica(&replies, leader.0, group) {
+                if led.lacks_majority {
+                    let problem = format!("group {group} cannot commit: its leader {leader} reaches no majority");
+                    health.add(State::Unavailable, problem);
+                }
+                // A node that is down has a finding of its own, and so has one that knows no leader.
+                let follows = |node: &&u64| replica(&replies, **node, group).is_some_and(|it| it.leader == leader.0);
+                cut_links.extend(led.unreached.iter().filter(follows).map(|node| (leader, NodeId(*node))));
             }
             fewest_voters = fewest_voters.min(voters);
+        }
+        for (leader, node) in cut_links {
+            let problem = format!("{leader} does not reach {node}: check the route and the firewall between them");
+            health.add(State::Degraded, problem);
         }
         if fewest_voters < VOTERS_MIN {
             let voters = plural(fewest_voters, "voter");
@@ -169,6 +186,16 @@ impl Health {
         self.state = self.state.max(state);
         self.problems.push(problem);
     }
+}
+
+/// What `node` has reported of `group`, unless it takes no part in the cluster.
+fn replica<'a>(replies: &[&'a v1::StatusReply], node: u64, group: u32) -> Option<&'a v1::GroupStatus> {
+    let reply = replies.iter().find(|reply| reply.node == node && outsider_advice(reply, replies).is_none())?;
+    reply.groups.iter().find(|it| it.group == group && it.role != STOPPED)
+}
+
+fn impairment(reply: &v1::StatusReply) -> Option<String> {
+    (!reply.impairments.is_empty()).then(|| format!("is impaired ({})", reply.impairments.join("; ")))
 }
 
 /// Describes the data nodes that a meta node does not hear although its peers do; `None` if there are none.
