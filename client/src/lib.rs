@@ -66,6 +66,7 @@ pub use config::{
 pub use endpoints::{
     buffers::{Buffer, Buffers},
     probe::{PathError, PathProbe},
+    rails::survey::RailProbe,
 };
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};
 pub use metrics::describe_metrics;

@@ -45,6 +45,7 @@ pub use error::DataNodeError;
 pub use folder::keys::{check_room_for_encryption, inspect_keys};
 pub use journal::JournalConfig;
 pub use memory::claims;
+pub use memory::rail_search::FoundRails;
 pub use node::DataNode;
 pub use origins::OriginConfig;
 pub use service::probe::DataProbe;

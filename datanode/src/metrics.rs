@@ -7,6 +7,7 @@ const LANES: &str = "quarry_datanode_lanes_open";
 const CLAIMS: &str = "quarry_datanode_claims_live";
 const REGIONS: &str = "quarry_datanode_regions_live";
 const REGISTERED: &str = "quarry_datanode_mr_registered_bytes";
+const RAILS_MISSING: &str = "quarry_datanode_rails_missing";
 const RAIL_UP: &str = "quarry_datanode_rail_up";
 const ROTATIONS: &str = "quarry_datanode_region_rotations_total";
 const ENTRIES: &str = "quarry_datanode_confirm_entries_total";
@@ -37,6 +38,7 @@ pub(crate) fn describe() {
         Unit::Bytes,
         "Memory registered with the fabric, by remote access: read, write. Memory that is both counts twice."
     );
+    describe_gauge!(RAILS_MISSING, Unit::Count, "Names in fabric.rails that have matched no address since the start.");
     describe_gauge!(RAIL_UP, "1 while a rail has a link and no client reports it as failed, by address and provider.");
     describe_counter!(ROTATIONS, Unit::Count, "Read key rotations within an incarnation, by cause: command, schedule.");
     describe_counter!(
@@ -179,6 +181,11 @@ pub(crate) fn record_memory(lanes: usize, claims: usize, regions: usize, (readab
     gauge!(REGIONS).set(regions as f64);
     gauge!(REGISTERED, "access" => "read").set(readable as f64);
     gauge!(REGISTERED, "access" => "write").set(writable as f64);
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a node has few rails")]
+pub(crate) fn record_missing_rails(count: usize) {
+    gauge!(RAILS_MISSING).set(count as f64);
 }
 
 pub(crate) fn record_rail(rail: quarry_proto::v1::Rail) {

@@ -120,6 +120,12 @@ impl RailName {
     }
 }
 
+impl From<IpAddr> for RailName {
+    fn from(ip: IpAddr) -> Self {
+        Self { provider: None, place: Place::Address(ip) }
+    }
+}
+
 impl FromStr for RailName {
     type Err = RailNameError;
 

@@ -32,6 +32,7 @@ mod interfaces;
 mod memory;
 mod metrics;
 mod process;
+mod routes;
 
 pub use address::FabricAddress;
 #[cfg(feature = "fake")]
@@ -60,3 +61,4 @@ pub use memory::{
 };
 pub use metrics::describe_metrics;
 pub use process::{child::without_our_descriptors, heap::keep_freed_memory, signals::reclaim_signals};
+pub use routes::shared_route_warning;

@@ -87,6 +87,8 @@ impl ClientBuilder {
 
     /// Limits the fabric to these interfaces, subnets or addresses of this host, instead of those in `$QUARRY_RAILS`.
     ///
+    /// One of them must have an address now. The others are used as soon as they have one.
+    ///
     /// By default the client uses every rail of a data node that it can reach, and prefers the cards of its NUMA node.
     pub fn rails(self, rails: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self { rails: Some(rails.into_iter().map(Into::into).collect()), ..self }

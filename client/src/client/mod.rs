@@ -5,6 +5,7 @@ pub(crate) mod manage;
 
 use crate::{
     config::{cluster::Cluster, options::Options},
+    endpoints::rails::survey::{self, RailProbe},
     endpoints::{buffers::Buffers, probe, probe::PathProbe},
     error::{CallError, CloseError, ConnectError, NamespaceError},
     namespace::Namespace,
@@ -231,6 +232,20 @@ impl Client {
         let deadline = session.deadline()?;
         session.control.describe(deadline).await?;
         Ok(Box::pin(probe::probe_all(session, &self.shared.endpoints, limit, deadline)).await)
+    }
+
+    /// Tests each rail of the live data nodes that have several: it reads and writes a MiB, and compares their speeds.
+    /// Each step gets `limit`.
+    ///
+    /// # Errors
+    /// [`CallError`] if no meta node lists the data nodes.
+    pub async fn probe_rails(&self, limit: Duration) -> Result<Vec<RailProbe>, CallError> {
+        let (session, endpoints) = (self.session(), &self.shared.endpoints);
+        let deadline = session.deadline()?;
+        session.control.describe(deadline).await?;
+        // Each probe reports a fabric that is not ready.
+        drop(endpoints.ready(deadline).await);
+        Ok(Box::pin(survey::probe_all(session, endpoints, limit)).await)
     }
 
     /// Like [`ClientBuilder::congestion_control`], for a client that has not yet begun a transfer.

@@ -36,7 +36,7 @@ use quarry_fabric::{
     Activity, ClientEndpoint, CongestionControl, EndpointConfig, FabricAddress, FabricError, LocalBuffer,
     OperationError, Pieces, Pool, Provider, RemoteSpan, SharedDomains, Wait,
 };
-use quarry_wire::ids::NodeId;
+use quarry_wire::{ids::NodeId, limits::RAILS_MAX};
 use rails::{RailKey, Rails, Route};
 use std::{
     collections::{BTreeSet, HashMap},
@@ -218,12 +218,16 @@ impl Endpoints {
             sleep(rails::monitor::stall(&self.session)).await;
             Box::pin(self.abort_when_rail_fails(way, endpoint)).await
         };
+        let began = Instant::now();
         let outcome = tokio::select! {
             biased;
             outcome = self.settings.guard(node, endpoint, transfer) => outcome,
             never = abort, if self.paths().limits().is_some() => match never {},
             never = stalled, if has_rail_failed.is_some() => match never {},
         };
+        if has_rail_failed.is_some() && began.elapsed() >= rails::LAG_MIN {
+            self.check_pace(way, Duration::ZERO);
+        }
         match outcome {
             Err(OperationError::Closed) if self.paths().skips(node, traffic) => Err(OperationError::Deadline),
             outcome => outcome,
@@ -235,10 +239,31 @@ impl Endpoints {
         let stall = rails::monitor::stall(&self.session);
         loop {
             let is_quiet = self.last_completion(node, rail, direction).is_none_or(|at| at.elapsed() >= stall);
-            if is_quiet && self.rails.judge(node, rail).await {
+            if is_quiet {
+                self.check_pace(way, stall);
+                self.rails.judge(node, rail).await;
+            }
+            if self.rails.has_failed(node, rail) == Some(true) {
                 endpoint.abort();
             }
             sleep(if self.rails.has_failed(node, rail) == Some(true) { ABORT_PAUSE } else { stall }).await;
+        }
+    }
+
+    /// Has the rail of `way` tested if it lags far behind the node's others, or is `quiet_for` a time while they are unused.
+    fn check_pace(&self, Way { node, direction, rail, .. }: Way, quiet_for: Duration) {
+        let (own, best) = {
+            let flows = self.flows.lock();
+            let pace = |rail| flows.get(&(node, rail, direction))?.pace().map(|pace| pace.per_mib);
+            (pace(rail), (0..).take(RAILS_MAX).filter(|other| *other != rail).filter_map(pace).min())
+        };
+        let own = own.unwrap_or_default().max(quiet_for);
+        let is_lagging = match best {
+            Some(best) => own > best * rails::SLOWER_MAX,
+            None => !quiet_for.is_zero(),
+        };
+        if is_lagging {
+            self.rails.suspect_of_lagging(node, rail);
         }
     }
 

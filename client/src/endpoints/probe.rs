@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, future::pending, pin::pin, sync::Arc, time::Dur
 use tokio::time::Instant;
 
 /// More than a jumbo frame, so that a wrong MTU fails the probe. Every region is larger.
-const PROBE_BYTES: u16 = 16 << 10;
+pub(super) const PROBE_BYTES: u16 = 16 << 10;
 const NO_ANSWER: &str = "no answer in time";
 
 /// The result of probing one data node.
@@ -179,7 +179,7 @@ impl<'a> Prober<'a> {
     }
 
     /// Reads the first bytes of the region. The connection is kept only after a success.
-    pub(super) async fn read(&self, node: NodeId, key: &RailKey, deadline: Instant) -> Result<(), OperationError> {
+    async fn read(&self, node: NodeId, key: &RailKey, deadline: Instant) -> Result<(), OperationError> {
         let address = &FabricAddress::from_bytes(&key.address)?;
         if !self.endpoints.is_ready() {
             return Err(FabricError::Closed { what: "fabric" }.into());

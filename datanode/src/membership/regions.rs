@@ -19,7 +19,6 @@ use crate::{
     journal::Journal,
     membership::sync::ClusterSync,
     memory::{
-        claims::RailId,
         rotations,
         rotations::{Cause, Rotated},
         store::{RegionHandle, Store},
@@ -132,7 +131,7 @@ impl Registrar {
             if region.rotations.is_requested() {
                 return Some(Cause::Command);
             }
-            if self.store.lock().reader(region.id.index, RailId::FIRST).is_none() {
+            if self.store.lock().record_rail(region.id.index).is_none() {
                 return Some(*self.last_cause.lock());
             }
             tokio::select! {

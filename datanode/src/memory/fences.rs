@@ -98,7 +98,7 @@ fn begun_with(rails: &Arc<Rails>, released: Arc<Released>, memory: &Arc<Memory>)
     let mut holdings = Holdings::new(Claims::new(REGION.node, 8), Arc::clone(rails), released);
     holdings.add_region(REGION, Arc::clone(memory));
     let reader = readers.open(memory, None).unwrap();
-    let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
+    let record = holdings.begin(REGION.index, INCARNATION, RailId::FIRST, reader).unwrap();
     (holdings, record)
 }
 
@@ -322,7 +322,7 @@ fn no_epoch_repeats_the_port_and_key_of_an_earlier_one() {
         for _ in 0..5 {
             let old_key = holdings.end_epoch(REGION.index, INCARNATION).unwrap();
             let reader = readers.open(&memory, old_key).unwrap();
-            records.extend(holdings.begin_epoch(REGION.index, INCARNATION, reader).unwrap());
+            records.extend(holdings.begin_epoch(REGION.index, INCARNATION, RailId::FIRST, reader).unwrap());
         }
         assert!(records.windows(2).all(|pair| pair[0].read_key != pair[1].read_key));
         let pairs: BTreeSet<_> = records.iter().map(|it| (it.address.as_bytes(), it.read_key)).collect();
@@ -435,7 +435,7 @@ fn an_epoch_ends_on_every_rail_and_a_reader_that_comes_too_late_joins_none() {
     holdings.end_epoch(REGION.index, INCARNATION).unwrap();
     assert!(further.is_closed());
     holdings.join_epoch(REGION.index, RailId(1), open(RailId(1)));
-    holdings.begin_epoch(REGION.index, INCARNATION, open(RailId::FIRST)).unwrap();
+    holdings.begin_epoch(REGION.index, INCARNATION, RailId::FIRST, open(RailId::FIRST)).unwrap();
     assert!(holdings.reader(REGION.index, RailId(1)).is_none());
 }
 

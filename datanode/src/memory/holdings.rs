@@ -71,7 +71,9 @@ struct ActiveIncarnation {
     incarnation: Incarnation,
     /// The latest epoch. Monotonic.
     epoch: RegionEpoch,
-    /// Between two epochs, that of rail 0 is missing or closed.
+    /// The rail that the epoch's record names.
+    record_rail: RailId,
+    /// Between two epochs, that of `record_rail` is missing or closed.
     readers: BTreeMap<RailId, Arc<Reader>>,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
@@ -83,20 +85,24 @@ impl ActiveIncarnation {
     /// The reader on `rail`, if it is open and the epoch lasts.
     fn open_reader(&self, rail: RailId) -> Option<&Arc<Reader>> {
         let open = |rail| self.readers.get(&rail).filter(|reader| !reader.is_closed());
-        open(RailId::FIRST).and_then(|_| open(rail))
+        open(self.record_rail).and_then(|_| open(rail))
     }
 
-    /// Closes the read endpoints on all rails, dead ones included. Returns the key of rail 0.
+    fn has_epoch(&self) -> bool {
+        self.open_reader(self.record_rail).is_some()
+    }
+
+    /// Closes the read endpoints on all rails, dead ones included. Returns the key of the record.
     fn close_readers(&mut self, released: &Released) -> Option<u64> {
         let readers = std::mem::take(&mut self.readers);
         readers.values().for_each(|reader| reader.close());
-        let key = readers.get(&RailId::FIRST).map(|reader| reader.key());
+        let key = readers.get(&self.record_rail).map(|reader| reader.key());
         released.defer(move || drop(readers));
         key
     }
 
     fn usable_record(&self) -> Option<&Signed<RegionRecord>> {
-        self.open_reader(RailId::FIRST).and(self.record.as_ref())
+        self.record.as_ref().filter(|_| self.has_epoch())
     }
 }
 
@@ -141,7 +147,7 @@ impl Holdings {
     /// How often the node's CPU has served the current readers.
     pub(crate) fn reader_wake_ups(&self) -> u64 {
         let mut active = self.regions.values().filter_map(|region| region.active.as_ref());
-        let open = active.find(|active| active.open_reader(RailId::FIRST).is_some());
+        let open = active.find(|active| active.has_epoch());
         open.map_or(0, |active| active.readers.values().map(|reader| reader.wake_ups()).sum())
     }
 
@@ -150,11 +156,15 @@ impl Holdings {
         self.regions.get(&index)?.active.as_ref()?.open_reader(rail).cloned()
     }
 
+    /// The rail that the region's record names, unless the region is between two epochs.
+    pub(crate) fn record_rail(&self, index: RegionIndex) -> Option<RailId> {
+        self.regions.get(&index)?.active.as_ref().filter(|active| active.has_epoch()).map(|active| active.record_rail)
+    }
+
     /// Adds an open `reader` on a further rail to the region's epoch. Between two epochs its key is never given out.
     pub(crate) fn join_epoch(&mut self, index: RegionIndex, rail: RailId, reader: Reader) {
         let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
-        let unused = match active.filter(|it| it.open_reader(RailId::FIRST).is_some() && it.open_reader(rail).is_none())
-        {
+        let unused = match active.filter(|it| it.has_epoch() && it.open_reader(rail).is_none()) {
             Some(active) => active.readers.insert(rail, Arc::new(reader)),
             None => Some(Arc::new(reader)),
         };
@@ -183,14 +193,16 @@ impl Holdings {
         &mut self,
         index: RegionIndex,
         incarnation: Incarnation,
+        record_rail: RailId,
         reader: Reader,
     ) -> Result<RegionRecord, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let epoch = RegionEpoch(1);
         let record = record(region, incarnation, epoch, &reader)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
-        let readers = BTreeMap::from([(RailId::FIRST, Arc::new(reader))]);
-        region.active = Some(ActiveIncarnation { incarnation, epoch, readers, record: None, recorded: None });
+        let readers = BTreeMap::from([(record_rail, Arc::new(reader))]);
+        region.active =
+            Some(ActiveIncarnation { incarnation, epoch, record_rail, readers, record: None, recorded: None });
         Ok(record)
     }
 
@@ -209,6 +221,7 @@ impl Holdings {
         &mut self,
         index: RegionIndex,
         incarnation: Incarnation,
+        record_rail: RailId,
         reader: Reader,
     ) -> Result<Option<RegionRecord>, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
@@ -217,9 +230,10 @@ impl Holdings {
             return Ok(None);
         };
         active.epoch = RegionEpoch(active.epoch.0 + 1);
+        active.record_rail = record_rail;
         let epoch = active.epoch;
         let record = record(region, incarnation, epoch, &reader)?;
-        region.active.as_mut().expect("checked above").readers.insert(RailId::FIRST, Arc::new(reader));
+        region.active.as_mut().expect("checked above").readers.insert(record_rail, Arc::new(reader));
         Ok(Some(record))
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod lanes;
 pub(crate) mod lock_budget;
 pub(crate) mod mappings;
 pub(crate) mod ports;
+pub(crate) mod rail_search;
 pub(crate) mod rail_upkeep;
 pub(crate) mod rails;
 pub(crate) mod readers;

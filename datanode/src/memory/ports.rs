@@ -34,6 +34,8 @@ const SYSTEM_CHOICES_MAX: usize = 8;
 /// The fabric ports of one rail.
 pub(crate) struct Ports {
     config: EndpointConfig,
+    /// Replaces the address in `config`.
+    ip: Mutex<IpAddr>,
     /// The thread that serves stripe 0.
     first_poller: usize,
     clock: Clock,
@@ -57,7 +59,7 @@ impl Ports {
     /// The first port is at the position `turn` of `range`.
     pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, turn: u16) -> Self {
         let table = Table { range, turn: turn.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
-        Self { config, first_poller: 0, clock: Clock::start(), table: Mutex::new(table) }
+        Self { ip: Mutex::new(config.bind), config, first_poller: 0, clock: Clock::start(), table: Mutex::new(table) }
     }
 
     /// Shifts the stripes over the threads, so that the rails do not all begin with the same one.
@@ -66,7 +68,12 @@ impl Ports {
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
-        self.config.bind
+        *self.ip.lock()
+    }
+
+    /// Opens further endpoints on another address.
+    pub(crate) fn set_ip(&self, ip: IpAddr) {
+        *self.ip.lock() = ip;
     }
 
     pub(crate) fn provider(&self) -> &Provider {
@@ -88,7 +95,7 @@ impl Ports {
         let mut tried = BTreeSet::new();
         loop {
             let next = self.table.lock().next(self.clock.now(), &tried);
-            let port = next.map_err(|why| FabricError::NoFreePort { ip: self.config.bind, why })?;
+            let port = next.map_err(|why| FabricError::NoFreePort { ip: self.ip(), why })?;
             tried.insert(port);
             match self.open_at(Some(port), stripe) {
                 Err(FabricError::AddressInUse { .. }) => {}
@@ -101,7 +108,7 @@ impl Ports {
 
     /// Opens an endpoint on `port` even if it is spent. The caller must know the keys that were issued there.
     pub(crate) fn open_at(&self, port: Option<u16>, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
-        let config = EndpointConfig { port, ..self.config.clone() };
+        let config = EndpointConfig { bind: self.ip(), port, ..self.config.clone() };
         let endpoint = Arc::new(Endpoint::open_stripe(config, self.first_poller + stripe)?);
         let mut table = self.table.lock();
         if let Some(port) = port.filter(|_| table.range.is_some()) {

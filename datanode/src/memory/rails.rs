@@ -1,20 +1,30 @@
 //! Rails: the providers and local addresses through which clients reach this node's memory.
 //!
-//! Each rail has its own ports, lanes and readers. The region records name rail 0, which is all that an older client
+//! Each rail has its own ports, lanes and readers. A region record names one rail, which is all that an older client
 //! uses. Clients judge for themselves whether a rail works; the node only knows whether its interface has a link.
+//!
+//! A rail keeps its number until the process ends. One that gets its address after the start takes the next number.
 
 use crate::{
-    DataNodeConfig, DataNodeError, entropy,
-    memory::{claims::RailId, ports::Ports, readers::Readers},
+    DataNodeConfig, DataNodeError, PortRange, entropy,
+    memory::{
+        claims::RailId,
+        lanes,
+        ports::Ports,
+        rail_search::{FoundRail, RailSearch},
+        readers::Readers,
+    },
+    metrics,
 };
 use parking_lot::Mutex;
-use quarry_fabric::{EndpointConfig, FabricError, Interface, Provider};
+use quarry_fabric::{
+    Access, Endpoint, EndpointConfig, FabricError, Interface, Memory, Provider, RailName, Registration,
+};
 use quarry_proto::v1;
 use quarry_wire::limits::RAILS_MAX;
 use std::{
-    net::{IpAddr, Ipv4Addr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -25,7 +35,19 @@ use tokio::time::Instant;
 const REPORT_KEPT: Duration = Duration::from_secs(10);
 
 /// The rails of one node, by number. There is at least one.
-pub(crate) struct Rails(Vec<Rail>);
+#[derive(Default)]
+pub(crate) struct Rails {
+    /// Filled from the front.
+    rails: Box<[OnceLock<Rail>]>,
+    /// `None` if the rails are fixed.
+    search: Option<RailSearch>,
+    port_range: Option<PortRange>,
+    /// The providers of the rails at the start, including those that had no address.
+    providers: Vec<Provider>,
+    /// The names that have not matched an address since the start.
+    missing: Mutex<Vec<RailName>>,
+    route_warning: Mutex<Option<String>>,
+}
 
 pub(crate) struct Rail {
     /// Empty if the host does not list the address.
@@ -35,13 +57,16 @@ pub(crate) struct Rail {
     is_down: AtomicBool,
     /// When a client last reported that the rail moves no data.
     reported: Mutex<Option<Instant>>,
+    /// Where clients write to test the rail. Its domain holds no other key.
+    probe_target: Mutex<Option<(Registration, Arc<Endpoint>)>>,
 }
 
 impl Rail {
     pub(crate) fn new(ports: Ports, interface: String) -> Self {
         let ports = Arc::new(ports);
         let readers = Readers::new(Arc::clone(&ports));
-        Self { interface, ports, readers, is_down: AtomicBool::new(false), reported: Mutex::default() }
+        let (is_down, reported, probe_target) = Default::default();
+        Self { interface, ports, readers, is_down, reported, probe_target }
     }
 
     pub(crate) fn provider(&self) -> &Provider {
@@ -52,7 +77,7 @@ impl Rail {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// The rail without its readers.
+    /// The rail without its keys.
     pub(crate) fn status(&self) -> v1::Rail {
         v1::Rail {
             provider: self.provider().name().to_owned(),
@@ -61,34 +86,70 @@ impl Rail {
             is_down: self.is_down(),
             fails_clients: self.reported.lock().is_some_and(|at| at.elapsed() < REPORT_KEPT),
             readers: Vec::new(),
+            probe_target: None,
         }
+    }
+
+    pub(crate) fn probe_target(&self) -> Option<v1::ProbeTarget> {
+        self.probe_target.lock().as_ref().map(|(writable, endpoint)| v1::ProbeTarget {
+            address: endpoint.address().as_bytes().to_vec().into(),
+            write_key: writable.key(),
+            base: writable.base(),
+            bytes: writable.len() as u64,
+        })
+    }
+
+    /// Lets clients write `memory` through this rail, unless they can already. Blocks.
+    pub(crate) fn open_probe_target(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
+        if self.probe_target.lock().is_none() {
+            let endpoint = self.ports.open(0)?;
+            let writable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteWrite)?;
+            *self.probe_target.lock() = Some((writable, endpoint));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn close_probe_target(&self) {
+        let target = self.probe_target.lock().take();
+        if let Some((_, endpoint)) = target {
+            self.ports.close_spent(&endpoint);
+        }
+    }
+
+    fn is(&self, found: &FoundRail) -> bool {
+        (self.provider(), self.ports.ip()) == (&found.provider, found.ip)
     }
 }
 
 impl Rails {
+    /// Rails that never change.
+    #[cfg(test)]
     pub(crate) fn new(rails: Vec<Rail>) -> Self {
-        Self(rails)
+        let providers = rails.iter().map(|rail| rail.provider().clone()).collect();
+        Self { rails: rails.into_iter().map(OnceLock::from).collect(), providers, ..Self::default() }
     }
 
     /// Finds the configured rails on this host, and reports a wrong address or setting. Blocks.
     pub(crate) fn open(config: &DataNodeConfig) -> Result<Self, DataNodeError> {
-        let interfaces = Interface::all().unwrap_or_default();
-        let mut rails = Vec::new();
-        for (number, (provider, bind)) in config.find_rails()?.into_iter().enumerate() {
-            let provider = provider.with_congestion_control(config.congestion_control.clone());
-            let endpoints = EndpointConfig { provider, bind, port: None, spin: Duration::ZERO };
-            // A random first port, because clients may still have connections to the ports of the previous process.
-            let ports = Ports::new(endpoints, config.fabric_ports, u16::from_le_bytes(entropy::bytes()));
-            let interface = Interface::having(&interfaces, bind).map(|it| it.name).unwrap_or_default();
-            if !config.rails.is_empty() {
-                tracing::info!(rail = number, interface, ip = %bind, "rail found");
-            }
-            rails.push(Rail::new(ports.served_from(number), interface));
+        let search = RailSearch::of(config)?;
+        let found = search.run_at_start()?;
+        for problem in found.warnings() {
+            tracing::warn!(problem, "not all rails can be used");
         }
-        let rails = Self::new(rails);
-        rails.check_links();
+        let (mut providers, missing): (Vec<_>, Vec<_>) = found.missing.iter().cloned().unzip();
+        providers.extend(found.rails.iter().map(|rail| rail.provider.clone()));
+        let rails = Self {
+            rails: (0..RAILS_MAX).map(|_| OnceLock::new()).collect(),
+            search: Some(search),
+            port_range: config.fabric_ports,
+            providers,
+            missing: Mutex::new(missing),
+            route_warning: Mutex::new(found.route_warning()),
+        };
+        found.rails.iter().for_each(|found| rails.add(found));
+        rails.refresh();
         // The registration of a region would retry forever.
-        for (_, rail) in rails.iter().filter(|(id, rail)| *id == RailId::FIRST || !rail.is_down()) {
+        for (_, rail) in rails.iter().filter(|(_, rail)| !rails.are_several() || !rail.is_down()) {
             if rail.provider().is_card() || config.fabric_ports.is_some() {
                 rail.ports.open(0)?.close();
             }
@@ -96,36 +157,56 @@ impl Rails {
         Ok(rails)
     }
 
+    fn add(&self, FoundRail { provider, ip, interface }: &FoundRail) {
+        let number = self.iter().count();
+        let Some(place) = self.rails.get(number) else { return };
+        let endpoints = EndpointConfig { provider: provider.clone(), bind: *ip, port: None, spin: Duration::ZERO };
+        // A random first port, because clients may still have connections to the ports of the previous process.
+        let ports = Ports::new(endpoints, self.port_range, u16::from_le_bytes(entropy::bytes()));
+        place.get_or_init(|| Rail::new(ports.served_from(number), interface.clone()));
+        if matches!(self.search, Some(RailSearch::Named(_))) {
+            tracing::info!(rail = number, interface, %ip, "rail found");
+        }
+    }
+
     pub(crate) fn first(&self) -> &Rail {
-        &self.0[0]
+        self.get(RailId::FIRST).expect("a node starts only with a rail")
     }
 
     pub(crate) fn get(&self, id: RailId) -> Option<&Rail> {
-        self.0.get(id.0 as usize)
+        self.rails.get(id.0 as usize)?.get()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (RailId, &Rail)> {
-        (0..).map(RailId).zip(&self.0)
+        (0..).map(RailId).zip(self.rails.iter().map_while(OnceLock::get))
+    }
+
+    /// All rails, beginning with those that have a link.
+    pub(crate) fn best_first(&self) -> Vec<(RailId, &Rail)> {
+        let mut rails: Vec<_> = self.iter().collect();
+        rails.sort_by_cached_key(|(_, rail)| rail.is_down());
+        rails
     }
 
     pub(crate) fn are_several(&self) -> bool {
-        self.0.len() > 1
+        self.get(RailId(1)).is_some()
     }
 
-    /// The providers of the rails that use a card.
+    /// The providers of the rails that use a card, including those that had no address at the start.
     pub(crate) fn cards(&self) -> impl Iterator<Item = &Provider> {
-        self.0.iter().map(Rail::provider).filter(|provider| provider.is_card())
+        self.providers.iter().filter(|provider| provider.is_card())
     }
 
     /// Whether memory is registered as slowly as on a card, and under keys that may repeat.
     pub(crate) fn has_card(&self) -> bool {
-        self.0.iter().any(|rail| rail.provider().chooses_keys())
+        self.providers.iter().any(Provider::chooses_keys)
     }
 
-    /// The first of `wanted` that has a link, or else the first that exists, or else rail 0.
+    /// The first of `wanted` that has a link, or else the first that exists. If none does, any rail will do.
     pub(crate) fn choose(&self, wanted: &[u32]) -> RailId {
         let known = wanted.iter().take(RAILS_MAX).filter_map(|id| Some((RailId(*id), self.get(RailId(*id))?)));
-        known.min_by_key(|(_, rail)| rail.is_down()).map_or(RailId::FIRST, |(id, _)| id)
+        let is_down = |(_, rail): &(RailId, &Rail)| rail.is_down();
+        known.min_by_key(is_down).or_else(|| self.iter().min_by_key(is_down)).map_or(RailId::FIRST, |(id, _)| id)
     }
 
     /// Notes that `failed` move no data for a client.
@@ -135,51 +216,55 @@ impl Rails {
         }
     }
 
-    /// Asks the kernel which rails have a link. Blocks.
-    pub(crate) fn check_links(&self) {
-        let Ok(interfaces) = Interface::all() else { return };
+    pub(crate) fn missing(&self) -> Vec<String> {
+        self.missing.lock().iter().map(ToString::to_string).collect()
+    }
+
+    pub(crate) fn route_warning(&self) -> Option<String> {
+        self.route_warning.lock().clone()
+    }
+
+    /// Asks the kernel which rails exist and have a link. Returns whether that has closed readers. Blocks, and must not
+    /// run twice at once.
+    pub(crate) fn refresh(&self) -> bool {
+        let (Some(search), Ok(interfaces)) = (&self.search, Interface::all()) else { return false };
+        let found = search.run(&interfaces);
+        let mut has_closed_readers = false;
+        for new in found.rails.iter().filter(|found| !self.iter().any(|(_, rail)| rail.is(found))) {
+            let was_there = |(_, rail): &(RailId, &Rail)| {
+                (rail.provider(), &rail.interface) == (&new.provider, &new.interface)
+                    && !found.rails.iter().any(|found| rail.is(found))
+            };
+            match self.iter().find(was_there) {
+                None => self.add(new),
+                // The interface has only lost its IPv4 address.
+                Some((_, rail)) if rail.ports.ip().is_ipv4() && new.ip.is_ipv6() => {}
+                Some((id, rail)) => {
+                    tracing::info!(rail = id.0, interface = new.interface, ip = %new.ip, "a rail has another address");
+                    // The series of the former address cannot be removed, and must not keep an alert firing.
+                    metrics::record_rail(v1::Rail { is_down: false, fails_clients: false, ..rail.status() });
+                    rail.ports.set_ip(new.ip);
+                    rail.readers.close();
+                    rail.close_probe_target();
+                    has_closed_readers = true;
+                }
+            }
+        }
+        self.missing.lock().retain(|name| found.missing.iter().any(|(_, still)| still == name));
+        *self.route_warning.lock() = found.route_warning();
+        self.check_links(&interfaces);
+        has_closed_readers
+    }
+
+    fn check_links(&self, interfaces: &[Interface]) {
         for (id, rail) in self.iter().filter(|(_, rail)| !rail.interface.is_empty()) {
             let (interface, ip) = (&rail.interface, rail.ports.ip());
-            let is_down = !Interface::having(&interfaces, ip).is_some_and(|it| it.is_up);
+            let is_down = !Interface::having(interfaces, ip).is_some_and(|it| it.is_up);
             match (rail.is_down.swap(is_down, Ordering::Relaxed), is_down) {
-                (false, true) => tracing::warn!(rail = id.0, interface, %ip, "a rail has no link"),
+                (false, true) => tracing::warn!(rail = id.0, interface, %ip, "a rail has no link, or no address"),
                 (true, false) => tracing::info!(rail = id.0, interface, %ip, "a rail has its link again"),
                 _ => {}
             }
         }
-    }
-}
-
-impl DataNodeConfig {
-    /// The provider and the address of each rail on this host. Blocks.
-    ///
-    /// # Errors
-    /// [`DataNodeError`] if a name matches no address, or a provider cannot be used.
-    pub fn find_rails(&self) -> Result<Vec<(Provider, IpAddr)>, DataNodeError> {
-        let invalid = |expected: String, found| DataNodeError::Config { field: "fabric.rails", expected, found };
-        let provider = |stated: Option<&str>| -> Result<Provider, FabricError> {
-            stated.or(self.provider.as_deref()).map_or_else(Provider::detect, Provider::named)
-        };
-        let mut rails = Vec::new();
-        if self.rails.is_empty() || self.fabric_bind != Ipv4Addr::LOCALHOST {
-            rails.push((provider(None)?, self.fabric_bind));
-        }
-        let interfaces = Interface::all().unwrap_or_default();
-        for name in &self.rails {
-            let (provider, found) = (provider(name.provider())?, name.select(&interfaces));
-            if found.is_empty() {
-                let own: Vec<String> = interfaces.iter().map(|it| format!("{} {}", it.name, it.address)).collect();
-                return Err(invalid(format!("names that match this host ({})", own.join(", ")), name.to_string()));
-            }
-            for rail in found.iter().map(|interface| (provider.clone(), interface.ip())) {
-                if !rails.contains(&rail) {
-                    rails.push(rail);
-                }
-            }
-        }
-        if rails.len() > RAILS_MAX {
-            return Err(invalid(format!("at most {RAILS_MAX} rails"), rails.len().to_string()));
-        }
-        Ok(rails)
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct Readers {
 /// The endpoints of the readers, one per stripe. Their domains hold only read keys, and are not shared with any lane.
 struct Gate {
     ports: Arc<Ports>,
-    /// The region records name this one.
+    /// Region records and the lists of rails name this one.
     first: Arc<Endpoint>,
     /// The other stripes, which open on request. Locked while the gate closes.
     further: Mutex<Vec<Arc<Endpoint>>>,
@@ -85,6 +85,11 @@ impl Readers {
             }
             rejected.push(readable);
         }
+    }
+
+    /// Closes all readers, so that the next opens a new endpoint. Blocks.
+    pub(crate) fn close(&self) {
+        self.gate.lock().iter().for_each(|gate| gate.close());
     }
 
     fn open_gate(&self) -> Result<Arc<Gate>, FabricError> {

@@ -13,7 +13,7 @@ use crate::{
         clock::Clock,
         holdings::{ArmError, Holdings, Writes},
         lanes::WriteRegion,
-        rails::Rails,
+        rails::{Rail, Rails},
         readers::{Reader, StagingAccess},
         released::Released,
         rotations::{Rotated, Rotations},
@@ -150,8 +150,8 @@ impl Store {
         region: &RegionHandle,
         incarnation: Incarnation,
     ) -> Result<RegionRecord, FabricError> {
-        let reader = self.open_reader(region, None).await?;
-        let record = self.lock().begin(region.id.index, incarnation, reader);
+        let (rail, reader) = self.open_reader(region, None).await?;
+        let record = self.lock().begin(region.id.index, incarnation, rail, reader);
         self.epochs.send_replace(());
         record
     }
@@ -165,40 +165,60 @@ impl Store {
     ) -> Result<Option<RegionRecord>, FabricError> {
         let Some(old_key) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
         self.wake_regions();
-        let reader = self.open_reader(region, old_key).await?;
-        let record = self.lock().begin_epoch(region.id.index, incarnation, reader);
+        let (rail, reader) = self.open_reader(region, old_key).await?;
+        let record = self.lock().begin_epoch(region.id.index, incarnation, rail, reader);
         self.epochs.send_replace(());
         record
     }
 
-    async fn open_reader(&self, region: &RegionHandle, old_key: Option<u64>) -> Result<Reader, FabricError> {
+    /// Opens the reader that a record will name, on the best rail where that is possible.
+    async fn open_reader(&self, region: &RegionHandle, old_key: Option<u64>) -> Result<(RailId, Reader), FabricError> {
         let rails = Arc::clone(&self.rails);
         let memory = Arc::clone(&region.memory);
-        let opened = self.registering(move || rails.first().readers.open(&memory, old_key)).await;
+        let open = move || {
+            let mut first_error = None;
+            for (id, rail) in rails.best_first() {
+                match rail.readers.open(&memory, old_key) {
+                    Ok(reader) => return Ok((id, reader)),
+                    Err(error) => first_error = first_error.or(Some(error)),
+                }
+            }
+            Err(first_error.expect("a node has a rail"))
+        };
+        let opened = self.registering(open).await;
         // A key that a card has repeated ends the epochs of the other regions.
         self.wake_regions();
         opened
     }
 
-    fn wake_regions(&self) {
+    pub(crate) fn wake_regions(&self) {
         self.regions.iter().for_each(|region| region.wake.notify_one());
     }
 
     /// Opens the readers that the regions' epochs lack on a further rail. Blocks.
     pub(crate) fn join_epochs(&self, id: RailId) -> Result<(), FabricError> {
         let Some(rail) = self.rails.get(id) else { return Ok(()) };
-        let has_reader = |region: &RegionHandle, rail| self.lock().reader(region.id.index, rail).is_some();
+        let lacks_reader = |region: &&RegionHandle| {
+            let holdings = self.lock();
+            holdings.record_rail(region.id.index).is_some() && holdings.reader(region.id.index, id).is_none()
+        };
         // A key that the card repeats closes the rail's other readers, so the search starts again each time.
-        while let Some(region) = self.regions.iter().find(|it| has_reader(it, RailId::FIRST) && !has_reader(it, id)) {
+        while let Some(region) = self.regions.iter().find(lacks_reader) {
             self.released.flush();
-            let reader = rail.readers.open(&region.memory, None)?;
-            self.lock().join_epoch(region.id.index, id, reader);
+            let opened = rail.readers.open(&region.memory, None);
+            // The record of another region may name one of those readers.
+            self.wake_regions();
+            self.lock().join_epoch(region.id.index, id, opened?);
         }
         Ok(())
     }
 
     /// Opens up to `wanted` stripes of a region's reader on `rail`. Returns the addresses of all but the first.
     pub(crate) async fn open_stripes(&self, index: RegionIndex, rail: RailId, wanted: usize) -> Vec<FabricAddress> {
+        // A client that knows no rails asks for rail 0 and means that of the record, which may have another key.
+        if rail == RailId::FIRST && self.lock().record_rail(index) != Some(rail) {
+            return Vec::new();
+        }
         let Some(reader) = self.lock().reader(index, rail) else { return Vec::new() };
         tokio::task::spawn_blocking(move || reader.open_stripes(wanted)).await.unwrap_or_default()
     }
@@ -218,7 +238,12 @@ impl Store {
     pub(crate) fn describe_rails(&self) -> Vec<v1::Rail> {
         let holdings = self.lock();
         let rails = self.rails.iter().filter(|_| self.rails.are_several());
-        rails.map(|(id, rail)| v1::Rail { readers: holdings.rail_readers(id), ..rail.status() }).collect()
+        let describe = |(id, rail): (RailId, &Rail)| v1::Rail {
+            readers: holdings.rail_readers(id),
+            probe_target: rail.probe_target(),
+            ..rail.status()
+        };
+        rails.map(describe).collect()
     }
 
     pub(crate) fn rails(&self) -> &Rails {
@@ -280,6 +305,7 @@ impl Store {
     /// Ends every incarnation and closes its endpoints, without waking the region tasks.
     pub(crate) fn close(&self) {
         self.holdings.lock().void_all(self.clock.now());
+        self.rails.iter().for_each(|(_, rail)| rail.close_probe_target());
         self.released.flush();
     }
 

@@ -59,7 +59,8 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origins, page_cache, rails, memories, staging } = prepared;
+        let Prepared { config, folder, scrub_rate, origins, page_cache, rails, memories, staging, probe_memory } =
+            prepared;
         let provider = rails.first().provider().clone();
         let journal = folder.journal().clone();
         let positions = Arc::clone(&folder.positions);
@@ -188,10 +189,7 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::watch_links(Arc::clone(&store))));
-        for (rail, _) in store.rails().iter().skip(1) {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::keep_readable(Arc::clone(&store), rail)));
-        }
+        tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::run(Arc::clone(&store), probe_memory)));
         if let Some(tier) = tier {
             tasks.spawn(stop.clone().run_until_cancelled_owned(tier.run()));
         }
@@ -216,6 +214,7 @@ struct Prepared {
     rails: Rails,
     memories: Vec<Arc<Memory>>,
     staging: Option<Arc<Memory>>,
+    probe_memory: Option<Arc<Memory>>,
 }
 
 impl Prepared {
@@ -241,19 +240,22 @@ impl Prepared {
             staging_bytes = staging_on_card(&budget, limit, config.lanes_max, staging_bytes);
             config.lanes_max = lanes_on_card(&budget, limit, config.lanes_max)?;
         }
-        let sizes = config.region_bytes.iter().copied().chain((staging_bytes > 0).then_some(staging_bytes));
+        let probe_bytes = if config.rails.is_empty() { 0 } else { rail_upkeep::PROBE_TARGET_BYTES };
+        let optional = [staging_bytes, probe_bytes].into_iter().filter(|bytes| *bytes > 0);
+        let sizes = config.region_bytes.iter().copied().chain(optional);
         let sizes: Vec<usize> = sizes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).collect();
         let mut memories = if rails.has_card() {
             mappings::allocate(&config.data_dir, &sizes)?
         } else {
             sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
         };
+        let probe_memory = memories.pop_if(|_| probe_bytes > 0);
         let staging = memories.pop_if(|_| staging_bytes > 0);
         if config.populate {
             memories.iter().try_for_each(|memory| memory.populate())?;
         }
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origins, page_cache, rails, memories, staging })
+        Ok(Self { config, folder, scrub_rate, origins, page_cache, rails, memories, staging, probe_memory })
     }
 }
 

@@ -101,6 +101,8 @@ impl DataProbe {
             admin_address: identity.admin_address.clone().unwrap_or_default(),
             disk: self.disk(),
             rails: store.rails().iter().map(|(_, rail)| rail.status()).collect(),
+            missing_rails: store.rails().missing(),
+            rail_warning: store.rails().route_warning().unwrap_or_default(),
         }
     }
 
@@ -116,6 +118,7 @@ impl DataProbe {
         );
         drop(memory);
         self.0.store.rails().iter().for_each(|(_, rail)| metrics::record_rail(rail.status()));
+        metrics::record_missing_rails(self.0.store.rails().missing().len());
         metrics::record_journal(&self.0.journal.status());
         self.disk().iter().for_each(crate::tier::metrics::record);
         self.0.encryption.record_metrics();

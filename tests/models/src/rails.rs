@@ -1,6 +1,7 @@
 //! *Fenced writers* and *Epochs are monotonic* on a node with two rails, one slab and one region.
 //!
 //! A link may go down and return at any time. Meanwhile it holds the writes that were sent, and delivers them later.
+//! A rail may also lose its address and get it back. Meanwhile no endpoint opens on it, but the open ones stay.
 
 use crate::{Model, check, require};
 
@@ -10,6 +11,8 @@ const EPOCHS_MAX: u8 = 3;
 
 const LATE_WRITE: &str = "a write landed after its slab was granted again";
 const OLD_KEY: &str = "a key worked after the record of a later epoch was signed";
+const NO_RECORD: &str = "a rail has an address, but the region cannot get a record";
+const CUT_OFF: &str = "a client that knows only the record cannot use the rail that it names";
 
 /// The protocol, or the protocol without one guard.
 #[derive(Clone, Copy, PartialEq)]
@@ -21,17 +24,27 @@ enum Rules {
     RepeatedArmMovesTheClaim,
     RotationEndsOnlyTheFirstRail,
     RotationSkipsADeadRail,
+    RotationSkipsARailWithoutAddress,
+    RecordsNameOnlyTheFirstRail,
+    OlderClientsGetOnlyTheFirstRail,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Rail {
     is_down: bool,
+    lacks_address: bool,
     /// The grant whose writes the open lane accepts.
     lane: Option<u8>,
     /// The grant of a write that is on its way.
     write: Option<u8>,
     /// The epoch of the key that the open read endpoint accepts.
     reader: Option<u8>,
+}
+
+impl Rail {
+    const fn is_usable(&self) -> bool {
+        !self.is_down && !self.lacks_address
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -42,18 +55,25 @@ struct State {
     claim: Option<usize>,
     is_writing: bool,
     epoch: u8,
+    /// The rail that the record of the epoch names. `None` between two epochs.
+    record: Option<usize>,
     violation: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Toggle(usize),
+    ToggleAddress(usize),
     Arm(usize),
+    /// By a client that knows no rails. The node chooses one.
+    ArmAnywhere,
     ArmAgain(usize),
     Send,
     Land(usize),
     /// The writer closes its claim, after its write has completed or when it gives up on the rail.
     Close,
+    /// Opens the first reader of an epoch, and signs its record.
+    BeginEpoch(usize),
     OpenReader(usize),
     Rotate,
 }
@@ -67,17 +87,34 @@ impl Model for Rules {
     }
 
     fn actions(&self) -> Vec<Action> {
-        let of_rail = [Action::Toggle, Action::Arm, Action::ArmAgain, Action::Land, Action::OpenReader];
+        let of_rail = [
+            Action::Toggle,
+            Action::ToggleAddress,
+            Action::Arm,
+            Action::ArmAgain,
+            Action::Land,
+            Action::BeginEpoch,
+            Action::OpenReader,
+        ];
         let of_rails = (0..RAILS).flat_map(|rail| of_rail.map(|action| action(rail)));
-        of_rails.chain([Action::Send, Action::Close, Action::Rotate]).collect()
+        of_rails.chain([Action::ArmAnywhere, Action::Send, Action::Close, Action::Rotate]).collect()
     }
 
     fn step(&self, before: &State, action: Action) -> Option<State> {
         let mut state = *before;
         match action {
             Action::Toggle(rail) => state.rails[rail].is_down ^= true,
+            Action::ToggleAddress(rail) => state.rails[rail].lacks_address ^= true,
+            Action::ArmAnywhere => {
+                let usable = before.rails.iter().position(Rail::is_usable);
+                let rail = usable.filter(|_| *self != Self::OlderClientsGetOnlyTheFirstRail).unwrap_or(0);
+                if before.rails[rail].is_usable() || !before.record.is_some_and(|it| before.rails[it].is_usable()) {
+                    return self.step(before, Action::Arm(rail));
+                }
+                state.violation = Some(CUT_OFF);
+            }
             Action::Arm(rail) => {
-                require(before.grant < GRANTS_MAX)?;
+                require(before.grant < GRANTS_MAX && !before.rails[rail].lacks_address)?;
                 let is_skipped = |old: &usize| match self {
                     Self::FenceCoversOnlyTheNewRail => *old != rail,
                     Self::FenceSkipsADeadRail => before.rails[*old].is_down,
@@ -99,7 +136,7 @@ impl Model for Rules {
                 state.rails[rail].write = Some(before.grant);
             }
             Action::Land(rail) => {
-                let grant = state.rails[rail].write.take().filter(|_| !before.rails[rail].is_down)?;
+                let grant = state.rails[rail].write.take().filter(|_| before.rails[rail].is_usable())?;
                 if before.rails[rail].lane == Some(grant) && grant < before.grant {
                     state.violation = Some(LATE_WRITE);
                 }
@@ -111,16 +148,24 @@ impl Model for Rules {
                     state.claim = None;
                 }
             }
+            Action::BeginEpoch(rail) => {
+                require(before.record.is_none() && !before.rails[rail].lacks_address)?;
+                require(rail == 0 || *self != Self::RecordsNameOnlyTheFirstRail)?;
+                (state.record, state.rails[rail].reader) = (Some(rail), Some(before.epoch));
+            }
             Action::OpenReader(rail) => {
-                require(before.rails[rail].reader.is_none() && !before.rails[rail].is_down)?;
+                require(before.record.is_some() && before.rails[rail].reader.is_none())?;
+                require(!before.rails[rail].lacks_address)?;
                 state.rails[rail].reader = Some(before.epoch);
             }
             Action::Rotate => {
                 require(before.epoch < EPOCHS_MAX)?;
+                state.record.take()?;
                 for (number, rail) in state.rails.iter_mut().enumerate() {
                     rail.reader.take_if(|_| match self {
                         Self::RotationEndsOnlyTheFirstRail => number == 0,
                         Self::RotationSkipsADeadRail => !rail.is_down,
+                        Self::RotationSkipsARailWithoutAddress => !rail.lacks_address,
                         _ => true,
                     });
                 }
@@ -131,8 +176,15 @@ impl Model for Rules {
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
-        let serves_old_key = |rail: &Rail| !rail.is_down && rail.reader.is_some_and(|epoch| epoch < state.epoch);
-        state.violation.or_else(|| state.rails.iter().any(serves_old_key).then_some(OLD_KEY))
+        let serves_old_key = |rail: &Rail| rail.is_usable() && rail.reader.is_some_and(|epoch| epoch < state.epoch);
+        if state.rails.iter().any(serves_old_key) {
+            return Some(OLD_KEY);
+        }
+        let can_begin = (0..RAILS).any(|rail| self.step(state, Action::BeginEpoch(rail)).is_some());
+        if state.record.is_none() && !can_begin && state.rails.iter().any(Rail::is_usable) {
+            return Some(NO_RECORD);
+        }
+        state.violation
     }
 }
 
@@ -151,6 +203,9 @@ fn each_guard_of_the_rails_is_needed() {
         (Rules::RepeatedArmMovesTheClaim, LATE_WRITE),
         (Rules::RotationEndsOnlyTheFirstRail, OLD_KEY),
         (Rules::RotationSkipsADeadRail, OLD_KEY),
+        (Rules::RotationSkipsARailWithoutAddress, OLD_KEY),
+        (Rules::RecordsNameOnlyTheFirstRail, NO_RECORD),
+        (Rules::OlderClientsGetOnlyTheFirstRail, CUT_OFF),
     ] {
         assert_eq!(check(&rules).unwrap_err().violation, violation);
     }

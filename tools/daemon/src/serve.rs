@@ -160,12 +160,13 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         if let Some(name) = &config.provider {
             Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
-        let first_rail = match config.rails[..] {
-            [] => config.fabric_bind,
-            _ => config.find_rails().map_err(Failure::error)?[0].1,
+        let (first_rail, mut warnings) = match config.rails[..] {
+            [] => (config.fabric_bind, Vec::new()),
+            _ => config.find_rails().map(|found| (found.first_ip(), found.warnings())).map_err(Failure::error)?,
         };
         let advertised = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
-        if let Some(why) = quarry_cluster::loopback_warning(&advertised, first_rail) {
+        warnings.extend(quarry_cluster::loopback_warning(&advertised, first_rail));
+        for why in warnings {
             quarry_tools_common::stderr::line(format_args!("warning: {why}"));
         }
         // Only a warning, because a node must start without this drive.

@@ -72,7 +72,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Journal/LoadPages", &[Meta]),
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
     ("/quarry.v1.Stripes/OpenStripes", &[Reader, Writer]),
-    ("/quarry.v1.Fabric/DescribeFabric", &[Reader, Writer]),
+    ("/quarry.v1.Fabric/DescribeFabric", &[Reader, Writer, Admin]),
     ("/quarry.v1.Tier/SpillCopies", &[Meta]),
     ("/quarry.v1.Tier/LoadCopies", &[Meta]),
     ("/quarry.v1.Replenish/FetchCopies", &[Meta]),

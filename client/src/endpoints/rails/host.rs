@@ -6,12 +6,13 @@ use super::{
 };
 use crate::{config::options::Options, error::ConnectError};
 use parking_lot::Mutex;
-use quarry_fabric::{Interface, Provider, RailName, own_numa_node};
+use quarry_fabric::{Interface, Provider, RailName, own_numa_node, shared_route_warning};
 use quarry_proto::v1;
 use std::{
     collections::HashMap,
     env,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+    sync::Once,
 };
 
 const VARIABLE: &str = "QUARRY_RAILS";
@@ -25,6 +26,8 @@ pub(crate) struct LocalRails {
     /// Whether the configured provider is one for TCP.
     prefers_sockets: bool,
     salt: usize,
+    /// Of rails that share an interface.
+    warned: Once,
     /// Whether each provider can bind each address.
     usable: Mutex<HashMap<(String, IpAddr), bool>>,
 }
@@ -41,9 +44,6 @@ impl LocalRails {
         let parse = |text: &String| {
             let expected = "interfaces, subnets or addresses, such as ib0,10.1.0.0/16";
             let name: RailName = text.parse().map_err(|_| invalid(expected, format!("{text:?}")))?;
-            if name.select(&Interface::all().unwrap_or_default()).is_empty() {
-                return Err(invalid("names that match an address of this host", name.to_string()));
-            }
             if name.provider().is_some_and(Provider::is_card_name) && !*HAS_CARD {
                 return Err(invalid(
                     "names without a card's provider, because this host has no RDMA card",
@@ -52,8 +52,18 @@ impl LocalRails {
             }
             Ok(name)
         };
+        let names: Vec<RailName> = names.iter().map(parse).collect::<Result<_, _>>()?;
+        let is_missing = |name: &&RailName| name.select(&Interface::all().unwrap_or_default()).is_empty();
+        let missing: Vec<String> = names.iter().filter(is_missing).map(ToString::to_string).collect();
+        if !missing.is_empty() {
+            if missing.len() == names.len() {
+                return Err(invalid("names that match an address of this host", missing.join(",")));
+            }
+            tracing::warn!(?missing, "these rails match no address of this host, using the others until they do");
+        }
         Ok(Self {
-            names: names.iter().map(parse).collect::<Result<_, _>>()?,
+            names,
+            warned: Once::new(),
             bind: options.fabric_bind,
             prefers_sockets: options.provider.as_deref().is_some_and(|name| !Provider::is_card_name(name)),
             salt: std::process::id() as usize,
@@ -81,7 +91,14 @@ impl LocalRails {
     /// The route to each of `rails`, if there is one. Blocks.
     pub(super) fn routes(&self, rails: &[v1::Rail]) -> Vec<Option<Route>> {
         let ip = |rail: &v1::Rail| rail.ip.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        self.pair_all(&Vec::from_iter(rails.iter().map(|rail| Remote { provider: &rail.provider, ip: ip(rail) })))
+        let rails = Vec::from_iter(rails.iter().map(|rail| Remote { provider: &rail.provider, ip: ip(rail) }));
+        let routes = self.pair_all(&rails);
+        if !self.warned.is_completed()
+            && let Some(problem) = route_warning(&routes)
+        {
+            self.warned.call_once(|| tracing::warn!(problem, "not all rails can be used"));
+        }
+        routes
     }
 
     fn pair_all(&self, rails: &[Remote<'_>]) -> Vec<Option<Route>> {
@@ -123,6 +140,12 @@ impl LocalRails {
     }
 }
 
+/// Explains the mistake if the TCP rails among `routes` share an interface of this host. Blocks.
+pub(super) fn route_warning(routes: &[Option<Route>]) -> Option<String> {
+    let sockets = routes.iter().flatten().filter(|route| !Provider::is_card_name(&route.provider));
+    shared_route_warning(&Vec::from_iter(sockets.map(|route| route.local)))
+}
+
 /// The local address that routes to `peer`. Sends no packets.
 fn routed_address(peer: IpAddr) -> Option<IpAddr> {
     let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
@@ -136,13 +159,15 @@ fn routed_address(peer: IpAddr) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn refusal(name: &str) -> Option<String> {
-        LocalRails::new(Some(vec![name.to_owned()]), &Options::default()).err().map(|error| error.to_string())
+    fn refusal(names: &str) -> Option<String> {
+        LocalRails::new(Some(names.split(',').map(str::to_owned).collect()), &Options::default())
+            .err()
+            .map(|error| error.to_string())
     }
 
     #[test]
-    fn a_rail_must_exist_on_this_host_and_so_must_its_card() {
-        assert_eq!(refusal("tcp:lo"), None);
+    fn one_rail_must_exist_on_this_host_and_so_must_a_named_card() {
+        assert_eq!([refusal("tcp:lo"), refusal("no-such-link,lo")], [None, None]);
         assert!(refusal("no-such-link").is_some_and(|why| why.contains("match an address of this host")));
         assert_eq!(refusal("verbs:lo").is_some_and(|why| why.contains("has no RDMA card")), !*HAS_CARD);
     }

@@ -1,15 +1,18 @@
 //! Spreads transfers over the rails of each data node, and moves them off a rail that has failed.
 //!
-//! A client starts on rail 0, which the region records name, so a node with one rail costs it no wait. It asks for the
+//! A client starts on the rail that the region records name, so a node with one rail costs it no wait. It asks for the
 //! others once an Arm mentions them, it has read a few MiB, or a transfer stalls or fails.
 //!
-//! A rail has *failed* if it moves no data while its node answers calls. That never counts against the node. `host.rs`
-//! and `pairing.rs` find the local address for each rail, `table.rs` chooses among them, and `monitor.rs` probes.
+//! A rail has *failed* if it fails reads or writes while its node answers calls, or is far slower than another. That never
+//! counts against the node. `host.rs` and `pairing.rs` find the local address for each rail, and `table.rs` chooses among
+//! them. `trial.rs` tests a rail, for `monitor.rs` in the background and for `survey.rs` on request.
 
 pub(crate) mod host;
 pub(crate) mod monitor;
 mod pairing;
+pub(crate) mod survey;
 mod table;
+mod trial;
 
 use crate::session::{Session, retry::Fault};
 use host::LocalRails;
@@ -29,6 +32,7 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout_at},
 };
+pub(crate) use trial::{LAG_MIN, SLOWER_MAX};
 
 /// Smaller reads keep to one rail, so that a client with few bytes opens few connections.
 const SPREAD_BYTES_MIN: u64 = 256 << 10;
@@ -86,7 +90,9 @@ impl NodeRails {
     }
 
     fn key(table: &RailTable, rail: u32, record: &RegionRecord) -> Option<RailKey> {
-        let Some(reader) = table.reader(rail, record) else { return (rail == 0).then(|| RailKey::of_record(record)) };
+        let Some(reader) = table.reader(rail, record) else {
+            return table.has_record(rail, record).then(|| RailKey { rail, ..RailKey::of_record(record) });
+        };
         let provider = table.rails[rail as usize].provider.clone();
         Some(RailKey { rail, provider, address: reader.address.clone(), base: reader.base, key: reader.read_key })
     }
@@ -126,13 +132,18 @@ impl Rails {
 
     /// The rails to request in an Arm. Slabs with consecutive `seat`s get different ones.
     pub(crate) fn for_slab(&self, node: NodeId, seat: usize) -> Vec<u32> {
-        self.with(node, |table| table.in_order(seat + self.local.salt()))
+        self.with(node, |table| {
+            if table.has_old_routes() {
+                self.ask(node, table);
+            }
+            table.in_order(seat + self.local.salt())
+        })
     }
 
     /// The rail on which `node` should stage a page of `bytes`.
     pub(crate) fn for_page(&self, node: NodeId, bytes: u64) -> u32 {
         self.with(node, |table| {
-            if table.count(bytes) {
+            if table.count(bytes) || table.has_old_routes() {
                 self.ask(node, table);
             }
             let turn = table.next_turn();
@@ -145,7 +156,7 @@ impl Rails {
         let node = record.region.node;
         self.with(node, |table| {
             let (mut rails, is_stale) = table.readable(record);
-            if table.count(bytes) || is_stale {
+            if table.count(bytes) || is_stale || table.has_old_routes() {
                 self.ask(node, table);
             }
             let (count, is_spread) = (rails.len().max(1), bytes >= SPREAD_BYTES_MIN);
@@ -223,7 +234,11 @@ impl Rails {
                 return Some(());
             }
             let began = Instant::now();
-            let request = v1::DescribeFabricRequest { failed_rails: known.table().failed.iter().copied().collect() };
+            let failed_rails = {
+                let table = known.table();
+                table.failed.iter().copied().filter(|rail| table.is_wanted(*rail)).collect()
+            };
+            let request = v1::DescribeFabricRequest { failed_rails };
             let mut rails = match self.session.control.try_node(node, rpc::describe_fabric(&request), until).await {
                 Ok(reply) => reply.rails,
                 // An older node.
@@ -248,6 +263,15 @@ impl Rails {
     /// Has `rail` probed, unless it is being probed or is known to be the only one.
     pub(crate) fn suspect(&self, node: NodeId, rail: u32) {
         self.with(node, |table| self.probe(node, rail, table));
+    }
+
+    /// Has the speed of `rail` compared with that of another, unless that was done just now.
+    pub(crate) fn suspect_of_lagging(&self, node: NodeId, rail: u32) {
+        self.with(node, |table| {
+            if table.may_be_several() && table.lag(rail) {
+                self.probe(node, rail, table);
+            }
+        });
     }
 
     fn probe(&self, node: NodeId, rail: u32, table: &mut RailTable) {

@@ -1,10 +1,10 @@
 //! The background task that looks rails up, and probes the suspect ones until they work.
 
-use super::{Job, NodeRails, RailKey};
-use crate::{
-    endpoints::{Direction, Endpoints, probe::Prober},
-    session::Session,
+use super::{
+    Job,
+    trial::{Comparison, Trial},
 };
+use crate::{endpoints::Endpoints, session::Session};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::{sync::Arc, time::Duration};
@@ -50,7 +50,15 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
     let known = endpoints.rails.node(node);
     let mut pause = Duration::ZERO;
     loop {
-        let outcome = probe(session, endpoints, node, rail).await;
+        let comparison = {
+            let mut table = known.table();
+            match (table.failed.contains(&rail), table.lagging.remove(&rail)) {
+                (true, _) => Comparison::Strict,
+                (false, true) => Comparison::Lenient,
+                (false, false) => Comparison::None,
+            }
+        };
+        let outcome = Trial { session, endpoints, node, limit: probe_limit(session) }.run(rail, comparison).await;
         let is_live = session.control.view().read().live_nodes().contains(&node);
         {
             let mut table = known.table();
@@ -58,13 +66,19 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
                 Some(Err(why)) if table.fail(rail) => {
                     let (ip, local) =
                         (table.rails.get(rail as usize).map(|it| &it.ip), table.route(rail).map(|it| it.local));
-                    tracing::warn!(%node, rail, ip, ?local, why, "a rail has failed, using the others until a probe passes");
+                    if table.is_wanted(rail) {
+                        tracing::warn!(%node, rail, ip, ?local, why, "a rail has failed, using the others until a probe passes");
+                    }
                 }
                 Some(Ok(())) if table.failed.remove(&rail) => tracing::info!(%node, rail, "a rail works again"),
                 _ if !is_live || table.route(rail).is_none() => _ = table.failed.remove(&rail),
                 _ => {}
             }
             if !table.failed.contains(&rail) {
+                if table.lagging.contains(&rail) {
+                    // The suspicion arose during this probe.
+                    continue;
+                }
                 table.probed.remove(&rail);
                 break;
             }
@@ -74,31 +88,4 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
         sleep(pause).await;
     }
     known.judged.send_replace(());
-}
-
-/// Reads through `rail` with a new endpoint. `None` says nothing about it: the node is silent, its key has changed, or
-/// the rail is only congested.
-async fn probe(session: &Session, endpoints: &Endpoints, node: NodeId, rail: u32) -> Option<Result<(), String>> {
-    let (began, known) = (Instant::now(), endpoints.rails.node(node));
-    let key = async || -> Option<Result<RailKey, String>> {
-        endpoints.rails.describe(node, Instant::now() + probe_limit(session)).await.then_some(())?;
-        let record = session.control.view().read().first_record(node).cloned();
-        let table = known.table();
-        if table.rails.get(rail as usize)?.is_down {
-            return Some(Err("the node sees no link".to_owned()));
-        }
-        let record = record?;
-        table.reader(rail, &record)?;
-        NodeRails::key(&table, rail, &record).map(Ok)
-    };
-    let tried = match key().await? {
-        Ok(key) => key,
-        Err(why) => return Some(Err(why)),
-    };
-    let until = Instant::now() + probe_limit(session);
-    let Err(error) = Prober::new(session, endpoints).read(node, &tried, until).await else { return Some(Ok(())) };
-    let has_moved = |direction| endpoints.last_completion(node, rail, direction).is_some_and(|at| at > began);
-    let is_excused =
-        has_moved(Direction::Read) || has_moved(Direction::Write) || key().await?.is_ok_and(|it| it != tried);
-    (!is_excused).then(|| Err(error.to_string()))
 }

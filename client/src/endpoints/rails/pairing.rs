@@ -29,10 +29,19 @@ pub(crate) struct Route {
 /// A client uses the working rails of the lowest rank.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Rank {
+    /// The local interface has no link.
+    is_down: bool,
     /// TCP where there are cards, or another provider than the configured one.
     is_fallback: bool,
     is_routed: bool,
     is_far: bool,
+}
+
+impl Rank {
+    /// Whether this host has a working interface in the rail's subnet.
+    pub(super) const fn is_direct(self) -> bool {
+        !self.is_down && !self.is_routed
+    }
 }
 
 /// What the pairing of one rail needs to know of this host.
@@ -52,7 +61,8 @@ pub(super) struct Host<'a> {
 pub(super) fn pair(rails: &[Remote<'_>], number: usize, host: &Host<'_>) -> Option<Route> {
     let Remote { provider, ip } = rails[number];
     let route = |local: &Local, is_routed| {
-        let rank = Rank { is_fallback: host.is_fallback, is_routed, is_far: local.is_far };
+        let rank =
+            Rank { is_down: !local.interface.is_up, is_fallback: host.is_fallback, is_routed, is_far: local.is_far };
         Route { provider: provider.to_owned(), local: local.interface.ip(), rank }
     };
     let having = |ip| host.locals.iter().find(|local| local.interface.ip() == ip);

@@ -1,9 +1,13 @@
 //! What a client knows of one data node's rails, and which of them it uses. No I/O.
 
 use super::pairing::Route;
+use quarry_fabric::FabricAddress;
 use quarry_proto::v1;
 use quarry_wire::{ids::Incarnation, region::RegionRecord};
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// How long a node with one rail is not asked again. It may restart with more.
@@ -12,6 +16,10 @@ const SINGLE_KEPT: Duration = Duration::from_secs(60);
 const ASK_AFTER_BYTES: u64 = 8 << 20;
 /// The least time between two lookups in the background.
 const ASK_PAUSE: Duration = Duration::from_millis(250);
+/// How often the routes are sought again while this host lacks a link or an address for a rail.
+const ROUTES_KEPT: Duration = Duration::from_secs(5);
+/// The least time between two comparisons of a working rail with another. Each moves a few MiB.
+const COMPARISON_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct RailTable {
@@ -26,6 +34,10 @@ pub(super) struct RailTable {
     pub(super) failed: BTreeSet<u32>,
     /// The rails that are being probed, including the failed ones.
     pub(super) probed: BTreeSet<u32>,
+    /// The rails whose next probe also compares their speed with that of another.
+    pub(super) lagging: BTreeSet<u32>,
+    /// When each rail was last found lagging.
+    lagged: BTreeMap<u32, Instant>,
     read_bytes: u64,
     turn: usize,
 }
@@ -52,6 +64,36 @@ impl RailTable {
         (ranked.into_iter().map(|(_, rail)| rail).collect(), best)
     }
 
+    /// Whether the client would use `rail` if it worked. The failure of any other is no news: this host may lack it.
+    pub(super) fn is_wanted(&self, rail: u32) -> bool {
+        let rank = |rail: u32| self.route(rail).map(|route| route.rank);
+        let best = self.working().0.first().copied().and_then(rank);
+        rank(rail).is_some_and(|rank| best.is_none_or(|best| rank <= best))
+    }
+
+    /// Whether an address or a link of this host may have returned since the routes were chosen.
+    pub(super) fn has_old_routes(&self) -> bool {
+        self.routes.iter().any(|route| !route.as_ref().is_some_and(|route| route.rank.is_direct()))
+            && self.described.max(self.asked).is_some_and(|at| at.elapsed() >= ROUTES_KEPT)
+    }
+
+    /// Notes that `rail` seems far slower than the others. Returns false if that was checked just now.
+    pub(super) fn lag(&mut self, rail: u32) -> bool {
+        let is_due = self.lagged.get(&rail).is_none_or(|at| at.elapsed() >= COMPARISON_PAUSE);
+        if is_due {
+            self.lagged.insert(rail, Instant::now());
+            self.lagging.insert(rail);
+        }
+        is_due
+    }
+
+    /// Whether `record` names `rail`.
+    pub(super) fn has_record(&self, rail: u32, record: &RegionRecord) -> bool {
+        let Some(rail) = self.rails.get(rail as usize) else { return rail == 0 };
+        let ip = FabricAddress::from_bytes(record.address.as_bytes()).ok().and_then(|address| address.ip());
+        rail.provider == record.provider && ip == rail.ip.parse().ok()
+    }
+
     /// The working rails, beginning with the `seat`th of the best.
     pub(super) fn in_order(&self, seat: usize) -> Vec<u32> {
         let (mut rails, best) = self.working();
@@ -75,7 +117,7 @@ impl RailTable {
 
     /// The best working rails on which the region's key is known, and whether one of the best lacks it.
     pub(super) fn readable(&self, record: &RegionRecord) -> (Vec<u32>, bool) {
-        let has_key = |rail: &u32| *rail == 0 || self.reader(*rail, record).is_some();
+        let has_key = |rail: &u32| self.reader(*rail, record).is_some() || self.has_record(*rail, record);
         let (working, best) = self.working();
         let is_stale = !working[..best].iter().all(has_key);
         let rank = |rail: &u32| self.route(*rail).map(|route| route.rank);

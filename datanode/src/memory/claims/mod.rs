@@ -81,7 +81,7 @@ pub struct LaneId(pub u64);
 pub struct RailId(pub u32);
 
 impl RailId {
-    /// The rail that region records name.
+    /// The rail that region records name while it has a link.
     pub const FIRST: Self = Self(0);
 }
 

@@ -37,7 +37,7 @@ pub struct Checkup {
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
     /// Journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
-    /// loopback address, and an upgrade or encryption that is not finished. They do not change the state.
+    /// loopback address, rails that share an interface, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
     #[serde(skip)]
@@ -95,7 +95,7 @@ impl Checkup {
         checkup
     }
 
-    /// The warnings, each after its topic: `disk tier`, `encryption`, `fabric.bind`, `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `disk tier`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`, `origin` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }
@@ -149,6 +149,9 @@ impl Checkup {
                     self.warn("disk tier", super::disks::problem(reply));
                     for problem in super::paths::failed_rails(reply) {
                         self.health.add(State::Degraded, problem);
+                    }
+                    if !reply.rail_warning.is_empty() {
+                        self.warn("fabric.rails", [format!("on {name}, {}", reply.rail_warning)]);
                     }
                     let record = reply.records.first().and_then(|bytes| Signed::<RegionRecord>::decode(bytes).ok());
                     self.warn(

@@ -31,17 +31,21 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
 
 /// One sentence per rail of a data node that moves no data.
 pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = String> {
-    node.rails.iter().enumerate().filter_map(|(number, rail)| {
+    let missing = node.missing_rails.iter().map(|name| {
+        format!("the rail {name} of data node {} has no address: check its link, and fabric.rails", node.node)
+    });
+    let failed = node.rails.iter().enumerate().filter_map(|(number, rail)| {
         let fault = match (rail.is_down, rail.fails_clients) {
-            (true, _) => "has no link: check its cable and its switch port",
+            (true, _) => "has no link or no address: check its cable and its switch port",
             (false, true) => {
-                "moves no data for some clients: check the switches, and the cards of the clients that log it"
+                "moves no data for some clients, or far less than the others: check its speed and MTU, the switches, and the cards of the clients that log it"
             }
             (false, false) => return None,
         };
         let v1::Rail { interface, ip, provider, .. } = rail;
         Some(format!("rail {number} of data node {} ({interface}, {ip}, {provider}) {fault}", node.node))
-    })
+    });
+    missing.chain(failed)
 }
 
 fn seen_by_clients(path: &v1::FailedPathStatus) -> String {

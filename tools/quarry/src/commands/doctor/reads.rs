@@ -3,7 +3,7 @@
 use super::finding::Finding;
 use futures::future::join_all;
 use quarry_admin::{regions, regions::Known};
-use quarry_client::{Client, Cluster, Options, PathError, PathProbe};
+use quarry_client::{Client, Cluster, Options, PathError, PathProbe, RailProbe};
 use quarry_fabric::FabricAddress;
 use quarry_tools_common::output::plural;
 use quarry_trust::Trust;
@@ -25,7 +25,7 @@ enum Evidence {
 }
 
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Vec<Finding> {
-    let (known, probes) = match probe(cluster, trust, timeout).await {
+    let (known, probes, rails) = match probe(cluster, trust, timeout).await {
         Ok(found) => found,
         Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix that, and the other findings")],
     };
@@ -41,16 +41,41 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -
     let mut records = probes.iter().filter_map(|probe| known.first_record(probe.node));
     let is_card = records.any(|record| !super::fabric::SOFTWARE.contains(&record.provider.as_str()));
     let limits = super::machine::check_client_limits(probes.len(), is_card);
-    passed.into_iter().chain(failures.into_iter().flatten()).chain([limits]).collect()
+    passed.into_iter().chain(failures.into_iter().flatten()).chain(of_rails(&rails)).chain([limits]).collect()
 }
 
-async fn probe(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Result<(Known, Vec<PathProbe>), String> {
+/// A bad rail is a warning, because the node's other rails take over.
+fn of_rails(probes: &[RailProbe]) -> Vec<Finding> {
+    const CHECK: &str = "fabric rails";
+    let remedy = "check the link, the address, the speed and the MTU of that rail on both hosts and the switches";
+    let mut findings = Vec::new();
+    for RailProbe { node, rail, address, outcome, .. } in probes {
+        if let Err(why) = outcome {
+            findings.push(Finding::warn(
+                CHECK,
+                format!("rail {rail} of data node {} at {address}: {why}", node.0),
+                remedy,
+            ));
+        }
+    }
+    if findings.is_empty() && !probes.is_empty() {
+        findings.push(Finding::ok(CHECK, format!("read and wrote through {}", plural(probes.len(), "rail"))));
+    }
+    findings
+}
+
+async fn probe(
+    cluster: &Cluster,
+    trust: &Trust,
+    timeout: Duration,
+) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>), String> {
     let connect = Client::connect(cluster.clone(), Options { timeout, ..Options::default() });
     let (known, client) = tokio::join!(regions::known(trust, &cluster.metas, timeout), connect);
     let known = known.map_err(|error| error.to_string())?;
     let client = client.map_err(|error| error.to_string())?;
     let limit = probe_limit(known.nodes.iter().filter(|node| node.alive).count(), timeout);
-    Ok((known, client.probe_paths(limit).await.map_err(|error| error.to_string())?))
+    let paths = client.probe_paths(limit).await.map_err(|error| error.to_string())?;
+    Ok((known, paths, client.probe_rails(limit).await.map_err(|error| error.to_string())?))
 }
 
 /// Divides `timeout` among the probes that run one after another, because all nodes may be unreachable.

@@ -1,0 +1,174 @@
+//! Tests one rail with endpoints of its own: whether it carries reads and writes, and how fast beside another rail.
+//!
+//! A wrong MTU or a bad cable often harms only one direction. Reads come from the first region, and are discarded. Writes
+//! go to memory that the node keeps for them; an older node has none.
+
+use super::{NodeRails, RailKey};
+use crate::{
+    endpoints::{Direction, Endpoints, probe::PROBE_BYTES},
+    session::Session,
+};
+use quarry_fabric::{ClientEndpoint, FabricAddress, FabricError, LocalBuffer, Memory, OperationError, RemoteSpan};
+use quarry_proto::v1;
+use quarry_wire::{ids::NodeId, limits::REGION_BYTES_MIN};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// A rail that takes this many times as long as another is better left unused.
+pub(crate) const SLOWER_MAX: u32 = 8;
+/// A transfer or a comparison that ends within this time shows no slow rail, but at most a busy host.
+pub(crate) const LAG_MIN: Duration = Duration::from_millis(100);
+/// How much a comparison reads and writes on each rail.
+const COMPARED_BYTES: u64 = REGION_BYTES_MIN;
+const COMPARISON_LIMIT: Duration = Duration::from_secs(4);
+
+/// How a rail's speed is judged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Comparison {
+    None,
+    Lenient,
+    /// With half the allowance, so that a rail near the limit does not come and go.
+    Strict,
+}
+
+pub(super) struct Trial<'a> {
+    pub(super) session: &'a Session,
+    pub(super) endpoints: &'a Endpoints,
+    pub(super) node: NodeId,
+    /// For a call, and for a small transfer on a new connection.
+    pub(super) limit: Duration,
+}
+
+/// Where a rail is read and written.
+#[derive(Clone, PartialEq)]
+struct Targets {
+    read: RailKey,
+    write: Option<v1::ProbeTarget>,
+}
+
+impl Trial<'_> {
+    /// `None` says nothing about the rail: the node is silent, its keys have changed, or the rail is only congested.
+    pub(super) async fn run(&self, rail: u32, comparison: Comparison) -> Option<Result<(), String>> {
+        let began = Instant::now();
+        self.describe().await?;
+        if self.endpoints.rails.with(self.node, |table| Some(table.rails.get(rail as usize)?.is_down))? {
+            return Some(Err("the node sees no link".to_owned()));
+        }
+        let connection = match self.connect(self.targets(rail)?) {
+            Ok(connection) => connection,
+            Err(error) => return Some(Err(error.to_string())),
+        };
+        let [read, write] = connection.reach(Instant::now() + self.limit).await;
+        let has_moved = |it| self.endpoints.last_completion(self.node, rail, it).is_some_and(|at| at > began);
+        // Transfers in one direction congest the other too, but then neither probe passes.
+        let failure = match (read, write) {
+            (Ok(()), Ok(())) => None,
+            (Err(_), Err(_)) if has_moved(Direction::Read) || has_moved(Direction::Write) => None,
+            (Err(error), _) if !has_moved(Direction::Read) => Some(format!("a read failed: {error}")),
+            (_, Err(error)) if !has_moved(Direction::Write) => Some(format!("a write failed: {error}")),
+            _ => None,
+        };
+        let failure = match failure {
+            None if comparison != Comparison::None => self.compare(&connection, comparison).await,
+            failure => failure,
+        };
+        let Some(why) = failure else { return Some(Ok(())) };
+        self.describe().await?;
+        self.targets(rail).is_some_and(|now| now == connection.targets).then_some(Err(why))
+    }
+
+    async fn describe(&self) -> Option<()> {
+        self.endpoints.rails.describe(self.node, Instant::now() + self.limit).await.then_some(())
+    }
+
+    fn targets(&self, rail: u32) -> Option<Targets> {
+        let record = self.session.control.view().read().first_record(self.node).cloned()?;
+        self.endpoints.rails.with(self.node, |table| {
+            table.reader(rail, &record)?;
+            let write = table.rails[rail as usize].probe_target.clone();
+            Some(Targets { read: NodeRails::key(table, rail, &record)?, write })
+        })
+    }
+
+    fn connect(&self, targets: Targets) -> Result<Connection, FabricError> {
+        if !self.endpoints.is_ready() {
+            return Err(FabricError::Closed { what: "fabric" });
+        }
+        let address = FabricAddress::from_bytes(&targets.read.address)?;
+        let open = || self.endpoints.separate_endpoint(self.node, &targets.read, &address);
+        Ok(Connection { reader: open()?, writer: open()?, targets })
+    }
+
+    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is.
+    async fn compare(&self, own: &Connection, comparison: Comparison) -> Option<String> {
+        let rail = own.targets.read.rail;
+        let other = self.endpoints.rails.with(self.node, |table| {
+            let rank = |rail| table.route(rail).map(|route| route.rank);
+            let mut working = table.working().0.into_iter();
+            working.find(|other| *other != rail && rank(*other) == rank(rail) && !table.probed.contains(other))
+        })?;
+        let reference = self.connect(self.targets(other)?).ok()?;
+        if reference.reach(Instant::now() + self.limit).await.iter().any(Result::is_err) {
+            return None;
+        }
+        let began = Instant::now();
+        let allowance = async {
+            reference.exchange(began + COMPARISON_LIMIT).await.ok()?;
+            let took = began.elapsed();
+            let allowed = LAG_MIN.max(took * SLOWER_MAX) / if comparison == Comparison::Strict { 2 } else { 1 };
+            sleep_until(began + allowed).await;
+            Some(format!(
+                "it is far slower than rail {other}, which took {took:.0?} for what it has not moved in {allowed:.0?}"
+            ))
+        };
+        tokio::select! {
+            biased;
+            _ = own.exchange(began + COMPARISON_LIMIT) => None,
+            why = allowance => why,
+        }
+    }
+}
+
+/// An endpoint for each direction, because a transfer that fails closes its endpoint.
+struct Connection {
+    reader: ClientEndpoint,
+    writer: ClientEndpoint,
+    targets: Targets,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.reader.close();
+        self.writer.close();
+    }
+}
+
+impl Connection {
+    /// Reads and writes more than a jumbo frame.
+    async fn reach(&self, deadline: Instant) -> [Result<(), OperationError>; 2] {
+        let bytes = PROBE_BYTES.into();
+        tokio::join!(self.read(bytes, deadline), self.write(bytes, deadline)).into()
+    }
+
+    async fn exchange(&self, deadline: Instant) -> Result<(), OperationError> {
+        self.read(COMPARED_BYTES, deadline).await?;
+        self.write(COMPARED_BYTES, deadline).await
+    }
+
+    async fn read(&self, bytes: u64, deadline: Instant) -> Result<(), OperationError> {
+        let RailKey { address, base, key, .. } = &self.targets.read;
+        let remote = RemoteSpan { address: *base, key: *key, len: bytes };
+        self.reader.read(&FabricAddress::from_bytes(address)?, zeros(bytes)?, remote, deadline).await
+    }
+
+    async fn write(&self, bytes: u64, deadline: Instant) -> Result<(), OperationError> {
+        let Some(target) = self.targets.write.as_ref().filter(|target| target.bytes >= bytes) else { return Ok(()) };
+        let remote = RemoteSpan { address: target.base, key: target.write_key, len: bytes };
+        self.writer.write(&FabricAddress::from_bytes(&target.address)?, zeros(bytes)?, remote, deadline).await
+    }
+}
+
+fn zeros(bytes: u64) -> Result<LocalBuffer, FabricError> {
+    let bytes = usize::try_from(bytes).expect("a probe is small");
+    Ok(LocalBuffer::new(&Memory::allocate(bytes)?, 0..bytes))
+}
