@@ -119,6 +119,14 @@ groups:
           summary: "The rail {{ $labels.address }} of {{ $labels.instance }} has failed"
           description: "Clients use the node's other rails, if it has any."
           runbook_url: docs/operate/alerts.md#quarryraildown
+      - alert: QuarryRailMissing
+        expr: "quarry_datanode_rails_missing > 0"
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has started without {{ $value }} of its rails"
+          description: "The node uses its other rails, and takes these as soon as they have an address."
+          runbook_url: docs/operate/alerts.md#quarryrailmissing
       - alert: QuarryDiskTierFails
         expr: "quarry_datanode_disk_working == 0"
         for: 5m
@@ -135,6 +143,14 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
           description: "The follower must catch up before it can take over as leader."
           runbook_url: docs/operate/alerts.md#quarryfollowerlags
+      - alert: QuarryMetaImpaired
+        expr: "quarry_meta_impaired == 1"
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a fault of its {{ $labels.cause }}"
+          description: "The node gives up its leaderships while the fault lasts."
+          runbook_url: docs/operate/alerts.md#quarrymetaimpaired
       - alert: QuarryFsyncSlow
         expr: "quarry:raft_fsync_seconds:p99_5m > 0.05"
         for: 5m

@@ -192,14 +192,41 @@ tests:
               description: Clients avoid these nodes, and cannot read values that have no other copy.
               runbook_url: docs/operate/alerts.md#quarrypathfailed
 
+  - name: a wrong clock alerts with its machine
+    interval: 15s
+    input_series:
+      - series: 'quarry_meta_impaired{cluster="a", instance="m1", cause="clock"}'
+        values: "0x10"
+      - series: 'quarry_meta_impaired{cluster="a", instance="m2", cause="clock"}'
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: QuarryMetaImpaired
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: m2, cause: clock }
+            exp_annotations:
+              summary: m2 has a fault of its clock
+              description: The node gives up its leaderships while the fault lasts.
+              runbook_url: docs/operate/alerts.md#quarrymetaimpaired
+
   - name: a failed rail and a bad disk tier alert
     interval: 15s
     input_series:
       - series: 'quarry_datanode_rail_up{cluster="a", instance="d1", address="10.1.2.101"}'
         values: "0x40"
+      - series: 'quarry_datanode_rails_missing{cluster="a", instance="d1"}'
+        values: "1x40"
       - series: 'quarry_datanode_disk_working{cluster="a", instance="d1"}'
         values: "0x40"
     alert_rule_test:
+      - eval_time: 6m
+        alertname: QuarryRailMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: d1 }
+            exp_annotations:
+              summary: d1 has started without 1 of its rails
+              description: The node uses its other rails, and takes these as soon as they have an address.
+              runbook_url: docs/operate/alerts.md#quarryrailmissing
       - eval_time: 6m
         alertname: QuarryRailDown
         exp_alerts:
