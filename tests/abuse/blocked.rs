@@ -8,71 +8,24 @@ use quarry_tests::{
     Member, TestCluster, calls,
     cluster::{create_namespace, small},
     eventually,
+    network::{drop_packets, is_inside, unblock},
     seed::pattern,
     soon,
     wait::{TIMEOUT, patiently},
 };
 use quarry_wire::key::Key;
-use std::{
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::time::Duration;
 
-/// Environment variable that is set inside the network namespace.
-pub(crate) const INSIDE: &str = "QUARRY_ABUSE_NETWORK";
-const NAME: &str = "blocked::blocked_fabric_fails_only_operations_that_need_the_node";
 pub(crate) const BLOCKED: Member = Member::Data(103);
 /// The fabric address of the blocked node. Everything else uses 127.0.0.1.
 pub(crate) const FABRIC: &str = "127.0.0.2";
 const VALUES: usize = 120;
 const BYTES: usize = 20_000;
-/// Timeout of the whole test.
-const TEST_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// Runs the test `name` again in a new network namespace.
-pub(crate) async fn run_inside(name: &str) {
-    let own = std::env::current_exe().unwrap();
-    let mut command = tokio::process::Command::new("unshare");
-    // An unprivileged user needs a user namespace to configure the network.
-    let as_root: &[&str] = if rustix::process::getuid().is_root() { &[] } else { &["--user", "--map-root-user"] };
-    command.args(as_root).arg("--net").arg("--").arg(own).args([name, "--exact", "--nocapture"]);
-    // In a user namespace every user is root, so the port locks in /tmp would be those of the real root.
-    let temporary = tempfile::tempdir().unwrap();
-    command.env(INSIDE, "1").env("TMPDIR", temporary.path()).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends in time");
-    let output = output.unwrap_or_else(|error| panic!("unshare cannot be run ({error}): tools/setup installs it"));
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && text.contains("1 passed"),
-        "in a network of its own ({}; without the right to make one: run as root, or allow user namespaces):\n{text}",
-        output.status
-    );
-}
-
-/// Runs a network configuration command.
-pub(crate) fn network(command: &str) {
-    let mut words = command.split(' ');
-    let program = words.next().unwrap();
-    let output = Command::new(program).args(words).output();
-    let output = output.unwrap_or_else(|error| panic!("{program} cannot be run ({error}): tools/setup installs it"));
-    assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
-}
 
 /// Silently drops every packet to and from the blocked node's fabric address.
 fn block() {
     drop_packets(&format!("ip daddr {FABRIC}"));
     drop_packets(&format!("ip saddr {FABRIC}"));
-}
-
-/// Silently drops the packets that `matching` selects, in the syntax of nftables.
-pub(crate) fn drop_packets(matching: &str) {
-    network("nft add table ip quarry");
-    network("nft add chain ip quarry input { type filter hook input priority 0 ; }");
-    network(&format!("nft add rule ip quarry input {matching} drop"));
-}
-
-pub(crate) fn unblock() {
-    network("nft delete table ip quarry");
 }
 
 pub(crate) fn bind_fabric(cluster: &LocalCluster) {
@@ -105,10 +58,9 @@ async fn read_all(blocks: &Namespace, count: usize, when: &str) {
 /// `read/plan.rs`). Writers exclude unreachable nodes from their grant requests (`client/src/write`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_fabric_fails_only_operations_that_need_the_node() {
-    if std::env::var_os(INSIDE).is_none() {
-        return run_inside(NAME).await;
+    if !is_inside().await {
+        return;
     }
-    network("ip link set lo up");
     let mut cluster = TestCluster::start_prepared(
         |spec| {
             let silence = spec.node_silence_ms;

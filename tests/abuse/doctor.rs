@@ -1,12 +1,15 @@
 //! `quarry doctor` against data nodes that answer calls but move no data, in a network namespace of its own.
 
-use crate::blocked::{INSIDE, drop_packets, network, run_inside};
 use quarry_local::LocalCluster;
-use quarry_tests::{Member, TestCluster, cluster::small, soon, tools};
+use quarry_tests::{
+    Member, TestCluster,
+    cluster::small,
+    network::{drop_packets, is_inside, network},
+    soon, tools,
+};
 use serde_json::Value;
 use std::fs;
 
-const NAME: &str = "doctor::doctor_names_each_node_that_moves_no_data_and_the_likely_cause";
 /// This node has a routable address, but its fabric stays on 127.0.0.1.
 const ROUTABLE: Member = Member::Data(104);
 
@@ -22,10 +25,9 @@ fn configure(cluster: &LocalCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_names_each_node_that_moves_no_data_and_the_likely_cause() {
-    if std::env::var_os(INSIDE).is_none() {
-        return run_inside(NAME).await;
+    if !is_inside().await {
+        return;
     }
-    network("ip link set lo up");
     network("ip address add 192.0.2.4/32 dev lo");
     let cluster = TestCluster::start_prepared(|spec| small(spec, 4, 16 << 20), configure).await;
     let advice = "set fabric.bind to an address that they reach, such as 192.0.2.4";

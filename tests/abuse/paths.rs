@@ -1,10 +1,11 @@
 //! Paths that fail while their data node keeps sending heartbeats. Like `blocked`, it runs in a network namespace.
 
-use crate::blocked::{BLOCKED, FABRIC, INSIDE, bind_fabric, drop_packets, network, run_inside, unblock};
+use crate::blocked::{BLOCKED, FABRIC, bind_fabric};
 use quarry_client::{Client, GetError, Key, Namespace, NodeId, Options, PathError, PutItem, Value, with_deadline};
 use quarry_tests::{
     Member, TestCluster,
     cluster::{create_namespace, small},
+    network::{drop_packets, is_inside, unblock},
     raw::GrantParams,
     seed::pattern,
     soon,
@@ -13,7 +14,6 @@ use quarry_tests::{
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, timeout};
 
-const NAME: &str = "paths::a_bad_path_costs_only_its_own_values_and_health_names_it";
 /// Far beyond the time of the test, so that only a probe ends a wait.
 const NEVER: Duration = Duration::from_secs(3_600);
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);
@@ -62,10 +62,9 @@ async fn unreachable(client: &Client, limit: Duration) -> Vec<(NodeId, PathError
 /// Covers the probes of `client/src/endpoints`, the pings of `datanode/src/membership/peers.rs`, and their reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_path_costs_only_its_own_values_and_health_names_it() {
-    if std::env::var_os(INSIDE).is_none() {
-        return run_inside(NAME).await;
+    if !is_inside().await {
+        return;
     }
-    network("ip link set lo up");
     let cluster = TestCluster::start_prepared(|spec| small(spec, 3, 256 << 20), bind_fabric).await;
     a_wrong_mtu(&cluster).await;
     a_cut_between_holders(&cluster).await;

@@ -7,6 +7,7 @@ pub mod bare;
 pub mod calls;
 pub mod cluster;
 pub mod memory;
+pub mod network;
 pub mod raw;
 pub mod relay;
 pub mod rounds;

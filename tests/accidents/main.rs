@@ -1,0 +1,15 @@
+//! Ordinary faults of machines and networks, on real processes. Each may cost a failover, and must show in health.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+
+mod logs;
+mod machines;
+mod names;
+mod rails;
+
+use quarry_tests::{TestCluster, soon};
+
+/// Waits until `raft-admin health` says `text`.
+async fn health_says(cluster: &TestCluster, text: &str) {
+    let says = async || cluster.raft_admin(&["health"]).await.stdout.contains(text).then_some(());
+    soon(format!("health says {text:?}"), says).await;
+}
