@@ -1,0 +1,86 @@
+# shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
+# The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
+
+long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints engines s3 upgrade deploy bare dist"
+
+# The programs that a suite needs, beyond those that tools/setup installs.
+programs_of() {
+    case $1 in
+        programs) echo kubectl promtool chromium systemd-analyze ;;
+        origins | verbs | checkpoints | s3) echo micromamba ;;
+        deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
+        bare) echo mmdebstrap ;;
+        dist) echo micromamba mmdebstrap ;;
+    esac
+}
+
+run_long() {
+    local scenario release
+    case $1 in
+        programs) optional ;;
+        libfabric)
+            suites "fabric client e2e faults crash"
+            step newest-libfabric cargo xtask libfabric
+            ;;
+        abuse)
+            suites "abuse durable" env QUARRY_ABUSE_TIMES=25
+            suites objects env QUARRY_ABUSE_TIMES=20
+            ;;
+        journal)
+            step journal env QUARRY_ABUSE_TIMES=25 tools/suites run unit journal::
+            step damage env QUARRY_ABUSE_TIMES=30 tools/suites run unit store::tests::damage::
+            ;;
+        origins) step origins tools/suites run origins --ignored ;;
+        protocol)
+            step models env QUARRY_ABUSE_TIMES=2 cargo test --locked --package quarry-models
+            for scenario in cache grey partitions durable journals objects overwrites uploads eviction rollback tier rings; do
+                step "sim-$scenario" cargo xtask sim --scenario "$scenario" --seeds 1000
+            done
+            ;;
+        costs)
+            step state-figures cargo test --locked --release --package quarry-meta-state --test figures -- --ignored --test-threads 1
+            step idle-raft cargo test --locked --release --package quarry-raft --test raft -- --ignored --test-threads 1 idle::
+            ;;
+        verbs) step verbs tools/test-verbs --long ;;
+        checkpoints)
+            step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
+            step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py
+            step torchtitan tools/test-python --torchtitan
+            ;;
+        engines)
+            step model tools/test-python --model
+            for release in vllm==0.34.0 vllm==0.35.0 sglang==0.5.23; do
+                step "$release" tools/test-engine --installed --serve "$release"
+            done
+            for release in lmcache==0.5.6 lmcache==0.5.7.post1; do
+                step "$release" tools/test-engine --installed --serve "$release" vllm==0.33.0
+            done
+            ;;
+        s3) step s3-tools tools/test-python --s3-tools ;;
+        upgrade | deploy | bare) step "$1" cargo xtask "$1" ;;
+        dist) step dist cargo xtask dist --test ;;
+    esac
+}
+
+# Runs the named suites, or all. Refuses at once what would otherwise fail, or be skipped, hours later.
+long() {
+    local suite program missing=() chosen=${*:-$long_suites}
+    [ "$(id -u)" = 0 ] || missing+=(root)
+    for suite in $chosen; do
+        if [[ " $long_suites " != *" $suite "* ]]; then
+            echo "tools/test: --long has no suite $suite; it has: $long_suites" >&2
+            exit 2
+        fi
+        for program in $(programs_of "$suite"); do command -v "$program" >/dev/null || missing+=("$program"); done
+    done
+    if [ ${#missing[@]} -gt 0 ]; then
+        echo "tools/test: --long needs $(printf '%s\n' "${missing[@]}" | sort -u | paste -sd ' ')" >&2
+        exit 1
+    fi
+    step emulators tools/emulators install
+    # shellcheck disable=SC2046 # one word per suite
+    step build tools/suites build $(tools/suites list)
+    step wheel tools/test-python --install
+    stop_if_failed
+    for suite in $chosen; do run_long "$suite"; done
+}
