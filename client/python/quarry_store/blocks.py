@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack
 
 from . import _native
-from ._core.logs import log_aside
 from ._core import logs
 from ._core.batches import Key, key_list
 from ._core.buffers import Data, memory_at, shared
+from ._core.logs import log_aside
 from ._core.settings import Location, Options, resolve
 from ._core.stats import BlockStats, JobStats, Stats
 from .errors import ConfigurationError, QuarryError
