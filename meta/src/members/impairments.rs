@@ -5,9 +5,12 @@
 
 use crate::{
     config::MetaConfig,
-    datanodes::detector::{Peers, REPLY_TIMEOUT},
     groups::Groups,
-    members::{health::Health, leadership::Leaderships},
+    members::{
+        health::Health,
+        leadership::Leaderships,
+        silences::{Peers, REPLY_TIMEOUT},
+    },
     metrics,
 };
 use futures::future::join_all;

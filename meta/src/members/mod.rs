@@ -8,6 +8,7 @@
 //! | `impairments` | faults of this node's machine that make it a bad leader |
 //! | `marks` | the mark of a data folder in status reports |
 //! | `peers` | querying the status of other meta nodes |
+//! | `silences` | asking the other meta nodes which data nodes they miss, and for their clocks |
 //! | `leader_balance` | planning leadership transfers |
 //! | `leadership` | executing transfers, each after a last stamp (*Log time is monotonic*); draining |
 //! | `upgrade` | entering a state version once all members read it |
@@ -20,4 +21,5 @@ pub(crate) mod leader_balance;
 pub(crate) mod leadership;
 pub(crate) mod marks;
 pub(crate) mod peers;
+pub(crate) mod silences;
 pub(crate) mod upgrade;
