@@ -5,8 +5,8 @@
 //! `docs/reference/metrics.md` from [`catalogue`].
 
 use metrics::{
-    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, describe_counter, describe_gauge,
-    gauge, with_local_recorder,
+    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, counter, describe_counter,
+    describe_gauge, gauge, with_local_recorder,
 };
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use quarry_build_id::{BUILD_ID, VERSION};
@@ -156,6 +156,8 @@ fn record_identity(role: &'static str, node: NodeId) {
     ];
     gauge!(BUILD_INFO, &labels).set(1.0);
     gauge!(START_TIME).set(SystemClock.wall_ms() as f64 / 1_000.0);
+    // A series that appeared only with the first dropped line would hide that increase.
+    counter!(crate::logs::DROPPED).increment(0);
 }
 
 /// Updates the resource gauges. A gauge whose source is unreadable keeps its value.
