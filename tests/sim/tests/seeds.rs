@@ -215,14 +215,13 @@ fn each_missing_guard_of_the_disk_tier_is_found() {
     assert_detected(Mutant::DeleteSkipsAbsentDisk, MUTANT_SEEDS, "Deleted stays deleted");
 }
 
-/// Asserts that at least one seed detects the mutant. A code change can alter which seeds do.
+/// Asserts that at least one seed detects the mutant by the `named` invariant. A code change can alter which seeds do,
+/// and others may trip an assertion of openraft first.
 fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone + Debug, named: &str) {
     let run = |seed| run_scenario(mutant.scenario(), seed, Some(mutant), false);
-    let report = seeds.clone().into_iter().map(run).find(|it| !it.violations.is_empty());
+    let report = seeds.clone().into_iter().map(run).find(|it| it.violations.iter().any(|text| text.contains(named)));
     let Report { seed, violations, simulated, .. } =
-        report.unwrap_or_else(|| panic!("{mutant:?} was not detected by seeds {seeds:?}"));
-    let all = violations.join("\n");
-    assert!(all.contains(named), "seed {seed} finds {mutant:?} but does not report {named}:\n{all}");
+        report.unwrap_or_else(|| panic!("{mutant:?} violates {named:?} in none of the seeds {seeds:?}"));
     let first = violations[0].lines().next().unwrap_or_default();
     eprintln!("seed {seed} finds {mutant:?} within {} simulated seconds: {first}", simulated.as_secs());
 }
