@@ -76,6 +76,8 @@ async fn a_leader_whose_sync_hangs_keeps_serving_until_it_has_handed_over() {
     health_says(&cluster, &format!("at {} is impaired (its log has waited", cluster.address(leader))).await;
     let has_moved = async || (cluster.leader(SHARD, TIMEOUT).await.ok()? != leader).then_some(());
     soon("another node leads", has_moved).await;
+    // It cannot store its vote for that node, and must still redirect its callers.
+    health_says(&cluster, "check that disk): it leads nothing").await;
     serve_a_new_client(&cluster, &name).await;
     strace.detach().await;
     recover(&cluster).await;

@@ -135,6 +135,7 @@ impl PeerHandler for GroupHandler {
                     let entries = request.entries.iter().map(|entry| entry.log_id);
                     let known = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
                     check_history(&raft, &cell, &request.vote, known)?;
+                    cell.newest_leader.record(request.vote);
                     answer(raft.append_entries(request).await.map(AppendReply::from))
                 }
                 pb::Kind::Vote | pb::Kind::PreVote => {

@@ -20,7 +20,8 @@ impl<M: Machine> Group<M> {
         }
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let leads = metrics.state == openraft::ServerState::Leader && metrics.running_state.is_ok();
+        let is_replaced = self.inner.cell.newest_leader.successor(&metrics).is_some();
+        let leads = metrics.state == openraft::ServerState::Leader && metrics.running_state.is_ok() && !is_replaced;
         leads.then(|| (Term(metrics.current_term), self.inner.cell.term_began(metrics.current_term)))
     }
 
@@ -80,7 +81,8 @@ impl<M: Machine> Group<M> {
         let mut watch = self.watch();
         // If `to` is down, another node wins an election, or this one does.
         let term = status.term;
-        let transferred = |status: &GroupStatus| status.leader.is_some() && status.term > term;
+        let transferred =
+            |status: &GroupStatus| status.leader.is_some() && (status.term > term || !leads(status, self.inner.node));
         let passed = || RaftError::DeadlinePassed { operation: format!("transfer of group {} to {to}", self.inner.id) };
         let done = watch.wait_for(|status| transferred(status) || status.fault.is_some());
         match timeout_at(deadline, done).await {

@@ -14,6 +14,7 @@ pub(crate) mod reads;
 pub(crate) mod replica;
 mod rounds;
 pub(crate) mod status;
+mod successor;
 mod watcher;
 
 use std::marker::PhantomData;
@@ -153,6 +154,10 @@ impl<M: Machine> Group<M> {
     #[cfg(test)]
     pub(crate) async fn end_core_by_panic(&self) {
         self.inner.raft.external_request(|_| panic!("injected by a test")).await.unwrap();
+    }
+
+    fn successor(&self) -> Option<successor::Successor> {
+        self.inner.cell.newest_leader.successor(&self.inner.raft.metrics().borrow_watched())
     }
 
     /// Waits for a request to the Raft core, up to the proposal deadline.

@@ -123,6 +123,9 @@ impl<M: Machine> Group<M> {
         if self.stopped() {
             return Err(ProposeError::ShuttingDown);
         }
+        if let Some(successor) = self.successor() {
+            return Err(ProposeError::NotLeader { leader: successor.hint });
+        }
         Ok(Command(command))
     }
 

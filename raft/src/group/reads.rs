@@ -34,6 +34,7 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// See [`ReadError`].
     pub async fn read_index(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        self.refuse_if_replaced()?;
         let raft = self.inner.raft.clone();
         let round = move || {
             let raft = raft.clone();
@@ -63,6 +64,7 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// See [`ReadError`].
     pub async fn lease_read(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        self.refuse_if_replaced()?;
         let lease = LinearizerOption::new(Some(self.inner.leader_lease), false).with_wait_timeout(Duration::ZERO);
         let read = async {
             match self.inner.raft.get_read_linearizer(lease).await {
@@ -71,6 +73,10 @@ impl<M: Machine> Group<M> {
             }
         };
         timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
+    }
+
+    fn refuse_if_replaced(&self) -> Result<(), ReadError> {
+        self.successor().map_or(Ok(()), |successor| Err(ReadError::NotLeader { leader: successor.hint }))
     }
 
     async fn wait_until_applied(&self, index: u64) -> Result<LogIndex, ReadError> {

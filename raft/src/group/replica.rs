@@ -14,6 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::group::cadence::Cadence;
 use crate::group::fault::{Fault, FaultCause, Faults};
+use crate::group::successor::NewestLeader;
 use crate::ids::LogIndex;
 use crate::machine::{Machine, SnapshotWriter};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
@@ -53,6 +54,7 @@ pub(crate) struct Cell {
     /// The state machine fault that stopped the group, if any.
     faults: Arc<Faults>,
     cadence: Arc<Mutex<Cadence>>,
+    pub(super) newest_leader: NewestLeader,
 }
 
 struct State {
@@ -81,7 +83,13 @@ impl Cell {
             awaited: Vec::new(),
         };
         let applied = watch::Sender::new(0);
-        Arc::new(Self { state: RwLock::new(state), applied, faults: Arc::default(), cadence: Arc::default() })
+        Arc::new(Self {
+            state: RwLock::new(state),
+            applied,
+            faults: Arc::default(),
+            cadence: Arc::default(),
+            newest_leader: NewestLeader::default(),
+        })
     }
 
     /// Keeps the next snapshot from being deferred.

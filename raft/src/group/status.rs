@@ -77,7 +77,9 @@ impl GroupStatus {
         let voters: Vec<u64> = members.voter_ids().collect();
         let addr = |id: u64| members.get_node(&id).map(|node| node.addr.clone());
         let index = |id: &Option<LogId>| id.as_ref().map(|id| LogIndex(id.index()));
+        let successor = cell.newest_leader.successor(metrics);
         let role = match metrics.state {
+            _ if successor.is_some() => Role::Follower,
             ServerState::Learner => Role::Learner,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,
@@ -91,7 +93,10 @@ impl GroupStatus {
         Self {
             group,
             node: RaftNodeId(metrics.id),
-            leader: led.and_then(|id| addr(id).map(|addr| (RaftNodeId(id), addr))),
+            leader: match successor {
+                Some(successor) => successor.hint,
+                None => led.and_then(|id| addr(id).map(|addr| (RaftNodeId(id), addr))),
+            },
             term: Term(metrics.current_term),
             role,
             last_log: metrics.last_log_index.map(LogIndex),

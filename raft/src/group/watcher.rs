@@ -35,14 +35,16 @@ pub(super) fn watch_status(
     let core = raft.clone();
     tokio::spawn(async move {
         let mut recorded = watched.faults().watch();
-        let mut role_state = RoleState::of(&metrics.borrow_watched());
+        let mut newest_leader = watched.newest_leader.watch();
+        let mut role_state = RoleState::of(&metrics.borrow_watched(), &watched);
         let mut progress = None;
         let mut running = true;
         while running && !publish.is_closed() {
             tokio::select! {
                 changed = metrics.changed() => running = changed.is_ok(),
-                // Cannot fail: the cell owns the sender.
+                // Cannot fail: the cell owns the senders.
                 _ = recorded.changed() => {}
+                _ = newest_leader.changed() => {}
             }
             if !running && let Some(fault) = core_fault(&core).await {
                 // openraft's metrics do not report a core panic.
@@ -50,9 +52,10 @@ pub(super) fn watch_status(
             }
             let (found, new_progress) = {
                 let metrics = metrics.borrow_watched();
-                (RoleState::of(&metrics), Progress::of(&metrics))
+                (RoleState::of(&metrics, &watched), Progress::of(&metrics))
             };
             let healthy = fault.borrow().is_none() && !watched.faults().any();
+            let was_replaced = role_state.is_replaced;
             let same = std::mem::replace(&mut role_state, found) == role_state && healthy;
             let idle = progress.as_ref() == Some(&new_progress);
             progress = Some(new_progress);
@@ -66,7 +69,9 @@ pub(super) fn watch_status(
             let now = GroupStatus::new(id, &metrics.borrow_watched(), &watched, fault.borrow().as_deref());
             publish.send_if_modified(|before| {
                 let changed = *before != now;
-                if now.leader.is_some() && (now.leader != before.leader || now.term != before.term) {
+                // A replaced leader shows its successor first and the term afterwards. That is one change.
+                let is_reelected = now.term != before.term && now.leader == before.leader && !was_replaced;
+                if now.leader.is_some() && (now.leader != before.leader || is_reelected) {
                     counting.leader_changes.increment(1);
                 }
                 *before = now;
@@ -107,16 +112,18 @@ struct RoleState {
     leader: Option<u64>,
     members: Option<crate::types::LogId>,
     running: bool,
+    is_replaced: bool,
 }
 
 impl RoleState {
-    fn of(metrics: &Metrics) -> Self {
+    fn of(metrics: &Metrics, cell: &Cell) -> Self {
         Self {
             state: metrics.state,
             term: metrics.current_term,
             leader: metrics.current_leader,
             members: *metrics.membership_config.log_id(),
             running: metrics.running_state.is_ok(),
+            is_replaced: cell.newest_leader.successor(metrics).is_some(),
         }
     }
 }

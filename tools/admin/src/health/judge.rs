@@ -90,7 +90,13 @@ impl Health {
             fewest_voters = fewest_voters.min(voters);
         }
         for (leader, node) in cut_links {
-            let problem = format!("{leader} does not reach {node}: check the route and the firewall between them");
+            // A node whose disk hangs does not answer either.
+            if replies.iter().any(|reply| reply.node == node.0 && !reply.impairments.is_empty()) {
+                continue;
+            }
+            let problem = format!(
+                "{leader} gets no answer from {node}: check the route and the firewall between them, and the disk of {node}"
+            );
             health.add(State::Degraded, problem);
         }
         if fewest_voters < VOTERS_MIN {

@@ -27,7 +27,8 @@ fn a_leader_that_all_follow_but_few_answer_cannot_commit() {
     };
     let problem = "group 1 cannot commit: its leader node-1 reaches no majority";
     assert_eq!(judged(true, &[2, 3]), (State::Unavailable, problem.to_owned()));
-    let problem = "node-1 does not reach node-3: check the route and the firewall between them";
+    let problem =
+        "node-1 gets no answer from node-3: check the route and the firewall between them, and the disk of node-3";
     assert_eq!(judged(false, &[3]), (State::Degraded, problem.to_owned()));
 }
 
@@ -36,8 +37,9 @@ fn an_impairment_is_named_with_its_node_whether_or_not_that_drains() {
     for draining in [false, true] {
         let impairments = vec!["its clock is wrong".to_owned()];
         let impaired = v1::StatusReply { draining, impairments, ..reply(2, "follower", 3, 1) };
-        let health =
-            Health::judge(&addresses(), &[Ok(reply(1, "leader", 3, 1)), Ok(impaired), Ok(reply(3, "follower", 3, 1))]);
+        let mut leader = reply(1, "leader", 3, 1);
+        leader.groups[1].unreached = vec![2];
+        let health = Health::judge(&addresses(), &[Ok(leader), Ok(impaired), Ok(reply(3, "follower", 3, 1))]);
         let [problem] = &health.problems[..] else { panic!("{health:?}") };
         assert!(problem.starts_with("node-2 at ") && problem.contains("is impaired (its clock is wrong)"), "{problem}");
     }
