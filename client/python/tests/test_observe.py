@@ -95,6 +95,25 @@ os._exit(0)
     assert output == "[False] True\n"
 
 
+@pytest.mark.parametrize("level", ["", "debug"])
+def test_a_full_standard_error_does_not_keep_a_program_from_exiting(cluster: LocalCluster, level: str) -> None:
+    output = run_python(f"""
+import contextlib, os, quarry_store
+unread, full = os.pipe()
+os.set_blocking(full, False)
+with contextlib.suppress(BlockingIOError):
+    while True:
+        os.write(full, b"x" * 4096)
+os.set_blocking(full, True)
+os.dup2(full, 2)
+# The rail without an address gets a warning.
+os.environ.update(QUARRY_LOG={level!r}, QUARRY_RAILS="lo,no-such-link")
+quarry_store.connect({str(cluster.file)!r}).close()
+print("end")
+""")
+    assert output == "end\n"
+
+
 def test_statistics_count_jobs_blocks_and_bytes(cluster: LocalCluster, namespace: Namespace) -> None:
     with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
         blocks.store(["a", "b"], [b"12345", b"678"]).wait()

@@ -5,6 +5,7 @@ import logging
 import os
 import re
 import socket
+import sys
 import threading
 from contextlib import suppress
 from functools import partial
@@ -24,12 +25,38 @@ _started: dict[int, object] = {}
 _waiting: list[threading.Thread] = []
 
 
+class _StandardError(logging.Handler):
+    """Takes no lock, because Python's exit would wait for that of a thread whose write is stuck."""
+
+    def createLock(self) -> None:
+        self.lock = None
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        line = self.format(record) + "\n"
+        # The program may have closed or removed the stream.
+        with suppress(OSError, ValueError, AttributeError):
+            if sys.stderr is sys.__stderr__:
+                os.write(2, line.encode(errors="replace"))
+            else:
+                sys.stderr.write(line)
+        return True
+
+
+def _log(level: int, message: str, *arguments: object, error: BaseException | None = None) -> None:
+    """Logs as the logger does, but with `_StandardError` in the place of `logging.lastResort`."""
+    if _logger.hasHandlers():
+        _logger.log(level, message, *arguments, exc_info=error)
+    elif logging.lastResort and level >= logging.lastResort.level and _logger.isEnabledFor(level):
+        details = (type(error), error, error.__traceback__) if error else None
+        _StandardError().handle(_logger.makeRecord(_logger.name, level, "", 0, message, arguments, details))
+
+
 def log_aside(level: int, message: str, *arguments: object, error: BaseException | None = None) -> None:
     """Logs a rare message on a serving path. Only the first one that meets a stuck handler waits, for 50 ms."""
     _waiting[:] = [thread for thread in _waiting if thread.is_alive()]
     if len(_waiting) >= _WAITING_MAX:
         return
-    log = partial(_logger.log, level, message, *arguments, exc_info=error)
+    log = partial(_log, level, message, *arguments, error=error)
     thread = threading.Thread(target=log, name="quarry-log", daemon=True)
     # No thread starts while the interpreter exits.
     with suppress(RuntimeError):
@@ -61,7 +88,7 @@ def _open() -> int:
     events, level = open_log(directives)
     _logger.setLevel(min(level, logging.WARNING))
     if not _logger.hasHandlers():
-        handler = logging.StreamHandler()
+        handler = _StandardError()
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         _logger.addHandler(handler)
     return events
@@ -83,8 +110,8 @@ def _forward(events: socket.socket) -> None:
         while datagram := events.recv(_DATAGRAM_BYTES_MAX):
             level, dropped, text = datagram.decode(errors="replace").split(" ", 2)
             if int(dropped):
-                _logger.warning("%s log messages of the Quarry client were dropped", dropped)
-            _logger.log(int(level), "%s", text.strip())
+                _log(logging.WARNING, "%s log messages of the Quarry client were dropped", dropped)
+            _log(int(level), "%s", text.strip())
 
 
 def _finish(events: socket.socket, thread: threading.Thread, owner: int) -> None:
