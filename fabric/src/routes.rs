@@ -12,22 +12,25 @@ use std::net::IpAddr;
 const HEADER_BYTES: usize = 16;
 const ROUTE_HEADER_BYTES: usize = HEADER_BYTES + 12;
 
-/// Explains the mistake if the TCP rails at the local addresses `rails` do not each use their own interface.
+/// The first routing table that the warning suggests. Linux reserves some below it.
+const FIRST_TABLE: usize = 1000;
+
+/// Explains the mistake if the TCP rail at the local address `ip` sends through the interface of another of `rails`.
 #[must_use]
-pub fn shared_route_warning(rails: &[IpAddr]) -> Option<String> {
+pub fn shared_route_warning(ip: IpAddr, rails: &[IpAddr]) -> Option<String> {
     let all = Interface::all().ok()?;
-    let rails: Vec<Interface> = rails.iter().filter_map(|ip| Interface::having(&all, *ip)).collect();
-    rails.iter().filter(|rail| rail.is_up).find_map(|rail| {
-        rails.iter().find(|other| other.name != rail.name && other.address.contains(&rail.ip()))?;
-        let neighbour = rail.address.hosts().skip(1).find(|ip| all.iter().all(|own| own.ip() != *ip))?;
-        let used = interface_towards(neighbour, rail.ip()).filter(|used| *used != rail.name)?;
-        let (name, ip, subnet) = (&rail.name, rail.ip(), rail.address.trunc());
-        Some(format!(
-            "the TCP rail {name} ({ip}) sends through {used}, because both are in {subnet}: give each rail a subnet of \
-             its own, or route each by its source, as in `ip route add {subnet} dev {name} table 101; ip rule add from \
-             {ip} table 101`, and set the sysctl net.ipv4.conf.all.arp_filter to 1"
-        ))
-    })
+    let rail = Interface::having(&all, ip).filter(|rail| rail.is_up)?;
+    let mut others = rails.iter().filter_map(|ip| Interface::having(&all, *ip));
+    others.find(|other| other.name != rail.name && other.address.contains(&ip))?;
+    let neighbour = rail.address.hosts().skip(1).find(|ip| all.iter().all(|own| own.ip() != *ip))?;
+    let used = interface_towards(neighbour, ip).filter(|used| *used != rail.name)?;
+    let (name, subnet) = (&rail.name, rail.address.trunc());
+    let table = FIRST_TABLE + all.iter().position(|it| it.ip() == ip)?;
+    Some(format!(
+        "the TCP rail {name} ({ip}) sends through {used}, because both are in {subnet}: give each rail a subnet of its \
+         own, or route each by its source, as in `ip route add {subnet} dev {name} table {table}; ip rule add from {ip} \
+         table {table}`, and set the sysctl net.ipv4.conf.all.arp_filter to 1"
+    ))
 }
 
 /// The interface through which a socket at `from` sends to `to`, as `ip route get` shows it. Sends no packet.
@@ -80,6 +83,6 @@ mod tests {
     fn the_kernel_names_the_interface_of_a_route_and_addresses_of_one_interface_get_no_warning() {
         let [one, other] = ["127.0.0.1", "127.0.0.2"].map(|ip| ip.parse().unwrap());
         assert_eq!(interface_towards(other, one).as_deref(), Some("lo"));
-        assert_eq!(shared_route_warning(&[one, other]), None);
+        assert_eq!(shared_route_warning(one, &[one, other]), None);
     }
 }

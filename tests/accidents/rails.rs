@@ -191,9 +191,10 @@ async fn tcp_rails_in_one_subnet_get_a_warning_until_each_has_its_route() {
     assert!(std::fs::read_to_string(cluster.log_file(NODE)).unwrap().contains("ip rule add from 10.10.1.1"));
     soon("the doctor warns", async || doctor(&cluster).await.contains("on this host, the TCP rail").then_some(()))
         .await;
-    for rail in 0..3 {
-        network(&format!("ip route add 10.10.0.0/16 dev rail{rail} table 10{rail}"));
-        network(&format!("ip rule add from {} table 10{rail}", ip(rail)));
+    for rail in ["rail1 (", "rail2 ("] {
+        let names_it = async || Some(status(&cluster).await.rail_warning).filter(|warning| warning.contains(rail));
+        let warning = soon(format!("the warning names {rail}"), names_it).await;
+        warning.split('`').nth(1).unwrap().split("; ").for_each(network);
     }
     soon("the warning has ended", async || status(&cluster).await.rail_warning.is_empty().then_some(())).await;
 }

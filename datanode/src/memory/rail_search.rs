@@ -106,7 +106,10 @@ impl FoundRails {
 
     pub(crate) fn route_warning(&self) -> Option<String> {
         let sockets = Vec::from_iter(self.rails.iter().filter(|it| !it.provider.is_card()).map(|it| it.ip));
-        if sockets.len() > 1 { shared_route_warning(&sockets) } else { None }
+        if sockets.len() < 2 {
+            return None;
+        }
+        sockets.iter().find_map(|ip| shared_route_warning(*ip, &sockets))
     }
 }
 

@@ -88,13 +88,19 @@ impl LocalRails {
         found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
+    /// Whether the user has named this host's rails, and all of them have an address. Blocks.
+    pub(super) fn are_chosen_and_present(&self) -> bool {
+        let interfaces = Interface::all().unwrap_or_default();
+        !self.names.is_empty() && self.names.iter().all(|name| !name.select(&interfaces).is_empty())
+    }
+
     /// The route to each of `rails`, if there is one. Blocks.
     pub(super) fn routes(&self, rails: &[v1::Rail]) -> Vec<Option<Route>> {
         let ip = |rail: &v1::Rail| rail.ip.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let rails = Vec::from_iter(rails.iter().map(|rail| Remote { provider: &rail.provider, ip: ip(rail) }));
         let routes = self.pair_all(&rails);
         if !self.warned.is_completed()
-            && let Some(problem) = route_warning(&routes)
+            && let Some(problem) = routes.iter().flatten().find_map(|route| route_warning(route, &routes))
         {
             self.warned.call_once(|| tracing::warn!(problem, "not all rails can be used"));
         }
@@ -140,10 +146,13 @@ impl LocalRails {
     }
 }
 
-/// Explains the mistake if the TCP rails among `routes` share an interface of this host. Blocks.
-pub(super) fn route_warning(routes: &[Option<Route>]) -> Option<String> {
+/// Explains the mistake if `route` is over TCP, and shares an interface of this host with another of `routes`. Blocks.
+pub(super) fn route_warning(route: &Route, routes: &[Option<Route>]) -> Option<String> {
+    if routes.len() < 2 || Provider::is_card_name(&route.provider) {
+        return None;
+    }
     let sockets = routes.iter().flatten().filter(|route| !Provider::is_card_name(&route.provider));
-    shared_route_warning(&Vec::from_iter(sockets.map(|route| route.local)))
+    shared_route_warning(route.local, &Vec::from_iter(sockets.map(|route| route.local)))
 }
 
 /// The local address that routes to `peer`. Sends no packets.

@@ -33,7 +33,7 @@ pub(super) struct Rank {
     is_down: bool,
     /// TCP where there are cards, or another provider than the configured one.
     is_fallback: bool,
-    is_routed: bool,
+    pub(super) is_routed: bool,
     is_far: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Tests all rails of all data nodes on request.
 
 use super::{
-    HAS_CARD,
+    HAS_CARD, Route,
     host::route_warning,
     trial::{Comparison, Trial},
 };
@@ -42,17 +42,20 @@ async fn probe_node(trial: Trial<'_>) -> Vec<RailProbe> {
     let (rails, routes) = known.with(node, |table| (table.rails.clone(), table.routes.clone()));
     let routes = &routes;
     let probe = |(rail, described): (u32, v1::Rail)| async move {
-        let outcome = if routes[rail as usize].is_some() {
-            trial.run(rail, Comparison::Lenient).await.unwrap_or_else(|| Err("it could not be probed".to_owned()))
-        } else {
-            Err("this host has no address that reaches it".to_owned())
+        let outcome = match &routes[rail as usize] {
+            None => Err("this host has no address that reaches it".to_owned()),
+            Some(route) if let Some(why) = route_warning(route, routes) => Err(format!("on this host, {why}")),
+            Some(_) => {
+                trial.run(rail, Comparison::Lenient).await.unwrap_or_else(|| Err("it could not be probed".to_owned()))
+            }
         };
         RailProbe { node, rail, address: described.ip, outcome }
     };
-    let is_for_this_host = |(_, rail): &(u32, v1::Rail)| *HAS_CARD || !Provider::is_card_name(&rail.provider);
-    let mut probes = join_all((0..).zip(rails).filter(is_for_this_host).map(probe)).await;
-    if let Some(last) = probes.iter_mut().rfind(|probe| probe.outcome.is_ok()) {
-        last.outcome = route_warning(routes).map_or(Ok(()), |why| Err(format!("on this host, {why}")));
-    }
-    probes
+    let shares_subnet = |route: &Option<Route>| route.as_ref().is_some_and(|route| !route.rank.is_routed);
+    let has_left_out_others = known.local.are_chosen_and_present() && routes.iter().any(shares_subnet);
+    let is_for_this_host = |(rail, described): &(u32, v1::Rail)| {
+        let is_left_out = has_left_out_others && !shares_subnet(&routes[*rail as usize]);
+        !is_left_out && (*HAS_CARD || !Provider::is_card_name(&described.provider))
+    };
+    join_all((0..).zip(rails).filter(is_for_this_host).map(probe)).await
 }
