@@ -53,7 +53,8 @@ async fn a_log_that_is_not_read_costs_lines_and_no_puts() {
         values.put(fresh_name("key"), "value").await.unwrap();
         let admin = cluster.status(META).await.ok()?.admin_address;
         let metrics = quarry_admin::scrape::get(&admin, "/metrics", TIMEOUT).await.unwrap().body;
-        metrics.lines().any(|line| line.starts_with("quarry_log_lines_dropped_total")).then_some(())
+        let dropped = metrics.lines().find_map(|line| line.strip_prefix("quarry_log_lines_dropped_total ")).unwrap();
+        (dropped != "0").then_some(())
     })
     .await;
     values.put("last", "value").await.unwrap();

@@ -102,7 +102,7 @@ impl ActiveIncarnation {
     }
 
     fn usable_record(&self) -> Option<&Signed<RegionRecord>> {
-        self.record.as_ref().filter(|_| self.has_epoch())
+        if self.has_epoch() { self.record.as_ref() } else { None }
     }
 }
 

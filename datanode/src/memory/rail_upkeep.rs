@@ -20,7 +20,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(crate) async fn run(store: Arc<Store>, probe_memory: Option<Arc<Memory>>) {
     let mut keepers = JoinSet::new();
     loop {
-        if let Some(memory) = probe_memory.as_ref().filter(|_| store.rails().are_several()) {
+        if let Some(memory) = &probe_memory
+            && store.rails().are_several()
+        {
             for (rail, _) in store.rails().iter().skip(keepers.len()) {
                 keepers.spawn(keep_open(Arc::clone(&store), rail, Arc::clone(memory)));
             }
@@ -50,5 +52,8 @@ async fn keep_open(store: Arc<Store>, rail: RailId, probe_memory: Arc<Memory>) {
 
 fn open(store: &Store, id: RailId, probe_memory: &Arc<Memory>) -> Result<(), FabricError> {
     store.join_epochs(id)?;
-    store.rails().get(id).filter(|_| !store.is_draining()).map_or(Ok(()), |rail| rail.open_probe_target(probe_memory))
+    match store.rails().get(id) {
+        Some(rail) if !store.is_draining() => rail.open_probe_target(probe_memory),
+        _ => Ok(()),
+    }
 }

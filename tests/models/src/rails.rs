@@ -107,7 +107,7 @@ impl Model for Rules {
             Action::ToggleAddress(rail) => state.rails[rail].lacks_address ^= true,
             Action::ArmAnywhere => {
                 let usable = before.rails.iter().position(Rail::is_usable);
-                let rail = usable.filter(|_| *self != Self::OlderClientsGetOnlyTheFirstRail).unwrap_or(0);
+                let rail = if *self == Self::OlderClientsGetOnlyTheFirstRail { 0 } else { usable.unwrap_or(0) };
                 if before.rails[rail].is_usable() || !before.record.is_some_and(|it| before.rails[it].is_usable()) {
                     return self.step(before, Action::Arm(rail));
                 }
@@ -136,7 +136,8 @@ impl Model for Rules {
                 state.rails[rail].write = Some(before.grant);
             }
             Action::Land(rail) => {
-                let grant = state.rails[rail].write.take().filter(|_| before.rails[rail].is_usable())?;
+                require(before.rails[rail].is_usable())?;
+                let grant = state.rails[rail].write.take()?;
                 if before.rails[rail].lane == Some(grant) && grant < before.grant {
                     state.violation = Some(LATE_WRITE);
                 }
