@@ -70,13 +70,19 @@ async fn a_dead_name_server_only_delays_and_a_known_address_outlasts_all() {
     // Each lookup now takes 5 s, which is longer than an attempt and than the timeout of raft-admin.
     drop_packets(&format!("ip daddr {}", SERVERS[0]));
     let health = ["health", "-o", "json", "--cluster", file.to_str().unwrap()];
-    let (client, health) = tokio::join!(connect(TIMEOUT), run("raft-admin", &health));
+    let doctor = ["doctor", "--cluster", file.to_str().unwrap()];
+    let (client, health, doctor) = tokio::join!(connect(TIMEOUT), run("raft-admin", &health), run("quarry", &doctor));
+    assert!(doctor.stdout.contains("16 KiB from 2 of 2 live data nodes"), "{}", doctor.stdout);
     let (client, health) = (client.unwrap(), health.json());
     let [problem] = &health["problems"].as_array().unwrap()[..] else { panic!("{health}") };
     assert!(problem.as_str().unwrap().starts_with("with 1 voter"), "{health}");
     assert_eq!(health["unchecked"].as_array().unwrap().len(), 0, "{health}");
     let values = create_namespace(&client, 2, Some(2)).await;
-    round_trip(&values).await;
+    // The command looks up a meta node and then the data nodes, with its default timeout.
+    let file_name = file.to_str().unwrap();
+    let put = ["put", "--cluster", file_name, "-n", &values.info().name, "file", file_name];
+    let ((), put) = tokio::join!(round_trip(&values), run("quarry", &put));
+    assert!(put.succeeded(), "{}", put.stderr);
 
     drop_packets(&format!("ip daddr {}", SERVERS[1]));
     // The client must dial this node again.
@@ -88,6 +94,10 @@ async fn a_dead_name_server_only_delays_and_a_known_address_outlasts_all() {
         (values.stat("key").await.unwrap()?.copies[0].node == node.node()).then_some(())
     })
     .await;
+    let unknown = Client::connect(Cluster::from_file(cluster.cluster_file()).unwrap(), Options::default());
+    let values = unknown.await.unwrap().namespace(&values.info().name).await.unwrap();
+    let error = values.put("unknown holders", "value").await.unwrap_err().to_string();
+    assert!(error.contains("DNS does not resolve data-10"), "{error}");
     let error = connect(Duration::from_secs(1)).await.unwrap_err().to_string();
     assert!(error.contains("DNS does not resolve meta-1.example"), "{error}");
 }

@@ -11,7 +11,9 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use quarry_fabric::CongestionControl;
+use quarry_trust::Trust;
 use std::{net::IpAddr, sync::Arc, time::Duration};
+use tokio::time::timeout;
 
 /// The settings of a [`Client`]. Each has a default.
 ///
@@ -34,6 +36,8 @@ pub struct ClientBuilder {
     silence_limit: Option<Duration>,
     avoidance: Option<Duration>,
     rails: Option<Vec<String>>,
+    /// Holds the names that are already resolved.
+    trust: Option<Trust>,
 }
 
 impl ClientBuilder {
@@ -47,6 +51,7 @@ impl ClientBuilder {
             silence_limit: None,
             avoidance: None,
             rails: None,
+            trust: None,
         }
     }
 
@@ -125,6 +130,14 @@ impl ClientBuilder {
         Self { avoidance: Some(period), ..self }
     }
 
+    /// Looks up the meta nodes' names now, for at most `limit`, so that a slow DNS takes less of [`Options::until`].
+    /// [`ClientBuilder::connect`] reports what fails.
+    pub async fn resolve_names(self, limit: Duration) -> Self {
+        let Ok(trust) = self.cluster.trust() else { return self };
+        drop(timeout(limit, trust.names().resolve_any(&self.cluster.metas)).await);
+        Self { trust: Some(trust), ..self }
+    }
+
     /// Connects to the cluster through any of its meta nodes.
     ///
     /// libfabric is loaded on the first read or write, so metadata calls work without it.
@@ -134,12 +147,13 @@ impl ClientBuilder {
     /// rejects the other's certificate, or a setting is invalid.
     pub fn connect(self) -> BoxFuture<'static, Result<Client, ConnectError>> {
         Box::pin(async move {
-            let Self { cluster, options, locality, congestion_control, silence_limit, avoidance, rails } = self;
+            let Self { cluster, options, locality, congestion_control, silence_limit, avoidance, rails, trust } = self;
             let locality = locality.map_or_else(|| Locality::default().or_environment(), Ok)?;
             options.check()?;
             let rails = LocalRails::new(rails, &options)?;
             let deadline = options.deadline();
-            let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
+            let trust = trust.map_or_else(|| cluster.trust(), Ok);
+            let trust = trust.map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
             let counters = Arc::new(Counters::default());
             let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
             control.describe(deadline).await?;

@@ -223,7 +223,8 @@ impl Client {
         self.session().control.paths.has_failed_since(start)
     }
 
-    /// Tests the path to every live data node by a call and a one-sided read of 16 KiB. Each probe gets `limit`.
+    /// Tests the path to every live data node by a call and a one-sided read of 16 KiB. Each probe gets `limit`, once the
+    /// name of its node has resolved.
     ///
     /// # Errors
     /// [`CallError`] if no meta node lists the data nodes.

@@ -72,9 +72,19 @@ pub(crate) async fn probe_all(
     });
     let probe = |node: NodeId| async move {
         let address = session.control.view().read().node(node).unwrap_or_default().to_owned();
+        // A slow lookup is no fault of the path. The probe reports one that fails.
+        drop(session.control.trust().names().resolve(&address).await);
         let began = Instant::now();
         let outcome = match ready {
-            Ok(()) => Prober::new(session, endpoints).probe(node, began + limit, limit / 4, pending()).await,
+            Ok(()) => {
+                let prober = Prober::new(session, endpoints);
+                let attempt = || prober.probe(node, Instant::now() + limit, limit / 4, pending());
+                match attempt().await {
+                    // The second attempt has another rail, or the new read key.
+                    Err(PathError::NotProbed { .. }) => attempt().await,
+                    outcome => outcome,
+                }
+            }
             Err(error) => Err(error.clone()),
         };
         PathProbe { node, address, outcome: outcome.map(|()| began.elapsed()) }

@@ -116,6 +116,13 @@ impl Control {
         &self.trust
     }
 
+    /// Names a live data node that has no address, if there is one, and says why.
+    pub(crate) fn unresolved_node(&self) -> Option<String> {
+        let view = self.view.read();
+        let failure = |node| Some(format!("{node}: {}", self.trust.names().failure(view.node(node)?)?));
+        view.live_nodes().into_iter().find_map(failure)
+    }
+
     /// The verified cluster view. The lock must not be held across an await.
     pub(crate) fn view(&self) -> &RwLock<View> {
         &self.view

@@ -210,7 +210,7 @@ impl Opener<'_> {
             (None, Refusal::TooFewNodes(it)) => {
                 let needed = it.needed as usize;
                 let reached = it.found as usize;
-                let last = refusal.to_string();
+                let last = self.session.control.unresolved_node().unwrap_or_else(|| refusal.to_string());
                 Ok(Step::Retry(requested(it.retry_after_ms), PutError::TooFewHolders { needed, reached, last }))
             }
             (None, Refusal::NoSpace(it)) if may_end => {

@@ -4,6 +4,7 @@
 //! started it, and a later attempt finds its result. A name that has resolved once keeps its addresses until a lookup
 //! returns others. TLS checks who answers there.
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -17,8 +18,6 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// How long a caller waits for a name that has never resolved. It allows for two dead name servers.
-const LOOKUP_MAX: Duration = Duration::from_secs(15);
 /// How long a caller waits for newer addresses than the known ones. A working name server needs less.
 const REFRESH_MAX: Duration = Duration::from_millis(200);
 /// Exceeds the number of servers in a cluster.
@@ -50,11 +49,17 @@ struct Host {
 
 /// The name and the port of `host:port`. `None` if the host is an IP address, or the text is malformed.
 fn split(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':').filter(|_| address.parse::<SocketAddr>().is_err())?;
+    if address.parse::<SocketAddr>().is_ok() {
+        return None;
+    }
+    let (host, port) = address.rsplit_once(':')?;
     Some((host, port.parse().ok()?))
 }
 
 impl Names {
+    /// How long a caller waits for a name that has never resolved. It allows for two dead name servers.
+    pub const LOOKUP_MAX: Duration = Duration::from_secs(15);
+
     /// The addresses of `host:port`.
     ///
     /// # Errors
@@ -66,7 +71,7 @@ impl Names {
         };
         let mut host = self.look_up(name);
         let until = match &*host.borrow() {
-            Host { known, .. } if known.is_empty() => Instant::now() + LOOKUP_MAX,
+            Host { known, .. } if known.is_empty() => Instant::now() + Self::LOOKUP_MAX,
             Host { running, .. } => running.map_or_else(Instant::now, |began| began + REFRESH_MAX),
         };
         drop(timeout_at(until, host.wait_for(|host| host.running.is_none())).await);
@@ -75,6 +80,15 @@ impl Names {
             return Err(host.error(name));
         }
         Ok(host.known.iter().map(|known| with_port(*known, port)).collect())
+    }
+
+    /// Looks all `addresses` up at once, and waits until one has resolved or all have failed.
+    pub async fn resolve_any(&self, addresses: &[String]) {
+        for (name, _) in addresses.iter().filter_map(|address| split(address)) {
+            self.look_up(name);
+        }
+        let mut lookups: FuturesUnordered<_> = addresses.iter().map(|address| self.resolve(address)).collect();
+        while let Some(Err(_)) = lookups.next().await {}
     }
 
     /// Why `host:port` has no address, if its name is being looked up or has failed to resolve.

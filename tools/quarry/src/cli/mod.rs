@@ -214,7 +214,8 @@ pub(crate) struct Connect {
     /// Credentials, instead of those that the cluster file names.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     pub(crate) credentials: Option<PathBuf>,
-    /// Deadline of the command, or of each of its operations if it works on many values.
+    /// Deadline of the command, or of each of its operations if it works on many values. The first lookup in DNS
+    /// may take as long again.
     #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = quarry_tools_common::span::deadline)]
     pub(crate) timeout: std::time::Duration,
     /// Host of this client, as in labels.host of the data nodes; by default $QUARRY_HOST.

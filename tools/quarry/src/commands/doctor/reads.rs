@@ -1,12 +1,12 @@
 //! Reads from every data node as a client on this machine would, and names the likely cause of a failure.
 
 use super::finding::Finding;
-use futures::future::join_all;
+use futures::{TryFutureExt as _, future::join_all};
 use quarry_admin::{regions, regions::Known};
 use quarry_client::{Client, Cluster, Options, PathError, PathProbe, RailProbe};
 use quarry_fabric::FabricAddress;
 use quarry_tools_common::output::plural;
-use quarry_trust::Trust;
+use quarry_trust::{Names, Trust};
 use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
@@ -47,7 +47,8 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -
 /// A bad rail is a warning, because the node's other rails take over.
 fn of_rails(probes: &[RailProbe]) -> Vec<Finding> {
     const CHECK: &str = "fabric rails";
-    let remedy = "check the link, the address, the speed and the MTU of that rail on both hosts and the switches";
+    let remedy =
+        "check the link, the address, the route, the speed and the MTU of that rail on both hosts and the switches";
     let mut findings = Vec::new();
     for RailProbe { node, rail, address, outcome, .. } in probes {
         if let Err(why) = outcome {
@@ -69,10 +70,12 @@ async fn probe(
     trust: &Trust,
     timeout: Duration,
 ) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>), String> {
-    let connect = Client::connect(cluster.clone(), Options { timeout, ..Options::default() });
-    let (known, client) = tokio::join!(regions::known(trust, &cluster.metas, timeout), connect);
-    let known = known.map_err(|error| error.to_string())?;
-    let client = client.map_err(|error| error.to_string())?;
+    // A client's timeout includes its lookups. Meta nodes that do not answer end the other call sooner.
+    let options = Options { timeout: timeout + Names::LOOKUP_MAX, ..Options::default() };
+    let (known, client) = tokio::try_join!(
+        regions::known(trust, &cluster.metas, timeout).map_err(|error| error.to_string()),
+        Client::connect(cluster.clone(), options).map_err(|error| error.to_string()),
+    )?;
     let limit = probe_limit(known.nodes.iter().filter(|node| node.alive).count(), timeout);
     let paths = client.probe_paths(limit).await.map_err(|error| error.to_string())?;
     Ok((known, paths, client.probe_rails(limit).await.map_err(|error| error.to_string())?))

@@ -52,7 +52,9 @@ pub(super) async fn connect_with_timeout(
 ) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
     let locality = Locality::new(&args.client_host, &args.client_zone)?.or_environment()?;
-    Ok(Client::builder(cluster).options(options(timeout, scope, Instant::now())).locality(locality).connect().await?)
+    // With a dead name server, this lookup and that of the data nodes would together take the default timeout.
+    let builder = Client::builder(cluster).resolve_names(timeout).await;
+    Ok(builder.options(options(timeout, scope, Instant::now())).locality(locality).connect().await?)
 }
 
 fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {
