@@ -10,7 +10,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
     mpsc,
 };
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::{
+    task::{spawn_blocking, yield_now},
+    time::advance,
+};
 
 /// Keeps the paused clock from advancing while the runtime waits for sockets. Tokio does not advance it while a blocking
 /// task runs. That task ends after [`TIMEOUT`], so that a test which hangs meets its deadlines.
@@ -29,6 +32,8 @@ impl Entropy for Counter {
 }
 
 async fn stopped_cluster(copies: u8) -> (StoppedClock, FakeCluster, Client, Namespace) {
+    // The fabric's threads compare deadlines with the host's clock, which must not catch up.
+    advance(10 * TIMEOUT).await;
     let (sender, receiver) = mpsc::channel();
     spawn_blocking(move || receiver.recv_timeout(TIMEOUT));
     let fake = FakeCluster::start_in_memory(copies.into()).await;
@@ -36,6 +41,15 @@ async fn stopped_cluster(copies: u8) -> (StoppedClock, FakeCluster, Client, Name
     let spec = NamespaceSpec { copies, ..NamespaceSpec::cache("kv") };
     let blocks = client.create_namespace(spec).await.unwrap();
     (StoppedClock { _keeps_task: sender }, fake, client, blocks)
+}
+
+/// Waits for `condition` by the host's clock, without a timer.
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = SystemClock.boot() + TIMEOUT;
+    while !condition() {
+        assert!(SystemClock.boot() < deadline, "condition not met in time: {what}");
+        yield_now().await;
+    }
 }
 
 /// Puts 1,000 blocks in one call, and gets them twice.
@@ -64,8 +78,9 @@ async fn large_batches_need_few_calls_and_leased_gets_need_none() {
     // Operations grow as the first ones complete, in an order that varies. By now they have their full size.
     put_and_get_twice(&blocks, "second").await;
     let both = client.stats();
+    assert_eq!((both.fabric_failures, both.retries), (0, 0));
     let operations = (both.fabric_writes - first.fabric_writes, both.fabric_reads - first.fabric_reads);
-    assert_eq!(operations, (66, 252), "adjacent frames are coalesced");
+    assert_eq!(operations, (66, 252), "adjacent frames are coalesced: {both:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,14 +99,31 @@ async fn readers_of_one_region_share_a_record_lookup() {
         tokio::spawn(async move { blocks.get(number.to_string()).await.unwrap().unwrap().bytes })
     };
     let readers: Vec<_> = (0..READERS).map(read).collect();
-    let began = SystemClock.boot();
-    while client.stats().fabric_failures < READERS {
-        assert!(SystemClock.boot() - began < TIMEOUT, "{:?}", client.stats());
-        yield_now().await;
-    }
+    until("all reads have failed", || client.stats().fabric_failures >= READERS).await;
     drop(gate);
     for (reader, number) in readers.into_iter().zip(0..) {
         assert!(reader.await.unwrap() == content(number, 3_000));
     }
     assert_eq!(client.stats().control_calls["RegionRecord"], 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_copy_is_reported_and_its_key_is_resolved_again() {
+    let (_clock, fake, _client, blocks) = stopped_cluster(2).await;
+    blocks.put("key", content(1, 3000)).await.unwrap();
+    fake.damage("key", 0);
+    // Each client picks its preferred copy at random.
+    let (reader, theirs) = loop {
+        let reader = fake.connect(timeless()).await;
+        let theirs = reader.namespace("kv").await.unwrap();
+        assert!(theirs.get("key").await.unwrap().unwrap().bytes == content(1, 3000));
+        if reader.stats().damaged_copies > 0 {
+            break (reader, theirs);
+        }
+    };
+    until("the damage is reported", || reader.stats().dropped_copies > 0).await;
+    assert_eq!((reader.stats().dropped_copies, fake.reports()), (1, vec![(0, "key".into())]));
+    let calls = reader.stats().control_calls["Resolve"];
+    assert!(theirs.get("key").await.unwrap().is_some());
+    assert_eq!(reader.stats().control_calls["Resolve"], calls + 1, "the cached descriptor was dropped");
 }

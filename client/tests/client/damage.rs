@@ -1,6 +1,6 @@
 //! Corrupt data, invalid signatures and expired leases.
 
-use crate::{cluster, content, fake_cluster::FakeCluster, patiently, reads::JumpingClock, timeless, until};
+use crate::{cluster, content, fake_cluster::FakeCluster, patiently, reads::JumpingClock, timeless};
 use quarry_client::{CallError, Clock, GetError, Key, NamespaceSpec, Options, PutError, PutItem};
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,33 +30,6 @@ async fn a_value_whose_copies_are_all_damaged_is_an_error() {
     fake.damage("key", 1);
     let result = blocks.get("key").await;
     assert!(matches!(result, Err(GetError::Corrupt { .. })), "{result:?}");
-    client.close().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_copy_is_reported_and_its_key_is_resolved_again() {
-    let (fake, client, blocks) = cluster(2, Options::default()).await;
-    blocks.put("key", content(1, 3000)).await.unwrap();
-    fake.damage("key", 0);
-    // Each client picks its preferred copy at random.
-    let mut clients = vec![];
-    while fake.reports().is_empty() {
-        let other = fake.connect(Options::default()).await;
-        let theirs = other.namespace("kv").await.unwrap();
-        assert!(theirs.get("key").await.unwrap().unwrap().bytes == content(1, 3000));
-        let saw_damage = other.stats().damaged_copies > 0;
-        if saw_damage {
-            until("the damage is reported", || other.stats().dropped_copies == 1).await;
-            let calls = other.stats().control_calls["Resolve"];
-            assert!(theirs.get("key").await.unwrap().is_some());
-            assert_eq!(other.stats().control_calls["Resolve"], calls + 1, "the cached descriptor was dropped");
-        }
-        clients.push(other);
-    }
-    assert!(fake.reports().iter().all(|report| *report == (0, "key".into())), "{:?}", fake.reports());
-    for other in clients {
-        other.close().await.unwrap();
-    }
     client.close().await.unwrap();
 }
 

@@ -565,7 +565,8 @@ impl RawEndpoint {
             },
             begun: None,
         };
-        let due = Instant::now() + state.delay();
+        #[expect(clippy::disallowed_methods, reason = "the network's thread does not share a caller's paused clock")]
+        let due = Instant::from_std(std::time::Instant::now()) + state.delay();
         state.put(due, transfer);
         drop(state);
         self.network.0.changed.notify_all();
