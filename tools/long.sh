@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints engines s3 upgrade deploy bare dist"
+long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints losses engines s3 upgrade deploy bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -47,6 +47,7 @@ run_long() {
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py
             step torchtitan tools/test-python --torchtitan
             ;;
+        losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)
             step model tools/test-python --model
             for release in vllm==0.34.0 vllm==0.35.0 sglang==0.5.23; do

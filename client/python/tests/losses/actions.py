@@ -1,0 +1,388 @@
+"""The steps of a history. Each states its intent to the oracle, and performs it through the front end `via`."""
+
+import re
+import tempfile
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from posixpath import basename, dirname
+from types import SimpleNamespace
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
+
+from losses.oracle import MARKER, STEP, Intent, Reading
+from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, TTL, CommandError, World, key_of, place_of
+from quarry_store.dcp import QuarryWriter, load_latest
+from quarry_store.huggingface import QuarryCallback
+from support import payload
+
+_WEIGHT_BYTES = 64
+_BALLAST_BYTES = int(2 * TTL * SLOW_BYTES_PER_SECOND)
+_LEFTOVER = re.compile(r"\.distcp$|\.metadata$|/save-[0-9a-f]{16}/")
+_FOREIGN = b"of another program: "
+
+action = dataclass(frozen=True, repr=False)
+
+
+@action
+class Action:
+    outage: bool = field(default=False, kw_only=True)
+    """The origins are away when the call begins."""
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        """`data` is what the step writes, if it writes. No other step has the same."""
+        return Intent()
+
+    def perform(self, world: World, intent: Intent) -> object:
+        raise NotImplementedError
+
+    def __repr__(self) -> str:
+        """The code of this step, for a regression test."""
+        values = [(it, getattr(self, it.name)) for it in fields(self)]
+        required = [repr(value) for it, value in values if not hasattr(type(self), it.name)]
+        given = [f"{it.name}={value!r}" for it, value in values if getattr(type(self), it.name, value) != value]
+        return f"{type(self).__name__}({', '.join(required + given)})"
+
+
+def data_of(index: int) -> bytes:
+    return payload(index, _WEIGHT_BYTES)
+
+
+@action
+class Save(Action):
+    via: str
+    folder: str
+    persist_every: int | None = None
+    ttl: bool = False
+    keep_last: int | None = None
+    large: bool = False
+    """A slow origin needs longer than the TTL for it."""
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        saves = {self.folder: data}
+        if self.via == "url-split":
+            saves = {f"{self.folder}/model": data, f"{self.folder}/optimizer": data[::-1]}
+        doomed = {path for folder in saves for path in now.within(folder) if _LEFTOVER.search(path)}
+        if self.via != "url-replace" and place_of(self.folder) != "disk":
+            doomed -= {path for it in now.checkpoints.values() if it.lasts for path in it.files}
+        if self.keep_last:
+            doomed |= _prunable(now, dirname(self.folder), self.keep_last, {self.folder: number_of(self.folder)})
+        return Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_prune=bool(self.keep_last))
+
+    def perform(self, world: World, intent: Intent) -> None:
+        run, step = dirname(self.folder), number_of(self.folder)
+        options = {"persist_every": self.persist_every, "ttl": TTL if self.ttl else None, "timeout": world.timeout}
+        for folder, weights in intent.saves.items():
+            contents = {"weights": weights, "ballast": bytes(_BALLAST_BYTES if self.large else 1)}
+            if self.via == "callback":
+                arguments = _trainer_arguments(world)
+                for name, data in contents.items():
+                    _write(world, Path(arguments.output_dir, f"checkpoint-{step}", name), data)
+                callback = QuarryCallback(world.run(run), keep_last=self.keep_last, **options)
+                callback.on_save(arguments, SimpleNamespace(global_step=step), None)
+                continue
+            if self.via == "writer":
+                writer = QuarryWriter(world.run(run), step, **options)
+            elif place_of(folder) == "disk":
+                writer = dcp.FileSystemWriter(world.url(folder), sync_files=False)
+            else:
+                replaces = self.via == "url-replace"
+                writer = FsspecWriter(world.url(folder), replace_checkpoints=replaces, **world.fs_options)
+            state = {name: torch.frombuffer(bytearray(it), dtype=torch.uint8) for name, it in contents.items()}
+            dcp.save(state, storage_writer=writer, no_dist=True, use_collectives=self.via != "url-ranks")
+
+
+@action
+class Write(Action):
+    """Puts a plain file. The front end `foreign` writes into the origin's folder, or the local one."""
+
+    via: str
+    path: str
+    wait: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        if self.via == "foreign":
+            return Intent(writes={} if now.within(self.path) else {self.path: _FOREIGN + data})
+        return Intent(writes={self.path: data}, uploads={self.path} if self.wait else set(), is_by_name=True)
+
+    def perform(self, world: World, intent: Intent) -> None:
+        for path, data in intent.writes.items():
+            if self.via == "foreign":
+                _write(world, Path(world.home(path)), data)
+            elif self.via == "python":
+                world.objects(path).put(key_of(path), data, wait_for_origin=self.wait, timeout=world.timeout)
+            elif self.via == "fsspec":
+                world.fs.pipe_file(world.url(path), data, wait_for_origin=self.wait)
+            else:
+                world.site.s3.put_object(**world.s3_name(path), Body=data)
+
+
+@action
+class Copy(Action):
+    """Makes `target` a copy of `source`. A source that ends with `*` stands for its matches, which go into `target`."""
+
+    via: str
+    source: str
+    target: str
+    origin_only: bool = False
+    never: bool = False
+    ttl: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        copies = {}
+        for root in self._roots(now.files):
+            for path in sorted(now.within(root)):
+                onto = self.target + path.removeprefix(root)
+                into = self.target + path.removeprefix(dirname(root))
+                copies[path] = [into if self.source.endswith("*") else onto]
+                # fsspec's own rules drop folders from the name, depending on the matches and on the target.
+                if self.via.startswith("fsspec") and self.source.endswith("*"):
+                    copies[path] += [onto, f"{self.target}/{basename(path)}"]
+                elif self.via.startswith("fsspec") and (path == root or self.via == "fsspec-list"):
+                    copies[path].append(into)
+        # A copy of one file names the key that it replaces, as a put does.
+        is_by_name = self.via == "gateway" or list(copies) == [self.source]
+        return Intent(copies=copies, is_move=isinstance(self, Move), is_by_name=is_by_name, has_ttl=self.ttl)
+
+    def _roots(self, paths: dict[str, object]) -> list[str]:
+        if not self.source.endswith("*"):
+            return [self.source]
+        matches = (re.match(f"{re.escape(self.source[:-1])}[^/]*", it) for it in paths)
+        return sorted({it[0] for it in matches if it})
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if not intent.copies:
+            raise FileNotFoundError(self.source)
+        if self.via == "gateway":
+            # This is what `aws s3 cp` and `aws s3 mv` send.
+            for source, (target,) in intent.copies.items():
+                world.site.s3.copy_object(**world.s3_name(target), CopySource=world.s3_name(source))
+                if intent.is_move:
+                    world.site.s3.delete_object(**world.s3_name(source))
+        elif self.via == "command":
+            sources, target = map(world.url, self._roots(intent.copies)), world.url(self.target)
+            paths = [*sources, f"{target}/"] if self.source.endswith("*") else ["-T", *sources, target]
+            flags = self._flags() | {"include_origin_only": intent.is_move and self.origin_only}
+            world.quarry("mv" if intent.is_move else "cp", "-r", *paths, **flags)
+        else:
+            self._through_fsspec(world, intent)
+
+    def _flags(self) -> dict[str, object]:
+        return {"upload": self.never and "never", "ttl": self.ttl and f"{TTL * 1000:.0f}ms"}
+
+    def _through_fsspec(self, world: World, intent: Intent) -> None:
+        source, target = world.url(self.source), world.url(self.target)
+        if self.via == "fsspec-files":
+            paths = [world.url(it) for it in intent.copies], [world.url(it[0]) for it in intent.copies.values()]
+        elif self.via == "fsspec-list" and self.source.endswith("*"):
+            paths = [world.url(it) for it in self._roots(intent.copies)], f"{target}/"
+        elif self.via == "fsspec-list":
+            paths = [source], [target]
+        elif self.source in intent.copies:
+            paths = source, target
+        else:
+            paths = source if self.source.endswith("*") else f"{source}/", f"{target}/"
+        call = world.fs.mv if intent.is_move else world.fs.copy
+        if place_of(self.source) == "disk":
+            call = world.fs.put
+        elif place_of(self.target) == "disk":
+            call = world.fs.get
+        options = ({"upload": "never"} if self.never else {}) | ({"ttl": TTL} if self.ttl else {})
+        call(*paths, recursive=True, **options)
+
+
+@action
+class Move(Copy):
+    pass
+
+
+@action
+class Sync(Copy):
+    delete: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        intent = super().intent(now, data)
+        # The command is about the contents of two folders.
+        intent.copies.pop(self.source, None)
+        if self.delete:
+            intent.deletes = now.within(self.target) - intent.targets - {self.target}
+        return intent
+
+    def perform(self, world: World, intent: Intent) -> None:
+        flags = self._flags() | {"delete": self.delete, "include_origin_only": self.delete and self.origin_only}
+        world.quarry("sync", world.url(self.source), world.url(self.target), **flags)
+
+
+@action
+class Delete(Action):
+    """Deletes a file or a folder by its name."""
+
+    via: str
+    path: str
+    origin_only: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        return Intent(deletes=now.within(self.path), is_by_name=True)
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if self.via == "command":
+            world.quarry("rm", "-r", world.url(self.path), include_origin_only=self.origin_only)
+        elif self.via == "fsspec":
+            world.fs.rm(world.url(self.path), recursive=True)
+        elif self.via == "gateway":
+            for path in sorted(intent.deletes):
+                world.site.s3.delete_object(**world.s3_name(path))
+        else:
+            options = {"include_origin_only": self.origin_only, "timeout": world.timeout}
+            world.objects(self.path).delete_prefix(f"{key_of(self.path)}/", **options)
+            world.objects(self.path).delete(key_of(self.path), **options)
+
+
+@action
+class Prune(Action):
+    via: str
+    run: str
+    keep: int
+    keep_every: int | None = None
+    origin_only: bool = False
+    no_grace: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        doomed = _prunable(now, self.run, self.keep, {})
+        for checkpoint in now.of_run(self.run):
+            if self.keep_every and checkpoint.step % self.keep_every == 0 and checkpoint.lasts:
+                doomed -= checkpoint.files.keys()
+        return Intent(may_delete=doomed, is_prune=True)
+
+    def perform(self, world: World, intent: Intent) -> None:
+        options = {"keep_every": self.keep_every, "include_origin_only": self.origin_only}
+        if self.via == "command":
+            grace = self.no_grace and "1ms"
+            world.quarry("checkpoint", "prune", world.url(self.run), keep=self.keep, grace=grace, **options)
+        else:
+            grace = 0 if self.no_grace else None
+            world.run(self.run).keep_last(self.keep, grace=grace, timeout=world.timeout, **options)
+
+
+def _prunable(now: Reading, run: str, keep: int, new: dict[str, int]) -> set[str]:
+    """All files in the steps of a run, except the `keep` highest checkpoints and the files of other programs."""
+    steps = now.steps(run)
+    finished = {it: step for it, step in steps.items() if any(map(MARKER.fullmatch, now.within(it)))} | new
+    paths = {path for folder in steps for path in now.within(folder) if path != folder}
+    for checkpoint in now.of_run(run):
+        if checkpoint.lasts and sum(step >= checkpoint.step for step in finished.values()) <= keep:
+            paths -= checkpoint.files.keys()
+    return {it for it in paths if now[it].state or not (now[it].data or b"").startswith(_FOREIGN)}
+
+
+@action
+class Rewind(Action):
+    via: str
+    run: str
+    step: int
+    origin_only: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        later = {path for it, step in now.steps(self.run).items() if step > self.step for path in now.within(it)}
+        markers = {it.marker for it in now.of_run(self.run) if it.step > self.step}
+        return Intent(deletes=markers, may_delete=later, is_prune=True)
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if self.via == "python":
+            world.run(self.run).rewind(self.step, include_origin_only=self.origin_only, timeout=world.timeout)
+        else:
+            world.quarry("checkpoint", "rewind", world.url(self.run), self.step, include_origin_only=self.origin_only)
+
+
+@action
+class DeleteStep(Action):
+    via: str
+    run: str
+    step: int
+    origin_only: bool = False
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        folders = {it for it, step in now.steps(self.run).items() if step == self.step}
+        return Intent(deletes={path for it in folders for path in now.within(it)} - folders, is_by_name=True)
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if self.via == "command":
+            world.quarry("checkpoint", "rm", world.url(self.run), self.step, include_origin_only=self.origin_only)
+        else:
+            world.run(self.run).delete(self.step, include_origin_only=self.origin_only, timeout=world.timeout)
+
+
+@action
+class Persist(Action):
+    via: str
+    run: str
+    step: int
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        folders = [it for it, step in now.steps(self.run).items() if step == self.step]
+        own = [it for it in now.of_run(self.run) if it.is_plain and [dirname(it.marker)] == folders]
+        return Intent(uploads={path for it in own for path in it.files})
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if self.via == "command":
+            world.quarry("checkpoint", "persist", world.url(self.run), self.step, wait=f"{TIMEOUT}s")
+        else:
+            world.run(self.run).persist(self.step, TIMEOUT)
+
+
+@action
+class Resume(Action):
+    via: str
+    run: str
+
+    def perform(self, world: World, intent: Intent) -> tuple[int | None, bytes | None]:
+        """Returns the latest step, and its weights if the front end loads them."""
+        run = world.run(self.run)
+        if self.via == "python":
+            latest = run.latest(strict=True, timeout=world.timeout)
+            return latest.step if latest else None, None
+        if self.via == "dcp":
+            state = {"weights": torch.zeros(_WEIGHT_BYTES, dtype=torch.uint8)}
+            return load_latest(state, run, timeout=world.timeout), bytes(state["weights"].tolist())
+        if self.via == "callback":
+            folder = QuarryCallback(run, timeout=world.timeout).download(_trainer_arguments(world))
+            return (number_of(folder), Path(folder, "weights").read_bytes()) if folder else (None, None)
+        try:
+            return number_of(world.quarry("checkpoint", "ls", "--latest", world.url(self.run)).rstrip("/\n")), None
+        except CommandError as error:
+            if error.code != 3:
+                raise
+        return None, None
+
+
+@action
+class Clear(Action):
+    """Leaves the objects of a namespace to its origin, as a rebuilt cluster does."""
+
+    place: str
+
+    def perform(self, world: World, intent: Intent) -> None:
+        world.site.client.clear_namespace(world.objects(self.place).name)
+
+
+@action
+class Wait(Action):
+    """Lets the TTLs end and the uploads arrive. The driver waits, since only the oracle knows which uploads can."""
+
+    def perform(self, world: World, intent: Intent) -> None:
+        pass
+
+
+def number_of(folder: str) -> int:
+    return int(re.fullmatch(STEP, basename(folder))[1])
+
+
+def _trainer_arguments(world: World) -> SimpleNamespace:
+    return SimpleNamespace(output_dir=tempfile.mkdtemp(dir=world.scratch), local_process_index=0)
+
+
+def _write(world: World, file: Path, data: bytes) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    (world.scratch / "draft").write_bytes(data)
+    (world.scratch / "draft").rename(file)

@@ -1,0 +1,167 @@
+"""Draws a history from a seed alone, so that the seed gives the same calls on any host and with any build."""
+
+import random
+from dataclasses import dataclass, replace
+from glob import has_magic
+from posixpath import basename, dirname
+from typing import TypeVar
+
+from losses.actions import (
+    Action,
+    Clear,
+    Copy,
+    Delete,
+    DeleteStep,
+    Move,
+    Persist,
+    Prune,
+    Resume,
+    Rewind,
+    Save,
+    Sync,
+    Wait,
+    Write,
+    number_of,
+)
+from losses.world import Space, is_within, key_of, place_of
+
+T = TypeVar("T")
+
+_RUNS = ["run2", "run/old", "run/step-1/eval", "r ü+%20#&=", "-run.", "2024/run"]
+_FILES = ["model.pt", "model.pt", "logs/eval.json", "a b+%2F#ü", "w[0].bin", "w0.bin", "*", "__1_0.distcp", ".hidden"]
+_SAVES = ["writer", "writer", "callback", "url", "url", "url-replace", "url-ranks", "url-split"]
+_COPIES = ["command", "command", "fsspec", "fsspec-list", "fsspec-files", "gateway"]
+
+
+@dataclass(frozen=True)
+class History:
+    a: Space
+    b: Space
+    actions: list[Action]
+
+
+def draw(seed: int) -> History:
+    return _Draws(seed).history()
+
+
+class _Draws:
+    def __init__(self, seed: int) -> None:
+        self._random = random.Random(seed)
+        self._spaces = {
+            "a": self._space(self._any("x", "x", "x", None)),
+            "b": self._space(self._any("x", "x/run", "y", "y", None)),
+            "disk": Space(),
+        }
+        # Few names and few ways to save make the calls of one history meet.
+        self._runs = ["run", "run", self._any(*_RUNS)]
+        self._names = self._random.sample(_FILES, 3)
+        self._saves = self._random.sample(_SAVES, self._any(1, 2, 3))
+        self._outages = self._any(0, 0, 0, 0.2)
+        self._steps: list[str] = []
+        """The folders that would have been steps at some time if no call had refused."""
+
+    def history(self) -> History:
+        weights = {self._save: 5, self._write: 3, self._transfer: 7, self._delete: 1, self._manage: 5, self._idle: 2}
+        kinds = [self._save] * 2 + self._random.choices(list(weights), list(weights.values()), k=10)
+        return History(self._spaces["a"], self._spaces["b"], [self._disturb(kind()) for kind in kinds])
+
+    def _any(self, *choices: T) -> T:
+        return self._random.choice(choices)
+
+    def _chance(self, share: float) -> bool:
+        return self._random.random() < share
+
+    def _space(self, origin: str | None) -> Space:
+        space = Space(origin, overwrite=self._chance(0.6), ttl=self._chance(0.3))
+        return replace(space, slow=self._chance(0.4), manual=self._chance(0.15)) if origin else space
+
+    def _disturb(self, action: Action) -> Action:
+        return replace(action, outage=self._chance(self._outages) and not isinstance(action, Wait))
+
+    def _run(self) -> str:
+        return f"{self._any('a', 'a', 'b', 'b', 'disk')}/{self._any(*self._runs)}"
+
+    def _step(self) -> str:
+        """A recent step, at times by its name in the other namespace."""
+        step = self._any(*self._steps[-6:])
+        return self._other_name(step) if self._chance(0.2) else step
+
+    def _step_in_cluster(self) -> str:
+        step = self._step()
+        return f"a/{key_of(step)}" if place_of(step) == "disk" else step
+
+    def _other_name(self, path: str) -> str:
+        """The other name of the same file, if the origins overlap there."""
+        own, other = place_of(path), "b" if place_of(path) == "a" else "a"
+        home, root = f"{self._spaces[own].origin}/{key_of(path)}", self._spaces[other].origin
+        return other + home.removeprefix(root) if root and is_within(home, root) else path
+
+    def _save(self) -> Action:
+        run = "a/run"
+        if self._steps:
+            run = dirname(self._step()) if self._chance(0.75) else self._run()
+        highest = max((number_of(it) for it in self._steps if dirname(it) == run), default=0)
+        step = highest + 1 if self._chance(0.75) else self._any(0, 1, 2, 10)
+        via, space = self._any(*self._saves), self._spaces[place_of(run)]
+        if place_of(run) == "disk" and not via.startswith("url"):
+            via = "url"
+        stem = self._any("step_", "checkpoint-", "", "step-0") if "url" in via and self._chance(0.15) else "step-"
+        save = Save(via, f"{run}/{stem}{step}", large=space.slow and self._chance(0.3))
+        if "url" not in via and space.origin and self._chance(0.6):
+            save = replace(save, persist_every=2, ttl=self._chance(0.5))
+        if via == "callback":
+            save = replace(save, keep_last=self._any(None, 1, 2))
+        self._steps.append(save.folder)
+        return save
+
+    def _write(self) -> Action:
+        step, name = self._step(), self._any(*self._names)
+        path = self._any(*[f"{step}/{name}"] * 6, f"{dirname(step)}/{name}", f"{step}0/{name}", step)
+        has_origin = self._spaces[place_of(path)].origin is not None
+        if place_of(path) == "disk" or (has_origin and self._chance(0.4)):
+            return Write("foreign", path)
+        via = self._any("python", "fsspec", "gateway")
+        return Write(via, path, wait=has_origin and via != "gateway" and self._chance(0.3))
+
+    def _transfer(self) -> Action:
+        step, run, name = self._step(), self._run(), self._any(*self._names, ".metadata", "__0_0.distcp")
+        kind = self._any(Copy, Copy, Move, Move, Move, Sync)
+        pairs = [(dirname(step), run)] * 2 + [(step, f"{run}/{basename(step)}"), (step, self._step())]
+        if self._other_name(step) != step:
+            pairs += [(it, self._other_name(it)) for it in (step, dirname(step))]
+        if kind is not Sync:
+            pairs += [(f"{dirname(step)}/step-*", run)] * 2
+        if kind is not Sync and not has_magic(name):
+            pairs.append((f"{step}/{name}", f"{self._step()}/{name}"))
+        source, target = self._any(*pairs)
+        places = [place_of(source), place_of(target)]
+        if places == ["disk", "disk"] or (source == target and self._chance(0.9)):
+            return self._transfer()
+        via = self._any(*_COPIES)
+        if kind is Sync or ("disk" in places and (kind is Move or via == "gateway")):
+            via = "command"
+        transfer = kind(via, source, target, origin_only=via == "command" and self._chance(0.6))
+        if via != "gateway" and places[1] != "disk":
+            transfer = replace(transfer, never=self._chance(0.1), ttl=self._chance(0.1))
+        root = source.removesuffix("/step-*")
+        self._steps += [target + it.removeprefix(root) for it in dict.fromkeys(self._steps) if is_within(it, root)]
+        return replace(transfer, delete=self._chance(0.7)) if kind is Sync else transfer
+
+    def _delete(self) -> Action:
+        step = self._step_in_cluster()
+        run = dirname(step) if key_of(dirname(step)) else step
+        path = self._any(step, step, run, f"{step}/.metadata", f"{step}/__0_0.distcp")
+        return Delete(self._any("command", "python", "fsspec", "gateway"), path, origin_only=self._chance(0.6))
+
+    def _manage(self) -> Action:
+        folder, via, origin_only = self._step_in_cluster(), self._any("command", "python"), self._chance(0.6)
+        run, step = dirname(folder), number_of(folder)
+        prune = Prune(via, run, self._any(1, 1, 2), self._any(None, None, 2), origin_only, self._chance(0.5))
+        rewind = Rewind(via, run, step, origin_only)
+        resume = Resume(self._any("command", "dcp", "callback" if "callback" in self._saves else "dcp"), run)
+        rare = [DeleteStep(via, run, step, origin_only), Persist(via, run, step)]
+        return self._any(prune, prune, prune, rewind, rewind, resume, resume, *rare)
+
+    def _idle(self) -> Action:
+        place = place_of(self._step_in_cluster())
+        return Clear(place) if self._spaces[place].origin and self._chance(0.6) else Wait()

@@ -1,0 +1,52 @@
+"""The long search. It goes on after a finding, and reports all of them.
+
+`QUARRY_SEARCH_SECONDS` sets its time, and `QUARRY_SEED` its first seed.
+"""
+
+import multiprocessing
+import os
+import random
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from losses.draws import draw
+from losses.driver import local_cluster, play
+from losses.oracle import Finding
+from losses.world import TIMEOUT, Site
+
+SECONDS = float(os.environ.get("QUARRY_SEARCH_SECONDS") or 3600)
+# A history mostly waits. The workers are processes, because Python cannot tell which thread's call has warned.
+_WORKERS = 4
+
+
+def search(cluster: tuple[Any, ...], seeds: range) -> tuple[list[str], Counter[str]]:
+    """Returns the findings, and how often each kind of call had each outcome."""
+    site, findings, counts = Site(*cluster), [], Counter()
+    deadline = time.monotonic() + SECONDS
+    for seed in seeds:
+        if time.monotonic() > deadline:
+            break
+        counts["histories"] += 1
+        try:
+            for it in play(site, draw(seed), f"QUARRY_SEED={seed}"):
+                counts[f"{type(it.action).__name__} {getattr(it.action, 'via', '-')} {it.kind}"] += 1
+        except Finding as finding:
+            print(f"\n{finding}", flush=True)
+            findings.append(str(finding))
+    return findings, counts
+
+
+@pytest.mark.timeout(SECONDS + 10 * TIMEOUT)
+def test_no_history_breaks_a_rule(tmp_path: Path) -> None:
+    first = int(os.environ.get("QUARRY_SEED") or random.SystemRandom().getrandbits(32))
+    print(f"searching for {SECONDS:.0f} s from seed {first}", flush=True)
+    with local_cluster(tmp_path) as cluster, multiprocessing.get_context("spawn").Pool(_WORKERS) as pool:
+        results = pool.starmap(search, [(cluster, range(first + it, 2**63, _WORKERS)) for it in range(_WORKERS)])
+    for name, count in sorted(sum((counts for _, counts in results), Counter()).items()):
+        print(f"{count:7} {name}")
+    if findings := sorted(" ".join(it.splitlines()[:2]) for found, _ in results for it in found):
+        pytest.fail("\n".join([f"{len(findings)} findings, whose steps are printed above:", *findings]), pytrace=False)

@@ -1,0 +1,313 @@
+"""The model: which differences between two readings of a world a call may cause.
+
+1. A move deletes a source only when its own, distinct target holds its bytes.
+2. The files of a step share one fate. A step whose upload is due outlives its TTL until it has arrived.
+3. No call silently leaves a run without a checkpoint that lasts, unless it names what it deletes.
+4. "No checkpoint" is said only of a run that has none.
+5. Work that is left undone raises or warns.
+
+Besides, no call changes a byte that it was not asked to change. Any call may refuse.
+
+The model recognises checkpoints by their bytes, and takes only the upload state and the TTL of an object from Quarry.
+It never expects that a TTL has not ended yet or that an upload is still running, so a slow host causes no finding.
+"""
+
+import json
+import pickle
+import re
+from collections import defaultdict
+from dataclasses import dataclass, field
+from posixpath import basename, dirname
+
+from losses.world import TTL, File, World, is_within, place_of
+
+DUE = ("pending", "uploading")
+STEP = r"(?:step-|step_|checkpoint-)?(\d+)"
+MARKER = re.compile(r".*/(__\d+)?\.metadata")
+_IN_STEP = re.compile(rf"(.*)/{STEP}/(.*)")
+_SCRATCH = re.compile(r"\.metadata\.(tmp|waiting)$|/\.deleting$|/\.removing-leftovers$|\.persisting/")
+_NOTHING = File(None, is_on_disk=False)
+
+
+class Finding(AssertionError):
+    """A rule is broken."""
+
+
+@dataclass
+class Intent:
+    """What a call is asked to do."""
+
+    writes: dict[str, bytes] = field(default_factory=dict)
+    saves: dict[str, bytes] = field(default_factory=dict)
+    """The weights that each folder gets."""
+    copies: dict[str, list[str]] = field(default_factory=dict)
+    """Each source, and the paths of which one must get its bytes."""
+    is_move: bool = False
+    deletes: set[str] = field(default_factory=set)
+    may_delete: set[str] = field(default_factory=set)
+    uploads: set[str] = field(default_factory=set)
+    is_by_name: bool = False
+    """The caller names what goes, so rule 3 does not apply."""
+    is_prune: bool = False
+    """Rule 3 also applies to the origin alone."""
+    has_ttl: bool = False
+
+    @property
+    def targets(self) -> set[str]:
+        return set(self.writes).union(*self.copies.values())
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """A marker in a step, with every part as it was saved."""
+
+    run: str
+    step: int
+    marker: str
+    is_plain: bool
+    """Whether the marker is the step's own `.metadata`."""
+    files: dict[str, File]
+    weights: bytes
+
+    @property
+    def lasts(self) -> bool:
+        # The upload of a marker starts those of its parts.
+        waiting = (*DUE, "manual") if self.files[self.marker].state in DUE else DUE
+        return all(it.lasts or it.state in waiting for it in self.files.values())
+
+    @property
+    def is_stored(self) -> bool:
+        return all(it.is_stored for it in self.files.values())
+
+
+class Reading:
+    """The files of a world at one time, and the checkpoints among them by their markers."""
+
+    def __init__(self, files: dict[str, File], saves: dict[bytes, tuple[dict[str, bytes], bytes]]) -> None:
+        self.files = files
+        self.checkpoints: dict[str, Checkpoint] = {}
+        for path, file in files.items():
+            if file.data in saves and MARKER.fullmatch(path) and (match := _IN_STEP.fullmatch(path)):
+                parts, weights = saves[file.data]
+                expected = {f"{dirname(path)}/{name}": data for name, data in parts.items()}
+                if all(self[it].data == data for it, data in expected.items()) and not _SCRATCH.search(path):
+                    own = {it: self[it] for it in [path, *expected]}
+                    is_plain = match[3] == ".metadata"
+                    self.checkpoints[path] = Checkpoint(match[1], int(match[2]), path, is_plain, own, weights)
+
+    def __getitem__(self, path: str) -> File:
+        return self.files.get(path, _NOTHING)
+
+    def within(self, folder: str) -> set[str]:
+        return {it for it in self.files if is_within(it, folder)}
+
+    def of_run(self, run: str) -> list[Checkpoint]:
+        return [it for it in self.checkpoints.values() if it.run == run]
+
+    def steps(self, run: str) -> dict[str, int]:
+        """The folders of a run that are named like a step, whatever they hold."""
+        matches = (re.match(rf"({re.escape(run)}/{STEP})/", it) for it in self.files)
+        return {it[1]: int(it[2]) for it in matches if it}
+
+
+class Oracle:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._saves: dict[bytes, tuple[dict[str, bytes], bytes]] = {}
+        """The parts and the weights of each save, by the bytes of its marker."""
+        self._sent: dict[str, set[bytes | None]] = defaultdict(set)
+        """All bytes that a call was asked to put into each home."""
+        self._save_folders: set[str] = set()
+        self._raced: set[str] = set()
+        """The homes whose content the caller has left to a race."""
+        self.now = self._before = Reading({}, {})
+        self._is_late = False
+        """Whether a TTL that the last call has started may have ended before the reading."""
+
+    def is_certain(self, *paths: str) -> bool:
+        return not any(self._world.home(it) in self._raced or _SCRATCH.search(it) for it in paths)
+
+    def lasting(self, reading: Reading) -> list[Checkpoint]:
+        return [it for it in reading.checkpoints.values() if it.lasts and self.is_certain(*it.files)]
+
+    def check(self, intent: Intent, files: dict[str, File], is_silent: bool, seconds: float) -> None:
+        """Judges a call. `seconds` have passed from its start until `files` were read."""
+        self._learn(intent, files)
+        self._before, self.now = self.now, Reading(files, self._saves)
+        # Half of the TTL leaves room for a marker, which ends before its parts.
+        self._is_late = seconds > TTL / 2
+        if intent.is_move:
+            self._check_move(intent, is_silent)
+        self._check_bystanders(intent)
+        self._note_races()
+        self._check_bytes()
+        self._check_fates(intent)
+        if is_silent and not intent.is_by_name:
+            self._check_runs(intent)
+        if is_silent:
+            self._check_work(intent)
+
+    def after_uploads(self) -> Reading:
+        """The files, and the second names that they get once a shared origin has them."""
+        names = {name: file for path, file in self.now.files.items() for name in self._world.names(path)}
+        return Reading({it: file for it, file in names.items() if file.state != "never"} | self.now.files, self._saves)
+
+    def note_unseen(self, intent: Intent, after_uploads: Intent) -> None:
+        """A call may or may not find a file that the other namespace is uploading."""
+        self._raced |= self._touched(intent) ^ self._touched(after_uploads)
+        for source in after_uploads.copies.keys() - intent.copies.keys():
+            self._raced.update(map(self._world.home, after_uploads.copies[source]))
+
+    def note_timeout(self, intent: Intent) -> None:
+        """A request that has timed out may still take effect."""
+        self._raced |= self._touched(intent) & {self._world.home(it) for it in self._before.files}
+
+    def must_resume(self, run: str) -> bool:
+        """Whether the run holds nothing but checkpoints in the plain layout. Any other may cause an error."""
+        markers = {it for it in self.after_uploads().within(run) if MARKER.fullmatch(it)}
+        return markers == {it.marker for it in self.lasting(self.now) if it.run == run and it.is_plain}
+
+    def check_resume(self, run: str, step: int | None, weights: bytes | None, is_silent: bool) -> None:
+        """Rule 4, for a call that has returned `step`, and has loaded `weights` if it loads any."""
+        for checkpoint in self.lasting(self.now):
+            if checkpoint.run == run and (step is None or (step < checkpoint.step and is_silent)):
+                raise Finding(f"rule 4: the latest step is said to be {step}, but there is {checkpoint.marker}")
+        folders = [folder for folder, number in self.now.steps(run).items() if number == step]
+        held = [self.now[it].data or b"" for folder in folders for it in self.now.within(folder)]
+        is_known = any(it.run == run and it.step == step for it in self.lasting(self.now))
+        if weights and is_known and not any(weights in data for data in held):
+            raise Finding(f"bytes: step {step} of {run} loads weights that none of its files has")
+
+    def _learn(self, intent: Intent, files: dict[str, File]) -> None:
+        home = self._world.home
+        for path, data in intent.writes.items():
+            self._sent[home(path)].add(data)
+        for source, targets in intent.copies.items():
+            for target in targets:
+                self._sent[home(target)] |= {self.now[source].data, *self._sent[home(source)]}
+        for folder, weights in intent.saves.items():
+            self._save_folders.add(home(folder))
+            for path, file in files.items():
+                if dirname(path) == folder and MARKER.fullmatch(path) and file.data:
+                    parts = {it: files.get(f"{folder}/{it}", _NOTHING).data for it in _parts_of(file.data)}
+                    if None not in parts.values() and any(weights in it for it in parts.values()):
+                        self._saves.setdefault(file.data, (parts, weights))
+
+    def _note_races(self) -> None:
+        """Namespaces that share an origin do not coordinate, and a folder cannot hold both `m` and `m/x`."""
+        names = defaultdict(list)
+        for path in self.now.files.keys() | self._before.files.keys():
+            if self._world.space(path).origin:
+                names[self._world.home(path)].append(path)
+        for home, paths in names.items():
+            files = [self.now[it] for it in paths]
+            has_two_writers = sum(it.state is not None for it in files) > 1
+            if has_two_writers or len({it.data for it in files}) > 1 or any(it.state == "conflict" for it in files):
+                self._raced.add(home)
+            if below := [it for it in names if it.startswith(f"{home}/")]:
+                self._raced.update([home, *below])
+
+    def _touched(self, intent: Intent) -> set[str]:
+        paths = intent.targets | intent.deletes | intent.may_delete | set(intent.copies if intent.is_move else ())
+        return {self._world.home(it) for it in paths}
+
+    def _may_have_expired(self, intent: Intent, path: str) -> bool:
+        return self._before[path].has_ttl or (self._is_late and (intent.has_ttl or self._world.space(path).ttl))
+
+    def _check_move(self, intent: Intent, is_silent: bool) -> None:
+        """Rule 1, and rule 3 for the checkpoints that have moved."""
+        home = self._world.home
+        in_checkpoints = {path for it in self.lasting(self._before) for path in it.files}
+        arriving = {path for it in self.now.checkpoints.values() if it.lasts for path in it.files}
+        for source, targets in intent.copies.items():
+            old, new = self._before[source], self.now[source]
+            if not old.lasts or not self.is_certain(source, *targets) or (new.data == old.data and new.lasts):
+                continue
+            distinct = [it for it in targets if home(it) != home(source)]
+            holders = [it for it in targets if self.now[it].data == old.data and (it in distinct or self.now[it].lasts)]
+            if not holders and not any(self._may_have_expired(intent, it) for it in distinct):
+                raise Finding(f"rule 1: {source} is gone, and no distinct target has its bytes: {targets}")
+            is_guarded = source in in_checkpoints and is_silent and not intent.is_by_name
+            if is_guarded and not any(self.now[it].lasts or it in arriving for it in holders):
+                runs = {it.run for it in self._before.checkpoints.values() if source in it.files}
+                if not any(it.lasts for run in runs for it in self.now.of_run(run)):
+                    raise Finding(f"rule 3: {source} of a run's last checkpoint has moved to where it expires")
+
+    def _check_bystanders(self, intent: Intent) -> None:
+        touched = self._touched(intent)
+        for path, old in self._before.files.items():
+            if old.lasts and self.is_certain(path) and self._world.home(path) not in touched:
+                new = self.now[path]
+                if new.data != old.data or not (new.lasts or path in intent.uploads):
+                    raise Finding(f"bytes: the call must leave {path} alone, which is lost or changed ({new.state})")
+
+    def _check_bytes(self) -> None:
+        for path, file in self.now.files.items():
+            home = self._world.home(path)
+            if file.data is None or not self.is_certain(path):
+                continue
+            is_saved = any(is_within(home, it) for it in self._save_folders)
+            if file.data not in self._sent[home] and not is_saved:
+                raise Finding(f"bytes: {path} has bytes that no call has sent there")
+            self._sent[home].add(file.data)
+
+    def _check_fates(self, intent: Intent) -> None:
+        """Rule 2."""
+        touched = self._touched(intent)
+        for marker, old in self._before.checkpoints.items():
+            if not self.is_certain(*old.files) or touched & {self._world.home(it) for it in old.files}:
+                continue
+            if marker not in self.now.checkpoints and (old.lasts or self.now[marker].lasts):
+                states = {basename(it): (old.files[it].state, self.now[it].state) for it in old.files}
+                raise Finding(f"rule 2: {dirname(marker)} has fallen apart: {states}")
+
+    def _check_runs(self, intent: Intent) -> None:
+        """Rule 3."""
+        moved = {self._world.home(it) for it in intent.copies if intent.is_move}
+        for old in self.lasting(self._before):
+            if place_of(old.run) == "disk" or moved & {self._world.home(it) for it in old.files}:
+                continue
+            # Another name of the same origin sees a new checkpoint only after its upload.
+            home = self._world.home(old.run)
+            left = [it for it in self.now.checkpoints.values() if self._world.home(it.run) == home]
+            if not any(it.lasts for it in left):
+                raise Finding(f"rule 3: {old.run} had {old.marker}, and now has no checkpoint that lasts")
+            if intent.is_prune and old.is_stored and not any(it.is_stored for it in left):
+                raise Finding(f"rule 3: the origin of {old.run} had {old.marker}, and now has no checkpoint")
+
+    def _check_work(self, intent: Intent) -> None:
+        """Rule 5."""
+        wanted = [(data, [path]) for path, data in intent.writes.items()]
+        for source, targets in intent.copies.items():
+            if self._before[source].lasts and self.is_certain(source):
+                wanted.append((self._before[source].data, targets))
+        for data, paths in wanted:
+            # fsspec holds back a marker whose shards may still come, and warns at the exit.
+            is_there = any(data in (self.now[it].data, self.now[f"{it}.waiting"].data) for it in paths)
+            if not is_there and self.is_certain(*paths) and not any(self._may_have_expired(intent, it) for it in paths):
+                raise Finding(f"rule 5: the call has silently not written {paths}")
+        for folder, weights in intent.saves.items():
+            is_there = any(it.weights == weights for it in self.now.checkpoints.values())
+            if (
+                not is_there
+                and self.is_certain(*self.now.within(folder))
+                and not self._may_have_expired(intent, folder)
+            ):
+                raise Finding(f"rule 5: the save has silently left no checkpoint in {folder}")
+        moved = {it for it, targets in intent.copies.items() if intent.is_move and it not in targets}
+        for path in intent.deletes | moved:
+            old, new = self._before[path], self.now[path]
+            # The delete of an object uncovers a file of the origin that it has hidden.
+            is_uncovered = old.state is not None and not old.is_stored and new.state is None
+            if old.data is not None and new.data == old.data and self.is_certain(path) and not is_uncovered:
+                raise Finding(f"rule 5: the call has silently not deleted {path}")
+        for path in intent.uploads:
+            if self.is_certain(path) and not self.now[path].is_stored:
+                raise Finding(f"rule 5: the call has silently not uploaded {path}, which is {self.now[path].state}")
+
+
+def _parts_of(marker: bytes) -> set[str]:
+    if marker.startswith(b"{"):
+        index = json.loads(marker)
+        return {f"{index['folder']}/{name}" for name in index["files"]}
+    return {it.relative_path for it in pickle.loads(marker).storage_data.values()}

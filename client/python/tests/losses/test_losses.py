@@ -1,0 +1,80 @@
+"""The quick form of the search for losses. `oracle.py` has the rules."""
+
+import os
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from losses.actions import (
+    Clear,
+    Copy,
+    Delete,
+    DeleteStep,
+    Move,
+    Persist,
+    Prune,
+    Resume,
+    Rewind,
+    Save,
+    Sync,
+    Wait,
+    Write,
+)
+from losses.draws import History, draw
+from losses.driver import local_cluster, play
+from losses.regressions import REGRESSIONS
+from losses.world import Site, Space
+
+_SEEDS = range(12)
+_SECONDS = 8
+"""A slow host plays fewer seeds."""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with local_cluster(tmp_path_factory.mktemp("losses")) as cluster:
+        site = Site(*cluster)
+        with site.client:
+            yield site
+
+
+def test_no_drawn_history_breaks_a_rule(site: Site) -> None:
+    replayed, deadline = os.environ.get("QUARRY_SEED"), time.monotonic() + _SECONDS
+    for seed in [int(replayed)] if replayed else _SEEDS:
+        play(site, draw(seed), f"QUARRY_SEED={seed}")
+        if time.monotonic() > deadline:
+            break
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_an_earlier_finding_stays_mended(site: Site, name: str) -> None:
+    play(site, REGRESSIONS[name])
+
+
+def test_every_front_end_does_ordinary_work_without_a_warning(site: Site) -> None:
+    """The oracle accepts any refusal, so the search alone would pass if no call did anything."""
+    actions = [
+        Save("callback", "a/run/step-1"),
+        Resume("callback", "a/run"),
+        Save("url", "a/run/step-2"),
+        Save("writer", "a/run/step-3", persist_every=2),
+        Persist("command", "a/run", 3),
+        Write("gateway", "a/run/step-3/notes"),
+        Copy("command", "a/run", "disk/run"),
+        Sync("command", "disk/run", "b/run", delete=True),
+        Rewind("command", "b/run", 2),
+        DeleteStep("python", "b/run", 1),
+        Move("fsspec", "b/run", "b/second"),
+        Move("gateway", "b/second", "b/third"),
+        Move("command", "b/third", "b/run"),
+        Resume("command", "b/run"),
+        Delete("fsspec", "b/run"),
+        Wait(),
+        Prune("python", "a/run", 1),
+        Clear("a"),
+        Resume("dcp", "a/run"),
+    ]
+    outcomes = play(site, History(Space("x"), Space(), actions))
+    assert [it for it in outcomes if it.kind != "done"] == []
+    assert [it.result[0] for it in outcomes if isinstance(it.action, Resume)] == [1, 2, 3]
