@@ -1,5 +1,6 @@
 """The steps of a history. Each states its intent to the oracle, and performs it through the front end `via`."""
 
+import fnmatch
 import re
 import tempfile
 from dataclasses import dataclass, field, fields
@@ -68,7 +69,7 @@ class Save(Action):
             doomed -= {path for it in now.checkpoints.values() if it.lasts for path in it.files}
         if self.keep_last:
             doomed |= _prunable(now, dirname(self.folder), self.keep_last, {self.folder: number_of(self.folder)})
-        return Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_prune=bool(self.keep_last))
+        return Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_replacement=self.via == "url-replace")
 
     def perform(self, world: World, intent: Intent) -> None:
         run, step = dirname(self.folder), number_of(self.folder)
@@ -200,18 +201,22 @@ class Move(Copy):
 @action
 class Sync(Copy):
     delete: bool = False
+    exclude: str | None = None
 
     def intent(self, now: Reading, data: bytes) -> Intent:
         intent = super().intent(now, data)
-        # The command is about the contents of two folders.
-        intent.copies.pop(self.source, None)
+        intent.copies = {it: targets for it, targets in intent.copies.items() if self._covers(it, self.source)}
         if self.delete:
-            intent.deletes = now.within(self.target) - intent.targets - {self.target}
+            intent.deletes = {it for it in now.within(self.target) - intent.targets if self._covers(it, self.target)}
         return intent
+
+    def _covers(self, path: str, folder: str) -> bool:
+        names = path.removeprefix(folder).split("/")[1:]
+        return path != folder and not (self.exclude and fnmatch.filter(names, self.exclude))
 
     def perform(self, world: World, intent: Intent) -> None:
         flags = self._flags() | {"delete": self.delete, "include_origin_only": self.delete and self.origin_only}
-        world.quarry("sync", world.url(self.source), world.url(self.target), **flags)
+        world.quarry("sync", world.url(self.source), world.url(self.target), exclude=self.exclude, **flags)
 
 
 @action
@@ -253,7 +258,7 @@ class Prune(Action):
         for checkpoint in now.of_run(self.run):
             if self.keep_every and checkpoint.step % self.keep_every == 0 and checkpoint.lasts:
                 doomed -= checkpoint.files.keys()
-        return Intent(may_delete=doomed, is_prune=True)
+        return Intent(may_delete=doomed)
 
     def perform(self, world: World, intent: Intent) -> None:
         options = {"keep_every": self.keep_every, "include_origin_only": self.origin_only}
@@ -286,7 +291,7 @@ class Rewind(Action):
     def intent(self, now: Reading, data: bytes) -> Intent:
         later = {path for it, step in now.steps(self.run).items() if step > self.step for path in now.within(it)}
         markers = {it.marker for it in now.of_run(self.run) if it.step > self.step}
-        return Intent(deletes=markers, may_delete=later, is_prune=True)
+        return Intent(deletes=markers, may_delete=later)
 
     def perform(self, world: World, intent: Intent) -> None:
         if self.via == "python":

@@ -27,7 +27,7 @@ from losses.world import Space, is_within, key_of, place_of
 
 T = TypeVar("T")
 
-_RUNS = ["run2", "run/old", "run/step-1/eval", "r ü+%20#&=", "-run.", "2024/run"]
+_RUNS = ["run2", "run/old", "run/step-1/eval", "run/step-2/eval", "r ü+%20#&=", "-run.", "2024/run"]
 _FILES = ["model.pt", "model.pt", "logs/eval.json", "a b+%2F#ü", "w[0].bin", "w0.bin", "*", "__1_0.distcp", ".hidden"]
 _SAVES = ["writer", "writer", "callback", "url", "url", "url-replace", "url-ranks", "url-split"]
 _COPIES = ["command", "command", "fsspec", "fsspec-list", "fsspec-files", "gateway"]
@@ -56,13 +56,17 @@ class _Draws:
         self._runs = ["run", "run", self._any(*_RUNS)]
         self._names = self._random.sample(_FILES, 3)
         self._saves = self._random.sample(_SAVES, self._any(1, 2, 3))
+        self._copies = self._random.sample(_COPIES, 3)
+        self._skips = self._any(0, 0.5, 1, 1)
         self._outages = self._any(0, 0, 0, 0.2)
         self._steps: list[str] = []
-        """The folders that would have been steps at some time if no call had refused."""
+        """The folders that are likely to be steps."""
 
     def history(self) -> History:
         weights = {self._save: 5, self._write: 3, self._transfer: 7, self._delete: 1, self._manage: 5, self._idle: 2}
-        kinds = [self._save] * 2 + self._random.choices(list(weights), list(weights.values()), k=10)
+        # A loss often needs several calls of one kind, which even shares would rarely draw.
+        shares = [it * self._any(0.2, 1, 3) for it in weights.values()]
+        kinds = [self._save] * 3 + self._random.choices(list(weights), shares, k=9)
         return History(self._spaces["a"], self._spaces["b"], [self._disturb(kind()) for kind in kinds])
 
     def _any(self, *choices: T) -> T:
@@ -99,7 +103,7 @@ class _Draws:
     def _save(self) -> Action:
         run = "a/run"
         if self._steps:
-            run = dirname(self._step()) if self._chance(0.75) else self._run()
+            run = dirname(self._step()) if self._chance(0.65) else self._run()
         highest = max((number_of(it) for it in self._steps if dirname(it) == run), default=0)
         step = highest + 1 if self._chance(0.75) else self._any(0, 1, 2, 10)
         via, space = self._any(*self._saves), self._spaces[place_of(run)]
@@ -107,7 +111,7 @@ class _Draws:
             via = "url"
         stem = self._any("step_", "checkpoint-", "", "step-0") if "url" in via and self._chance(0.15) else "step-"
         save = Save(via, f"{run}/{stem}{step}", large=space.slow and self._chance(0.3))
-        if "url" not in via and space.origin and self._chance(0.6):
+        if "url" not in via and space.origin and self._chance(self._skips):
             save = replace(save, persist_every=2, ttl=self._chance(0.5))
         if via == "callback":
             save = replace(save, keep_last=self._any(None, 1, 2))
@@ -125,8 +129,9 @@ class _Draws:
 
     def _transfer(self) -> Action:
         step, run, name = self._step(), self._run(), self._any(*self._names, ".metadata", "__0_0.distcp")
-        kind = self._any(Copy, Copy, Move, Move, Move, Sync)
+        kind = self._any(Copy, Copy, Move, Move, Move, Sync, Sync)
         pairs = [(dirname(step), run)] * 2 + [(step, f"{run}/{basename(step)}"), (step, self._step())]
+        pairs.append((dirname(step), dirname(self._step())))
         if self._other_name(step) != step:
             pairs += [(it, self._other_name(it)) for it in (step, dirname(step))]
         if kind is not Sync:
@@ -135,17 +140,23 @@ class _Draws:
             pairs.append((f"{step}/{name}", f"{self._step()}/{name}"))
         source, target = self._any(*pairs)
         places = [place_of(source), place_of(target)]
-        if places == ["disk", "disk"] or (source == target and self._chance(0.9)):
+        root = source.removesuffix("/step-*")
+        if places == ["disk", "disk"] or (root == target and self._chance(0.95)):
             return self._transfer()
-        via = self._any(*_COPIES)
+        via = self._any(*self._copies)
         if kind is Sync or ("disk" in places and (kind is Move or via == "gateway")):
             via = "command"
         transfer = kind(via, source, target, origin_only=via == "command" and self._chance(0.6))
         if via != "gateway" and places[1] != "disk":
             transfer = replace(transfer, never=self._chance(0.1), ttl=self._chance(0.1))
-        root = source.removesuffix("/step-*")
-        self._steps += [target + it.removeprefix(root) for it in dict.fromkeys(self._steps) if is_within(it, root)]
-        return replace(transfer, delete=self._chance(0.7)) if kind is Sync else transfer
+        taken = [it for it in dict.fromkeys(self._steps) if is_within(it, root)]
+        if kind is Move and self._chance(0.7):
+            self._steps = [it for it in self._steps if it not in taken]
+        self._steps += [target + it.removeprefix(root) for it in taken]
+        if kind is Sync:
+            exclude = self._any(".metadata", "*.distcp", "step-2") if self._chance(0.25) else None
+            return replace(transfer, delete=self._chance(0.7), exclude=exclude)
+        return transfer
 
     def _delete(self) -> Action:
         step = self._step_in_cluster()

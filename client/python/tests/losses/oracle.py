@@ -48,8 +48,8 @@ class Intent:
     uploads: set[str] = field(default_factory=set)
     is_by_name: bool = False
     """The caller names what goes, so rule 3 does not apply."""
-    is_prune: bool = False
-    """Rule 3 also applies to the origin alone."""
+    is_replacement: bool = False
+    """The caller accepts that the origin lacks a step until its new save is uploaded."""
     has_ttl: bool = False
 
     @property
@@ -265,14 +265,17 @@ class Oracle:
         """Rule 3."""
         moved = {self._world.home(it) for it in intent.copies if intent.is_move}
         for old in self.lasting(self._before):
-            if place_of(old.run) == "disk" or moved & {self._world.home(it) for it in old.files}:
+            if place_of(old.run) == "disk":
                 continue
             # Another name of the same origin sees a new checkpoint only after its upload.
             home = self._world.home(old.run)
             left = [it for it in self.now.checkpoints.values() if self._world.home(it.run) == home]
+            left = [it for it in left if self._world.home(it.marker) not in moved]
+            if not left and self._world.home(old.marker) in moved:
+                continue
             if not any(it.lasts for it in left):
                 raise Finding(f"rule 3: {old.run} had {old.marker}, and now has no checkpoint that lasts")
-            if intent.is_prune and old.is_stored and not any(it.is_stored for it in left):
+            if old.is_stored and not intent.is_replacement and not any(it.is_stored for it in left):
                 raise Finding(f"rule 3: the origin of {old.run} had {old.marker}, and now has no checkpoint")
 
     def _check_work(self, intent: Intent) -> None:

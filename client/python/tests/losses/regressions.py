@@ -1,4 +1,7 @@
-"""The histories in which the search has found a loss, cut down to the steps that matter."""
+"""The histories in which the search has found a loss, cut down to the steps that matter.
+
+The seeds in the comments find these losses on release 539f8d53.
+"""
 
 from losses.actions import Clear, Copy, Move, Save, Wait
 from losses.draws import History
@@ -9,31 +12,29 @@ _UPLOADS = Space("x", overwrite=True)
 _TWO_STEPS = [Save("url", "a/run/step-1"), Save("url", "a/run/step-2")]
 
 REGRESSIONS = {
-    # Seed 409.
+    # Seed 2496.
     "a_move_puts_no_two_sources_on_one_target": History(
         _PLAIN, _PLAIN, [*_TWO_STEPS, Move("fsspec-list", "a/run/step-*", "a/run2")]
     ),
-    # Seed 1343.
+    # Seed 348.
     "a_move_between_two_names_of_one_file_keeps_it": History(
         Space("x"), Space("x"), [Save("url", "b/run/step-1"), Wait(), Clear("b"), Move("gateway", "a/run", "b/run")]
     ),
-    # Seed 300.
+    # Seed 45.
     "a_step_outlives_its_ttl_until_it_has_arrived": History(
         Space("x", ttl=True, slow=True), _PLAIN, [Save("writer", "a/run/step-2", persist_every=2, large=True)]
     ),
     # Seed 5.
     "a_save_without_collectives_is_not_taken_for_none": History(_PLAIN, _PLAIN, [Save("url-ranks", "a/run/step-1")]),
-    # Seed 3.
+    # Seed 1.
     "a_save_into_subfolders_is_not_taken_for_none": History(_PLAIN, _PLAIN, [Save("url-split", "a/run/step-1")]),
-    # Seed 32.
     "a_list_of_folders_is_not_skipped": History(_PLAIN, _PLAIN, [*_TWO_STEPS, Move("fsspec-list", "a/run", "b/run")]),
-    # Seed 100.
     "a_copy_puts_no_two_sources_on_one_target": History(
         _PLAIN,
         _PLAIN,
         [Save("writer", "a/run/step-1"), Save("writer", "a/run/step-2"), Copy("fsspec-list", "a/run/step-*", "b/run")],
     ),
-    # Seed 22.
+    # Seed 237.
     "a_run_does_not_silently_move_to_where_it_expires": History(
         _PLAIN, Space(ttl=True), [*_TWO_STEPS, Move("fsspec", "a/run", "b/run")]
     ),

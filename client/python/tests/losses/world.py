@@ -157,7 +157,9 @@ class World:
         assert "panicked" not in ended.stderr, ended.stderr
         if ended.returncode:
             raise CommandError(ended.returncode, ended.stderr)
-        for note in ended.stderr.splitlines():
+        # A rewind names the folders that stay in its report.
+        kept = [it for it in ended.stdout.splitlines() if "rewind" in arguments and ": kept: " in it]
+        for note in ended.stderr.splitlines() + kept:
             if not note.endswith("already had the same bytes"):
                 warnings.warn(note, RuntimeWarning, stacklevel=1)
         return ended.stdout
