@@ -612,7 +612,19 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
     send_with_mutants(shard, "/quarry.v1.Objects/NameObjects", &name, seed).await;
     let list_named = v1::ListNamedRequest { marker: Some(keys("k")), offset: 1 };
     send_with_mutants(shard, "/quarry.v1.Objects/ListNamed", &list_named, seed).await;
-    let persist = v1::PersistNamedRequest { shard: SHARD, namespace, objects: named, restart: true, awaited: true };
+    let keeper = v1::Keeper { namespace, marker: named.first().cloned(), revision: 1 };
+    send_with_mutants(shard, "/quarry.v1.Objects/CheckKeeper", &keeper, seed).await;
+    let keep =
+        v1::KeepNamedRequest { shard: SHARD, namespace, objects: named, keeper: Some(keeper), missing_counts: true };
+    send_with_mutants(shard, "/quarry.v1.Objects/KeepNamed", &keep, seed).await;
+    let persist = v1::PersistNamedRequest {
+        shard: SHARD,
+        namespace,
+        objects: keep.objects,
+        restart: true,
+        awaited: true,
+        keeper: keep.keeper,
+    };
     send_with_mutants(shard, "/quarry.v1.Objects/PersistNamed", &persist, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/CountPuts", &list, seed).await;
     // The session has no pages, so only a length of 0 could publish it.

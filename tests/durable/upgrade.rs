@@ -1,14 +1,15 @@
-//! The steps to state versions 7 to 10.
+//! The steps to state versions 7 to 11.
 //!
-//! The ignored tests run a release of version 6, 7, 8 or 9 beside this build. `QUARRY_OLD_BINARIES`,
-//! `QUARRY_DURABLE_BINARIES`, `QUARRY_OBJECTS_BINARIES` and `QUARRY_COLD_BINARIES` name the folders of their `quarry`
-//! and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
+//! The ignored tests run a release of one of the versions 6 to 10 beside this build. The variables in `Build::binary` name
+//! the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
 
 use crate::{
     restores::{path, restore, wait_for_orphans},
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
-use quarry_client::{DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectsSpec, Options};
+use quarry_client::{
+    DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectOptions, ObjectsSpec, Options, Run, UploadMode,
+};
 use quarry_local::built_binary;
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
@@ -38,6 +39,8 @@ enum Build {
     Objects,
     /// State version 9.
     Cold,
+    /// State version 10.
+    Tier,
     New,
 }
 
@@ -49,6 +52,7 @@ impl Build {
             Self::Durable => in_folder("QUARRY_DURABLE_BINARIES"),
             Self::Objects => in_folder("QUARRY_OBJECTS_BINARIES"),
             Self::Cold => in_folder("QUARRY_COLD_BINARIES"),
+            Self::Tier => in_folder("QUARRY_TIER_BINARIES"),
             Self::New => built_binary().unwrap().with_file_name(name),
         }
     }
@@ -319,8 +323,8 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
         installation.restart(&mut cluster, member, Build::New).await;
     }
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 10);
-    // Enough entries for a snapshot of version 10, which the restart reads.
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+    // Enough entries for a snapshot of version 11, which the restart reads.
     for number in 180..240 {
         put_all(&values, number..number + 1, BYTES).await;
     }
@@ -332,7 +336,7 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Objects);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 5").await;
+    wait_for_log(&cluster, first, "found storage version 6").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -421,7 +425,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     cluster.wait_recovered(TIMEOUT).await.unwrap();
     let health = Build::New.run(&cluster, "raft-admin", &["health"]).await;
     assert!(health.stderr.contains("objects keep no digests"), "{health:?}");
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 10);
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
 
     // An upload that is open across the upgrade names its older parts by their checksums.
     parts.push(upload.put_part(4, "new").await.unwrap().choice());
@@ -441,7 +445,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Cold);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 5").await;
+    wait_for_log(&cluster, first, "found storage version 6").await;
 
     // A backup of version 9 keeps its version.
     installation.install(Build::New);
@@ -449,4 +453,68 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     assert_eq!(client.objects("saved").await.unwrap().get("3/0").await.unwrap().unwrap(), "3/0");
     assert_eq!(cluster.status(first).await.unwrap().state_version, 9);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_upgrade() {
+    let (installation, mut cluster) = Installation::start(Build::Tier, 3).await;
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    let spec = ObjectsSpec::new("saved").origin("folder://saved".parse().unwrap());
+    let objects = client.create_objects(spec.upload(UploadMode::Manual).ttl(Duration::from_secs(3600))).await.unwrap();
+    let digests = Digests::new().with(DigestKind::Md5, &[7; 16]);
+    // A step has enough entries for a snapshot, which the next build reads.
+    let save = async |step: u32| {
+        let mut parts = Vec::new();
+        for key in (0..20).map(|number| format!("{step}/{number}")) {
+            let part = objects.put_with(&key, key.clone(), digests.clone()).await.unwrap();
+            parts.push((part.key, part.version.unwrap()));
+        }
+        objects.with_options(ObjectOptions::new().after(parts)).put(format!("{step}/.metadata"), "").await.unwrap().key
+    };
+    let upload = async |marker| objects.persist(&[marker], TIMEOUT).await.remove(0).unwrap();
+    let saved_before = save(0).await;
+    let first = Member::Meta(1);
+    for (step, build) in (1..).zip([Build::New, Build::Tier, Build::New]) {
+        for member in [first, FIRST] {
+            installation.restart(&mut cluster, member, build).await;
+        }
+        cluster.wait_recovered(TIMEOUT).await.unwrap();
+        transfer_all(&cluster, first).await;
+        upload(save(step).await).await;
+        let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
+        assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
+    }
+    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
+    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
+    let backup = path(&cluster, "backup");
+    Build::Tier.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    for member in [Member::Meta(2), Member::Meta(3), SECOND, THIRD] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+
+    upload(saved_before).await;
+    upload(save(4).await).await;
+    installation.restart(&mut cluster, first, Build::New).await;
+    transfer_all(&cluster, first).await;
+    let copy = Build::Tier
+        .run(&cluster, "quarry", &["cp", "-r", "quarry://saved/0", "quarry://saved/5", "--wait-origin"])
+        .await;
+    assert!(copy.succeeded(), "{copy:?}");
+    let steps = Run::new(objects.clone(), "").unwrap().steps().await.unwrap().checkpoints;
+    assert_eq!(steps.iter().filter(|it| it.in_origin).count(), 6, "{steps:?}");
+    cluster.assert_converged().await;
+
+    cluster.kill(first, Signal::TERM).await.unwrap();
+    installation.install(Build::Tier);
+    cluster.restart(first).unwrap();
+    wait_for_log(&cluster, first, "found storage version 6").await;
+
+    installation.install(Build::New);
+    restore(&mut cluster, &[&backup]).await;
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    assert_eq!(client.objects("saved").await.unwrap().get("3/0").await.unwrap().unwrap(), "3/0");
+    assert_eq!(cluster.status(first).await.unwrap().state_version, 10);
 }

@@ -173,6 +173,7 @@ impl ObjectOptions {
     }
 
     /// Frees the object's pages this long after the put, 1 ms to 30 days, even if it is not uploaded by then.
+    /// Only a [marker](Self::after) whose upload is due postpones that, for itself and the objects that it names.
     pub const fn ttl(mut self, hold: Duration) -> Self {
         self.hold = Some(hold);
         self
@@ -185,7 +186,8 @@ impl ObjectOptions {
 
     /// Makes the object a marker, which is uploaded only after these objects of its namespace: at most
     /// [`NAMED_MAX`](crate::NAMED_MAX). Once its own upload is due, the cluster persists them. If one is missing,
-    /// replaced or cannot be uploaded, the marker is `failed`, and its detail names that object.
+    /// replaced or cannot be uploaded, the marker is `failed`, and its detail names that object. If one has already
+    /// expired, the put fails with [`ObjectError::Expired`].
     pub fn after(mut self, objects: impl IntoIterator<Item = (ObjectKey, Version)>) -> Self {
         self.after = objects.into_iter().collect();
         self

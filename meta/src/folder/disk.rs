@@ -24,7 +24,9 @@ pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;
 pub(crate) const STORAGE_VERSION_COLD: u32 = 4;
 /// The same for state version 10.
 pub(crate) const STORAGE_VERSION_DIGESTS: u32 = 5;
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_DIGESTS;
+/// The same for state version 11.
+pub(crate) const STORAGE_VERSION_KEEPS: u32 = 6;
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_KEEPS;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";

@@ -1,11 +1,11 @@
 //! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, 9 frees evicted cold slabs at
-//! once, and 10 keeps the digests of objects.
+//! once, 10 keeps the digests of objects, and 11 lets due markers suspend TTLs.
 //!
 //! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
 //! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
 //!
-//! No namespace triggers version 9 or 10. A new cluster enters the newest at bootstrap, and an existing one on an
+//! No namespace triggers version 9 or later. A new cluster enters the newest at bootstrap, and an existing one on an
 //! administrator's command.
 //!
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
@@ -21,8 +21,8 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_OBJECTS, SNAPSHOT_VERSION,
-    Shard,
+    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS, SNAPSHOT_OBJECTS,
+    SNAPSHOT_VERSION, Shard,
     directory::{DirectoryCommand, MemberChange},
     shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
@@ -58,6 +58,7 @@ pub(crate) enum Feature {
     Objects,
     ColdEviction,
     Digests,
+    Keeps,
 }
 
 impl Feature {
@@ -67,6 +68,7 @@ impl Feature {
             Self::Objects => SNAPSHOT_OBJECTS as u32,
             Self::ColdEviction => SNAPSHOT_COLD as u32,
             Self::Digests => SNAPSHOT_DIGESTS as u32,
+            Self::Keeps => SNAPSHOT_KEEPS as u32,
         }
     }
 
@@ -76,6 +78,7 @@ impl Feature {
             Self::Objects => disk::STORAGE_VERSION_OBJECTS,
             Self::ColdEviction => disk::STORAGE_VERSION_COLD,
             Self::Digests => disk::STORAGE_VERSION_DIGESTS,
+            Self::Keeps => disk::STORAGE_VERSION_KEEPS,
         }
     }
 
@@ -85,6 +88,7 @@ impl Feature {
             Self::Objects => "objects",
             Self::ColdEviction => "fast evictions",
             Self::Digests => "the digests of objects",
+            Self::Keeps => "TTLs that wait for markers",
         }
     }
 }
@@ -98,7 +102,7 @@ struct Step {
 }
 
 /// Oldest first. An earlier build may have raised the directory to version 9, and stopped before the shards followed.
-const STEPS: [Step; 2] = [
+const STEPS: [Step; 3] = [
     Step {
         feature: Feature::ColdEviction,
         in_directory: Directory::has_version_9,
@@ -110,6 +114,12 @@ const STEPS: [Step; 2] = [
         in_directory: Directory::has_version_10,
         in_shard: Shard::has_version_10,
         enable: || ShardCommand::EnableVersion10,
+    },
+    Step {
+        feature: Feature::Keeps,
+        in_directory: Directory::has_version_11,
+        in_shard: Shard::has_version_11,
+        enable: || ShardCommand::EnableVersion11,
     },
 ];
 
@@ -168,9 +178,9 @@ impl Upgrader {
     /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
-        if !self.groups.directory.read(Directory::has_version_10) {
-            self.enter(Feature::Digests, deadline).await?;
-            self.groups.directory.propose(DirectoryCommand::EnableVersion10, deadline).await?;
+        if !self.groups.directory.read(Directory::has_version_11) {
+            self.enter(Feature::Keeps, deadline).await?;
+            self.groups.directory.propose(DirectoryCommand::EnableVersion11, deadline).await?;
         }
         Ok(())
     }
@@ -178,7 +188,7 @@ impl Upgrader {
     /// Waits until the local replicas of all shards have the newest state version.
     pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
         for shard in self.groups.shards.iter() {
-            if !shard.hosted.wait_for(deadline, Shard::has_version_10).await {
+            if !shard.hosted.wait_for(deadline, Shard::has_version_11).await {
                 let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
                 return Err(refusals::not_ready(why, refusals::RETRY));
             }
@@ -336,8 +346,8 @@ pub(crate) fn entered_version(groups: &Groups) -> u32 {
 
 /// Whether every local replica has the newest state version.
 pub(crate) fn is_finished(groups: &Groups) -> bool {
-    groups.directory.read(Directory::has_version_10)
-        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_10))
+    groups.directory.read(Directory::has_version_11)
+        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_11))
 }
 
 fn is_durable_enabled(shard: &HostedShard) -> bool {

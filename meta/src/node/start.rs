@@ -19,7 +19,7 @@ use crate::{
         leadership::Leaderships,
         upgrade::{INITIAL_VERSIONS, Upgrader},
     },
-    objects::{Markers, Origins, Uploader, run_journal_evictor},
+    objects::{Keeps, Leaders, Markers, Origins, Uploader, run_journal_evictor},
     replica::{
         feed,
         hosted::Hosted,
@@ -178,7 +178,8 @@ impl MetaNode {
         ));
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
         let origins = Arc::new(Origins::new(Arc::clone(&config), objects, Arc::clone(&groups), Arc::clone(&liveness)));
-        spawn_object_tasks(&config, objects, &groups, &origins, &journals, &upgrader, &mut tasks);
+        let keeps = Keeps { groups: Arc::clone(&groups), leaders: Arc::new(Leaders::new(Arc::clone(&config))) };
+        spawn_object_tasks(&keeps, objects, &groups, &origins, &journals, &upgrader, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),
             Arc::clone(&groups),
@@ -206,6 +207,7 @@ impl MetaNode {
             upgrader: Arc::clone(&upgrader),
             origins,
             journals,
+            keeps,
             reservations: parking_lot::Mutex::default(),
             #[expect(clippy::disallowed_methods, reason = "a reader must not be able to derive the secret")]
             mark_secret: rand::random(),
@@ -360,9 +362,9 @@ fn spawn_copy_tasks(
     }
 }
 
-/// Starts the checks of origins, the eviction of uploaded objects, and an uploader for every shard.
+/// Starts the checks of origins, the eviction of uploaded objects, and every shard's uploads and releases.
 fn spawn_object_tasks(
-    meta: &Arc<MetaConfig>,
+    keeps: &Keeps,
     config: ObjectsConfig,
     groups: &Arc<Groups>,
     origins: &Arc<Origins>,
@@ -372,12 +374,13 @@ fn spawn_object_tasks(
 ) {
     tasks.spawn(Arc::clone(origins).run());
     tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
-    let markers = Arc::new(Markers::new(Arc::clone(meta), Arc::clone(groups)));
+    let markers = Arc::new(Markers { groups: Arc::clone(groups), leaders: Arc::clone(&keeps.leaders) });
     for index in 0..groups.shards.len() {
         let groups = Arc::clone(groups);
         let origins = Arc::clone(origins);
         let upgrader = Arc::clone(upgrader);
         tasks.spawn(Uploader { config, groups, origins, markers: Arc::clone(&markers), upgrader, index }.run());
+        tasks.spawn(keeps.clone().run(index));
     }
 }
 

@@ -8,28 +8,30 @@ use super::{
     attempt::Attempt,
     error::{RETRY, RETRY_SLOW},
     io::AttemptIo,
+    keeps::{add_keeper, by_shard, keeper_message},
+    leaders::Leaders,
     queue::{Outcome, Start},
 };
-use crate::{config::MetaConfig, groups::Groups, metrics, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
+use crate::{groups::Groups, metrics, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
-use parking_lot::Mutex;
 use quarry_meta_state::{
     Shard,
-    shard::objects::{Detail, NamedStatus, ObjectCommand, ObjectRecord, UploadEnd},
+    shard::objects::{Detail, Keeper, NamedStatus, ObjectCommand, ObjectRecord, UploadEnd},
 };
 use quarry_proto::{
     refusal::Refusal,
     rpc,
-    v1::{self, persist_named_reply::Outcome as Reported},
+    v1::{
+        self,
+        persist_named_reply::{Outcome as Reported, Uploaded},
+    },
 };
-use quarry_trust::{Dialer, Expect};
 use quarry_wire::{
-    ids::{NamespaceId, NodeId},
-    object::{NAMED_MAX, NAMED_PER_CALL_MAX, Named, OBJECTS_PER_CALL_MAX, UploadState},
+    ids::NamespaceId,
+    object::{NAMED_PER_CALL_MAX, Named, OBJECTS_PER_CALL_MAX, UploadState},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout_at};
-use tonic::transport::Channel;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 /// The pause between rounds is a quarter of the wait so far, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -39,26 +41,22 @@ const DETAIL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a shard treats the named objects.
 #[derive(Clone, Copy)]
-pub(crate) struct Urge {
+pub(crate) struct Urge<'a> {
     /// Failed and conflicting objects start again, as after a persist.
     pub(crate) restart: bool,
     /// A caller waits for the marker.
     pub(crate) is_awaited: bool,
+    /// Keeps the objects that the put or persist of the marker has not reached.
+    pub(crate) keeper: Option<&'a Keeper>,
 }
 
 /// Runs the rounds of all markers that this node leads.
 pub(crate) struct Markers {
-    config: Arc<MetaConfig>,
-    groups: Arc<Groups>,
-    /// The connections to other meta nodes, with their addresses.
-    channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) leaders: Arc<Leaders>,
 }
 
 impl Markers {
-    pub(crate) fn new(config: Arc<MetaConfig>, groups: Arc<Groups>) -> Self {
-        Self { config, groups, channels: Mutex::default() }
-    }
-
     /// Runs a round, and then `attempt` if the origin has all named objects.
     pub(super) async fn run<I: AttemptIo>(&self, attempt: &Attempt<'_, I>, start: &Start, is_awaited: bool) -> Outcome {
         let dropped = Outcome::Dropped { hold: RETRY.delay(start.retries) };
@@ -66,7 +64,14 @@ impl Markers {
         let began = Instant::now();
         // Later rounds leave a failed object alone, so that it fails the marker.
         let restart = start.retries == 0 && record.state() == Some(UploadState::Pending);
-        let (end, outcome) = match self.round(&record, Urge { restart, is_awaited }).await {
+        let Ok(shard) = self.groups.shard(attempt.shard) else { return dropped };
+        let keeper = record.keeper();
+        let mut status = self.round(&record, Urge { restart, is_awaited, keeper: keeper.as_ref() }).await;
+        if let Some(page) = shard.hosted.read(|state| state.lost_page(&record.id)) {
+            status = status.and(NamedStatus::Hopeless(Detail::new(format!("page {page} is lost"))));
+        }
+        let is_hopeless = matches!(status, NamedStatus::Hopeless(_)) && shard.hosted.read(Shard::has_version_11);
+        let (end, outcome) = match status {
             NamedStatus::Uploaded => {
                 return match attempt.run(start).await {
                     // In an outage the queue would probe with a few markers, which might all be waiting.
@@ -74,13 +79,19 @@ impl Markers {
                     outcome => outcome,
                 };
             }
-            NamedStatus::Broken(detail) => {
+            NamedStatus::Broken(detail) | NamedStatus::Hopeless(detail) => {
                 // The commit of an earlier attempt may have landed before the part was deleted.
                 if record.may_be_in_origin() && attempt.concludes_if_uploaded().await {
                     return Outcome::Done;
                 }
                 metrics::objects::attempted(attempt.shard, "failed", 1);
-                (UploadEnd::Failed { after: RETRY_SLOW, detail }, Outcome::Done)
+                let after = RETRY_SLOW;
+                let end = if is_hopeless {
+                    UploadEnd::Hopeless { after, detail }
+                } else {
+                    UploadEnd::Failed { after, detail }
+                };
+                (end, Outcome::Done)
             }
             NamedStatus::Waiting(detail) => {
                 let Some(now) = attempt.io.log_now() else { return dropped };
@@ -100,19 +111,10 @@ impl Markers {
         }
     }
 
-    async fn round(&self, record: &ObjectRecord, urge: Urge) -> NamedStatus {
+    async fn round(&self, record: &ObjectRecord, urge: Urge<'_>) -> NamedStatus {
         let namespace = record.id.namespace;
-        let count = self.groups.shard_count();
-        let mut by_shard = vec![Vec::new(); self.groups.shards.len()];
-        for offset in (0..NAMED_MAX).step_by(NAMED_PER_CALL_MAX) {
-            if record.extras.named.starting_at(offset).next().is_none() {
-                break;
-            }
-            for named in record.extras.named.starting_at(offset).take(NAMED_PER_CALL_MAX) {
-                by_shard[named.0.shard(namespace, count).0 as usize - 1].push(named.clone());
-            }
-            tokio::task::yield_now().await;
-        }
+        let names: Vec<Named> = record.extras.named.starting_at(0).cloned().collect();
+        let by_shard = by_shard(&self.groups, namespace, &names).await;
         let mut calls = Vec::new();
         for (shard, names) in self.groups.shards.iter().zip(&by_shard) {
             calls.push(self.ask_all(shard, namespace, names, urge));
@@ -120,7 +122,13 @@ impl Markers {
         join_all(calls).await.into_iter().fold(NamedStatus::Uploaded, NamedStatus::and)
     }
 
-    async fn ask_all(&self, shard: &HostedShard, namespace: NamespaceId, names: &[Named], urge: Urge) -> NamedStatus {
+    async fn ask_all(
+        &self,
+        shard: &HostedShard,
+        namespace: NamespaceId,
+        names: &[Named],
+        urge: Urge<'_>,
+    ) -> NamedStatus {
         let mut status = NamedStatus::Uploaded;
         for names in names.chunks(NAMED_PER_CALL_MAX) {
             match self.ask(shard, namespace, names, urge).await {
@@ -139,46 +147,28 @@ impl Markers {
         shard: &HostedShard,
         namespace: NamespaceId,
         names: &[Named],
-        urge: Urge,
+        urge: Urge<'_>,
     ) -> Result<NamedStatus, String> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let (leader, address) = shard.hosted.group.status().leader.ok_or("it has no known leader")?;
-        let leader = NodeId(leader.0);
-        if leader == self.config.node {
-            return persist_named(shard, namespace, names, urge, deadline).await.map_err(|it| it.to_string());
-        }
-        let call = rpc::persist_named(&v1::PersistNamedRequest {
-            shard: shard.id.0,
-            namespace: namespace.0,
-            objects: names.iter().map(Into::into).collect(),
-            restart: urge.restart,
-            awaited: urge.is_awaited,
-        });
-        let reply = call.send(self.channel(leader, address)?, Some(Instant::now() + PROPOSAL_TIMEOUT));
-        let why = match timeout_at(deadline, reply).await {
-            Ok(Ok(reply)) => match reply.outcome {
-                Some(Reported::Uploaded(_)) => return Ok(NamedStatus::Uploaded),
-                Some(Reported::Waiting(text)) => return Ok(NamedStatus::Waiting(Detail::new(text))),
-                Some(Reported::Broken(text)) => return Ok(NamedStatus::Broken(Detail::new(text))),
-                None => "the reply has no outcome".to_owned(),
-            },
-            Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => format!("{leader} did not answer in time"),
+        let remote = |channel| async move {
+            let call = rpc::persist_named(&v1::PersistNamedRequest {
+                shard: shard.id.0,
+                namespace: namespace.0,
+                objects: names.iter().map(Into::into).collect(),
+                restart: urge.restart,
+                awaited: urge.is_awaited,
+                keeper: urge.keeper.map(keeper_message),
+            });
+            call.send(channel, Some(deadline)).await
         };
-        // The connection may be dead, or authenticated by a certificate that has since been replaced.
-        self.channels.lock().remove(&leader);
-        Err(why)
-    }
-
-    fn channel(&self, node: NodeId, address: String) -> Result<Channel, String> {
-        let mut channels = self.channels.lock();
-        if let Some((_, channel)) = channels.get(&node).filter(|(known, _)| *known == address) {
-            return Ok(channel.clone());
-        }
-        let dialer = Dialer::new(&self.config.trust, Expect::meta(node), &address);
-        let channel = dialer.map_err(|error| error.to_string())?.connect_lazy();
-        channels.insert(node, (address, channel.clone()));
-        Ok(channel)
+        let local = persist_named(shard, namespace, names, urge, deadline);
+        let reply = self.leaders.call(shard, local, remote, deadline).await?;
+        Ok(match reply.outcome.ok_or("the reply has no outcome")? {
+            Reported::Uploaded(_) => NamedStatus::Uploaded,
+            Reported::Waiting(text) => NamedStatus::Waiting(Detail::new(text)),
+            Reported::Broken(text) if reply.hopeless => NamedStatus::Hopeless(Detail::new(text)),
+            Reported::Broken(text) => NamedStatus::Broken(Detail::new(text)),
+        })
     }
 }
 
@@ -187,10 +177,13 @@ pub(crate) async fn persist_named(
     shard: &HostedShard,
     namespace: NamespaceId,
     names: &[Named],
-    urge: Urge,
+    urge: Urge<'_>,
     deadline: Instant,
-) -> Result<NamedStatus, Refusal> {
+) -> Result<v1::PersistNamedReply, Refusal> {
     shard.check_history(namespace)?;
+    if let Some(keeper) = urge.keeper {
+        add_keeper(shard, keeper, names, deadline).await?;
+    }
     let judge = |state: &Shard, _| state.judge_named(namespace, names, urge.restart);
     let (status, stopped) = shard.hosted.read_linearized(deadline, judge).await?;
     if urge.is_awaited && status != NamedStatus::Uploaded {
@@ -204,5 +197,11 @@ pub(crate) async fn persist_named(
     if !stopped.is_empty() {
         shard.objects.request(stopped);
     }
-    Ok(status)
+    let hopeless = matches!(status, NamedStatus::Hopeless(_));
+    let outcome = match status {
+        NamedStatus::Uploaded => Reported::Uploaded(Uploaded {}),
+        NamedStatus::Waiting(detail) => Reported::Waiting(detail.as_str().to_owned()),
+        NamedStatus::Broken(detail) | NamedStatus::Hopeless(detail) => Reported::Broken(detail.as_str().to_owned()),
+    };
+    Ok(v1::PersistNamedReply { outcome: Some(outcome), hopeless })
 }

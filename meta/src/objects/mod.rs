@@ -8,6 +8,8 @@
 //! | `queue` | which due objects get an attempt |
 //! | `attempt` | the steps for one object |
 //! | `markers` | waiting for the objects that a marker names |
+//! | `keeps` | suspending their holds meanwhile |
+//! | `leaders` | calls to the leaders of their shards |
 //! | `io` | the effects of those steps |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
@@ -29,6 +31,8 @@ mod folders;
 mod identity;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod io;
+mod keeps;
+mod leaders;
 mod markers;
 mod origins;
 mod queue;
@@ -36,6 +40,8 @@ mod staging;
 
 pub(crate) use error::{Cause, OriginError};
 pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
+pub(crate) use keeps::{KeepTerms, Keeps, check_keeper, keep_named};
+pub(crate) use leaders::Leaders;
 pub(crate) use markers::{Markers, Urge, persist_named};
 pub(crate) use origins::Origins;
 

@@ -4,7 +4,7 @@
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
-//! which may be unused, and its own. Version 10 appends its fields to the layout of version 9.
+//! which may be unused, and its own. Versions 10 and 11 each append their fields to the layout before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -18,7 +18,9 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
 /// replicate. `docs/internals/formats.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_DIGESTS;
+pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_KEEPS;
+/// The version of a state in which a due marker keeps objects beyond their holds.
+pub const SNAPSHOT_KEEPS: u16 = 11;
 /// The version of a state that keeps the digests of objects, and names parts by their attempts.
 pub const SNAPSHOT_DIGESTS: u16 = 10;
 /// The version of a state that evicts cold slabs without waiting for the lease horizon.
@@ -61,6 +63,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Cold: DeserializeOwned;
     /// The fields that version 10 appends to the layout of version 9.
     type Version10: DeserializeOwned;
+    /// The fields that version 11 appends to the layout of version 10.
+    type Version11: Serialize + DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
@@ -76,6 +80,11 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn extension_10(&self) -> Option<impl Serialize>;
 
     fn extended_10(self, fields: Self::Version10) -> Self;
+
+    /// The fields of version 11, if the state has that version. It then has version 10 too.
+    fn extension_11(&self) -> Option<Self::Version11>;
+
+    fn extended_11(self, fields: Self::Version11) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -126,7 +135,9 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     sink.out.write_all(&MAGIC)?;
     let cold = state.cold_extension();
     let fields_10 = state.extension_10();
+    let fields_11 = state.extension_11();
     let version = match (&cold, state.extensions()) {
+        (Some(_), _) if fields_11.is_some() => SNAPSHOT_KEEPS,
         (Some(_), _) if fields_10.is_some() => SNAPSHOT_DIGESTS,
         (Some(_), _) => SNAPSHOT_COLD,
         (None, (None, _)) => SNAPSHOT_BASE,
@@ -144,6 +155,8 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
         }
     };
     let append = |()| fields_10.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, &mut sink));
+    let written = written.and_then(append);
+    let append = |()| fields_11.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, &mut sink));
     let written = written.and_then(append);
     if let Some(error) = sink.failed {
         return Err(error);
@@ -187,8 +200,11 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         SNAPSHOT_OBJECTS => Deserialize::deserialize(&mut decoder)
             .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
         SNAPSHOT_COLD => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
-        _ => Deserialize::deserialize(&mut decoder)
+        SNAPSHOT_DIGESTS => Deserialize::deserialize(&mut decoder)
             .map(|(state, cold, fields)| T::cold_extended(state, cold).extended_10(fields)),
+        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11)| {
+            T::cold_extended(state, cold).extended_10(fields_10).extended_11(fields_11)
+        }),
     };
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));

@@ -19,6 +19,8 @@ mod drain;
 mod durable;
 pub mod history;
 #[cfg(test)]
+mod keep;
+#[cfg(test)]
 mod keys;
 #[cfg(test)]
 mod lease;

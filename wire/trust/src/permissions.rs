@@ -95,6 +95,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Objects/NameObjects", &[Writer]),
     ("/quarry.v1.Objects/ListNamed", &[Reader, Writer]),
     ("/quarry.v1.Objects/PersistNamed", &[Meta]),
+    ("/quarry.v1.Objects/KeepNamed", &[Meta]),
+    ("/quarry.v1.Objects/CheckKeeper", &[Meta]),
     ("/quarry.v1.Objects/CountPuts", &[Reader, Writer]),
     ("/quarry.v1.Objects/OpenObjects", &[Writer]),
     ("/quarry.v1.Objects/PublishObjects", &[Writer]),

@@ -27,14 +27,20 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _},
+    time::Instant,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 #[expect(clippy::cast_possible_truncation, reason = "a page has less than 4 MiB")]
 const PAGE_BYTES: usize = PAGE_PAYLOAD_BYTES as usize;
 /// The buffer starts with this size, so that a small object takes little memory.
 const BUFFER_BYTES_FIRST: usize = 64 << 10;
+/// A marker whose put takes longer sends its list again, because a named object may have expired meanwhile.
+const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// A put in progress; see [`Objects::create`]. The object appears, whole, with [`finish`](Self::finish).
 ///
@@ -53,6 +59,7 @@ pub struct ObjectWriter {
     /// Set during a write. If it stays set, that write took an unknown part of its bytes.
     is_interrupted: bool,
     has_numbered_pages: AtomicBool,
+    opened_at: Instant,
 }
 
 impl ObjectWriter {
@@ -70,6 +77,7 @@ impl ObjectWriter {
         let halt = Arc::clone(&pages.halt);
         let keeper = pages.session.keep(move |error| halt.fail(error));
         Box::pin(markers::store(&pages.session, &options.after, objects.limit()?)).await?;
+        let opened_at = Instant::now();
         // A put of one page holds no journal room while it waits, so it skips the reservation.
         let reserved = length.filter(|length| *length > PAGE_PAYLOAD_BYTES);
         if let Some(length) = reserved {
@@ -85,6 +93,7 @@ impl ObjectWriter {
             next: 0,
             is_interrupted: false,
             has_numbered_pages: AtomicBool::new(false),
+            opened_at,
         })
     }
 
@@ -99,6 +108,7 @@ impl ObjectWriter {
             next: 0,
             is_interrupted: false,
             has_numbered_pages: AtomicBool::new(false),
+            opened_at: Instant::now(),
         }
     }
 
@@ -255,6 +265,9 @@ impl ObjectWriter {
         let limit = self.usable()?;
         let (length, checksum) = self.drain().await?;
         drop(self.reporter.take());
+        if self.opened_at.elapsed() > RECHECK_AFTER {
+            Box::pin(markers::store(&self.pages.session, &self.objects.options.after, limit)).await?;
+        }
         let result = self.pages.session.publish(length, checksum, &digests, limit).await;
         let result = result.map_err(|error| self.objects.after_publish(error));
         // Do not abort after `Indeterminate` either: that publish may still succeed.

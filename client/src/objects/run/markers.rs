@@ -13,7 +13,7 @@ use crate::{
 use quarry_proto::{objects, rpc, v1};
 use quarry_wire::{
     ids::ShardId,
-    object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, Named, ObjectKey, named_bytes},
+    object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, Named, ObjectKey, UploadState, named_bytes},
     version::Version,
 };
 
@@ -38,7 +38,7 @@ pub(crate) fn check(names: &[Named]) -> Result<(), ObjectError> {
     unwritable.map_or(Ok(()), |(key, _)| Err(ObjectError::invalid("after", "objects that Quarry wrote", key)))
 }
 
-/// Sends the list of an open session.
+/// Sends the list of an open session, and fails if a named object has expired. Idempotent.
 pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: TimeLimit) -> Result<(), ObjectError> {
     let mut offset = 0;
     while !names.is_empty() {
@@ -52,7 +52,12 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
                 .call_leader(shard.0, rpc::name_objects(&request).if_unknown(unimplemented), limit.step())
                 .await
         };
-        if session.shards.routed(&session.key, call).await?.ended {
+        let reply = session.shards.routed(&session.key, call).await?;
+        if let Some(key) = reply.expired {
+            let key = ObjectKey::new(key).map_err(|it| untrusted(&it.to_string()))?;
+            return Err(ObjectError::Expired { key, state: UploadState::Expired });
+        }
+        if reply.ended {
             return Err(session.ended());
         }
         (names, offset) = (rest, offset + count(batch));

@@ -143,7 +143,7 @@ pub(crate) async fn bootstrap(
     for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
     }
-    if groups.directory.read(Directory::has_version_10) {
+    if groups.directory.read(Directory::has_version_11) {
         upgrader.wait_until_finished(deadline).await?;
     }
     leaderships.balance_new_cluster(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;

@@ -3,22 +3,18 @@
 use super::{ObjectsService, records::check_version_9, refused, sessions::propose_for_session};
 use crate::{
     calls::refusals,
-    objects::{Urge, persist_named},
+    objects::{KeepTerms, Urge, check_keeper, keep_named, persist_named},
+    shard::HostedShard,
 };
 use quarry_meta_state::{
     Shard,
-    shard::objects::{NameList, NamedStatus, ObjectCommand, ObjectRefusal},
+    shard::objects::{Keeper, NameList, ObjectCommand, ObjectId, ObjectRefusal},
 };
-use quarry_proto::{
-    convert::required,
-    objects,
-    refusal::Refusal,
-    v1::{self, persist_named_reply},
-};
+use quarry_proto::{convert::required, objects, refusal::Refusal, v1};
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::NamespaceId,
-    object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, NAMED_PER_CALL_MAX, named_bytes},
+    object::{NAMED_BYTES_PER_CALL_MAX, NAMED_MAX, NAMED_PER_CALL_MAX, Named, named_bytes},
 };
 use tokio::time::Instant;
 
@@ -39,13 +35,53 @@ impl ObjectsService {
             return Err(Refusal::TooLarge(v1::TooLarge { what, limit: NAMED_BYTES_PER_CALL_MAX, found }));
         }
         let namespace = object.namespace;
-        let command = ObjectCommand::Name { object, offset, names };
+        let command = ObjectCommand::Name { object: object.clone(), offset, names: names.clone() };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
         match done.outcome {
-            Ok(_) => Ok(v1::NameObjectsReply { ended: false }),
-            Err(ObjectRefusal::Ended) => Ok(v1::NameObjectsReply { ended: true }),
+            Ok(_) => Box::pin(self.keep_for_session(shard, object, &names, deadline)).await,
+            Err(ObjectRefusal::Ended) => Ok(v1::NameObjectsReply { ended: true, expired: None }),
             Err(refusal) => Err(refused(refusal, done.at)),
         }
+    }
+
+    /// Keeps the objects that a session has just named, if its upload will be due. Ends the session if one has expired.
+    async fn keep_for_session(
+        &self,
+        shard: &HostedShard,
+        marker: ObjectId,
+        names: &[Named],
+        deadline: Instant,
+    ) -> Result<v1::NameObjectsReply, Refusal> {
+        if !shard.hosted.read(Shard::has_version_11) {
+            return Ok(v1::NameObjectsReply::default());
+        }
+        let keeper = shard.hosted.read(|state| state.keeper_of(&marker));
+        // The files of a save share their options, so a TTL of the marker explains a missing part.
+        let missing_counts =
+            shard.hosted.read(|state| state.session_terms(&marker).is_some_and(|it| it.hold.is_some()));
+        let terms = KeepTerms { namespace: marker.namespace, keeper: keeper.as_ref(), missing_counts };
+        let expired = self.keeps.keep(names, terms, deadline).await?.expired;
+        if expired.is_some() {
+            shard.propose_object(ObjectCommand::Abort(marker), deadline).await?;
+        }
+        Ok(v1::NameObjectsReply { ended: expired.is_some(), expired })
+    }
+
+    /// Keeps what the due markers among `objects` name. A marker's next round reports an object that has expired.
+    pub(super) async fn keep_for_markers(
+        &self,
+        shard: &HostedShard,
+        objects: &[ObjectId],
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        for id in objects {
+            let Some(record) = shard.hosted.read(|state| state.object_version(id).cloned()) else { continue };
+            let Some(keeper) = record.keeper() else { continue };
+            let names: Vec<Named> = record.extras.named.starting_at(0).cloned().collect();
+            let terms = KeepTerms { namespace: id.namespace, keeper: Some(&keeper), missing_counts: false };
+            self.keeps.keep(&names, terms, deadline).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn named(
@@ -72,19 +108,36 @@ impl ObjectsService {
         request: v1::PersistNamedRequest,
         deadline: Instant,
     ) -> Result<v1::PersistNamedReply, Refusal> {
-        use persist_named_reply::{Outcome, Uploaded};
-        if request.objects.len() > NAMED_PER_CALL_MAX {
-            return Err(refusals::too_large("named objects", NAMED_PER_CALL_MAX, request.objects.len()));
-        }
+        let names = names_of_call(request.objects)?;
+        let keeper = request.keeper.map(keeper).transpose()?;
         let namespace = NamespaceId(request.namespace);
         let (shard, _) = self.enter(request.shard, namespace, None, deadline).await?;
-        let urge = Urge { restart: request.restart, is_awaited: request.awaited };
-        let outcome = match persist_named(shard, namespace, &objects::named(request.objects)?, urge, deadline).await? {
-            NamedStatus::Uploaded => Outcome::Uploaded(Uploaded {}),
-            NamedStatus::Waiting(detail) => Outcome::Waiting(detail.as_str().to_owned()),
-            NamedStatus::Broken(detail) => Outcome::Broken(detail.as_str().to_owned()),
-        };
-        Ok(v1::PersistNamedReply { outcome: Some(outcome) })
+        let urge = Urge { restart: request.restart, is_awaited: request.awaited, keeper: keeper.as_ref() };
+        persist_named(shard, namespace, &names, urge, deadline).await
+    }
+
+    pub(crate) async fn keep(
+        &self,
+        request: v1::KeepNamedRequest,
+        deadline: Instant,
+    ) -> Result<v1::KeepNamedReply, Refusal> {
+        let names = names_of_call(request.objects)?;
+        let keeper = request.keeper.map(keeper).transpose()?;
+        let namespace = NamespaceId(request.namespace);
+        let (shard, _) = self.enter(request.shard, namespace, None, deadline).await?;
+        let terms = KeepTerms { namespace, keeper: keeper.as_ref(), missing_counts: request.missing_counts };
+        keep_named(shard, &names, terms, deadline).await
+    }
+
+    pub(crate) async fn report_keeper(
+        &self,
+        request: v1::Keeper,
+        deadline: Instant,
+    ) -> Result<v1::CheckKeeperReply, Refusal> {
+        self.groups.ensure_bootstrapped()?;
+        let keeper = keeper(request)?;
+        let shard = keeper.marker.key.shard(keeper.marker.namespace, self.groups.shard_count());
+        check_keeper(self.groups.shard(shard)?, &keeper, deadline).await
     }
 
     pub(crate) async fn open_puts(
@@ -97,6 +150,20 @@ impl ObjectsService {
         let count = |state: &Shard, _| v1::CountPutsReply { open: state.count_puts(namespace, &request.prefix) };
         shard.hosted.read_linearized(deadline, count).await
     }
+}
+
+fn names_of_call(objects: Vec<v1::NamedObject>) -> Result<Vec<Named>, Refusal> {
+    if objects.len() > NAMED_PER_CALL_MAX {
+        return Err(refusals::too_large("named objects", NAMED_PER_CALL_MAX, objects.len()));
+    }
+    objects::named(objects)
+}
+
+fn keeper(v1::Keeper { namespace, marker, revision }: v1::Keeper) -> Result<Keeper, Refusal> {
+    let marker = required("marker", marker)?;
+    let key = objects::record_key(&marker.key)?;
+    let version = required("version", marker.version)?.try_into()?;
+    Ok(Keeper { marker: ObjectId { namespace: NamespaceId(namespace), key, version }, revision })
 }
 
 /// Validates the number of objects that a put announces.

@@ -25,7 +25,7 @@ use crate::{
     config::{MetaConfig, ObjectsConfig},
     groups::Groups,
     members::upgrade::Upgrader,
-    objects::Origins,
+    objects::{Keeps, Origins},
     replica::grants::request_refused,
     shard::HostedShard,
     space::{
@@ -61,6 +61,7 @@ pub(crate) struct ObjectsService {
     pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) origins: Arc<Origins>,
     pub(crate) journals: Arc<Journals>,
+    pub(crate) keeps: Keeps,
     pub(crate) reservations: Mutex<Reservations>,
     /// Keys the tags of miss marks. It never leaves this process.
     pub(crate) mark_secret: [u8; 16],
@@ -321,6 +322,16 @@ impl Objects for ObjectsService {
     ) -> Result<Response<v1::PersistNamedReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(self.report_named(request.into_inner(), deadline)).await
+    }
+
+    async fn keep_named(&self, request: Request<v1::KeepNamedRequest>) -> Result<Response<v1::KeepNamedReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.keep(request.into_inner(), deadline)).await
+    }
+
+    async fn check_keeper(&self, request: Request<v1::Keeper>) -> Result<Response<v1::CheckKeeperReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.report_keeper(request.into_inner(), deadline)).await
     }
 
     async fn count_puts(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::CountPutsReply>, Status> {

@@ -108,7 +108,10 @@ impl ObjectsService {
             let done = keys.shard.propose_object(ObjectCommand::Persist(stopped.clone()), deadline).await?;
             done.outcome.map_err(|refusal| refused(refusal, done.at))?;
         }
-        keys.shard.objects.request(stopped.into_iter().chain(pending));
+        let due = [stopped, pending].concat();
+        keys.shard.objects.request(due.iter().cloned());
+        // A marker's first round may wait in its queue, and the reply promises that no TTL ends the upload.
+        Box::pin(self.keep_for_markers(keys.shard, &due, deadline)).await?;
         self.stat_keys(&keys, deadline).await
     }
 

@@ -177,6 +177,8 @@ pub enum DirectoryCommand {
     Namespace(NamespaceCommand),
     /// Like `EnableCold`, for state version 10, which includes version 9.
     EnableVersion10,
+    /// The same for state version 11, which includes version 10.
+    EnableVersion11,
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -314,6 +316,9 @@ pub struct Directory {
     /// The same for version 10.
     #[serde(skip)]
     has_version_10: bool,
+    /// The same for version 11.
+    #[serde(skip)]
+    has_version_11: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     origins: OriginRecords,
@@ -333,6 +338,7 @@ impl snapshot::Stored for Directory {
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
     type Cold = (Option<Self::Objects>, OriginRecords, Removals);
     type Version10 = ();
+    type Version11 = ();
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
@@ -356,6 +362,14 @@ impl snapshot::Stored for Directory {
 
     fn extended_10(self, (): Self::Version10) -> Self {
         Self { has_version_10: true, ..self }
+    }
+
+    fn extension_11(&self) -> Option<()> {
+        self.has_version_11.then_some(())
+    }
+
+    fn extended_11(self, (): ()) -> Self {
+        Self { has_version_11: true, ..self }
     }
 }
 
@@ -385,6 +399,7 @@ impl Directory {
             object_policies: None,
             has_version_9: false,
             has_version_10: false,
+            has_version_11: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
         }
@@ -427,8 +442,9 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
-            DirectoryCommand::EnableCold | DirectoryCommand::EnableVersion10 => {
-                self.has_version_10 |= matches!(command, DirectoryCommand::EnableVersion10);
+            DirectoryCommand::EnableCold | DirectoryCommand::EnableVersion10 | DirectoryCommand::EnableVersion11 => {
+                self.has_version_10 |= !matches!(command, DirectoryCommand::EnableCold);
+                self.has_version_11 |= matches!(command, DirectoryCommand::EnableVersion11);
                 self.origins.exempt_up_to.get_or_insert(self.namespace_last);
                 self.has_version_9 = true;
                 DirectoryOutcome::Enabled
@@ -451,6 +467,12 @@ impl Directory {
     #[must_use]
     pub const fn has_version_10(&self) -> bool {
         self.has_version_10
+    }
+
+    /// Whether the cluster has entered state version 11.
+    #[must_use]
+    pub const fn has_version_11(&self) -> bool {
+        self.has_version_11
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {

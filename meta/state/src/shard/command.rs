@@ -136,6 +136,8 @@ pub enum ShardCommand {
     KeepPins(KeepPins),
     /// A command of state version 10 about the disk tier.
     Tier(super::tier::TierCommand),
+    /// Raises the shard to state version 11, which includes version 10.
+    EnableVersion11,
 }
 
 /// The result of a [`ShardCommand`].

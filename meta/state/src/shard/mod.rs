@@ -259,6 +259,9 @@ pub struct Shard {
     /// A snapshot's version stores this field.
     #[serde(skip)]
     has_version_10: bool,
+    /// The same for version 11.
+    #[serde(skip)]
+    has_version_11: bool,
 }
 
 impl snapshot::Stored for Shard {
@@ -266,6 +269,7 @@ impl snapshot::Stored for Shard {
     type Objects = Objects;
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
     type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
+    type Version11 = objects::StoredKeeps;
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -296,6 +300,14 @@ impl snapshot::Stored for Shard {
             has_version_10: true,
             ..self
         }
+    }
+
+    fn extension_11(&self) -> Option<Self::Version11> {
+        self.has_version_11.then(|| self.objects.stored_keeps())
+    }
+
+    fn extended_11(self, keeps: Self::Version11) -> Self {
+        Self { objects: self.objects.with_keeps(keeps), has_version_11: true, ..self }
     }
 }
 
@@ -348,6 +360,7 @@ impl Shard {
             purges: Purges::default(),
             tier: Tier::default(),
             has_version_10: false,
+            has_version_11: false,
         }
     }
 
@@ -393,6 +406,10 @@ impl Shard {
             ShardCommand::PinRuns(command) => ShardOutcome::PinRuns(self.pin_runs(command)),
             ShardCommand::KeepPins(command) => ShardOutcome::KeepPins { ended: self.keep_pins(command) },
             ShardCommand::Tier(command) => self.apply_tier(command),
+            ShardCommand::EnableVersion11 => {
+                self.enter_version_11();
+                ShardOutcome::Enabled
+            }
         }
     }
 
@@ -406,6 +423,21 @@ impl Shard {
     #[must_use]
     pub const fn has_version_10(&self) -> bool {
         self.has_version_10
+    }
+
+    /// Every command of state version 11 calls this first.
+    fn enter_version_11(&mut self) {
+        self.enter_version_10();
+        if !self.has_version_11 {
+            self.has_version_11 = true;
+            self.begin_keeping();
+        }
+    }
+
+    /// Whether the shard has entered state version 11.
+    #[must_use]
+    pub const fn has_version_11(&self) -> bool {
+        self.has_version_11
     }
 
     /// The shard's ID.

@@ -231,8 +231,10 @@ async fn call_data_nodes(trust: &Trust, nodes: &[v1::DataNodeStatus], deadline: 
 fn unfinished_upgrade(entered: u32) -> String {
     let lack = if entered < 9 {
         "a full cache takes stores slowly and rolled-back meta folders go unnoticed"
-    } else {
+    } else if entered == 9 {
         "objects keep no digests and a multipart upload tells the attempts at a part apart only by their CRC"
+    } else {
+        "a TTL can end a checkpoint that is being uploaded"
     };
     format!(
         "the upgrade is not finished, so {lack}: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade"

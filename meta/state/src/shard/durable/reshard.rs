@@ -26,6 +26,9 @@ impl Shard {
             if old.iter().any(Self::has_version_10) {
                 shard.enter_version_10();
             }
+            if old.iter().any(Self::has_version_11) {
+                shard.enter_version_11();
+            }
         }
         let home = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {

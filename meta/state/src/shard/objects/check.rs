@@ -43,11 +43,12 @@ impl Shard {
             && self.admit_object(record.id.namespace, &record.id.key).is_ok()
             && (record.exposed || record.manifest.is_some() && record.leases.is_empty() && record.upload_id.is_empty());
         Violation::unless(is_valid, Invariant::NothingLeaks, invalid)?;
+        Violation::unless(self.are_keeps_valid(record), Invariant::DurableMeansDurable, invalid)?;
         let Some(manifest) = &record.manifest else { return Ok(()) };
         let is_pinned = record.awaits_upload() || manifest.state == UploadState::Never;
         let are_pages_right = if manifest.has_pages {
             manifest.state != UploadState::Expired
-                && manifest.hold_end.is_none_or(|end| end > self.now || manifest.state == UploadState::Uploading)
+                && manifest.hold_end.is_none_or(|end| end > self.now || record.is_hold_suspended())
                 && self.has_only_its_pages(record, manifest)
         } else {
             !is_pinned

@@ -1,6 +1,6 @@
 //! The commands about objects and their outcomes.
 
-use super::{ExtraTerms, LeaseId, MultipartStep, ObjectRecord, OriginRequest, RecordedPart};
+use super::{ExtraTerms, Keeper, LeaseId, MultipartStep, ObjectRecord, OriginRequest, RecordedPart};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::{
@@ -205,6 +205,16 @@ pub enum ObjectCommand {
         /// What the writer has computed of the object.
         digests: Digests,
     },
+    /// Suspends the holds of named objects. Idempotent. This is a command of state version 11, and raises the shard to it.
+    Keep {
+        /// The keeper of the marker, which may lie in another shard.
+        keeper: Keeper,
+        /// Objects in the marker's namespace. Those without a hold are skipped.
+        names: Vec<Named>,
+    },
+    /// States that a keeper has ended, and removes it from a bounded number of objects. This is a command of state
+    /// version 11, and raises the shard to it.
+    Release(Keeper),
 }
 
 impl From<ObjectCommand> for ShardCommand {
@@ -246,6 +256,14 @@ pub enum UploadEnd {
     },
     /// The origin refused the upload, or a page is lost.
     Failed {
+        /// The delay until the next attempt.
+        after: Duration,
+        /// The cause.
+        detail: Detail,
+    },
+    /// Like `Failed`, for a marker that no retry can upload. It ends the marker's [`Keeper`]. This belongs to state
+    /// version 11, and raises the shard to it.
+    Hopeless {
         /// The delay until the next attempt.
         after: Duration,
         /// The cause.

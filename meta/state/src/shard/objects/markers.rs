@@ -30,8 +30,10 @@ pub enum NamedStatus {
     Uploaded,
     /// This one is still to be uploaded.
     Waiting(Detail),
-    /// This one is missing, or its upload has stopped.
+    /// The upload of this one has failed, and is retried.
     Broken(Detail),
+    /// This one is missing, or no retry can upload it.
+    Hopeless(Detail),
 }
 
 impl NameList {
@@ -71,8 +73,10 @@ impl NamedStatus {
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match (&self, &other) {
-            (Self::Uploaded, _) | (Self::Waiting(_), Self::Broken(_)) => other,
-            (Self::Waiting(_) | Self::Broken(_), _) => self,
+            (Self::Uploaded, _)
+            | (Self::Waiting(_), Self::Broken(_))
+            | (Self::Waiting(_) | Self::Broken(_), Self::Hopeless(_)) => other,
+            (Self::Waiting(_) | Self::Broken(_) | Self::Hopeless(_), _) => self,
         }
     }
 }
@@ -113,7 +117,7 @@ impl Shard {
                 cause => Detail::new(format!("{what}: {key}: {cause}")),
             };
             let waiting = || NamedStatus::Waiting(detail("a named object is not uploaded yet"));
-            let broken = |what: &str| NamedStatus::Broken(detail(&format!("a named object {what}")));
+            let hopeless = |what: &str| NamedStatus::Hopeless(detail(&format!("a named object {what}")));
             let may_restart = restart && own.is_some_and(|record| record.has_pages());
             let found = match own.and_then(|record| record.state()) {
                 Some(Uploaded) => continue,
@@ -122,14 +126,23 @@ impl Shard {
                     stopped.push(id);
                     waiting()
                 }
-                Some(state) => broken(&format!("is in state {state}")),
+                Some(Failed) if own.is_some_and(|record| self.may_recover(record)) => {
+                    NamedStatus::Broken(detail("a named object is in state failed"))
+                }
+                Some(state) => hopeless(&format!("is in state {state}")),
                 None if self.session_end(&id).is_some() => waiting(),
-                None if current.is_some() => broken("was replaced"),
-                None => broken("is missing"),
+                None if current.is_some() => hopeless("was replaced"),
+                None => hopeless("is missing"),
             };
             status = status.and(found);
         }
         (status, stopped)
+    }
+
+    /// Whether a retry may upload a failed object.
+    fn may_recover(&self, record: &ObjectRecord) -> bool {
+        let is_hopeless = self.has_version_11() && record.is_marker() && record.keeper().is_none();
+        !is_hopeless && self.lost_page(&record.id).is_none()
     }
 
     /// Counts the open sessions whose keys start with `prefix`.

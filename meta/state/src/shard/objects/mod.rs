@@ -14,6 +14,7 @@
 //! | `overwrite` | the conditions of a put, and what a version inherits from earlier ones |
 //! | `replaced` | earlier versions whose uploads finish before the next begins |
 //! | `markers` | the lists of objects that are uploaded before another |
+//! | `keeps` | the holds that wait for the upload of a marker |
 //! | `tombstones` | deletes |
 //! | `purge` | dropping objects without a delete in the origin |
 //! | `leases` | requests that may still reach the origin |
@@ -31,6 +32,7 @@ mod completion;
 mod digests;
 mod extras;
 mod judge;
+mod keeps;
 mod leases;
 mod markers;
 mod multipart;
@@ -56,6 +58,8 @@ pub(super) use digests::StoredDigests;
 pub(super) use extras::StoredExtras;
 pub use extras::{ExtraTerms, Extras};
 pub use judge::{NextStep, Seen, SeenObject, foreign_version};
+pub use keeps::Keeper;
+pub(super) use keeps::StoredKeeps;
 pub use leases::{LeaseId, OriginRequest, OriginRules};
 pub use markers::{NameList, NamedStatus};
 pub use multipart::{MULTIPARTS_MAX, MultipartStep, OpenUpload, RecordedPart};
@@ -67,6 +71,7 @@ pub use tombstones::TOMBSTONE_QUOTA_BYTES;
 
 use super::{Shard, durable::PutId};
 use crate::requests::Requests;
+use keeps::Keeps;
 use leases::Leases;
 use quarry_wire::{
     ids::NamespaceId,
@@ -181,6 +186,16 @@ impl Shard {
             ObjectCommand::WaitOut { object, revision, after, detail } => {
                 self.wait_out(&object, revision, after, detail).map(done)
             }
+            ObjectCommand::Keep { keeper, names } => {
+                self.enter_version_11();
+                self.keep_objects(&keeper, &names);
+                Ok(ObjectOutcome::Done)
+            }
+            ObjectCommand::Release(keeper) => {
+                self.enter_version_11();
+                self.release_objects(&keeper);
+                Ok(ObjectOutcome::Done)
+            }
         };
         // The command may have ended the upload that a hold was waiting for.
         self.end_object_holds();
@@ -232,6 +247,7 @@ impl Shard {
 
     /// Inserts or replaces a record, and frees its pages if it no longer has them.
     fn store(&mut self, mut record: ObjectRecord) -> Arc<ObjectRecord> {
+        self.update_keeps(&mut record);
         record.revision += 1;
         if self.is_replaced(&record.id) {
             return self.store_replaced(record);

@@ -1,6 +1,6 @@
 //! A shard's record of a published object, kept until its tombstone ends.
 
-use super::{Detail, Extras, Leases, ObjectId, Stated};
+use super::{Detail, Extras, Keeps, Leases, ObjectId, Stated};
 use quarry_wire::{
     object::{Layout, PageMap, UploadState},
     units::LogTime,
@@ -38,6 +38,9 @@ pub struct ObjectRecord {
     /// `None` for a tombstone. Snapshots store this field separately, and only from version 10.
     #[serde(skip)]
     pub stated: Option<Arc<Stated>>,
+    /// Snapshots store this field separately, and only from version 11.
+    #[serde(skip)]
+    pub(super) keeps: Keeps,
 }
 
 /// A published object.
@@ -56,7 +59,7 @@ pub struct Manifest {
     pub state: UploadState,
     /// Whether the catalog lists its pages. It lists all or none.
     pub has_pages: bool,
-    /// When its pages are freed. This is in the past only while it is uploading, and `None` once they are gone.
+    /// When its pages are freed. This is in the past only while it is uploading or kept, and `None` once they are gone.
     pub hold_end: Option<LogTime>,
     /// Its ETag in the origin; empty until it is uploaded.
     pub etag: String,

@@ -78,6 +78,7 @@ impl Shard {
             // Once it is uploaded, the origin is behind from this moment.
             let mut replaced = ObjectRecord { extras, stated: None, since: self.now, ..ObjectRecord::clone(&first) };
             replaced.manifest_mut().hold_end = None;
+            self.update_keeps(&mut replaced);
             self.objects.replaced.insert(Arc::new(replaced));
         }
         new.due_at = first.due_at;

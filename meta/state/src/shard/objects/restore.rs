@@ -52,6 +52,11 @@ impl Shard {
                 manifest.hold_end = manifest.hold_end.map(shift);
             }
             let to = &mut new[home(&record.id)];
+            // The backup may have caught this shard before it followed the others into state version 11.
+            if to.has_version_11() && !self.has_version_11() && record.is_marker() && record.wants_upload() {
+                to.resume_keeping(&mut record);
+                record.revision += 1;
+            }
             if record.extras != Extras::default() {
                 to.cold.since.get_or_insert(now);
             }

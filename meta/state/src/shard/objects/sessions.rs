@@ -4,8 +4,8 @@
 //! a later one may overwrite.
 
 use super::{
-    Detail, ExtraTerms, Extras, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
-    ObjectTerms, PartExtras, Stated,
+    Detail, ExtraTerms, Extras, Keeps, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
+    ObjectResult, ObjectTerms, PartExtras, Stated,
     multipart::{Attempts, MULTIPARTS_MAX},
 };
 use crate::{
@@ -263,6 +263,7 @@ impl Shard {
             leases: Leases::default(),
             extras,
             stated,
+            keeps: Keeps::default(),
         };
         let record = self.succeed(record, overwrite);
         Ok(self.store(record))

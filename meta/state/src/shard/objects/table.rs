@@ -1,6 +1,6 @@
 //! The manifests and tombstones of a shard. Every change passes through this module, which keeps the indexes in step.
 
-use super::{ObjectCount, ObjectId, ObjectRecord};
+use super::{Keeper, ObjectCount, ObjectId, ObjectRecord};
 use crate::{
     ordered::{Map, Set},
     shard::durable::PutId,
@@ -31,6 +31,8 @@ pub(super) struct Table {
     owners: Map<PutId, Key>,
     /// The ends of holds, except those that wait for an upload.
     holds: Set<(LogTime, RecordKey)>,
+    /// The records that list each keeper.
+    pub(super) kept: Map<Keeper, Set<RecordKey>>,
     pub(super) uploads: Queue,
     pub(super) markers: Queue,
     /// The sum of the markers' lists.
@@ -72,6 +74,10 @@ impl Table {
 
     pub(super) fn next_hold_end(&self) -> Option<(LogTime, &ObjectRecord)> {
         self.holds.first().map(|(end, key)| (*end, &*self.records[key]))
+    }
+
+    pub(super) fn kept_by(&self, keeper: &Keeper) -> impl Iterator<Item = &ObjectRecord> {
+        self.kept.get(keeper).into_iter().flat_map(Set::iter).map(|key| &*self.records[key])
     }
 
     pub(super) fn usage(&self, namespace: NamespaceId) -> Usage {
@@ -122,7 +128,16 @@ impl Table {
             count(&mut total.objects, 1, add);
             count(&mut total.bytes, manifest.length, add);
         });
-        if let Some(end) = manifest.hold_end.filter(|_| manifest.state != UploadState::Uploading) {
+        for keeper in &record.keeps.by {
+            let keys = self.kept.or_default(keeper.clone());
+            toggle(keys, (namespace, key.clone()), add);
+            if keys.is_empty() {
+                self.kept.remove(keeper);
+            }
+        }
+        if let Some(end) = manifest.hold_end
+            && !record.is_hold_suspended()
+        {
             toggle(&mut self.holds, timed(end), add);
         }
         if !manifest.has_pages {

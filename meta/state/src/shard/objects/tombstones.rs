@@ -2,7 +2,9 @@
 //! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
 //! Only a put that may overwrite takes over a tombstone.
 
-use super::{Detail, Extras, Leases, NameList, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult};
+use super::{
+    Detail, Extras, Keeps, Leases, NameList, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult,
+};
 use crate::{
     requests::{RequestId, RequestRefusal},
     shard::Shard,
@@ -89,6 +91,7 @@ impl Shard {
             leases: Leases::default(),
             extras: Extras::default(),
             stated: None,
+            keeps: Keeps::default(),
         };
         self.store(record).id.version
     }

@@ -9,7 +9,7 @@
 //! uploaded ───────────────────────────── it has vanished ─> pending, or removed if it has no pages
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
-//! uploaded. It waits while the object or a version that it replaced is uploading.
+//! uploaded. It waits while the object or a version that it replaced is uploading, and while a marker keeps it.
 //! An object that hides an earlier version in the origin expires.
 
 use super::{Detail, LeaseId, ObjectId, ObjectRecord, ObjectRefusal, OriginRequest, UploadEnd};
@@ -48,6 +48,9 @@ impl Shard {
     }
 
     pub(super) fn end_upload(&mut self, id: &ObjectId, end: UploadEnd) -> Result<(), ObjectRefusal> {
+        if matches!(end, UploadEnd::Hopeless { .. }) {
+            self.enter_version_11();
+        }
         let is_found = matches!(end, UploadEnd::Uploaded { .. });
         let may_be_found = |it: &ObjectRecord| matches!(it.state(), Some(UploadState::Conflict | UploadState::Expired));
         let mut record = self.edit(id, |it| it.wants_upload() || is_found && may_be_found(it))?;
@@ -70,7 +73,14 @@ impl Shard {
             }
             UploadEnd::Conflict(detail) => record.abandon(UploadState::Conflict, detail, self.now),
             UploadEnd::Pending { after, detail } => retry(&mut record, UploadState::Pending, after, detail),
-            UploadEnd::Failed { after, detail } => retry(&mut record, UploadState::Failed, after, detail),
+            UploadEnd::Failed { after, detail } => {
+                retry(&mut record, UploadState::Failed, after, detail);
+                self.resume_keeping(&mut record);
+            }
+            UploadEnd::Hopeless { after, detail } => {
+                retry(&mut record, UploadState::Failed, after, detail);
+                record.stop_keeping();
+            }
         }
         self.store(record);
         Ok(())
@@ -129,6 +139,7 @@ impl Shard {
 
     pub(super) fn end_object_holds(&mut self) {
         while let Some((_, record)) = self.objects.table.next_hold_end().filter(|(end, _)| *end <= self.now) {
+            assert!(!record.is_kept(), "the index of holds omits kept objects");
             let mut record = record.clone();
             if self.replaced(&record.id).is_some() {
                 self.extend_hold(record);

@@ -2,6 +2,7 @@
 
 mod encoding;
 mod fixture;
+mod keeps;
 mod markers;
 mod multipart;
 mod overwrites;

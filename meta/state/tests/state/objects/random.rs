@@ -4,7 +4,7 @@
 //! compares the indexed queries with a scan. The simulator checks the protocol against an origin.
 
 use super::fixture::{
-    BULK, LENGTH, NODES, PAGE_SLOT, Store, digests, failed, found, id, pending, rules, terms, uploaded,
+    BULK, LENGTH, NODES, PAGE_SLOT, Store, digests, failed, found, hopeless, id, pending, rules, terms, uploaded,
 };
 use crate::bench::{SPACE, cases};
 use proptest::{
@@ -15,7 +15,9 @@ use quarry_meta_state::{
     Shard,
     directory::Removal,
     shard::ShardCommand,
-    shard::objects::{Condition, Detail, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd},
+    shard::objects::{
+        Condition, Detail, Keeper, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd,
+    },
 };
 use quarry_wire::{
     ids::NodeId,
@@ -85,6 +87,9 @@ impl History {
 
     fn step(&mut self) {
         let id = self.target();
+        if self.store.shard.has_version_11() && self.roll(5) == 0 {
+            self.change_keeps(&id);
+        }
         match self.roll(30) {
             0..=3 => self.put(),
             4 => self.write(&id),
@@ -135,6 +140,16 @@ impl History {
                 self.store.wait(ms);
             }
         }
+    }
+
+    fn change_keeps(&mut self, id: &ObjectId) {
+        let keeper = Keeper { marker: self.puts[0].0.clone(), revision: self.roll(2).into() };
+        let command = match self.roll(4) {
+            0 => ObjectCommand::Release(keeper),
+            1 => ObjectCommand::EndUpload { object: id.clone(), end: hopeless() },
+            _ => ObjectCommand::Keep { keeper, names: vec![super::markers::named(id)] },
+        };
+        let _ = self.store.run(command);
     }
 
     fn head(&mut self, id: &ObjectId) {
@@ -220,6 +235,7 @@ impl History {
         let shard = &self.store.shard;
         assert_eq!((shard.list_objects(SPACE, b"", None).count(), shard.object_totals().sessions), (0, 0));
         assert_eq!((self.store.pages(), self.store.unuploaded(), shard.next_deadline()), (0, [0; 3], None));
+        assert_eq!(shard.keepers().count(), 0);
     }
 }
 
@@ -239,7 +255,10 @@ fn any_order_of_commands_keeps_the_invariants_and_leaks_nothing() {
             history.store.apply(ShardCommand::EnableVersion10);
         }
         history.put();
-        for _ in 0..STEPS {
+        for step in 0..STEPS {
+            if seed % 4 >= 2 && step == STEPS / 4 {
+                history.store.apply(ShardCommand::EnableVersion11);
+            }
             history.step();
             history.compare_with_scan();
             reached.extend(history.store.shard.list_objects(SPACE, b"", None).map(|record| record.state()));
