@@ -79,7 +79,7 @@ pub use objects::{
     Checkpoint, CheckpointState, Deletion, FolderPage, LeftOut, Multipart, MultipartPage, MultipartStat, Object,
     ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects, ObjectsSpec, OriginCheck,
     OriginFailure, OriginFailureKind, OriginStep, Part, PartChoice, PartId, PartWriter, PrefixDeletion, Progress,
-    Pruned, Pruning, Removal, Resume, Retention, Run, Steps,
+    Pruned, Pruning, Removal, Resume, Retention, Run, Steps, rules,
 };
 pub use quarry_fabric::{CongestionControl, FabricError};
 pub use quarry_proto::refusal::Refusal;

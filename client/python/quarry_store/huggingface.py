@@ -14,6 +14,7 @@ from typing import Any
 from transformers import TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from ._native import Rules
 from ._object_stat import ObjectStat
 from ._objects.options import PutOptions, Seconds, ttl_of
 from ._objects.run import Checkpoint, Run
@@ -110,7 +111,7 @@ class QuarryCallback(TrainerCallback):
             marker = options.copy()
             if best is not None:
                 # Every prune reads this, also that of another process.
-                marker["metadata"] = {**(options.get("metadata") or {}), "best_step": str(best)}
+                marker["metadata"] = {**(options.get("metadata") or {}), Rules.BEST_STEP: str(best)}
             folder.commit(index, [part for parts in put for part in parts], marker, time.monotonic() - began)
             self._prune()
 

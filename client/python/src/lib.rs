@@ -39,7 +39,7 @@ mod _native {
         logs::open_log,
         memory::RawMemory,
         namespace::Namespace,
-        objects::{Multipart, Objects, Reader, Run, Writer},
+        objects::{Multipart, Objects, Reader, Rules, Run, RunWatch, Writer},
         pin::Pin,
         queue::Queue,
         value::Value,

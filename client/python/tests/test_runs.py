@@ -147,7 +147,8 @@ def test_a_delete_takes_one_step_and_says_if_it_did_not(objects: Objects) -> Non
     assert [run.delete(step) for step in (10, 100)] == [False, True]
     with objects.create("run/step-1/c", upload="manual"), pytest.raises(qs.BatchUnavailableError, match="is open"):
         run.delete(1)
-    assert run.delete(1)
+    with pytest.warns(RuntimeWarning, match="without a checkpoint in its origin"):
+        assert run.delete(1)
     assert list(objects.list()) == [f"run/step-1000/{name}" for name in (".metadata", "a", "b")]
 
 
@@ -159,7 +160,8 @@ def test_the_folders_of_other_programs_are_neither_swept_nor_rewound(cluster: Lo
         (origin / name).write_bytes(b"weights")
     objects.put("2024/results.csv", b"", upload="manual")
     save(objects, run.key(5000), upload="manual")
-    assert run.keep_last(3, grace=0, include_origin_only=True) == [8]
+    with pytest.warns(RuntimeWarning, match="no such step is pruned"):
+        assert run.keep_last(3, grace=0, include_origin_only=True) == [8]
     with pytest.warns(RuntimeWarning, match="checkpoint-9000 stays"):
         assert run.rewind(5000, include_origin_only=True) == []
     assert all((origin / name).exists() for name in theirs)

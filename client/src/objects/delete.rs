@@ -7,12 +7,13 @@ use super::{
     options::ObjectOptions,
     overwrite::mismatch,
     requests::shards::Target,
-    run::is_of_other_step,
+    run::names::{is_marker, is_of_other_step},
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
 use crate::{boxed, error::CallError, limits::poll_pause};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, UploadState};
+use std::collections::BTreeMap;
 use tokio::time::{Instant, sleep};
 
 impl ObjectOptions {
@@ -50,9 +51,15 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
         }
     }
     let spared = keys.extract_if(.., |key| is_of_other_step(prefix, key.as_str())).collect();
-    let results = objects.delete_many(keys.clone()).await;
+    // Markers go first, so that an interrupted delete leaves no checkpoint that only looks complete.
+    let (markers, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| is_marker(key.as_str()));
+    let mut results = BTreeMap::new();
+    for keys in [markers, others] {
+        let deletions = objects.delete_many(keys.clone()).await;
+        results.extend(keys.into_iter().zip(deletions));
+    }
     Box::pin(objects.delete_folders_except(prefix, |key| is_of_other_step(prefix, key.as_str()))).await?;
-    Ok(PrefixDeletion { results: keys.into_iter().zip(results).collect(), left_out, spared })
+    Ok(PrefixDeletion { results: results.into_iter().collect(), left_out, spared })
 }
 
 #[boxed]

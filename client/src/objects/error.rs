@@ -223,6 +223,22 @@ pub enum ObjectError {
         /// Its version; `None` if it has no object, or one that another program wrote.
         found: Option<Version>,
     },
+    /// A checkpoint is not deleted, because the origin has no later one yet.
+    #[error("the checkpoint {folder} stays until the origin has a later one, such as step {step}")]
+    AwaitsSuccessor {
+        /// The folder of the checkpoint.
+        folder: String,
+        /// The first later step whose upload is due.
+        step: u64,
+    },
+    /// A run has no complete checkpoint, but it has a finished save in another layout.
+    #[error(
+        "{key} shows a finished save in a layout that a run does not understand; a run needs step-N/.metadata, so load that save by its path"
+    )]
+    UnknownLayout {
+        /// A file of that save.
+        key: ObjectKey,
+    },
 }
 
 /// A failed request to an origin.
@@ -256,6 +272,7 @@ impl ObjectError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::DeletePending { .. }
+            | Self::AwaitsSuccessor { .. }
             | Self::SessionEnded { .. }
             | Self::Indeterminate { .. }
             | Self::UploadTimeout { .. }

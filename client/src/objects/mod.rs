@@ -9,6 +9,8 @@
 //! | `keys` | the keys that a handle accepts, and the folders of S3 tools |
 //! | `overwrite` | the conditions of a put |
 //! | `run` | the checkpoints of a training run, and their markers: objects that are uploaded after others |
+//! | `moves` | deciding when the source of a move may be deleted |
+//! | `rules` | the parts of `run` and `moves` that the front ends call |
 //! | `batch` | sharing requests among concurrent calls |
 //! | `limits` | deadlines, memory budgets, and the number of commands in flight |
 //! | `requests` | requests to the shards and the origin |
@@ -19,6 +21,7 @@ mod error;
 mod get;
 mod keys;
 mod list;
+mod moves;
 mod multipart;
 mod namespaces;
 mod options;
@@ -26,6 +29,7 @@ mod overwrite;
 mod persist;
 mod put;
 mod requests;
+pub mod rules;
 mod run;
 mod types;
 
@@ -48,7 +52,7 @@ use crate::{
 };
 use batch::Batches;
 use bytes::Bytes;
-use get::page_reader::PageReader;
+use get::{page_reader::PageReader, recent::RecentReads};
 use list::Bookmarks;
 use put::{outage::Outage, source::FileWindow};
 use quarry_proto::v1;
@@ -105,6 +109,7 @@ struct ObjectNamespace {
     overwrites: bool,
     bookmarks: Bookmarks,
     outage: Outage,
+    recent_reads: RecentReads,
     queues: Arc<Queues>,
 }
 
@@ -117,6 +122,7 @@ impl Objects {
             overwrites,
             bookmarks: Bookmarks::default(),
             outage: Outage::default(),
+            recent_reads: RecentReads::default(),
         });
         Self { shared, namespace, options: Arc::default(), batches: None, has_folders: false }
     }

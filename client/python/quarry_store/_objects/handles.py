@@ -275,6 +275,9 @@ def delete_prefix(
     if spared:
         message = f"{spared} objects of other steps begin with {prefix!r} too, and stay: Run.delete deletes one step"
         warnings.warn(message, RuntimeWarning, stacklevel=4)
+    if pending := results.count("pending"):
+        message = f"the cluster is still removing {pending} objects below {prefix!r} from the origin"
+        warnings.warn(message, RuntimeWarning, stacklevel=4)
     refused = [RefusedError(f"the origin's object is left out: {why}") for _, why in left_out]
     checked([*keys, *(name for name, _ in left_out)], [*results, *refused])
     return [*keys]
@@ -303,6 +306,14 @@ def list_folder(
 def _warn_of(left_out: Iterable[tuple[str, str]]) -> None:
     for name, why in left_out:
         warnings.warn(f"the origin's object {name!r} is left out: {why}", RuntimeWarning, stacklevel=3)
+
+
+def listed_key(stat: ObjectStat) -> str:
+    """Returns the key for a listing in which an expired object would look whole, and warns of such an object."""
+    if stat.state == "expired":
+        message = f"{stat.key} has expired: its bytes are gone, and its key stays until a delete"
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return stat.key
 
 
 class Objects(_Base):
@@ -367,8 +378,8 @@ class Objects(_Base):
                 return
 
     def list(self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None) -> Iterator[str]:
-        """Yields the keys of `scan`."""
-        return (entry.key for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))
+        """Yields the keys of `scan`. An expired object causes a `RuntimeWarning`."""
+        return (listed_key(entry) for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))
 
 
 class AsyncObjects(_Base):
@@ -432,4 +443,4 @@ class AsyncObjects(_Base):
 
     def list(self, prefix: Key = "", *, cluster_only: bool = False, timeout: float | None = None) -> AsyncIterator[str]:
         """See `Objects.list`."""
-        return (entry.key async for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))
+        return (listed_key(entry) async for entry in self.scan(prefix, cluster_only=cluster_only, timeout=timeout))

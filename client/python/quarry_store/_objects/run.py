@@ -68,15 +68,15 @@ def latest(
     """Returns the complete checkpoint with the highest step, or `None` if the run has none.
 
     A `RuntimeWarning` says if a later step cannot be loaded, or if a lower one was saved last. With `strict`, a run
-    whose checkpoints are all broken raises `LostError`, so that a trainer does not take it for a new one.
+    whose saves are all broken or in another layout raises `LostError`, so that a trainer does not start over.
 
     While the origin is down, this returns the newest one in the cluster. Without one it raises the origin's error.
     `cluster_only` asks the origin only if the cluster has no checkpoint.
     """
     run = self._open(Terms(timeout=timeout, cluster_only=cluster_only))
-    fields, messages, has_passed_over = yield from call(run.resume())
-    if strict and has_passed_over and not fields:
-        raise LostError(f"{messages[0]}; to start over, delete the broken steps or pass strict=False")
+    fields, messages, refusal = yield from call(run.resume())
+    if strict and refusal:
+        raise LostError(f"{refusal}; to start over, delete those steps or pass strict=False")
     _warn(messages)
     return Checkpoint(**fields) if fields else None
 
@@ -121,7 +121,8 @@ def keep_last(
     default the steps that `persist_every` uploaded.
 
     The leftovers of a failed save go once a later step is complete and nothing has been written to them for `grace`, an
-    hour by default. A folder without `.metadata` that has other files stays.
+    hour by default. A folder without `.metadata` that has other files stays, and so do another run within a step and
+    the files that another program has added to a step in the origin.
     A delete that has to wait for the origin causes a `RuntimeWarning`, and a later call finishes it.
 
     Checkpoints fail independently, with `BatchError`. One that only the origin has needs `include_origin_only`.
@@ -150,7 +151,8 @@ def delete(
     several folders have, like `step-1` and `step_1`, raises `InvalidArgumentError`.
     """
     run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only))
-    deleted, _ = yield from _finish(run.delete(_number("step", step), dry_run))
+    deleted, messages = yield from _finish(run.delete(_number("step", step), dry_run))
+    _warn(messages)
     return bool(deleted)
 
 
@@ -163,14 +165,14 @@ def rewind(
     finished raises `BatchError`, which is `retryable` if it only has to wait.
     """
     run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only))
-    deleted, kept = yield from _finish(run.rewind(_number("step", step), dry_run))
-    _warn(kept)
+    deleted, messages = yield from _finish(run.rewind(_number("step", step), dry_run))
+    _warn(messages)
     return deleted
 
 
 def _finish(removal: "_native.Call[_native._Pruned]") -> Steps[tuple[list[int], list[str]]]:
-    """Returns the deleted steps and a sentence on each kept one, or raises if a delete is unfinished."""
-    found, results, _ = yield from call(removal)
+    """Returns the deleted steps and the warnings, or raises if a delete is unfinished."""
+    found, results, messages = yield from call(removal)
     items: list[tuple[str, str] | QuarryError] = []
     for fields, result in zip(found, results, strict=True):
         if isinstance(result, tuple) and result[0] == "postponed":
@@ -179,8 +181,7 @@ def _finish(removal: "_native.Call[_native._Pruned]") -> Steps[tuple[list[int], 
         else:
             items.append(result)
     outcomes = list(zip(found, checked([it["key"] for it in found], items), strict=True))
-    kept = [f"{it['key']} stays: {why}" for it, (action, why) in outcomes if action == "kept"]
-    return [it["step"] for it, (action, _) in outcomes if action == "deleted"], kept
+    return [it["step"] for it, (action, _) in outcomes if action == "deleted"], [*messages]
 
 
 class Run(_Base):

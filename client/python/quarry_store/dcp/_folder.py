@@ -16,19 +16,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Self
 
+from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects.handles import Objects
 from .._objects.options import PutOptions, Seconds
 from .._objects.run import Checkpoint, Run
 from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
 
-METADATA = ".metadata"
+METADATA = Rules.METADATA
 TIMEOUT = 60.0
 """The default limit of each step of a transfer, in seconds. A failed save costs more than a long wait."""
 
 _PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
 _NOTICE = ".removing-leftovers"
-_STEP = re.compile(r"step-\d+")
 _HOLD_MARGIN = 5.0
 """The seconds by which `.metadata` ends before its parts, at most a tenth of their hold."""
 _SWEEP_TIMEOUT = 20.0
@@ -90,11 +90,11 @@ class Folder:
 
         Only a save that lacks room calls it, because it also ends a save of another step that is still running.
         """
-        run, slash, name = self.path.rpartition("/")
-        if not _STEP.fullmatch(name):
+        run, slash, _ = self.path.rpartition("/")
+        if not _is_step(self.path):
             return False
         prefixes, _ = self.objects.list_folder(run + slash, cluster_only=True, timeout=self.timeout)
-        steps = [it for it in prefixes if _STEP.fullmatch(it.removeprefix(run + slash)[:-1]) and it != self.key("")]
+        steps = [it for it in prefixes if _is_step(it.rstrip("/")) and it != self.key("")]
         return sum(self.moved(it)._remove_leftovers() for it in steps) > 0
 
     def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
@@ -188,6 +188,12 @@ class Folder:
             warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
+def _is_step(path: str) -> bool:
+    """Whether the folder has the name that `Run.key` gives. The leftovers in others may not be those of this run."""
+    step = Rules.step_of(path)
+    return step is not None and path.rpartition("/")[2] == f"step-{step}"
+
+
 def _versions(stats: Iterable[ObjectStat | None]) -> set[tuple[str, str | None]]:
     return {(it.key, it.version) for it in stats if it}
 
@@ -207,9 +213,9 @@ def put_options(
         raise InvalidArgumentError(f"persist_every must be a positive integer, found {persist_every!r}")
     if folder.objects.origin is None:
         raise InvalidArgumentError(f"persist_every needs an origin, and the namespace {folder.objects.name} has none")
-    # A hold frees the pages even before their upload, so the persisted steps get none.
+    # The TTL is for the skipped steps only.
     options.update({"upload": "never", "hold": hold} if step % persist_every else {"upload": "auto"})
     # `keep_last` spares a milestone. If no step is skipped, that would leave it nothing to delete.
     if persist_every > 1 and step % persist_every == 0:
-        options["metadata"] = {"milestone": "true"}
+        options["metadata"] = {Rules.MILESTONE: "true"}
     return options

@@ -77,7 +77,8 @@ def load_latest(
     """Loads the newest checkpoint of `run` in place and returns its step, or `None` if there is none.
 
     All ranks must call it. The first one chooses the step, and warns if it passes over a later one. If the run has
-    checkpoints and all are broken, this raises `LostError`; without `strict` it warns and returns `None`.
+    saves and all are broken or in another layout, this raises `LostError`; without `strict` it warns and returns
+    `None`.
     """
     ranks = Ranks(process_group)
     latest = ranks.on_first(lambda: run.latest(strict=strict, timeout=timeout))

@@ -1,10 +1,8 @@
 """Saves: each rank streams its items into one object, and the coordinator then puts `.metadata`."""
 
 import io
-import logging
 import os
 import pickle
-import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -18,6 +16,7 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
+from .._objects.background import log_failed_save
 from .._objects.handles import Objects
 from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_of
 from .._objects.run import Run
@@ -30,8 +29,6 @@ from ._storage import FolderStorage, finished, has_methods_of
 _FORMAT_VERSION = "1.0.0"
 _ARCHIVE_BYTES = 2 << 10
 """Roughly what an archive adds to a tensor's elements."""
-
-_logger = logging.getLogger("quarry_store")
 
 
 class QuarryWriter(FolderStorage, StorageWriter):
@@ -120,12 +117,10 @@ class QuarryWriter(FolderStorage, StorageWriter):
 
     @contextmanager
     def _reported(self) -> Iterator[None]:
-        """Logs the failure of a background save. Torch only stores it in a future, which a script may never read."""
         try:
             yield
         except QuarryError as error:
-            if threading.current_thread() is not threading.main_thread():
-                _logger.error("The save of %s failed: %s", self.checkpoint_id, error)
+            log_failed_save(self.checkpoint_id, error)
             raise
 
     def _write_shard(self, items: list[Any], planner: SavePlanner) -> list[WriteResult]:

@@ -5,6 +5,10 @@ Torch and torchtitan pass nothing but a URL, and the same call needs different a
 """
 
 import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from .._objects.background import log_failed_save
 
 TORCH = "torch.distributed.checkpoint."
 TORCHTITAN = "torchtitan.components.checkpoint"
@@ -16,3 +20,14 @@ def is_called_by(package: str) -> bool:
     while frame and not str(frame.f_globals.get("__name__")).startswith(package):
         frame = frame.f_back
     return frame is not None
+
+
+@contextmanager
+def reported_to_trainer(path: object) -> Iterator[None]:
+    """Logs an error that ends a background save of torch."""
+    try:
+        yield
+    except Exception as error:
+        if is_called_by(TORCH):
+            log_failed_save(str(path), error)
+        raise

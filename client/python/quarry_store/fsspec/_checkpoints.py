@@ -5,15 +5,30 @@ own `__RANK.metadata`. The file system knows these files by their names.
 """
 
 import errno
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from .._core.calls import Steps
+from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import PutOptions
 from . import _outage
 from ._entry import Entry
-from ._names import DRAFT, METADATA, STOCK_SHARD, is_shard, parts_in
+from ._names import DRAFT, METADATA, STOCK_SHARD, is_shard
+
+
+@dataclass(frozen=True)
+class Parts:
+    """The keys that a copied marker names, besides the files that its bytes refer to."""
+
+    listed: Sequence[str] = ()
+    """The copies of the objects on its source's list."""
+    beside: Sequence[str] = ()
+    """The files that the same call copies beside it. They count only if nothing else is named."""
+
+
+NO_PARTS = Parts()
 
 
 def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
@@ -44,12 +59,11 @@ def make_way(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
             yield from release_shards(entry)
             yield from entry.delete(leftover)
     # A file that has never reached the origin is deleted at once, so the next save can reuse its name. The marker
-    # starts the uploads of the shards.
-    options = options | {"wait_for_origin": None}
+    # starts the uploads of the shards, unless the caller waits for a shard itself.
     if not is_shard(entry.name):
-        options["upload"] = "never"
-    elif entry.objects.origin and not options.get("upload"):
-        options["upload"] = "manual"
+        return options | {"upload": "never", "wait_for_origin": None}
+    if entry.objects.origin and not options.get("upload") and not options.get("wait_for_origin"):
+        return options | {"upload": "manual"}
     return options
 
 
@@ -58,10 +72,18 @@ def is_local(stat: ObjectStat) -> bool:
     return stat.state in ("manual", "never")
 
 
-def put_marker(marker: Entry, content: bytes, options: PutOptions, keys: Iterable[str] = ()) -> Steps[ObjectStat]:
-    """Puts `marker` over the files that `content` refers to and over `keys`, or raises if one is missing."""
-    wanted = {*keys, *(marker.sibling(name).key for name in parts_in(content))}
-    parts = [stat for stat in (yield from _find_parts(marker, wanted)) if stat.state]
+def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts = NO_PARTS) -> Steps[ObjectStat]:
+    """Puts `marker` over the files that `content` refers to and over `others`, or raises unless all are intact."""
+    lengths = dict.fromkeys(others.listed, 0) | _least_lengths(marker, content)
+    if not lengths and len(others.beside) <= Rules.NAMED_MAX:
+        lengths = dict.fromkeys(others.beside, 0)
+    found = yield from _find_parts(marker, {*lengths})
+    for part in found:
+        if fault := Rules.part_fault(part, None, lengths[part.key]):
+            # It counts as missing, because it may be a leftover that the copy has yet to replace.
+            message = f"{marker.name} names a shard that {fault}"
+            raise FileNotFoundError(errno.ENOENT, message, marker.at_key(part.key).path)
+    parts = [part for part in found if part.state]
     with marker.errors():
         stat = yield from handles.put(marker.objects, marker.key, content, **options | {"after": parts})
     _outage.note_marker(marker, exists=True)
@@ -73,9 +95,10 @@ def check_source(marker: Entry) -> Steps[list[str]]:
     with marker.errors():
         named = dict((yield from handles.named_by(marker.objects, marker.key)) or ())
         content = b"" if named else (yield from handles.get(marker.objects, marker.key)) or b""
-    for stat in (yield from _find_parts(marker, {*named, *(marker.sibling(it).key for it in parts_in(content))})):
-        if named.get(stat.key, stat.version) != stat.version:
-            raise OSError(errno.EIO, f"the checkpoint is broken: {stat.key} was replaced", marker.parent.path)
+    lengths = _least_lengths(marker, content)
+    for stat in (yield from _find_parts(marker, {*named, *lengths})):
+        if fault := Rules.part_fault(stat, named.get(stat.key), lengths.get(stat.key, 0)):
+            raise OSError(errno.EIO, f"the checkpoint is broken: {stat.key} {fault}", marker.parent.path)
     return [*named]
 
 
@@ -92,6 +115,13 @@ def copied_parts(source: Entry, target: Entry, targets: Mapping[str, str]) -> St
             raise OSError(errno.EINVAL, f"the copy of {source.path} would lack one of its parts", part.path)
         keys.append(copy)
     return keys
+
+
+def _least_lengths(marker: Entry, content: bytes) -> dict[str, int]:
+    """The keys that the bytes of a marker refer to, each with the end of its last item."""
+    if (files := Rules.files_in(content)) is None:
+        raise OSError(errno.EIO, f"the checkpoint is broken: {marker.name} is truncated", marker.parent.path)
+    return {marker.sibling(name).key: length for name, length in files.items()}
 
 
 def _find_parts(marker: Entry, keys: set[str]) -> Steps[list[ObjectStat]]:
@@ -113,4 +143,8 @@ def release_shards(shard: Entry) -> Steps[None]:
         )
     # Only a repeated delete shows that an earlier one is pending.
     if (yield from marker.delete()) == "pending":
-        raise OSError(errno.EBUSY, "the origin may still have .metadata, so its shards stay for now", marker.path)
+        raise pending_error(marker.path)
+
+
+def pending_error(marker: str) -> OSError:
+    return OSError(errno.EBUSY, "the origin may still have .metadata, so its shards stay for now", marker)

@@ -9,7 +9,6 @@ import errno
 import logging
 import threading
 import time
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -79,7 +78,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     return (yield from copy.exclusively(steps()))
 
 
-def put_marker(marker: Entry, content: bytes, options: PutOptions, keys: Iterable[str]) -> Steps[None]:
+def put_marker(marker: Entry, content: bytes, options: PutOptions, others: _checkpoints.Parts) -> Steps[None]:
     """Like `_checkpoints.put_marker`, but lets the marker wait for the shards that `content` refers to."""
     copy = _copy_of(marker)
 
@@ -87,7 +86,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, keys: Iterabl
         yield from drop_waiting(marker)
         copy.waiting = None
         try:
-            copy.published = (yield from _checkpoints.put_marker(marker, content, options, keys)).version
+            copy.published = (yield from _checkpoints.put_marker(marker, content, options, others)).version
         except FileNotFoundError as error:
             if error.filename not in {marker.sibling(name).path for name in parts_in(content)}:
                 raise

@@ -26,6 +26,8 @@ Details: TypeAlias = dict[str, Any]
 REOPEN_AFTER = 5.0
 """The seconds until a file system notices that a namespace has new settings, or was deleted and created again."""
 
+_KEY_BYTES_MAX = 512
+
 # Libraries create a file system per URL and set of options. Those of one cluster share a connection.
 _links: dict[Settings, Link] = {}
 _namespaces: dict[tuple[Settings, str], tuple[AsyncObjects, float]] = {}
@@ -106,7 +108,7 @@ class Entry:
 
     def details(self, stat: ObjectStat) -> Details:
         return {
-            "name": f"{self.objects.name}/{stat.key}",
+            "name": f"{self.objects.name}/{handles.listed_key(stat)}",
             "type": "file",
             "size": stat.size,
             "mtime": stat.modified.timestamp() if stat.modified else None,
@@ -179,6 +181,14 @@ class Entry:
         )
         with self.errors():
             return (yield from deletion)
+
+    def delete_folders(self) -> Steps[int]:
+        """Deletes the objects by which S3 tools mark this folder and those in it, and returns their number."""
+        # No key is long enough to lie in such a folder.
+        if len(self.prefix.encode()) > _KEY_BYTES_MAX:
+            return 0
+        with self.errors():
+            return (yield from step(self.objects._native.delete_folders(self.prefix)))
 
 
 class Memory(Generic[T]):

@@ -4,10 +4,8 @@ import asyncio
 import errno
 import os
 import uuid
-import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from glob import has_magic
@@ -21,19 +19,21 @@ from fsspec.core import get_compression
 
 from .._core.calls import Steps, complete, complete_async, in_thread
 from .._core.settings import Location, Options, Settings, resolve
+from .._native import Rules, RunWatch
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import UPLOAD_TIMEOUT, PutOptions, with_one_ttl
 from ..errors import ConflictError, InvalidArgumentError
-from . import _checkpoints, _moves, _outage, _pruning, _ranges, _saves, _writing
-from ._callers import TORCH, TORCHTITAN, is_called_by
+from . import _checkpoints, _outage, _ranges, _rules, _saves, _writing
+from ._callers import TORCH, TORCHTITAN, is_called_by, reported_to_trainer
+from ._checkpoints import Parts
 from ._entry import Details, Entry, folder_details, namespace_names
 from ._names import METADATA, is_commit, is_marker, is_shard, step_of
+from ._plan import Pair, Plan, folders_above, plan_copy, plan_get, plan_put, warn_of_folder
 from ._reading import ReadFile
-from ._writing import CompressedFile, Draft, Order, WriteFile
+from ._writing import CompressedFile, Draft, WriteFile
 
 T = TypeVar("T")
-Pair: TypeAlias = tuple[str, str]
 Bounds: TypeAlias = tuple[int | None, int | None]
 
 _PUT_OPTIONS = ("copies", "upload", "hold", "wait_for_origin", "content_type", "metadata")
@@ -108,6 +108,9 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _entry(self, path: str) -> Entry:
         return await complete_async(self._locate(path))
 
+    async def _entries(self, paths: Iterable[str]) -> list[Entry]:
+        return [await self._entry(path) for path in paths]
+
     def _put_options(self, given: dict[str, Any], is_exclusive: bool) -> PutOptions:
         given = with_one_ttl(given)
         options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
@@ -144,7 +147,7 @@ class QuarryFileSystem(AsyncFileSystem):
     def exists(self, path: str, **options: Any) -> bool:
         # Torch asks only in order to warn. The answer need not wait for an origin that is away, since no put does.
         if is_marker(os.fspath(path)) and is_called_by(TORCH):
-            with suppress(FileNotFoundError):
+            with reported_to_trainer(path), suppress(FileNotFoundError):
                 return bool(complete(_outage.stat_for_write(complete(self._locate(path)))))
         return bool(sync(self.loop, self._exists, path, **options))
 
@@ -231,9 +234,11 @@ class QuarryFileSystem(AsyncFileSystem):
         return super()._walk(path, maxdepth, topdown=topdown, on_error=on_error or _raise_unless_missing, **options)
 
     def rmdir(self, path: str) -> None:
-        """An empty folder is not stored, so there is nothing to remove."""
+        """An empty folder is stored only if an S3 tool has marked it."""
         if self.isdir(path) and self.ls(path):
             raise OSError(errno.ENOTEMPTY, "the folder is not empty", path)
+        with suppress(FileNotFoundError):
+            sync(self.loop, self._delete_folders, [self._strip_protocol(path)])
 
     async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         """Checks that the namespace exists. Folders are not stored."""
@@ -244,10 +249,11 @@ class QuarryFileSystem(AsyncFileSystem):
             await self._entry(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        sync(self.loop, self._makedirs, path, exist_ok)
-        # Each rank of a save calls this before it writes.
-        if self._strip_protocol(path) and is_called_by(TORCH):
-            complete(_saves.begin(complete(self._locate(path))))
+        with reported_to_trainer(path):
+            sync(self.loop, self._makedirs, path, exist_ok)
+            # Each rank of a save calls this before it writes.
+            if self._strip_protocol(path) and is_called_by(TORCH):
+                complete(_saves.begin(complete(self._locate(path))))
 
     def modified(self, path: str) -> datetime:
         if (seconds := self.info(path).get("mtime")) is None:
@@ -359,19 +365,21 @@ class QuarryFileSystem(AsyncFileSystem):
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        planner = _Planner(self)
-        await AsyncFileSystem._get(planner, rpath, lpath, recursive, maxdepth=maxdepth)
-        callback.set_size(len(planner.pairs))
-        order = _order(planner.pairs)
+        plan = await plan_get(self, rpath, lpath, recursive, maxdepth)
+        callback.set_size(len(plan.pairs))
+        if not plan.pairs and not recursive:
+            warn_of_folder(rpath)
 
         async def download(pair: Pair) -> None:
-            if is_marker(os.fspath(pair[0])) and order != "any":
+            if is_marker(pair[0]) and plan.order != "any":
                 await complete_async(_checkpoints.check_source(await self._entry(pair[0])))
             with callback.branched(*pair) as child:
                 await self._get_file(*pair, callback=child)
+            if not recursive and os.path.isdir(pair[1]):
+                warn_of_folder(pair[0])
             callback.relative_update(1)
 
-        await self._markers_last(download, planner.pairs, options.get("batch_size"))
+        await self._markers_last(download, plan.pairs, options.get("batch_size"))
 
     # Files
 
@@ -396,7 +404,8 @@ class QuarryFileSystem(AsyncFileSystem):
             draft = Draft.begin_for_torch(entry, put_options, self._replace_checkpoints)
         else:
             draft = Draft.begin(entry, put_options, "any")
-        return WriteFile(self, complete(draft), autocommit, start)
+        with reported_to_trainer(path):
+            return WriteFile(self, complete(draft), autocommit, start)
 
     def open(
         self,
@@ -431,10 +440,10 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **options: Any
     ) -> None:
-        await self._upload(lpath, rpath, "any", callback, mode, **options)
+        await self._upload(lpath, rpath, Plan([]), callback, mode, **options)
 
     async def _upload(
-        self, lpath: str, rpath: str, order: Order, callback: Any, mode: str = "overwrite", **options: Any
+        self, lpath: str, rpath: str, plan: Plan, callback: Any, mode: str = "overwrite", **options: Any
     ) -> None:
         if os.path.isdir(lpath):
             return
@@ -443,7 +452,9 @@ class QuarryFileSystem(AsyncFileSystem):
             return
         callback.set_size(size := os.path.getsize(lpath))
         put_options = self._put_options(options, mode == "create")
-        await complete_async(_writing.put_file(await self._entry(rpath), lpath, put_options, order))
+        entry = await self._entry(rpath)
+        parts = Parts(beside=plan.keys_beside(entry.path))
+        await complete_async(_writing.put_file(entry, lpath, put_options, plan.order, parts))
         callback.relative_update(size)
 
     async def _put(
@@ -455,24 +466,22 @@ class QuarryFileSystem(AsyncFileSystem):
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        planner = _Planner(self)
-        await AsyncFileSystem._put(planner, lpath, rpath, recursive, maxdepth=maxdepth)
-        callback.set_size(len(planner.pairs))
-        order = _order(planner.pairs)
+        plan = await plan_put(self, lpath, rpath, recursive, maxdepth)
+        callback.set_size(len(plan.pairs))
 
         async def upload(pair: Pair) -> None:
             with callback.branched(*pair) as child:
-                await self._upload(*pair, order, child, **options)
+                await self._upload(*pair, plan, child, **options)
             callback.relative_update(1)
 
-        await self._markers_last(upload, planner.pairs)
+        watches = await self._watch_targets(plan)
+        await self._markers_last(upload, plan.pairs)
+        await complete_async(_rules.warn_after_copy(watches))
 
-    async def _cp_file(
-        self, path1: str, path2: str, *, batch: Mapping[str, str] | None = None, **options: Any
-    ) -> ObjectStat | None:
+    async def _cp_file(self, path1: str, path2: str, *, plan: Plan | None = None, **options: Any) -> ObjectStat | None:
         """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder.
 
-        `batch` has the target of each source, if the caller copies the markers last.
+        `plan` has the call's other files, if the caller copies the markers last.
         """
         source, target = await self._entry(path1), await self._entry(path2)
         try:
@@ -484,10 +493,14 @@ class QuarryFileSystem(AsyncFileSystem):
         kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
         put_options = self._put_options(kept | options, False)
         put_options["expected_length"] = opened.stat.size
-        parts = []
+        parts = Parts()
         if is_marker(source.key) and is_marker(target.key):
-            parts = await complete_async(_checkpoints.copied_parts(source, target, batch or {}))
-        draft = await complete_async(Draft.begin(target, put_options, "markers last" if batch else "any", parts))
+            listed = await complete_async(_checkpoints.copied_parts(source, target, plan.targets if plan else {}))
+            parts = Parts(listed, plan.keys_beside(target.path) if plan else ())
+            if opened.stat.modified and Rules.is_marker_by_name(target.key):
+                metadata = dict(put_options.get("metadata") or {})
+                put_options["metadata"] = Rules.with_save_time(metadata, opened.stat.modified)
+        draft = await complete_async(Draft.begin(target, put_options, "markers last" if plan else "any", parts))
         try:
             for span in opened.chunks(range(opened.stat.size)):
                 await complete_async(draft.write(await complete_async(opened.read(span))))
@@ -506,20 +519,25 @@ class QuarryFileSystem(AsyncFileSystem):
         **options: Any,
     ) -> None:
         skips_missing = on_error == "ignore" or (on_error is None and recursive)
-        pairs = await self._pairs(path1, path2, recursive, maxdepth)
-        batch = None if _order(pairs) == "any" else dict(pairs)
+        plan = await plan_copy(self, path1, path2, recursive, maxdepth)
+        if not plan.pairs and not recursive:
+            warn_of_folder(path1)
 
         async def copy(pair: Pair) -> None:
             try:
-                await self._cp_file(*pair, batch=batch, **options)
+                stat = await self._cp_file(*pair, plan=None if plan.order == "any" else plan, **options)
+                if not stat and not recursive:
+                    warn_of_folder(pair[0])
             except FileNotFoundError as error:
                 # Only a source that has vanished is skipped, not a target's missing namespace or shard.
                 if not skips_missing or error.filename != pair[0]:
                     raise
                 if on_error is None:
-                    warnings.warn(f"{pair[0]} is not copied, because it has vanished", RuntimeWarning, stacklevel=1)
+                    _rules.warn(f"{pair[0]} is not copied, because it has vanished")
 
-        await self._markers_last(copy, pairs)
+        watches = await self._watch_targets(plan)
+        await self._markers_last(copy, plan.pairs)
+        await complete_async(_rules.warn_after_copy(watches))
 
     async def _mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
@@ -531,47 +549,54 @@ class QuarryFileSystem(AsyncFileSystem):
         if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
             draft, marker = await self._entry(source), await self._entry(target)
             return await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
-        pairs = await self._pairs(path1, path2, recursive, maxdepth)
-        if not pairs:
-            raise IsADirectoryError(errno.EISDIR, "moving a folder needs recursive=True", path1)
+        plan = await plan_copy(self, path1, path2, recursive, maxdepth)
+        if not plan.pairs:
+            raise _needs_recursive("moving", path1)
+        await self._move_files(plan, recursive, options)
+        if recursive and not maxdepth:
+            await self._delete_folders(plan.folders)
+
+    async def _move_files(self, plan: Plan, recursive: bool, options: dict[str, Any]) -> None:
         copied: dict[str, ObjectStat] = {}
-        batch = dict(pairs)
+        messages: list[str] = []
 
         async def copy(pair: Pair) -> None:
-            if stat := await self._cp_file(*pair, batch=batch, **options):
+            if stat := await self._cp_file(*pair, plan=plan, **options):
                 copied[pair[0]] = stat
+            elif not recursive:
+                _rules.warn(f"{pair[0]} is not moved, because a folder needs recursive=True")
 
-        async def secure(path: str) -> None:
-            await complete_async(_moves.secure(copied[path], await self._entry(batch[path])))
+        async def secure(pair: Pair) -> None:
+            if message := await complete_async(_rules.secure_copy(*await self._entries(pair))):
+                messages.append(message)
 
-        await self._markers_last(copy, pairs)
-        await self._each(secure, copied)
+        source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
+        target_watches = await self._watch_targets(plan)
+        await self._markers_last(copy, plan.pairs)
+        await self._each(secure, [pair for pair in plan.pairs if pair[0] in copied])
+        if messages:
+            _rules.warn(min(messages))
         await self._delete([*copied], copied)
+        await complete_async(_rules.warn_after_removal(source_watches))
+        await complete_async(_rules.warn_after_copy(target_watches))
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
-        sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
+        with reported_to_trainer(path2):
+            sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
 
     async def _mv_file(self, path1: str, path2: str) -> None:
         await self._mv([path1], [path2])
 
-    async def _pairs(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> list[Pair]:
-        planner = _Planner(self)
-        await AsyncFileSystem._copy(planner, path1, self._strip_target(path2), recursive, maxdepth=maxdepth)
-        pairs = [(self._strip_protocol(source), self._strip_protocol(target)) for source, target in planner.pairs]
-        if both := {source for source, _ in pairs} & {target for _, target in pairs}:
-            raise OSError(errno.EINVAL, "a path is both a source and a target", min(both))
-        return pairs
-
-    def _strip_target(self, path: Any) -> Any:
-        """Keeps the trailing slash, which names a folder."""
-        return self._strip_protocol(path) + "/" * path.endswith("/") if isinstance(path, str) else path
+    async def _watch_targets(self, plan: Plan) -> list[RunWatch]:
+        targets = await self._entries(target for _, target in plan.pairs)
+        return await complete_async(_rules.watch(entry for entry in targets if entry.objects.overwrite))
 
     async def _markers_last(
         self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair], at_once: int | None = None
     ) -> None:
-        await self._each(transfer, [pair for pair in pairs if not is_marker(str(pair[1]))], at_once)
+        await self._each(transfer, [pair for pair in pairs if not is_marker(pair[1])], at_once)
         # One by one and in the order of their steps, since a run takes the last save for its newest.
-        markers = [pair for pair in pairs if is_marker(str(pair[1]))]
+        markers = [pair for pair in pairs if is_marker(pair[1])]
         await self._each(transfer, sorted(markers, key=lambda pair: step_of(self._parent(pair[1])) or 0), 1)
 
     # Deletes
@@ -585,32 +610,46 @@ class QuarryFileSystem(AsyncFileSystem):
         if "" in given:
             raise PermissionError(errno.EPERM, "rm needs a namespace", "quarry://")
         if not recursive and not any(map(has_magic, given)):
-            await self._wait_until_replaced(given, self._cluster_only)
+            await complete_async(_rules.await_successors(await self._entries(given), self._prune_timeout))
             await self._remove(given)
         elif given:
-            folder = await self._entry(given[0]) if len(given) == 1 and not has_magic(given[0]) else None
-            if folder and not maxdepth and await complete_async(_outage.is_only_in_cluster(folder)):
-                paths = [folder.at_key(stat.key).path for stat in await complete_async(folder.records())]
-                cluster_only = True
-            else:
-                paths = await self._expand_path(given, recursive=recursive, maxdepth=maxdepth)
-                cluster_only = self._cluster_only
-            await self._wait_until_replaced(paths, cluster_only)
-            await self._delete(paths, cluster_only=cluster_only)
+            await self._remove_matches(given, recursive, maxdepth)
 
-    async def _wait_until_replaced(self, paths: list[str], cluster_only: bool) -> None:
-        """A `.metadata` that goes without its shards is no pruning: torch deletes it before it puts the next."""
-        removed = set(paths)
-        for path in {self._parent(path) for path in paths if is_shard(path)}:
-            if f"{path}/{METADATA}" in removed:
-                folder = replace(await self._entry(path), cluster_only=cluster_only)
-                await complete_async(_pruning.wait_until_replaced(folder, removed, self._prune_timeout))
+    async def _remove_matches(self, given: list[str], recursive: bool, maxdepth: int | None) -> None:
+        """Deletes what folders and patterns select."""
+        named = [path for path in given if not has_magic(path)]
+        empties_folders = recursive and not maxdepth
+        folder = await self._entry(given[0]) if len(given) == len(named) == 1 else None
+        cluster_only = bool(folder and not maxdepth and await complete_async(_outage.is_only_in_cluster(folder)))
+        if folder and cluster_only:
+            entries = [folder.in_cluster.at_key(stat.key) for stat in await complete_async(folder.records())]
+        else:
+            try:
+                entries = await self._entries(await self._expand_path(given, recursive=recursive, maxdepth=maxdepth))
+            except FileNotFoundError:
+                # No listing shows the empty folder of an S3 tool.
+                if empties_folders and await self._delete_folders(named):
+                    return
+                raise
+        paths = [entry.path for entry in entries]
+        await complete_async(_rules.await_successors(entries, self._prune_timeout))
+        watches = await complete_async(_rules.watch(entries))
+        await self._delete(paths, cluster_only=cluster_only)
+        if empties_folders:
+            await self._delete_folders([*named, *folders_above(paths).intersection(paths)])
+        await complete_async(_rules.warn_after_removal(watches))
+
+    async def _delete_folders(self, paths: Iterable[str]) -> int:
+        """Deletes the objects by which S3 tools mark the emptied folders `paths`, and returns their number."""
+        folders = {path for path in paths if path}
+        outermost = await self._entries(path for path in folders if self._parent(path) not in folders)
+        return sum([await complete_async(entry.delete_folders()) for entry in outermost])
 
     async def _remove(self, paths: list[str]) -> None:
         """Deletes objects that must exist."""
         for path in await self._delete(paths):
             if await self._isdir(path):
-                raise IsADirectoryError(errno.EISDIR, "removing a folder needs recursive=True", path)
+                raise _needs_recursive("removing", path)
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
 
     async def _delete(
@@ -632,35 +671,23 @@ class QuarryFileSystem(AsyncFileSystem):
             await complete_async(_checkpoints.release_shards(await locate(shard)))
 
         await self._each(delete, filter(is_marker, paths))
+        others = [path for path in paths if not is_marker(path)]
+        for marker in [path for path, result in results.items() if result == "pending"]:
+            prefix = Rules.parts_prefix(marker)
+            if prefix and any(path.startswith(prefix) for path in others):
+                raise _checkpoints.pending_error(marker)
         await self._each(release, {self._parent(path): path for path in paths if is_shard(path)}.values())
-        await self._each(delete, [path for path in paths if not is_marker(path)])
+        await self._each(delete, others)
         if pending := [path for path, result in results.items() if result == "pending"]:
             message = f"the cluster is still removing {len(pending)} objects from the origin, such as {min(pending)}"
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            _rules.warn(message)
         return [path for path, result in results.items() if result is None]
 
 
-def _order(pairs: list[Pair]) -> Order:
-    """A call that transfers one file, or no marker, may be one of many that together copy a checkpoint."""
-    return "markers last" if len(pairs) > 1 and any(is_marker(str(target)) for _, target in pairs) else "any"
+def _needs_recursive(action: str, path: object) -> IsADirectoryError:
+    return IsADirectoryError(errno.EISDIR, f"{action} a folder needs recursive=True", path)
 
 
 def _raise_unless_missing(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
-
-
-class _Planner:
-    """Stands in for the file system in fsspec's `get`, `put` and `copy`, and records their transfers instead."""
-
-    def __init__(self, fs: QuarryFileSystem) -> None:
-        self._fs = fs
-        self.pairs: list[Pair] = []
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._fs, name)
-
-    async def _put_file(self, source: str, target: str, **_: Any) -> None:
-        self.pairs.append((source, target))
-
-    _get_file = _cp_file = _put_file

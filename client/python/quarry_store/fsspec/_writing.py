@@ -6,9 +6,9 @@ import logging
 import os
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Literal, Self
 
 from .._core.buffers import Data, source
 from .._core.calls import Blocking, Steps, complete
@@ -16,11 +16,11 @@ from .._objects import handles
 from .._objects.options import PutOptions
 from .._objects.writer import Put
 from . import _checkpoints, _copies, _outage, _saves
+from ._callers import reported_to_trainer
+from ._checkpoints import NO_PARTS, Parts
 from ._entry import Entry
 from ._names import METADATA, STOCK_SHARD, is_marker, is_shard
-
-Order: TypeAlias = Literal["markers last", "any"]
-"""How the files of a checkpoint arrive: in one call that sorts them, or one by one."""
+from ._plan import Order
 
 BUFFER_BYTES = 256 << 10
 """A file gathers shorter writes, because each call of the client costs a switch of threads."""
@@ -57,10 +57,10 @@ def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
     yield from _conclude(entry, options, "any")
 
 
-def put_file(entry: Entry, path: str, options: PutOptions, order: Order) -> Steps[None]:
+def put_file(entry: Entry, path: str, options: PutOptions, order: Order, parts: Parts) -> Steps[None]:
     if is_marker(entry.key):
         content = yield Blocking(Path(path).read_bytes)
-        draft = yield from Draft.begin(entry, options, order)
+        draft = yield from Draft.begin(entry, options, order, parts)
         yield from draft.write(content)
         yield from draft.publish()
         return
@@ -78,7 +78,7 @@ class Draft:
         self.entry, self._sink, self._end = entry, sink, end
 
     @classmethod
-    def begin(cls, entry: Entry, options: PutOptions, order: Order, parts: Sequence[str] = ()) -> Steps[Self]:
+    def begin(cls, entry: Entry, options: PutOptions, order: Order, parts: Parts = NO_PARTS) -> Steps[Self]:
         """A marker also names the keys in `parts`."""
         prepared = yield from _prepare(entry, options, order)
         if order == "any" and entry.name == METADATA:
@@ -96,7 +96,8 @@ class Draft:
             return cls(entry, bytearray(), lambda content: _saves.put_draft(entry, content, options, may_replace))
         if not STOCK_SHARD.fullmatch(entry.name):
             return (yield from cls.begin(entry, options, "markers last"))
-        entry, options = yield from _saves.prepare_shard(entry, options, may_replace)
+        # The save waits once, for its marker.
+        entry, options = yield from _saves.prepare_shard(entry, options | {"wait_for_origin": None}, may_replace)
         return cls(entry, (yield from _create(entry, options)), None)
 
     def write(self, data: Data) -> Steps[None]:
@@ -210,7 +211,8 @@ class WriteFile(io.BufferedIOBase):
         if self._state in ("open", "written"):
             self._send(None)
             self._state = "failed"  # Stays if the publish raises.
-            complete(self._draft.publish())
+            with reported_to_trainer(self.path):
+                complete(self._draft.publish())
             self._state = "published"
 
     def discard(self) -> None:
@@ -221,10 +223,11 @@ class WriteFile(io.BufferedIOBase):
 
     def _send(self, view: memoryview | None) -> None:
         try:
-            if self._buffer:
-                complete(self._draft.write(self._buffer))
-            if view is not None:
-                complete(self._draft.write(view))
+            with reported_to_trainer(self.path):
+                if self._buffer:
+                    complete(self._draft.write(self._buffer))
+                if view is not None:
+                    complete(self._draft.write(view))
         except BaseException:
             self._state = "failed"
             self._draft.abort()

@@ -5,12 +5,14 @@
 
 mod multipart;
 mod reader;
+mod rules;
 mod run;
 mod terms;
 mod writer;
 
 pub(crate) use multipart::Multipart;
 pub(crate) use reader::Reader;
+pub(crate) use rules::{Rules, RunWatch};
 pub(crate) use run::Run;
 pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;
@@ -178,6 +180,11 @@ impl Objects {
         let objects = self.0.get()?.clone();
         let keys = key_bytes(&keys)?;
         Call::new(None, async move { Ok(items(objects.delete_many(keys).await, deletion_name)) }.boxed())
+    }
+
+    fn delete_folders(&self, prefix: String) -> PyResult<Call> {
+        let objects = self.0.get()?.clone();
+        Call::new(None, async move { Ok(objects.delete_folders(prefix).await?) }.boxed())
     }
 
     /// The listed keys, the result for each, the names and reasons of the objects left out, and the number spared.

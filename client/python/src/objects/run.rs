@@ -27,13 +27,14 @@ impl Run {
         self.0.inherited().key(step)
     }
 
-    /// The checkpoint, the warnings, and whether a checkpoint was passed over.
+    /// The checkpoint, the warnings, and why a trainer must not start over.
     fn resume(&self) -> PyResult<Call> {
         let run = self.0.get()?.clone();
         let resume = async move {
             let resume = run.resume().await?;
             let warnings = resume.warnings();
-            Ok((resume.checkpoint.map(Fields::from), warnings, !resume.passed_over.is_empty()))
+            let refusal = resume.refusal();
+            Ok((resume.checkpoint.map(Fields::from), warnings, refusal))
         };
         Call::new(None, resume.boxed())
     }
@@ -92,7 +93,7 @@ fn report(pruned: Vec<Pruned>) -> Report {
 }
 
 /// Like [`seconds`], but allows zero.
-fn span(name: &str, value: f64) -> Result<Duration, Exception> {
+pub(super) fn span(name: &str, value: f64) -> Result<Duration, Exception> {
     if value == 0.0 { Ok(Duration::ZERO) } else { seconds(name, value) }
 }
 

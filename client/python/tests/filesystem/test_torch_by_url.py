@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 from quarry_store import Client, LocalCluster, Objects, Run
 from quarry_store._core.calls import Steps
 from quarry_store.dcp import QuarryReader
-from quarry_store.fsspec import _names, _pruning
+from quarry_store.fsspec import _names
 from quarry_store.fsspec._entry import Entry
 from support import eventually, payload, run_python
 
@@ -171,15 +171,6 @@ def test_steps_are_saved_found_and_purged_as_torchtitan_does(
     assert steps() == {"step-10": True}
     assert loaded_seed(f"{run}/step-10") == 10
     assert [*(cluster.origin_folder / once.name).glob("checkpoint/step-1/*")] == []
-
-
-def test_the_newest_checkpoint_of_the_origin_and_the_next_upload_await_a_later_one() -> None:
-    def awaited(*states: str) -> list[list[int]]:
-        return [_pruning.awaited(step, dict(enumerate(states))) for step in range(len(states))]
-
-    assert awaited("uploaded", "uploaded", "uploading", "pending", "pending") == [[], [2, 3, 4], [3, 4], [], []]
-    assert awaited("pending", "never", "failed") == [[2], [], []]
-    assert awaited("uploaded", "pending", "uploaded", "manual") == [[], [], [], []]
 
 
 def test_pruning_never_leaves_a_slow_origin_without_a_checkpoint(

@@ -1,15 +1,16 @@
 //! Judges whether the folder of a checkpoint loads, and from where. No I/O.
 
-use super::names::{BEST_STEP, DELETING, METADATA, MILESTONE, SAVED_MS, STAGE_SUFFIX, is_written_by_save, step_of};
+use super::{
+    layouts::finished_save,
+    names::{BEST_STEP, DELETING, METADATA, MILESTONE, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
+    parts::RequiredPart,
+};
 use crate::objects::types::{ObjectStat, Record};
 use quarry_wire::{
     object::{ObjectKey, UploadState},
     version::Version,
 };
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, time::SystemTime};
 
 /// The folder of one step.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,7 +46,7 @@ impl Checkpoint {
 pub enum CheckpointState {
     /// The cluster or the origin has `.metadata` and each part.
     Complete,
-    /// It has no `.metadata`: its save is in progress or has failed, or it is being deleted.
+    /// It has no `.metadata`: its save is in progress, has failed or has another layout, or it is being deleted.
     Incomplete,
     /// A part is missing, replaced, truncated, expired or lost.
     Broken,
@@ -111,6 +112,8 @@ pub(super) struct Folder {
     pub(super) best_step: Option<u64>,
     /// A key of the folder under which the origin has another program's object.
     pub(super) taken_in_origin: Option<ObjectKey>,
+    /// A file that shows a finished save, if the folder has no `.metadata`.
+    pub(super) other_layout: Option<ObjectKey>,
     /// Whether the upload of its `.metadata` is due.
     pub(super) is_uploading: bool,
     /// Whether it needs an object that is never uploaded.
@@ -165,8 +168,12 @@ pub(super) fn metadata_key(folder: &str) -> Result<ObjectKey, quarry_wire::objec
 
 /// When the checkpoint with this `.metadata` was saved.
 pub(super) fn saved(metadata: &ObjectStat) -> Option<SystemTime> {
-    let stated = metadata.metadata.get(SAVED_MS).and_then(|text| text.parse().ok());
-    stated.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))).or(metadata.modified)
+    save_time(&metadata.metadata).or(metadata.modified)
+}
+
+fn find_other_layout(start: &str, files: &[ObjectStat]) -> Option<ObjectKey> {
+    let names: Vec<&str> = files.iter().map(|file| &file.key.as_str()[start.len()..]).collect();
+    ObjectKey::for_reading(format!("{start}{}", finished_save(&names)?)).ok()
 }
 
 impl Facts {
@@ -186,13 +193,16 @@ impl Facts {
     fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
         use CheckpointState::{Broken, Unavailable};
         let nowhere = |state, why| Places { in_cluster: false, in_origin: false, fault: Some((state, why)) };
-        if self.visible(key).is_some_and(|stat| stat.length < *length_min) {
-            return nowhere(Broken, "is truncated");
+        if let Some(stat) = self.visible(key) {
+            // A listing of the origin has no versions.
+            let version = if stat.state.is_some() { *version } else { None };
+            if let Err(fault) = (RequiredPart { version, length_min: *length_min }).check(stat.into()) {
+                return nowhere(Broken, fault.text());
+            }
         }
         let listed = self.origin.as_ref().map(|origin| origin.get(key));
         let stat = match (self.records.get(key).and_then(Option::as_ref), listed) {
-            (Some(Record::Object(stat)), _) if version.is_none() || *version == stat.version => stat,
-            (Some(Record::Object(_)), _) => return nowhere(Broken, "was replaced"),
+            (Some(Record::Object(stat)), _) => stat,
             (Some(Record::Tombstone { .. }), _) | (None, Some(None)) => return nowhere(Broken, "is missing"),
             (None, Some(Some(_))) => return Places { in_cluster: false, in_origin: true, fault: None },
             (None, None) => return nowhere(Unavailable, "is not in the cluster"),
@@ -252,6 +262,12 @@ impl Facts {
             (in_cluster, in_origin) = (false, false);
         }
         let marker = self.visible(metadata);
+        // The files of a checkpoint that is being deleted or written again may look like another layout.
+        let lacks_metadata = marker.is_none() && record.is_none() && note.is_none() && !key.ends_with(STAGE_SUFFIX);
+        let other_layout = if lacks_metadata { find_other_layout(&start, &files) } else { None };
+        if let Some(file) = &other_layout {
+            detail = format!("{detail}, but {file} shows a save in another layout");
+        }
         let stated = |name| marker.and_then(|stat| stat.metadata.get(name));
         let upload = marker.and_then(|stat| stat.state);
         let is_taken = |file: &&ObjectStat| {
@@ -262,6 +278,7 @@ impl Facts {
         let mut folder = Folder {
             checkpoint: Checkpoint { step, key, state, in_cluster, in_origin, bytes, detail },
             taken_in_origin: files.iter().find(is_taken).map(|file| file.key.clone()),
+            other_layout,
             files,
             note,
             parts,
@@ -285,6 +302,7 @@ mod tests {
     use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
     use UploadState::{Expired, Manual, Uploaded};
     use quarry_proto::v1;
+    use std::time::Duration;
 
     fn key(name: &str) -> ObjectKey {
         ObjectKey::new(format!("1/{name}")).unwrap()

@@ -4,19 +4,29 @@
 //! | --- | --- |
 //! | `names` | the steps in folder names, and the names that a save leaves |
 //! | `contents` | the files that the bytes of a `.metadata` refer to |
+//! | `parts` | deciding whether an object is the part that a marker requires |
+//! | `layouts` | recognising finished saves that have no `.metadata` |
 //! | `survey` | collecting what the shards and the origin have in a folder |
 //! | `folder` | deciding from a survey whether a checkpoint loads, and from where |
+//! | `durability` | ranking checkpoints by what they survive |
 //! | `resume` | choosing the checkpoint to continue from |
 //! | `retention` | choosing the folders to keep |
 //! | `prune` | deleting the others |
+//! | `foreign` | the files in a step's folder that a prune leaves |
+//! | `guards` | protecting a run from copies and deletes by key |
 //! | `rewind` | deleting the steps that the caller names |
 //! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
 
 mod contents;
+mod durability;
 mod folder;
+mod foreign;
+pub(super) mod guards;
+mod layouts;
 pub(super) mod markers;
-mod names;
+pub(super) mod names;
+pub(super) mod parts;
 mod persist;
 mod prune;
 mod resume;
@@ -25,7 +35,6 @@ mod rewind;
 mod survey;
 
 pub use folder::{Checkpoint, CheckpointState};
-pub(super) use names::is_of_other_step;
 pub use prune::{Pruned, Pruning};
 pub use resume::Resume;
 pub use retention::Retention;
@@ -90,9 +99,12 @@ impl Run {
     /// Returns the checkpoint of [`resume`](Self::resume), and logs its warnings.
     ///
     /// # Errors
-    /// As for [`resume`](Self::resume).
+    /// As for [`resume`](Self::resume), and [`ObjectError::UnknownLayout`].
     pub async fn latest(&self) -> Result<Option<Checkpoint>, ObjectError> {
         let resume = self.resume().await?;
+        if let Resume { checkpoint: None, other_layout: Some(key), .. } = resume {
+            return Err(ObjectError::UnknownLayout { key });
+        }
         for warning in resume.warnings() {
             tracing::warn!(run = self.prefix, warning, "run may not resume from its last save");
         }
@@ -150,7 +162,7 @@ impl Run {
                 Err(_) => break,
             };
             last = Some(cause.map(|error| format!(": {error}")).unwrap_or_default());
-            let pause = (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX).max(poll_began.elapsed().min(PAUSE_MAX));
+            let pause = pause_after(began.elapsed()).max(poll_began.elapsed().min(PAUSE_MAX));
             tokio::select! {
                 () = sleep_until(end.min(Instant::now() + pause)) => {}
                 () = session.closing() => return Err(CallError::Closed.into()),
@@ -175,7 +187,8 @@ impl Run {
     /// checkpoint, by ascending step.
     ///
     /// The other objects of a folder go only once the origin has no `.metadata` there and can receive none. A folder
-    /// with an open put stays.
+    /// with an open put stays. So do another run within a folder, and the files that another program has added to it in
+    /// the origin. Show each [`warning`](Pruned::warning) to the user.
     ///
     /// # Errors
     /// [`ObjectError::InvalidOption`] for a count of 0; [`ObjectError::Call`] if a shard does not answer. Nothing is
@@ -220,4 +233,13 @@ impl Run {
     pub async fn persist(&self, step: u64, timeout: Duration) -> Result<Checkpoint, ObjectError> {
         Box::pin(persist::persist(&self.objects, &self.prefix, step, timeout)).await
     }
+}
+
+fn pause_after(waited: Duration) -> Duration {
+    (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)
+}
+
+/// The name of a run in messages.
+fn url_of(objects: &Objects, prefix: &str) -> String {
+    format!("quarry://{}/{}", objects.info().name, prefix.trim_end_matches('/'))
 }

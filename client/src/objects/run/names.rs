@@ -1,25 +1,89 @@
 //! The names in a run: those of its steps, and those that only a save of Quarry or PyTorch leaves. No I/O.
 
+use quarry_wire::{object::Metadata, units::millis};
+use std::time::{Duration, SystemTime};
+
 /// The object that makes its folder a checkpoint.
-pub(super) const METADATA: &str = ".metadata";
+pub const METADATA: &str = ".metadata";
 /// An empty object that records the delete of its folder, for the time after `.metadata` is gone.
 pub(super) const DELETING: &str = ".deleting";
 /// The end of the folder that holds a checkpoint while a persist writes it again.
 pub(super) const STAGE_SUFFIX: &str = ".persisting";
-pub(super) const PART_SUFFIX: &str = ".distcp";
+/// The end of the name of a shard of PyTorch.
+pub const PART_SUFFIX: &str = ".distcp";
 
-/// The names in the user metadata of `.metadata`. The first marks a checkpoint that a prune keeps by default.
-pub(super) const MILESTONE: &str = "milestone";
-/// The step of the best model so far, which a trainer that resumes from this checkpoint needs too.
-pub(super) const BEST_STEP: &str = "best_step";
-/// The time of the save in milliseconds since 1970, if the checkpoint was written again later.
-pub(super) const SAVED_MS: &str = "saved_ms";
+/// In the user metadata of `.metadata`: `true` marks a checkpoint that a prune keeps by default.
+pub const MILESTONE: &str = "milestone";
+/// In the user metadata of `.metadata`: the step of the best model so far, which a trainer that resumes needs too.
+pub const BEST_STEP: &str = "best_step";
+/// In the user metadata of `.metadata`: the time of the save in milliseconds since 1970, if it was copied later.
+pub const SAVED_MS: &str = "saved_ms";
 
 /// The step of a folder with one of the usual names.
 pub(super) fn step_of(name: &str) -> Option<u64> {
     let name = name.strip_suffix(STAGE_SUFFIX).unwrap_or(name);
     let digits = ["step-", "step_", "checkpoint-", ""].iter().find_map(|start| name.strip_prefix(start))?;
     digits.parse().ok().filter(|_| !digits.starts_with('+'))
+}
+
+/// Splits a path after its last slash.
+pub(super) fn split(path: &str) -> (&str, &str) {
+    path.split_at(path.rfind('/').map_or(0, |slash| slash + 1))
+}
+
+/// The innermost folder above `key` that is named like a step, without a slash at its end.
+pub(super) fn step_folder_of(key: &str) -> Option<&str> {
+    key.rmatch_indices('/').map(|(slash, _)| &key[..slash]).find(|folder| step_of(split(folder).1).is_some())
+}
+
+/// How the paths of the parts begin, if `path` is PyTorch's `.metadata`, or the `__RANK.metadata` of one rank.
+///
+/// Such a file is copied after its parts, and deleted before them.
+#[must_use]
+pub fn parts_prefix(path: &str) -> Option<String> {
+    let (folder, name) = split(path);
+    let rank = name.strip_suffix(METADATA)?;
+    if rank.is_empty() {
+        return Some(folder.to_owned());
+    }
+    let digits = rank.strip_prefix("__")?;
+    if digits.is_empty() || !digits.bytes().all(|it| it.is_ascii_digit()) {
+        return None;
+    }
+    Some(format!("{folder}{rank}_"))
+}
+
+pub(crate) fn is_marker(path: &str) -> bool {
+    parts_prefix(path).is_some()
+}
+
+/// Whether the name of `path` suffices to make a marker: that of a rank, or `.metadata` in the folder of a step.
+///
+/// If neither its list nor its bytes name parts, all files with its [`parts_prefix`] are its parts.
+#[must_use]
+pub fn is_marker_by_name(path: &str) -> bool {
+    match split(path) {
+        (folder, METADATA) => step_of(split(folder.trim_end_matches('/')).1).is_some(),
+        _ => is_marker(path),
+    }
+}
+
+/// The time of the save, if the user metadata of a `.metadata` states it.
+#[must_use]
+pub fn save_time(metadata: &Metadata) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(metadata.get(SAVED_MS)?.parse().ok()?))
+}
+
+/// Adds the time of the save to the user metadata of a copy, unless that has one or is full. A run orders its
+/// checkpoints by this time, in whatever order they were copied.
+#[must_use]
+pub fn with_save_time(metadata: Metadata, saved: SystemTime) -> Metadata {
+    let Ok(since_1970) = saved.duration_since(SystemTime::UNIX_EPOCH) else { return metadata };
+    if metadata.get(SAVED_MS).is_some() {
+        return metadata;
+    }
+    let text = millis(since_1970).to_string();
+    Metadata::new(metadata.iter().chain([(SAVED_MS, text.as_str())])).unwrap_or(metadata)
 }
 
 /// Whether PyTorch or Quarry's Python package writes a file of this relative name before `.metadata`.

@@ -2,7 +2,8 @@
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},
-    names::{DELETING, METADATA},
+    foreign::foreign_files,
+    names::{DELETING, METADATA, is_marker},
     resume::rollback_warning,
     retention::Retention,
     survey::Survey,
@@ -32,8 +33,18 @@ pub struct Pruned {
     pub checkpoint: Checkpoint,
     /// What became of it. [`ObjectError::OnlyInOrigin`] leaves the folder as it is.
     pub result: Result<Pruning, ObjectError>,
-    /// Set by a prune for the last save, if the run would resume from another step.
+    /// What the user may not expect: that files stay, that the run is left without a checkpoint that lasts, or that it
+    /// would not resume from its last save.
     pub warning: Option<String>,
+}
+
+impl Pruned {
+    pub(super) fn warn(&mut self, warning: String) {
+        self.warning = Some(match self.warning.take() {
+            Some(earlier) => format!("{earlier}; {warning}"),
+            None => warning,
+        });
+    }
 }
 
 /// What a prune did with a checkpoint.
@@ -75,6 +86,8 @@ pub(super) struct Pruner<'a> {
     dry_run: bool,
     /// Whether the caller has named the folders, so that one that stays is work left undone.
     is_requested: bool,
+    /// Whether the files that do not belong to a folder's checkpoint are deleted too.
+    takes_foreign_files: bool,
     origin_failure: Option<ObjectError>,
 }
 
@@ -90,17 +103,32 @@ pub(super) async fn prune(objects: &Objects, prefix: &str, retention: Retention)
     let complete = || folders.iter().enumerate().filter(|(_, it)| it.is_complete());
     let highest = complete().map(|(_, it)| it.checkpoint.step).max().unwrap_or_default();
     let saved_last = complete().max_by_key(|(_, it)| it.place_in_time()).map(|(index, _)| index);
+    let other_layout = folders.iter().enumerate().find_map(|(index, it)| Some((index, it.other_layout.clone()?)));
     let pruner = Pruner { is_requested: false, ..Pruner::on_request(objects, &survey, retention.dry_run) };
     let mut results = pruner.run(folders.into_iter().zip(reasons).collect()).await;
     if let Some(last) = saved_last.map(|index| &mut results[index]).filter(|it| it.checkpoint.step < highest) {
-        last.warning = Some(rollback_warning(last.checkpoint.step, highest));
+        last.warn(rollback_warning(last.checkpoint.step, highest));
+    }
+    if let Some((index, key)) = other_layout {
+        results[index]
+            .warn(format!("{key} shows a save in a layout that a run does not understand; no such step is pruned"));
     }
     Ok(results)
 }
 
 impl<'a> Pruner<'a> {
     pub(super) fn on_request(objects: &'a Objects, survey: &Survey, dry_run: bool) -> Self {
-        Self { objects, dry_run, is_requested: true, origin_failure: survey.origin_failure() }
+        Self {
+            objects,
+            dry_run,
+            is_requested: true,
+            takes_foreign_files: false,
+            origin_failure: survey.origin_failure(),
+        }
+    }
+
+    pub(super) fn with_foreign_files(self) -> Self {
+        Self { takes_foreign_files: true, ..self }
     }
 
     /// Deletes the folders that have no reason to stay.
@@ -112,12 +140,28 @@ impl<'a> Pruner<'a> {
         stream::iter(calls).buffered(FOLDERS_AT_ONCE).collect().await
     }
 
-    async fn run_one(&self, folder: Folder, reason: Option<&'static str>) -> Pruned {
-        let result = match reason {
-            Some(reason) => Ok(Pruning::Kept(reason)),
-            None => self.delete(&folder).await,
-        };
-        Pruned { checkpoint: folder.checkpoint, result, warning: None }
+    async fn run_one(&self, mut folder: Folder, reason: Option<&'static str>) -> Pruned {
+        let checkpoint = folder.checkpoint.clone();
+        if let Some(reason) = reason {
+            return Pruned { checkpoint, result: Ok(Pruning::Kept(reason)), warning: None };
+        }
+        match Box::pin(self.leave_out_foreign_files(&mut folder)).await {
+            Ok(warning) => Pruned { checkpoint, result: self.delete(&folder).await, warning },
+            Err(error) => Pruned { checkpoint, result: Err(error), warning: None },
+        }
+    }
+
+    /// Takes the files that must stay off the folder's list, and returns a warning if there are any.
+    async fn leave_out_foreign_files(&self, folder: &mut Folder) -> Result<Option<String>, ObjectError> {
+        if self.takes_foreign_files {
+            return Ok(None);
+        }
+        let foreign = foreign_files(self.objects, folder).await?;
+        folder.files.retain(|file| !foreign.contains(&file.key));
+        let Some(first) = foreign.first() else { return Ok(None) };
+        let key = &folder.checkpoint.key;
+        let count = foreign.len();
+        Ok(Some(format!("the files of another program or run stay in {key}: {count} in all, such as {first}")))
     }
 
     fn spare(&self, reason: &'static str) -> Pruning {
@@ -162,6 +206,11 @@ impl<'a> Pruner<'a> {
         }
         if let Some(pruning) = self.find_metadata(&metadata).await? {
             return Ok(pruning);
+        }
+        // The markers of ranks and subfolders also go before their parts.
+        let (markers, parts): (Vec<_>, Vec<_>) = parts.into_iter().partition(|it| is_marker(it.key.as_str()));
+        if !self.delete_all(markers).await? {
+            return Ok(pending("its markers"));
         }
         let is_done = self.delete_all(parts).await? && self.delete_all(note.iter().collect()).await?;
         Box::pin(self.objects.delete_folders(format!("{}/", checkpoint.key))).await?;

@@ -1,13 +1,16 @@
 //! Chooses the checkpoint that a run resumes from, and reports what that choice passes over.
 
 use super::{
-    folder::{Checkpoint, CheckpointState},
+    folder::{Checkpoint, CheckpointState, metadata_key},
+    layouts::{is_model_file, is_named_like_a_save},
+    names::{is_marker, split},
     survey::Survey,
 };
 use crate::{
     boxed,
     objects::{Objects, error::ObjectError},
 };
+use quarry_wire::object::ObjectKey;
 
 /// The result of [`Run::resume`](super::Run::resume).
 #[derive(Clone, Debug, Default)]
@@ -18,6 +21,9 @@ pub struct Resume {
     /// The broken and unavailable checkpoints of higher steps, from the highest down. If there are some but no
     /// `checkpoint`, the run is not new: it has lost its progress.
     pub passed_over: Vec<Checkpoint>,
+    /// A file of a finished save that is passed over because of its layout, such as `step-N/model/.metadata`. If there is
+    /// one but no `checkpoint`, the run is not new either.
+    pub other_layout: Option<ObjectKey>,
     /// A lower step that was saved after `checkpoint`, as after a rollback without a [rewind](super::Run::rewind).
     pub saved_later: Option<u64>,
     /// Why the origin's own checkpoints were not considered.
@@ -25,6 +31,17 @@ pub struct Resume {
 }
 
 impl Resume {
+    /// Why a trainer must not start from step 0, although no checkpoint is complete. `None` if one is, or if the run
+    /// is new.
+    #[must_use]
+    pub fn refusal(&self) -> Option<String> {
+        let is_new = self.passed_over.is_empty() && self.other_layout.is_none();
+        if self.checkpoint.is_some() || is_new {
+            return None;
+        }
+        Some(self.warnings().join("; "))
+    }
+
     /// A sentence for each reason why the trainer may not continue where its user expects.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -39,6 +56,9 @@ impl Resume {
                 |checkpoint| format!("the run resumes from step {}", checkpoint.step),
             );
             warnings.push(format!("{result}: {key} is {} ({detail}){more}", state.name()));
+        }
+        if let Some(key) = self.other_layout.clone() {
+            warnings.push(ObjectError::UnknownLayout { key }.to_string());
         }
         if let Some(Checkpoint { step, .. }) = self.checkpoint {
             warnings.extend(self.saved_later.map(|lower| rollback_warning(lower, step)));
@@ -75,6 +95,7 @@ async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
     let mut found = Resume::default();
     while let Some((step, key)) = folders.pop() {
         let folder = Box::pin(survey.folder(step, key)).await?;
+        found.other_layout = found.other_layout.or(folder.other_layout);
         match folder.checkpoint.state {
             CheckpointState::Complete => {
                 folders.retain(|(lower, _)| *lower < step);
@@ -88,5 +109,33 @@ async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
             CheckpointState::Broken | CheckpointState::Unavailable => found.passed_over.push(folder.checkpoint),
         }
     }
+    if found.checkpoint.is_none() && found.other_layout.is_none() {
+        found.other_layout = Box::pin(find_save_outside_steps(&survey, prefix)).await?;
+    }
     Ok(Resume { origin_failure: survey.origin_failure(), ..found })
+}
+
+/// A file of a finished save in the run's own folder, or in one whose name a run does not take for a step.
+async fn find_save_outside_steps(survey: &Survey, prefix: &str) -> Result<Option<ObjectKey>, ObjectError> {
+    let children = survey.children(prefix).await?;
+    for file in children.entries {
+        let name = split(file.key.as_str()).1;
+        if is_marker(name) || (is_named_like_a_save(name) && is_model_file(name)) {
+            return Ok(Some(file.key));
+        }
+    }
+    for key in children.folders.iter().rev().map(|folder| folder.trim_end_matches('/')) {
+        if Checkpoint::step_of(key).is_some() || !is_named_like_a_save(split(key).1) {
+            continue;
+        }
+        // The step is only a label here.
+        let folder = survey.folder(0, key.to_owned()).await?;
+        if folder.is_complete() {
+            return Ok(Some(metadata_key(key)?));
+        }
+        if folder.other_layout.is_some() {
+            return Ok(folder.other_layout);
+        }
+    }
+    Ok(None)
 }

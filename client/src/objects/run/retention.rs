@@ -182,6 +182,7 @@ mod tests {
                 parts: Vec::new(),
                 best_step: None,
                 taken_in_origin: None,
+                other_layout: None,
                 is_uploading: kind == 'p',
                 is_cluster_only: false,
                 is_held: kind == 'h',

@@ -1,10 +1,12 @@
 //! Deletes the steps that the caller names: one, or all after one.
 
 use super::{
+    durability::Durability,
     folder::{Checkpoint, Folder},
     names::STAGE_SUFFIX,
-    prune::{FOREIGN, Pruned, Pruner},
+    prune::{FOREIGN, Pruned, Pruner, Pruning},
     survey::Survey,
+    url_of,
 };
 use crate::{
     boxed,
@@ -52,8 +54,10 @@ pub(super) async fn delete(
         return Err(ObjectError::invalid("the step", "that of one folder", found));
     }
     refuse_lenders(&folders, is_named)?;
+    let warning = loss_warning(&folders, is_named, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_named).map(|folder| (folder, None));
-    Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
+    let pruner = Pruner::on_request(objects, &survey, removal.dry_run).with_foreign_files();
+    Ok(with_warning(pruner.run(plan.collect()).await, warning))
 }
 
 #[boxed]
@@ -72,11 +76,36 @@ pub(super) async fn rewind(
     complete(&folders, step)?;
     let is_later = |folder: &Folder| folder.checkpoint.step > step;
     refuse_lenders(&folders, is_later)?;
+    let warning = loss_warning(&folders, |it| is_later(it) && it.is_ours, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_later).map(|folder| {
         let reason = (!folder.is_ours).then_some(FOREIGN);
         (folder, reason)
     });
-    Ok(Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await)
+    let mut results = Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await;
+    for pruned in &mut results {
+        if let Ok(Pruning::Kept(why)) = pruned.result {
+            pruned.warn(format!("{} stays: {why}", pruned.checkpoint.key));
+        }
+    }
+    Ok(with_warning(results, warning))
+}
+
+/// A warning if the checkpoints that stay are less durable than one that `goes`. Deleting the only one causes none.
+fn loss_warning(folders: &[Folder], goes: impl Fn(&Folder) -> bool, url: &str) -> Option<String> {
+    match Durability::of_run(folders.iter().filter(|it| !goes(it))) {
+        Durability::Missing => None,
+        after => Durability::of_run(folders).warning(after, url),
+    }
+}
+
+/// Attaches a warning about the whole run to the first folder that is deleted.
+fn with_warning(mut results: Vec<Pruned>, warning: Option<String>) -> Vec<Pruned> {
+    if let Some(warning) = warning
+        && let Some(deleted) = results.iter_mut().find(|it| matches!(it.result, Ok(Pruning::Deleted)))
+    {
+        deleted.warn(warning);
+    }
+    results
 }
 
 /// The first complete checkpoint of `step`.

@@ -13,7 +13,7 @@ use crate::{
         list::blame_origin,
         requests::shards::{Query, key_bytes},
         run::markers,
-        types::{ObjectStat, Record},
+        types::{FolderPage, ObjectStat, Record},
     },
 };
 use bytes::Bytes;
@@ -33,6 +33,7 @@ const FOLDERS_AT_ONCE: usize = 4;
 const CALLS_AT_ONCE: usize = 4;
 const LIST_ENTRIES: u32 = 1000;
 
+#[derive(Clone)]
 pub(super) struct Survey {
     objects: Objects,
     /// The same handle, which ignores the origin.
@@ -44,6 +45,10 @@ impl Survey {
     pub(super) fn new(objects: Objects) -> Self {
         let cluster = objects.with_options((*objects.options).clone().cluster_only(true));
         Self { objects, cluster, origin_failure: OnceLock::new() }
+    }
+
+    pub(super) const fn objects(&self) -> &Objects {
+        &self.objects
     }
 
     pub(super) fn origin_failure(&self) -> Option<ObjectError> {
@@ -66,22 +71,29 @@ impl Survey {
     }
 
     /// The steps and folders below `prefix`, in ascending order.
-    #[boxed]
     pub(super) async fn folders(&self, prefix: &str) -> Result<Vec<(u64, String)>, ObjectError> {
         let mut found = Vec::new();
-        let mut after = None;
+        for folder in self.children(prefix).await?.folders {
+            let key = folder.trim_end_matches('/');
+            found.extend(key.strip_prefix(prefix).and_then(step_of).map(|step| (step, key.to_owned())));
+        }
+        found.sort();
+        Ok(found)
+    }
+
+    /// All objects and folders directly below `prefix`.
+    #[boxed]
+    pub(super) async fn children(&self, prefix: &str) -> Result<FolderPage, ObjectError> {
+        let mut all = FolderPage::default();
         loop {
             let objects = if self.asks_origin() { &self.objects } else { &self.cluster };
-            let listed = objects.list_folder(prefix, after.as_ref(), usize::MAX).await;
+            let listed = objects.list_folder(prefix, all.after.as_ref(), usize::MAX).await;
             let Some(page) = self.unless_down(listed)? else { continue };
-            for folder in page.folders {
-                let key = folder.trim_end_matches('/');
-                found.extend(key.strip_prefix(prefix).and_then(step_of).map(|step| (step, key.to_owned())));
-            }
-            after = page.after;
-            if after.is_none() {
-                found.sort();
-                return Ok(found);
+            all.entries.extend(page.entries);
+            all.folders.extend(page.folders);
+            all.after = page.after;
+            if all.after.is_none() {
+                return Ok(all);
             }
         }
     }

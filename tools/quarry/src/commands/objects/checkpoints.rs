@@ -100,17 +100,16 @@ impl Report {
 
     async fn latest(&self, notifies: bool) -> Result<(), Failure> {
         let resume = with_notice(notifies, self.run.resume()).await?;
-        let warnings = resume.warnings();
-        match resume.checkpoint {
-            Some(latest) => {
-                warnings.iter().for_each(|warning| warn(warning, self.format));
-                self.print(&latest, json!({}), &self.url(&latest))
-            }
-            None if resume.passed_over.is_empty() => Err(self.empty("complete checkpoint")),
-            // A script takes "not found" for a new run.
-            None => Err(Failure::error(printable(&warnings.join("; ")))
-                .hint("to start over, delete the broken steps with quarry checkpoint rm")),
+        // A script takes "not found" for a new run.
+        if let Some(refusal) = resume.refusal() {
+            let hint = "to start over, delete those steps with quarry checkpoint rm";
+            return Err(Failure::error(printable(&refusal)).hint(hint));
         }
+        let Some(latest) = &resume.checkpoint else { return Err(self.empty("complete checkpoint")) };
+        for warning in resume.warnings() {
+            warn(&warning, self.format);
+        }
+        self.print(latest, json!({}), &self.url(latest))
     }
 
     async fn prune(&self, args: &PruneArgs) -> Result<(), Failure> {

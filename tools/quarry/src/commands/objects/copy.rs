@@ -4,9 +4,10 @@ use crate::{
     cli::{CopyArgs, TransferArgs, UploadArgs},
     commands::{
         objects::{
+            clash_failure,
             input::Source,
             listing::{Listing, left_out_failure},
-            location::{Location, address, join, path_of, url},
+            location::{Location, join, path_of, url},
             markers::{Markers, Place},
             parse_key, printable, stat_json,
             transfer::{Copied, Job, Target, Transfers},
@@ -21,7 +22,7 @@ use crate::{
         },
     },
 };
-use quarry_client::{Client, ObjectOptions, ObjectStat, Objects, UploadState};
+use quarry_client::{Client, ObjectOptions, ObjectStat, Objects, UploadState, rules};
 use quarry_tools_common::exit::{Failure, Format};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -85,10 +86,12 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
     let mut jobs = Vec::new();
     let mut names = Vec::new();
     let mut places = Vec::new();
-    let mut sources_by_target = BTreeMap::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
-        let entries = expand(source, args, &namespaces).await;
+        let mut entries = expand(source, args, &namespaces).await;
+        if matches!(destination, Location::Local(_)) {
+            refuse_file_named_like_folder(&mut entries);
+        }
         if let Location::Local(root) = destination
             && sources.len() == 1
             && !above.is_empty()
@@ -99,17 +102,12 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
         for Entry { name, relative, source, stat } in entries {
             let (shown, target) = target(destination, &join(above, &relative), &namespaces);
             let plan = source.and_then(|source| Ok((source, target?)));
-            if matches!(plan, Ok((_, Target::Object(..) | Target::InFolder(..))))
-                && let Some(other) = sources_by_target.insert(shown.clone(), name.clone())
-            {
-                return Err(Failure::usage(printable(&format!("two sources for {shown}: {other} and {name}"))));
-            }
             jobs.push(Job { name: printable(&name), plan });
             places.push(Place { target: shown.clone(), listed: stat, is_named: relative.is_empty() });
             names.push((name, shown));
         }
     }
-    check_overlap(&jobs)?;
+    check_clashes(&jobs).map_err(clash_failure)?;
     let is_whole = args.range.is_none();
     let markers = if is_whole { Markers::find(&mut jobs, &places, format).await } else { Markers::default() };
     let mut progress = Progress::new(&args.transfer.watch, format, count_keys(&jobs));
@@ -117,6 +115,17 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
         progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";
     }
     Ok(Plan { client, namespaces, jobs, names, markers, progress, has_rows: *destination != Location::Standard })
+}
+
+/// Fails the object `m` beside `m/x`, because a disk cannot hold both.
+fn refuse_file_named_like_folder(entries: &mut [Entry]) {
+    if entries.iter().all(|entry| entry.relative.is_empty()) {
+        return;
+    }
+    for entry in entries.iter_mut().filter(|entry| entry.relative.is_empty() && entry.source.is_ok()) {
+        let failure = Failure::error("it is not copied, because a folder has the same name");
+        entry.source = Err(failure.hint("copy it without -r; a slash after the source selects only the folder"));
+    }
 }
 
 /// The jobs that are about one file or object.
@@ -142,19 +151,27 @@ fn warn_of_nesting(root: &Path, name: &[u8], format: Format) {
     warn(&warning, format);
 }
 
-/// Refuses a copy that would replace one of its own sources, perhaps before that is read.
-fn check_overlap(jobs: &[Job]) -> Result<(), Failure> {
-    let ends = jobs.iter().filter_map(|job| match &job.plan {
-        Ok((Source::Object(from, source), Target::Object(to, target))) => {
-            Some((address(from, source.as_str()), to.overwrites().then(|| address(to, target.as_str()))))
+/// Refuses a copy that would replace another one, or one of the sources, perhaps before that is read.
+fn check_clashes(jobs: &[Job]) -> Result<(), rules::Clash> {
+    let mut copies = Vec::new();
+    let mut sources = Vec::new();
+    let mut replaced = Vec::new();
+    for job in jobs {
+        let Ok((source, target)) = &job.plan else { continue };
+        let Some(location) = target.location() else { continue };
+        // An object that is its own target is only compared.
+        if let (Source::Object(from, key), Target::Object(to, _)) = (source, target)
+            && from.location(key) != location
+        {
+            sources.push(from.location(key));
+            if to.overwrites() {
+                replaced.push(location.clone());
+            }
         }
-        _ => None,
-    });
-    let (sources, targets): (BTreeSet<_>, BTreeSet<_>) = ends.filter(|it| it.1.as_ref() != Some(&it.0)).unzip();
-    match targets.iter().flatten().find(|target| sources.contains(*target)) {
-        Some(both) => Err(Failure::usage(printable(&format!("{both} is both a source and a target")))),
-        None => Ok(()),
+        copies.push((job.name.clone(), location));
     }
+    rules::check_targets(copies)?;
+    rules::check_overlap(sources, replaced)
 }
 
 /// Refuses the combinations that make no sense, before any connection.
@@ -270,9 +287,14 @@ pub(super) async fn objects_in(
     if let Some(failure) = &listing.origin_failure {
         // The first failure sets the exit code.
         entries.insert(0, failed(&prefix, failure.clone().of_listing()));
-        if stats.is_empty() && !source.is_folder() {
-            // The source may be one object.
-            stats.extend(listing.objects.stat(folder).await.ok().flatten());
+    }
+    // An object may have the name of the folder. If the listing is complete and empty, the caller tries that itself.
+    let has_entries = !stats.is_empty() || !entries.is_empty();
+    if has_entries && !source.is_folder() {
+        match listing.objects.stat(folder).await {
+            Ok(stat) => stats.extend(stat),
+            Err(_) if listing.origin_failure.is_some() => {}
+            Err(error) => entries.push(failed(folder, error.into())),
         }
     }
     for stat in stats {

@@ -7,6 +7,7 @@ use crate::{
             listing::{Listing, left_out_failure},
             markers::{Left, Removal},
             metadata::{Row, report},
+            watches::Watches,
         },
         values::{close, remove::Scope, tally::missing},
     },
@@ -132,10 +133,15 @@ pub(crate) async fn rm(
         };
         Ok((fields, format!("{name}: {text}")))
     };
+    let mut watches = Watches::default();
+    if !args.dry_run {
+        watches = Watches::begin(found.values().flatten().map(|stat| (&objects, &stat.key))).await;
+    }
     let order = removal.order();
     let ordered: Vec<Key> = order.iter().map(|index| keys[*index].clone()).collect();
     let rows = stream::iter(order).map(|index| removal.run(index, delete(&keys[index]), |row| deleter.left(row)));
     let result = report(&args.form, &ordered, rows.buffered(DELETES_MAX), format).await;
+    watches.warn_after_removal(format).await;
     let result = if result.is_ok() && !args.dry_run { delete_folders(&objects, scopes).await } else { result };
     close(client).await;
     result

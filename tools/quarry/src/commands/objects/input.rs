@@ -9,7 +9,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quarry_client::{Object, ObjectKey, ObjectStat, ObjectStream, Objects, Version};
+use quarry_client::{Object, ObjectKey, ObjectStat, ObjectStream, Objects, Version, rules::save_time};
 use quarry_tools_common::exit::Failure;
 use std::{
     fs::{File, Metadata},
@@ -18,16 +18,13 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 use tokio::task::spawn_blocking;
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// A file up to this length is read when it is opened, and its put shares its write with others.
 pub(super) const SMALL_BYTES: u64 = 64 << 10;
-
-/// The name in the metadata of a `.metadata` under which a run finds the time of the save, in milliseconds since 1970.
-pub(super) const SAVED_MS: &str = "saved_ms";
 
 /// Changes with the contents of a file or object: its length, time and version.
 pub(super) type Stamp = (Option<u64>, Option<SystemTime>, Option<Version>);
@@ -216,8 +213,7 @@ impl Input {
 
     /// When its checkpoint was saved, if it is a `.metadata`.
     pub(super) fn saved(&self) -> Option<SystemTime> {
-        let stated = self.stat.as_ref().and_then(|stat| stat.metadata.get(SAVED_MS)?.parse().ok());
-        stated.and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms))).or(self.modified)
+        self.stat.as_ref().and_then(|stat| save_time(&stat.metadata)).or(self.modified)
     }
 
     /// The object, if the input has all of it.

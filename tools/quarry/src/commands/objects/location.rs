@@ -1,7 +1,6 @@
 //! Parses the arguments of `cp`. A key is taken literally, without percent-decoding.
 
 use crate::commands::objects::{parse_key, printable};
-use quarry_client::Objects;
 use quarry_tools_common::{exit::Failure, named::names_an_object};
 use std::{
     ffi::OsStr,
@@ -90,12 +89,6 @@ pub(super) fn join(above: &[u8], below: &[u8]) -> Vec<u8> {
 
 pub(super) fn url(namespace: &str, key: &[u8]) -> String {
     format!("{SCHEME}{namespace}/{}", String::from_utf8_lossy(key))
-}
-
-/// Where a key or folder is stored. Namespaces with overlapping origins have the same address for the same object.
-pub(super) fn address(objects: &Objects, key: &str) -> String {
-    let root = objects.policy().origin.as_ref().map_or_else(|| url(&objects.info().name, b""), ToString::to_string);
-    format!("{}/{key}", root.trim_end_matches('/'))
 }
 
 pub(super) fn path_of(bytes: &[u8]) -> &Path {

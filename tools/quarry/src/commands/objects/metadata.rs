@@ -6,7 +6,7 @@ use crate::{
         objects::{
             list_all,
             listing::{Listing, left_out_failure, wants_notice, with_notice},
-            modified_text, parse_key, printable, stat_json, state_name,
+            modified_text, parse_key, printable, stat_json, state_name, warn,
         },
         values::{
             DeadlineScope, close, connect_with_timeout, folder,
@@ -171,6 +171,15 @@ pub(crate) async fn ls(
         let folders = page.folders.iter().filter_map(|name| Key::new(name).ok()).map(folder::Row::Folder);
         if !printer.page(page.entries.iter().map(row).chain(folders).collect())? {
             break;
+        }
+        // The other forms print each object's state.
+        if format == Format::Text && !args.long {
+            for stat in page.entries.iter().filter(|stat| stat.state == Some(UploadState::Expired)) {
+                warn(
+                    &format!("{} has expired: its bytes are gone, and its key stays until a delete", stat.key),
+                    format,
+                );
+            }
         }
         left_out += page.left_out.len();
         for object in &page.left_out {

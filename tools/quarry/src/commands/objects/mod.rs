@@ -15,6 +15,7 @@ mod output;
 mod sync;
 mod transfer;
 mod value_commands;
+mod watches;
 
 pub(crate) use checkpoints::checkpoint;
 pub(crate) use copy::cp;
@@ -28,7 +29,7 @@ pub(crate) use origin::origin;
 pub(crate) use sync::sync;
 pub(super) use value_commands::{get, put, to_stdout};
 
-use quarry_client::{ObjectKey, ObjectStat, Objects, OriginUrl, UploadState};
+use quarry_client::{ObjectKey, ObjectStat, Objects, OriginUrl, UploadState, rules::Clash};
 use quarry_tools_common::{
     exit::{Failure, Format},
     stderr,
@@ -46,6 +47,10 @@ pub(super) fn parse_origin(url: &str) -> Result<OriginUrl, Failure> {
 
 fn parse_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
     ObjectKey::new(bytes).map_err(Failure::usage)
+}
+
+fn clash_failure(clash: Clash) -> Failure {
+    Failure::usage(printable(&clash.to_string()))
 }
 
 /// Lists all objects whose keys begin with `prefix`.

@@ -4,15 +4,17 @@ use crate::{
     cli::{CopyArgs, MoveArgs},
     commands::{
         objects::{
+            clash_failure,
             copy::{Namespaces, Plan, plan, row, transfers},
             delete::Deleter,
             input::Source,
-            location::{Location, address},
+            location::Location,
             markers::Left,
             metadata::CALLS_MAX,
             printable,
             transfer::{Copied, Job, ORIGIN_TIMEOUT, Target},
             warn,
+            watches::{Watches, replaceable},
         },
         values::{
             close,
@@ -22,19 +24,22 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{ObjectKey, ObjectStat, Objects, OriginKind, UploadState};
+use quarry_client::{
+    ObjectError, ObjectKey, ObjectStat, Objects, OriginKind,
+    rules::{ObjectLocation, check_overlap, secure_copy},
+};
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
 };
 use quarry_wire::limits::KEY_BYTES_MAX;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cell::OnceCell,
+    collections::BTreeMap,
     fs::{self, File, Metadata},
     io::{self, ErrorKind},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    slice,
     time::Duration,
 };
 use tokio::task::spawn_blocking;
@@ -55,7 +60,11 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     let args = CopyArgs { paths, recursive, cluster_only: false, no_target_directory, range: None, transfer };
     let Plan { client, namespaces, mut jobs, names, markers, progress, .. } = plan(&args, format).await?;
     let ends: Vec<Option<(End, End)>> = jobs.iter_mut().map(ends_of).collect();
-    check_overlap(ends.iter().flatten().map(|(source, target)| (source.address(), target.address())))?;
+    let sources = ends.iter().flatten().map(|(source, _)| source);
+    let targets = ends.iter().flatten().map(|(_, target)| target);
+    check_overlap(sources.clone().map(End::location), targets.map(End::location)).map_err(clash_failure)?;
+    let source_watches = Watches::begin(sources.filter_map(End::object)).await;
+    let target_watches = Watches::begin(replaceable(&jobs)).await;
 
     let removal = markers.removal(&jobs);
     let mut transfers = transfers(&args.transfer);
@@ -70,9 +79,12 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     let stays = |failure: Failure| failure.about(|why| format!("it is copied, but not deleted: {why}"));
     let ends = |index: usize| ends[index].as_ref().expect("a job that ran has its ends");
     let timeout = args.transfer.upload.origin_timeout.unwrap_or(ORIGIN_TIMEOUT);
+    let first_warning = OnceCell::new();
     let secure = async |(index, result): (usize, Result<Copied, Failure>)| {
         let mut copied = result?;
-        secure(&ends(index).0, &ends(index).1, &mut copied, timeout).await.map_err(stays)?;
+        if let Some(warning) = secure(&ends(index).0, &ends(index).1, &mut copied, timeout).await.map_err(stays)? {
+            first_warning.get_or_init(|| warning);
+        }
         Ok(copied)
     };
     let mut results: Vec<Result<Copied, Failure>> =
@@ -102,6 +114,11 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
         row(&names[index], &result, format, names.len()).map_or(Ok(()), line)?;
         tally.record(printable(&names[index].0), result.map(drop));
     }
+    if let Some(warning) = first_warning.get() {
+        warn(warning, format);
+    }
+    source_watches.warn_after_removal(format).await;
+    target_watches.warn_after_copy(format).await;
     let mut result = tally.end();
     for source in locations.iter().rev().skip(1) {
         if recursive && result.is_ok() {
@@ -156,32 +173,23 @@ fn ends_of(job: &mut Job) -> Option<(End, End)> {
 }
 
 impl End {
-    fn address(&self) -> String {
+    fn location(&self) -> ObjectLocation {
         match self {
-            Self::File(path, _) => path.display().to_string(),
-            Self::Object(objects, key) => address(objects, key.as_str()),
+            Self::File(path, _) => ObjectLocation::of_file(path),
+            Self::Object(objects, key) => objects.location(key),
+        }
+    }
+
+    const fn object(&self) -> Option<(&Objects, &ObjectKey)> {
+        match self {
+            Self::File(..) => None,
+            Self::Object(objects, key) => Some((objects, key)),
         }
     }
 }
 
-/// A target that is also a source would count as copied, and then be deleted.
-fn check_overlap(moves: impl Iterator<Item = (String, String)>) -> Result<(), Failure> {
-    let (sources, targets): (BTreeSet<String>, BTreeSet<String>) = moves.unzip();
-    match sources.intersection(&targets).next() {
-        Some(both) => Err(Failure::usage(printable(&format!("{both} is both a source and a target")))),
-        None => Ok(()),
-    }
-}
-
-/// Whether an origin must have the copy before its source goes. The journals suffice unless the source is in an
-/// origin, a hold may end before the upload, or the journals do not have the copy.
-fn needs_origin(source: Option<Option<UploadState>>, copy: Option<UploadState>, has_hold: bool) -> bool {
-    let is_in_origin = |state| matches!(state, None | Some(UploadState::Uploaded));
-    source.is_some_and(is_in_origin) || is_in_origin(copy) || has_hold && copy != Some(UploadState::Never)
-}
-
-/// Waits until the copy is safe.
-async fn secure(source: &End, target: &End, copied: &mut Copied, timeout: Duration) -> Result<(), Failure> {
+/// Waits until the copy is safe. Returns a warning if it will expire, unlike its source.
+async fn secure(source: &End, target: &End, copied: &mut Copied, timeout: Duration) -> Result<Option<String>, Failure> {
     let same_file = || Failure::usage("the file is the object itself, in the origin's folder");
     match target {
         End::File(path, before) => {
@@ -192,20 +200,19 @@ async fn secure(source: &End, target: &End, copied: &mut Copied, timeout: Durati
             }
             let own = path.clone();
             let synced = spawn_blocking(move || sync_with_folders(&own)).await.map_err(Failure::error)?;
-            synced.map_err(|error| Failure::of_file(path, &error))
+            synced.map_err(|error| Failure::of_file(path, &error))?;
+            Ok(None)
         }
-        End::Object(objects, key) => {
-            let copy = &copied.stat;
-            if needs_origin(copied.source.as_ref().map(|it| it.state), copy.state, copy.hold_left.is_some()) {
-                let found = objects.persist(slice::from_ref(key), timeout).await.remove(0)?;
-                if !is_same(&found, copy) {
-                    return Err(Failure::new(Code::Conflict, "its copy has been replaced"));
-                }
-                copied.stat = found;
+        End::Object(objects, _) => {
+            let secured = secure_copy(copied.source.as_ref(), objects, copied.stat.clone(), timeout).await?;
+            if secured.leaves_origin {
+                return Err(ObjectError::NotUploaded { stat: Box::new(secured.stat) }.into());
             }
+            let warning = secured.warning();
+            copied.stat = secured.stat;
             match source {
                 End::File(_, Some(before)) if is_origins_file(objects, &copied.stat, before) => Err(same_file()),
-                _ => Ok(()),
+                _ => Ok(warning),
             }
         }
     }
@@ -216,10 +223,6 @@ fn is_origins_file(objects: &Objects, stat: &ObjectStat, file: &Metadata) -> boo
     let start = format!("{:x}-{:x}.{:x}-", file.ino(), file.mtime(), file.mtime_nsec());
     objects.policy().origin.as_ref().is_some_and(|origin| origin.kind() == OriginKind::Folder)
         && stat.etag.as_ref().is_some_and(|etag| etag.starts_with(&start))
-}
-
-fn is_same(one: &ObjectStat, other: &ObjectStat) -> bool {
-    one.version == other.version && (one.version.is_some() || one.etag == other.etag)
 }
 
 /// Makes a file and its name survive a power cut. Any folder above it may be new.
@@ -259,32 +262,4 @@ fn is_unchanged(before: &Metadata, now: &Metadata) -> bool {
     let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
     let changed = |it: &Metadata| (it.ctime(), it.ctime_nsec());
     identity(before) == identity(now) && (changed(before) == changed(now) || before.nlink() != now.nlink())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use UploadState::{Manual, Never, Pending, Uploaded};
-
-    #[test]
-    fn a_move_never_leaves_an_object_less_safe_than_it_was() {
-        for (source, copy, has_hold, expected) in [
-            (None, Some(Pending), false, false),
-            (None, Some(Pending), true, true),
-            (None, Some(Never), true, false),
-            (None, None, false, true),
-            (Some(Some(Manual)), Some(Manual), false, false),
-            (Some(Some(Uploaded)), Some(Pending), false, true),
-            (Some(None), Some(Never), false, true),
-        ] {
-            assert_eq!(needs_origin(source, copy, has_hold), expected, "{source:?} to {copy:?}, {has_hold}");
-        }
-    }
-
-    #[test]
-    fn a_target_that_is_also_a_source_is_refused() {
-        let check = |moves: &[(&str, &str)]| check_overlap(moves.iter().map(|it| (it.0.into(), it.1.into()))).is_ok();
-        assert!(check(&[("a/x", "a/b/x")]));
-        assert!(!check(&[("a", "a")]) && !check(&[("a/x", "a/b/x"), ("a/b/x", "a/b/b/x")]));
-    }
 }

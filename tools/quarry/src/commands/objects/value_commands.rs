@@ -82,6 +82,7 @@ pub(crate) async fn put(
         };
         transfers.markers = Markers::find(&mut jobs, &sources.iter().map(place).collect::<Vec<_>>(), format).await;
     }
+    transfers.markers.format = format;
     transfers.options = transfers.options.after(after);
     transfers.run(client, jobs, Progress::new(&args.watch, format, sources.len()), tally, row).await
 }

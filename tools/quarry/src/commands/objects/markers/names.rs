@@ -1,33 +1,11 @@
 //! Finds the markers of checkpoints, and the files beside them, by their paths. No I/O.
 
-use quarry_client::Checkpoint;
+use quarry_client::rules::parts_prefix;
 use std::collections::BTreeSet;
-
-const METADATA: &str = ".metadata";
 
 /// Splits a path after its last slash.
 pub(super) fn split(path: &str) -> (&str, &str) {
     path.split_at(path.rfind('/').map_or(0, |slash| slash + 1))
-}
-
-/// How the paths of the parts begin, if `path` is PyTorch's `.metadata`, or the `__RANK.metadata` of one rank.
-pub(super) fn covered_by(path: &str) -> Option<String> {
-    let (folder, name) = split(path);
-    match name.strip_suffix(METADATA)? {
-        "" => Some(folder.to_owned()),
-        rank => {
-            let digits = rank.strip_prefix("__")?;
-            (!digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit())).then(|| format!("{folder}{rank}_"))
-        }
-    }
-}
-
-/// Whether the name of `path` suffices to make a marker: that of a rank, or `.metadata` in the folder of a step.
-pub(super) fn is_marker_by_name(path: &str) -> bool {
-    match split(path) {
-        (folder, METADATA) => Checkpoint::step_of(folder).is_some(),
-        _ => covered_by(path).is_some(),
-    }
 }
 
 /// The path that leads from `folder` to `key`. A folder is empty or ends with a slash.
@@ -64,10 +42,10 @@ impl<'a> Paths<'a> {
     /// The paths that the name of `marker` covers. Another marker with a list may name this one, so only the `.metadata`
     /// of a subfolder or a rank counts.
     pub(super) fn beside(&self, marker: &str, has_list: impl Fn(usize) -> bool) -> Vec<usize> {
-        let Some(start) = covered_by(marker) else { return Vec::new() };
+        let Some(start) = parts_prefix(marker) else { return Vec::new() };
         let covered = self.from(&start).take_while(|(path, _)| path.starts_with(&start));
         let is_part =
-            |(path, index): &(&str, usize)| *path != marker && (!has_list(*index) || covered_by(path).is_some());
+            |(path, index): &(&str, usize)| *path != marker && (!has_list(*index) || parts_prefix(path).is_some());
         covered.filter(is_part).map(|(_, index)| index).collect()
     }
 

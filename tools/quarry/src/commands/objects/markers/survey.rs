@@ -6,7 +6,7 @@ use crate::commands::{
         location::url,
         markers::{
             Marker, Place,
-            names::{Paths, covered_by, is_marker_by_name, relative, resolve, split},
+            names::{Paths, relative, resolve, split},
         },
         metadata::CALLS_MAX,
         printable,
@@ -16,7 +16,10 @@ use crate::commands::{
     values::{destination::folder_of, sources::is_input},
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{Checkpoint, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version};
+use quarry_client::{
+    Checkpoint, ObjectKey, ObjectOptions, ObjectStat, Objects, Version,
+    rules::{FoundPart, RequiredPart, is_marker_by_name, parts_prefix},
+};
 use quarry_tools_common::exit::{Failure, Format};
 
 /// A larger `.metadata` is not read into memory to find its parts.
@@ -83,7 +86,7 @@ impl<'a> Survey<'a> {
     }
 
     pub(super) fn is_marker(&self, index: usize) -> bool {
-        let may_be = self.has_list[index] || covered_by(&self.places[index].target).is_some();
+        let may_be = self.has_list[index] || parts_prefix(&self.places[index].target).is_some();
         // A pipe cannot be read twice, and standard output keeps the order of the arguments.
         may_be
             && match &self.jobs[index].plan {
@@ -157,7 +160,7 @@ impl<'a> Survey<'a> {
             Source::Object(objects, key) if self.has_list[index] => objects.named_by(key).await?.unwrap_or_default(),
             _ => Vec::new(),
         };
-        let is_metadata = covered_by(path).is_some();
+        let is_metadata = parts_prefix(path).is_some();
         let is_read = is_metadata && input.length.is_some_and(|length| length <= METADATA_BYTES_MAX);
         let mut bytes = Vec::new();
         while is_read && let Some(chunk) = input.next().await? {
@@ -233,10 +236,11 @@ impl<'a> Survey<'a> {
             Ok((Source::File(path), _)) => path.metadata().ok().map(|about| about.len()),
             _ => self.places[part].listed.as_ref().map(|stat| stat.length),
         };
-        match length {
-            Some(length) if length < length_min => Err(refusal(&self.jobs[part].name, "is truncated")),
-            _ => Ok(()),
-        }
+        let Some(length) = length else { return Ok(()) };
+        let found = FoundPart { version: None, length, is_expired: false };
+        RequiredPart { version: None, length_min }
+            .check(found)
+            .map_err(|fault| refusal(&self.jobs[part].name, fault.text()))
     }
 }
 
@@ -253,11 +257,7 @@ fn is_within(folder: &str, above: &str) -> bool {
 }
 
 fn check_object(name: &str, stat: &ObjectStat, version: Option<Version>) -> Result<(), Failure> {
-    match stat.state {
-        _ if version.is_some() && version != stat.version => Err(refusal(name, "was replaced")),
-        Some(UploadState::Expired) => Err(refusal(name, "has expired")),
-        _ => Ok(()),
-    }
+    RequiredPart { version, length_min: 0 }.check(stat.into()).map_err(|fault| refusal(name, fault.text()))
 }
 
 /// Finds the copy of a part that an earlier command has put beside `marker`. Returns it if a marker can name it.

@@ -13,12 +13,14 @@ use crate::{
         objects::{
             copy::{Entry, Namespaces, check, count_keys, files_in, objects_in, open_all, row, target, transfers},
             delete::{DELETES_MAX, Deleter},
-            location::{Location, address, path_of},
+            location::{Location, path_of},
             markers::{Markers, Place, Removal},
             metadata::Row,
             output::prepare,
             printable,
-            transfer::{Blocked, Copied, Job},
+            transfer::{Blocked, Copied, Job, ORIGIN_TIMEOUT},
+            warn,
+            watches::{Watches, replaceable},
         },
         values::{
             close,
@@ -31,7 +33,10 @@ use crate::{
 use exclude::Excludes;
 use futures::{StreamExt as _, stream};
 use plan::{Plan, clashing, plan};
-use quarry_client::Client;
+use quarry_client::{
+    Client, ObjectError, ObjectKey, Objects,
+    rules::{ObjectLocation, await_successors},
+};
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
@@ -45,7 +50,10 @@ use std::{
     mem::take,
     path::PathBuf,
     slice,
+    time::Duration,
 };
+
+const WAIT_NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 pub(crate) async fn sync(args: SyncArgs, format: Format) -> Result<(), Failure> {
     let locations = [folder(&args.source)?, folder(&args.destination)?];
@@ -84,11 +92,17 @@ struct Surplus {
     deleted: RefCell<BTreeSet<usize>>,
 }
 
+impl Surplus {
+    fn keys(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.entries.iter().filter_map(|entry| Some(&entry.stat.as_ref()?.key))
+    }
+}
+
 impl Run<'_> {
     async fn sync(&self, source: &Location, excludes: &Excludes) -> Result<(), Failure> {
         let args = self.args;
-        if let (Some(one), Some(other)) = (self.address(source), self.address(self.destination))
-            && (one.starts_with(&other) || other.starts_with(&one))
+        if let (Some(one), Some(other)) = (self.location(source), self.location(self.destination))
+            && one.overlaps(&other)
         {
             return Err(Failure::usage(printable(&format!("the folders overlap: {one} and {other}"))));
         }
@@ -126,19 +140,48 @@ impl Run<'_> {
         let surplus = Surplus { entries: surplus, removal, deleted: RefCell::default() };
         let new_count = new.len();
         new.extend(common);
-        Box::pin(self.copy(new, new_count, &surplus, &mut tally)).await?;
-        let deleted = surplus.deleted.take();
-        if args.delete && tally.has_failures() {
-            let what = if deleted.is_empty() { "nothing" } else { "nothing more" };
-            return tally.end().map_err(|failure| failure.about(|why| format!("{what} is deleted: {why}")));
-        }
-        self.delete_all(&surplus, |index| !deleted.contains(&index), &mut tally).await?;
-        allowed.and_then(|()| tally.end())
+        let watches = Box::pin(self.copy(new, new_count, &surplus, &mut tally)).await?;
+        let result = Box::pin(self.delete_rest(&surplus, tally)).await;
+        watches.warn_after_copy(self.format).await;
+        result.and(allowed)
     }
 
-    fn address(&self, folder: &Location) -> Option<String> {
+    /// Deletes the surplus that was in the way of no copy, unless `tally` has a failure.
+    async fn delete_rest(&self, surplus: &Surplus, mut tally: Tally) -> Result<(), Failure> {
+        let deleted = surplus.deleted.take();
+        let what = if deleted.is_empty() { "nothing" } else { "nothing more" };
+        let stopped = |failure: Failure| failure.about(|why| format!("{what} is deleted: {why}"));
+        if self.args.delete && tally.has_failures() {
+            return tally.end().map_err(stopped);
+        }
+        if !self.args.dry_run {
+            self.await_uploads(surplus).await.map_err(|error| stopped(error.into()))?;
+        }
+        self.delete_all(surplus, |index| !deleted.contains(&index), &mut tally).await?;
+        tally.end()
+    }
+
+    /// Waits until the origin has the steps that replace the surplus ones.
+    async fn await_uploads(&self, surplus: &Surplus) -> Result<(), ObjectError> {
+        let Some(objects) = self.target_namespace() else { return Ok(()) };
+        let keys: Vec<String> = surplus.keys().map(ToString::to_string).collect();
+        match await_successors(objects, &keys, WAIT_NOTICE_AFTER).await {
+            Err(reason @ ObjectError::AwaitsSuccessor { .. }) => {
+                warn(&format!("waiting: {reason}"), self.format);
+                await_successors(objects, &keys, ORIGIN_TIMEOUT).await
+            }
+            result => result,
+        }
+    }
+
+    fn target_namespace(&self) -> Option<&Objects> {
+        let Location::Remote { namespace, .. } = self.destination else { return None };
+        Some(&self.namespaces[namespace])
+    }
+
+    fn location(&self, folder: &Location) -> Option<ObjectLocation> {
         let Location::Remote { namespace, path, .. } = folder else { return None };
-        Some(format!("{}/", address(&self.namespaces[namespace], path).trim_end_matches('/')))
+        Some(self.namespaces[namespace].location_of_path(path))
     }
 
     /// `None` if the folder does not exist.
@@ -156,8 +199,15 @@ impl Run<'_> {
         }
     }
 
-    /// Copies `entries`, of which the destination's listing lacks the first `new`.
-    async fn copy(&self, entries: Vec<Entry>, new: usize, surplus: &Surplus, tally: &mut Tally) -> Result<(), Failure> {
+    /// Copies `entries`, of which the destination's listing lacks the first `new`. Returns the watches of the runs
+    /// that the sync changes.
+    async fn copy(
+        &self,
+        entries: Vec<Entry>,
+        new: usize,
+        surplus: &Surplus,
+        tally: &mut Tally,
+    ) -> Result<Watches, Failure> {
         let SyncArgs { dry_run, transfer, .. } = self.args;
         let obstacles = clashing(&surplus.entries, &entries);
         let folders = self.folders_in_the_way(&entries[..new]);
@@ -175,6 +225,7 @@ impl Run<'_> {
         transfers.hashes = true;
         let markers = Markers::find(&mut jobs, &places, self.format).await;
         drop(places);
+        let mut watches = Watches::default();
         if *dry_run {
             transfers.dry_run = true;
             for (index, (job, name)) in take(&mut jobs).into_iter().zip(take(&mut names)).enumerate() {
@@ -188,8 +239,10 @@ impl Run<'_> {
             }
         } else {
             transfers.markers = markers;
-            transfers.markers.surplus =
-                surplus.entries.iter().filter_map(|it| Some(it.stat.as_ref()?.key.clone())).collect();
+            transfers.markers.surplus = surplus.keys().cloned().collect();
+            if let Some(objects) = self.target_namespace() {
+                watches = Watches::begin(replaceable(&jobs).chain(surplus.keys().map(|key| (objects, key)))).await;
+            }
         }
         let has_failed = Cell::new(tally.has_failures() || jobs.iter().any(|job| job.plan.is_err()));
         let row = |index: usize, result: &Result<Copied, Failure>| {
@@ -211,7 +264,8 @@ impl Run<'_> {
         };
         let blocked = (!dry_run).then(|| Blocked { jobs: blocked, clear: Box::pin(clear) });
         let progress = Progress::new(&transfer.watch, self.format, count_keys(&jobs));
-        transfers.copy_all(self.client, jobs, blocked, progress, tally, row).await
+        transfers.copy_all(self.client, jobs, blocked, progress, tally, row).await?;
+        Ok(watches)
     }
 
     /// With `--delete`: the local folders in the place of `new` files, by index. No listing shows the empty ones.

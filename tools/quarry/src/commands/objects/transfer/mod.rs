@@ -13,6 +13,7 @@ use crate::{
             input::{Input, SMALL_BYTES, Source},
             markers::{Markers, Naming},
             output::prepare,
+            watches::{Watches, replaceable},
         },
         values::{
             close,
@@ -23,7 +24,7 @@ use crate::{
     },
 };
 use futures::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream};
-use quarry_client::{Client, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode};
+use quarry_client::{Client, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, rules::ObjectLocation};
 use quarry_tools_common::{
     exit::{Code, Failure},
     stdout::line,
@@ -56,6 +57,17 @@ pub(super) enum Target {
     /// A relative path in the folder that the user named.
     InFolder(PathBuf, PathBuf),
     Stdout,
+}
+
+impl Target {
+    /// `None` for a file or stream that the user named, which may take several sources.
+    pub(super) fn location(&self) -> Option<ObjectLocation> {
+        match self {
+            Self::Object(objects, key) => Some(objects.location(key)),
+            Self::InFolder(root, relative) => Some(ObjectLocation::of_file(&root.join(relative))),
+            Self::File(_) | Self::Stdout => None,
+        }
+    }
 }
 
 /// One transfer, or the reason why it cannot start.
@@ -146,7 +158,9 @@ impl Transfers {
         mut tally: Tally,
         row: impl Fn(usize, &Result<Copied, Failure>) -> Option<String>,
     ) -> Result<(), Failure> {
+        let watches = Watches::begin(replaceable(&jobs)).await;
         let printed = self.copy_all(&client, jobs, None, progress, &mut tally, row).await;
+        watches.warn_after_copy(self.markers.format).await;
         close(client).await;
         printed?;
         tally.end()

@@ -1,7 +1,6 @@
 //! Decides whether an existing object has the options that a repeated put asks for.
 
-use crate::commands::objects::input::SAVED_MS;
-use quarry_client::{Metadata, ObjectStat, Objects, UploadMode, UploadState};
+use quarry_client::{Metadata, ObjectStat, Objects, UploadMode, UploadState, rules::SAVED_MS};
 use std::time::Duration;
 
 /// The options on the command line. The namespace supplies the others.

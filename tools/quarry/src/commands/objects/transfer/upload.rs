@@ -1,18 +1,20 @@
 //! Stores a source as an object, unless the object has its bytes.
 
 use crate::commands::objects::{
-    input::{Input, SAVED_MS, Source},
+    input::{Input, Source},
     markers::delete_marker,
     state_name,
     transfer::{Copied, Step, Transfers, compare, compare::Hasher, existing::confirm},
     warn,
 };
 use futures::future::OptionFuture;
-use quarry_client::{CallError, Metadata, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState};
+use quarry_client::{
+    CallError, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, rules::with_save_time,
+};
 use quarry_proto::cause::Cause;
 use quarry_tools_common::exit::{Code, Failure};
-use quarry_wire::{object::is_content_type, units::millis};
-use std::{sync::atomic::Ordering, time::SystemTime};
+use quarry_wire::object::is_content_type;
+use std::sync::atomic::Ordering;
 
 impl Transfers {
     /// Where puts overwrite, only a source that can be read twice is compared first.
@@ -135,7 +137,10 @@ impl Transfers {
         let options = input.length.into_iter().fold(options, ObjectOptions::expected_length);
         let options = options.metadata(metadata.clone()).progress(self.stored.clone());
         if let Some(naming) = step.naming.filter(|naming| !naming.parts.is_empty()) {
-            let dated = naming.saved.and_then(|saved| with_time(&metadata, saved)).unwrap_or(metadata);
+            let dated = match naming.saved {
+                Some(saved) => with_save_time(metadata, saved),
+                None => metadata,
+            };
             let marking = options.clone().metadata(dated).after(naming.parts.clone());
             match self.write(input, &objects.with_options(marking), key).await? {
                 Err(error) if lacks_markers(&error) && input.rewind() => {
@@ -190,13 +195,6 @@ impl Transfers {
         }
         Ok(writer.finish_with(hasher.map(Hasher::finish).or(known).unwrap_or_default()).await)
     }
-}
-
-/// Adds the time of the save, by which a run orders its checkpoints however they were copied. `None` without room.
-fn with_time(metadata: &Metadata, saved: SystemTime) -> Option<Metadata> {
-    let text = millis(saved.duration_since(SystemTime::UNIX_EPOCH).ok()?).to_string();
-    let stated = metadata.get(SAVED_MS).is_none().then_some((SAVED_MS, text.as_str()));
-    Metadata::new(metadata.iter().chain(stated)).ok()
 }
 
 /// Whether the cluster runs a release without markers, or has not finished the upgrade from one.

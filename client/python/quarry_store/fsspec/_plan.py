@@ -1,0 +1,181 @@
+"""Turns the arguments of `get`, `put`, `copy` and `mv` into pairs of files, before a byte moves.
+
+Fsspec decides the targets. This module adds the folders that it would skip, and refuses pairs that would lose bytes.
+"""
+
+import errno
+import os
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Literal, TypeAlias
+
+from fsspec.asyn import AsyncFileSystem
+from fsspec.implementations.local import LocalFileSystem
+
+from .._native import Objects, Rules
+from ._names import DRAFT, WAITING, is_marker
+from ._rules import warn
+
+Pair: TypeAlias = tuple[str, str]
+Order: TypeAlias = Literal["markers last", "any"]
+"""How the files of a checkpoint arrive: in one call that sorts them, or one by one."""
+
+
+class Plan:
+    """The source and the target of each file of one call."""
+
+    def __init__(self, pairs: list[Pair], folders: Iterable[str] = ()) -> None:
+        """`folders` are the sources that hold the files."""
+        self.pairs = pairs
+        self.folders = sorted(folders)
+        self.targets = dict(pairs)
+        self._sorted_targets = sorted(target for _, target in pairs)
+        # A call that transfers one file, or no marker, may be one of many that together copy a checkpoint.
+        is_whole = len(pairs) + len(self.folders) > 1 and any(map(is_marker, self._sorted_targets))
+        self.order: Order = "markers last" if is_whole else "any"
+
+    def keys_beside(self, marker: str) -> list[str]:
+        """The keys that are the parts of the target `marker`, unless its list or its bytes name some."""
+        prefix = Rules.parts_prefix(marker)
+        if not prefix or not Rules.is_marker_by_name(marker.partition("/")[2]):
+            return []
+        keys = []
+        for index in range(bisect_left(self._sorted_targets, prefix), len(self._sorted_targets)):
+            path = self._sorted_targets[index]
+            if not path.startswith(prefix):
+                break
+            name = path.rpartition("/")[2]
+            if not is_marker(name) and not DRAFT.fullmatch(name) and name != WAITING:
+                keys.append(path.partition("/")[2])
+        return keys
+
+
+async def plan_copy(fs: AsyncFileSystem, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Plan:
+    recorder = _Recorder(fs)
+    if _are_lists(source, target):
+        source, target = fs._strip_protocol(source), fs._strip_protocol(target)
+        source, target = await _add_contents(source, target, fs._find if recursive else None, maxdepth)
+    elif isinstance(target, str):
+        # The trailing slash names a folder.
+        target = fs._strip_protocol(target) + "/" * target.endswith("/")
+    await AsyncFileSystem._copy(recorder, source, target, recursive, maxdepth=maxdepth)
+    plan = await _without_folders(fs, [(fs._strip_protocol(a), fs._strip_protocol(b)) for a, b in recorder.pairs])
+    _refuse_clash([(a, await _object(fs, a), await _object(fs, b)) for a, b in plan.pairs])
+    return plan
+
+
+async def plan_get(fs: AsyncFileSystem, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Plan:
+    recorder = _Recorder(fs)
+    if _are_lists(source, target):
+        source = fs._strip_protocol(source)
+        source, target = await _add_contents(source, target, fs._find if recursive else None, maxdepth)
+    await AsyncFileSystem._get(recorder, source, target, recursive, maxdepth=maxdepth)
+    plan = await _without_folders(fs, recorder.pairs)
+    # A device may take any number of files.
+    files = [(a, b) for a, b in plan.pairs if os.path.isfile(b) or not os.path.exists(b)]
+    _refuse_clash([(a, await _object(fs, a), os.path.abspath(b)) for a, b in files])
+    return plan
+
+
+async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Plan:
+    recorder, local = _Recorder(fs), LocalFileSystem()
+
+    async def find(path: str, maxdepth: int | None) -> list[str]:
+        return list(local.find(path, maxdepth))
+
+    if _are_lists(source, target):
+        source = [local._strip_protocol(path) for path in source]
+        source, target = await _add_contents(source, target, find if recursive else None, maxdepth)
+        selected = source
+    else:
+        selected = local.expand_path(source, recursive=recursive, maxdepth=maxdepth)
+    await AsyncFileSystem._put(recorder, source, target, recursive, maxdepth=maxdepth)
+    plan = Plan([(a, fs._strip_protocol(b)) for a, b in recorder.pairs])
+    _refuse_clash([(a, a, await _object(fs, b)) for a, b in plan.pairs])
+    for path in sorted({*selected} - folders_above(plan.targets) - plan.targets.keys()):
+        if recursive and os.path.islink(path):
+            warn(f"{path} is not copied, because it is a link to a folder")
+        elif not recursive and os.path.isdir(path) and os.listdir(path):
+            warn_of_folder(path)
+    return plan
+
+
+def warn_of_folder(path: object) -> None:
+    warn(f"{path} is not copied, because a folder needs recursive=True")
+
+
+def folders_above(paths: Iterable[str]) -> set[str]:
+    folders: set[str] = set()
+    for path in paths:
+        folder = path.rpartition("/")[0]
+        while folder and folder not in folders:
+            folders.add(folder)
+            folder = folder.rpartition("/")[0]
+    return folders
+
+
+def _are_lists(source: object, target: object) -> bool:
+    return isinstance(source, list) and isinstance(target, list)
+
+
+async def _add_contents(
+    sources: list[str],
+    targets: list[Any],
+    find: Callable[[str, int | None], Awaitable[list[str]]] | None,
+    maxdepth: int | None,
+) -> tuple[list[str], list[str]]:
+    """Adds the files that `find` returns for each folder, unless the caller has listed some. Fsspec expands no list."""
+    if len(sources) != len(targets):
+        raise ValueError(f"each source needs one target, found {len(sources)} sources and {len(targets)} targets")
+    pairs = [(source, os.fspath(target)) for source, target in zip(sources, targets, strict=True)]
+    listed = folders_above(sources)
+    for source, target in pairs.copy():
+        if find and source not in listed:
+            below = [path for path in await find(source, maxdepth) if path != source]
+            pairs += [(path, target.rstrip("/") + path.removeprefix(source)) for path in below]
+    return [source for source, _ in pairs], [target for _, target in pairs]
+
+
+async def _without_folders(fs: AsyncFileSystem, pairs: list[Pair]) -> Plan:
+    sources = {source for source, _ in pairs}
+    folders = sources & folders_above(sources)
+    files = sources - folders
+
+    # An object may have the name of a folder.
+    async def add_if_file(path: str) -> None:
+        if await fs._isfile(path):
+            files.add(path)
+
+    await fs._each(add_if_file, folders)
+    return Plan([pair for pair in pairs if pair[0] in files], folders)
+
+
+async def _object(fs: AsyncFileSystem, path: str) -> tuple[Objects, str]:
+    entry = await fs._entry(path)
+    return entry.objects._native, entry.key
+
+
+def _refuse_clash(copies: list[tuple[str, tuple[Objects, str] | str, tuple[Objects, str] | str]]) -> None:
+    if clash := Rules.find_clash(copies):
+        raise OSError(errno.EINVAL, f"nothing is copied: {clash}")
+
+
+class _Recorder:
+    """Stands in for the file system in fsspec's `get`, `put` and `copy`, and records their transfers instead."""
+
+    def __init__(self, fs: AsyncFileSystem) -> None:
+        self._fs = fs
+        self._pairs: list[Pair] = []
+
+    @property
+    def pairs(self) -> list[Pair]:
+        """The transfers in order, without repeats."""
+        return [*dict.fromkeys(self._pairs)]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fs, name)
+
+    async def _put_file(self, source: str, target: str, **_: Any) -> None:
+        self._pairs.append((os.fspath(source), os.fspath(target)))
+
+    _get_file = _cp_file = _put_file

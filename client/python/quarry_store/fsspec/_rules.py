@@ -1,0 +1,66 @@
+"""Calls the client's rules for moves and deletes, and reports their results as a file system does."""
+
+import errno
+import warnings
+from collections.abc import Iterable
+
+from .._core.calls import Steps, step
+from .._native import Objects, Rules, RunWatch
+from .._objects.options import UPLOAD_TIMEOUT, Terms
+from . import _outage
+from ._entry import Entry
+
+
+def warn(message: str) -> None:
+    # The caller's frames are on another thread.
+    warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def secure_copy(source: Entry, target: Entry) -> Steps[str | None]:
+    """Waits until the source of a move may be deleted. Returns a warning if the copy is less safe."""
+    call = Rules.secure_copy(source.objects._native, source.key, target.objects._native, target.key, UPLOAD_TIMEOUT)
+    with target.errors():
+        return (yield from step(call))
+
+
+def await_successors(removed: Iterable[Entry], timeout: float) -> Steps[None]:
+    """Raises unless the origins can do without the checkpoints among `removed` within `timeout` seconds."""
+    for root, keys in _by_namespace(removed):
+        call = Rules.await_successors(_handle(root), keys, 0 if _outage.is_away(root) else timeout)
+        with root.errors():
+            refusal = yield from step(call)
+        if refusal:
+            folder, reason = refusal
+            raise OSError(errno.EBUSY, reason, root.at_key(folder).path)
+
+
+def watch(changed: Iterable[Entry]) -> Steps[list[RunWatch]]:
+    """Examines the runs of the objects that are about to be replaced or deleted."""
+    watches = []
+    for root, keys in _by_namespace(changed):
+        watches.append((yield from step(RunWatch.begin(_handle(root), keys))))
+    return watches
+
+
+def warn_after_copy(watches: Iterable[RunWatch]) -> Steps[None]:
+    for watched in watches:
+        for message in (yield from step(watched.after_copy())):
+            warn(message)
+
+
+def warn_after_removal(watches: Iterable[RunWatch]) -> Steps[None]:
+    for watched in watches:
+        for message in (yield from step(watched.after_removal())):
+            warn(message)
+
+
+def _by_namespace(entries: Iterable[Entry]) -> Iterable[tuple[Entry, list[str]]]:
+    groups: dict[str, tuple[Entry, list[str]]] = {}
+    for entry in entries:
+        _, keys = groups.setdefault(entry.objects.name, (entry, []))
+        keys.append(entry.key)
+    return [(entry.at_key(""), keys) for entry, keys in groups.values()]
+
+
+def _handle(root: Entry) -> Objects:
+    return root.objects._native.with_options(Terms(cluster_only=root.cluster_only or _outage.is_away(root)))

@@ -1,0 +1,172 @@
+//! The client's rules for checkpoints, for the file system and the writers of checkpoints.
+
+use super::{Objects, run::span};
+use crate::{
+    arguments::version,
+    call::Call,
+    failure::{Exception, Kind},
+    process::ProcessLocal,
+};
+use futures::FutureExt as _;
+use pyo3::prelude::*;
+use quarry_client::{
+    Checkpoint, Metadata, ObjectError,
+    rules::{self, FoundPart, ObjectLocation, RequiredPart},
+};
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
+
+/// The source or the target of a copy.
+#[derive(FromPyObject)]
+enum End<'py> {
+    Object(Bound<'py, Objects>, String),
+    File(PathBuf),
+}
+
+impl End<'_> {
+    fn location(&self) -> ObjectLocation {
+        match self {
+            Self::Object(objects, key) => objects.get().0.inherited().location_of_path(key),
+            Self::File(path) => ObjectLocation::of_file(path),
+        }
+    }
+}
+
+/// The attributes of `quarry_store.ObjectStat` that decide whether it is an intact part.
+#[derive(FromPyObject)]
+struct Found {
+    version: Option<String>,
+    size: u64,
+    state: Option<String>,
+}
+
+/// The items of [`quarry_client::rules`], as static members.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Rules;
+
+#[pymethods]
+impl Rules {
+    #[classattr]
+    const METADATA: &'static str = rules::METADATA;
+    #[classattr]
+    const PART_SUFFIX: &'static str = rules::PART_SUFFIX;
+    #[classattr]
+    const NAMED_MAX: u32 = quarry_client::NAMED_MAX;
+    #[classattr]
+    const MILESTONE: &'static str = rules::MILESTONE;
+    #[classattr]
+    const BEST_STEP: &'static str = rules::BEST_STEP;
+
+    // These take paths, because the name of a local file need not be UTF-8.
+    #[staticmethod]
+    fn step_of(folder: PathBuf) -> Option<u64> {
+        Checkpoint::step_of(&folder.to_string_lossy())
+    }
+
+    #[staticmethod]
+    fn parts_prefix(path: PathBuf) -> Option<String> {
+        rules::parts_prefix(&path.to_string_lossy())
+    }
+
+    #[staticmethod]
+    fn is_marker_by_name(path: PathBuf) -> bool {
+        rules::is_marker_by_name(&path.to_string_lossy())
+    }
+
+    #[staticmethod]
+    fn files_in(py: Python<'_>, content: &[u8]) -> Option<BTreeMap<String, u64>> {
+        py.detach(|| Checkpoint::files_in(content))
+    }
+
+    #[staticmethod]
+    fn with_save_time(metadata: BTreeMap<String, String>, saved: SystemTime) -> PyResult<BTreeMap<String, String>> {
+        Ok(rules::with_save_time(Metadata::new(metadata).map_err(Exception::invalid)?, saved).into())
+    }
+
+    #[staticmethod]
+    fn part_fault(found: Found, named_version: Option<&str>, length_min: u64) -> PyResult<Option<&'static str>> {
+        let required = RequiredPart { version: named_version.map(version).transpose()?, length_min };
+        let found = FoundPart {
+            version: found.version.as_deref().map(version).transpose()?,
+            length: found.size,
+            is_expired: found.state.as_deref() == Some(quarry_client::UploadState::Expired.name()),
+        };
+        Ok(required.check(found).err().map(rules::PartFault::text))
+    }
+
+    /// Why the copies would lose bytes, if they would. Each has the name of its source, its source and its target.
+    #[staticmethod]
+    fn find_clash(copies: Vec<(PathBuf, End<'_>, End<'_>)>) -> Option<String> {
+        let names = copies.iter().map(|(name, ..)| name.display().to_string());
+        let sources = copies.iter().map(|(_, source, _)| source.location());
+        let targets = copies.iter().map(|(.., target)| target.location());
+        let checked =
+            rules::check_overlap(sources, targets.clone()).and_then(|()| rules::check_targets(names.zip(targets)));
+        checked.err().map(|clash| clash.to_string())
+    }
+
+    /// Returns a warning if the copy is less safe than its source.
+    #[staticmethod]
+    fn secure_copy(
+        source: &Objects,
+        source_key: String,
+        target: &Objects,
+        target_key: String,
+        timeout: f64,
+    ) -> PyResult<Call> {
+        let source = source.0.get()?.clone();
+        let target = target.0.get()?.clone();
+        let timeout = span("timeout", timeout)?;
+        let secure = async move {
+            let original = source.stat(source_key).await?;
+            let Some(copy) = target.stat(target_key).await? else {
+                return Err(Exception::new(Kind::ObjectNotFound, "the copy has been deleted, so its source stays"));
+            };
+            Ok(rules::secure_copy(original.as_ref(), &target, copy, timeout).await?.warning())
+        };
+        Call::new(None, secure.boxed())
+    }
+
+    /// Returns the folder that must stay and the reason, if the wait was in vain.
+    #[staticmethod]
+    fn await_successors(objects: &Objects, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
+        let objects = objects.0.get()?.clone();
+        let timeout = Duration::try_from_secs_f64(timeout.max(0.0)).unwrap_or(Duration::MAX);
+        let wait = async move {
+            match rules::await_successors(&objects, &keys, timeout).await {
+                Ok(()) => Ok(None),
+                Err(ref error @ ObjectError::AwaitsSuccessor { ref folder, .. }) => {
+                    Ok(Some((folder.clone(), error.to_string())))
+                }
+                Err(error) => Err(error.into()),
+            }
+        };
+        Call::new(None, wait.boxed())
+    }
+}
+
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct RunWatch(ProcessLocal<rules::RunWatch>);
+
+#[pymethods]
+impl RunWatch {
+    #[staticmethod]
+    fn begin(objects: &Objects, keys: Vec<String>) -> PyResult<Call> {
+        let objects = objects.0.get()?.clone();
+        let begin = async move { Ok(Self(ProcessLocal::new(rules::RunWatch::begin(&objects, &keys).await))) };
+        Call::new(None, begin.boxed())
+    }
+
+    fn after_copy(&self) -> PyResult<Call> {
+        let watch = self.0.get()?.clone();
+        Call::new(None, async move { Ok(watch.after_copy().await) }.boxed())
+    }
+
+    fn after_removal(&self) -> PyResult<Call> {
+        let watch = self.0.get()?.clone();
+        Call::new(None, async move { Ok(watch.after_removal().await) }.boxed())
+    }
+}

@@ -1,0 +1,244 @@
+"""The rules for moving and deleting checkpoints, through the file system, `Run` and the commands alike."""
+
+import pickle
+import subprocess
+import uuid
+import warnings
+from pathlib import Path
+
+import boto3
+import pytest
+import torch.distributed.checkpoint as dcp
+from fsspec import AbstractFileSystem
+
+import quarry_store as qs
+from quarry_store import Client, LocalCluster, Objects, Run
+from quarry_store._cluster.local import find_command
+from quarry_store.dcp import load_latest
+from support import eventually, payload, run_python
+
+pytestmark = [
+    pytest.mark.usefixtures("fs"),
+    pytest.mark.filterwarnings("ignore::UserWarning", "error::RuntimeWarning"),
+]
+
+
+def quarry(line: str, code: int = 0) -> str:
+    """Returns the command's standard error."""
+    done = subprocess.run([find_command(), *line.split(), "--timeout=60s"], capture_output=True, text=True, timeout=200)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stderr
+
+
+def save(objects: Objects, folder: str, data: bytes = b"weights", **options: object) -> None:
+    part = objects.put(f"{folder}/model.pt", data, **options)
+    objects.put(f"{folder}/.metadata", b"done", after=[part], **options)
+
+
+def write(path: Path, data: bytes = b"theirs") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+    return path
+
+
+def test_two_sources_for_one_target_are_refused_before_a_byte_moves(
+    fs: AbstractFileSystem, mutable: Objects, tmp_path: Path
+) -> None:
+    keys = [f"demo/step-{step}/model.pt" for step in (1, 2, 3)]
+    mutable.put_many({key: key.encode() for key in keys})
+    steps, archive = fs.glob(f"{mutable.name}/demo/step-*"), f"{mutable.name}/archive/"
+    files = [str(write(tmp_path / key)) for key in keys]
+    for call, sources, target in (
+        (fs.mv, steps, archive),
+        (fs.copy, steps, archive),
+        (fs.get, steps, f"{tmp_path}/out/"),
+        (fs.put, files, archive),
+    ):
+        with pytest.raises(OSError, match="two sources for"):
+            call(sources, target, recursive=True)
+    assert list(mutable.list()) == keys
+
+    fs.mv(f"{mutable.name}/demo/step-*", archive, recursive=True)
+    assert [mutable.get(key.replace("demo", "archive")) for key in keys] == [key.encode() for key in keys]
+
+
+def test_two_names_of_one_file_are_one_object(fs: AbstractFileSystem, client: Client, mutable: Objects) -> None:
+    inner = client.create_objects(uuid.uuid4().hex, origin=f"{mutable.origin}/sub", overwrite=True)
+    mutable.put("sub/a", b"only copy", wait_for_origin=True)
+    with pytest.raises(OSError, match="both a source and a target"):
+        fs.mv(f"{mutable.name}/sub/a", f"{inner.name}/a")
+    assert "both a source and a target" in quarry(f"mv quarry://{mutable.name}/sub/a quarry://{inner.name}/a", 2)
+    assert inner.get("a") == b"only copy"
+
+
+def test_lists_of_folders_are_transferred_or_reported(fs: AbstractFileSystem, once: Objects, tmp_path: Path) -> None:
+    def at(root: object, name: str) -> list[str]:
+        return [f"{root}/{name}/step-{step}" for step in (1, 2)]
+
+    for folder in at(tmp_path, "in"):
+        write(Path(folder, "inner/weights"), folder[-1].encode())
+        write(Path(folder, ".metadata"), b"done")
+    calls = [
+        (fs.put, at(tmp_path, "in"), at(once.name, "put")),
+        (fs.copy, at(once.name, "put"), at(once.name, "copied")),
+        (fs.mv, at(once.name, "copied"), at(once.name, "moved")),
+        (fs.get, at(once.name, "moved"), at(tmp_path, "out")),
+    ]
+    for call, sources, targets in calls:
+        with pytest.warns(RuntimeWarning, match="needs recursive=True"):
+            call(sources, targets)
+        call(sources, targets, recursive=True)
+    assert [Path(folder, "inner/weights").read_bytes() for folder in at(tmp_path, "out")] == [b"1", b"2"]
+    assert [key for key, _ in once.named_by("moved/step-1/.metadata")] == ["moved/step-1/inner/weights"]
+    assert not list(once.list("copied/"))
+
+
+def test_a_put_warns_of_a_link_to_a_folder(fs: AbstractFileSystem, once: Objects, tmp_path: Path) -> None:
+    write(tmp_path / "elsewhere/weights")
+    (write(tmp_path / "run/log").parent / "best").symlink_to(tmp_path / "elsewhere")
+    with pytest.warns(RuntimeWarning, match="run/best is not copied, because it is a link"):
+        fs.put(str(tmp_path / "run"), f"{once.name}/run", recursive=True)
+    assert list(once.list()) == ["run/log"]
+
+
+def test_a_shard_that_is_waited_for_is_uploaded(fs: AbstractFileSystem, once: Objects) -> None:
+    fs.pipe(f"{once.name}/step-1/__0_0.distcp", b"shard", wait_for_origin=True)
+    assert once.stat("step-1/__0_0.distcp").state == "uploaded"
+
+
+def test_a_truncated_shard_keeps_its_marker_from_being_put(
+    fs: AbstractFileSystem, once: Objects, tmp_path: Path
+) -> None:
+    write(tmp_path / ".metadata", pickle.dumps({"relative_path": "a.distcp", "offset": 0, "length": 9}))
+    write(tmp_path / "a.distcp", b"short")
+    with pytest.raises(FileNotFoundError, match="is truncated"):
+        fs.put(f"{tmp_path}/", f"{once.name}/step-1", recursive=True)
+    assert once.stat("step-1/.metadata") is None
+
+
+def test_a_copy_of_a_run_keeps_the_order_of_its_saves(fs: AbstractFileSystem, once: Objects) -> None:
+    for step in (200, 100):
+        save(once, f"run/step-{step}", upload="never")
+    fs.copy(f"{once.name}/run", f"{once.name}/copy", recursive=True, upload="never")
+    with pytest.warns(RuntimeWarning, match="step 100 was saved after step 200"):
+        assert Run(once, "copy").keep_last(1) == []
+
+
+def test_a_failed_background_save_by_url_is_logged(once: Objects, capfd: pytest.CaptureFixture[str]) -> None:
+    save(once, "step-1")
+    script = "import sys, torch.distributed.checkpoint as dcp; dcp.async_save({'a': 1}, checkpoint_id=sys.argv[1])"
+    run_python(script, f"quarry://{once.name}/step-1")
+    assert "failed: [Errno 17] the checkpoint is complete" in capfd.readouterr().err
+
+
+def test_listings_warn_of_an_expired_object(fs: AbstractFileSystem, once: Objects) -> None:
+    once.put("gone", b"bytes", upload="manual", ttl=0.1)
+    eventually(lambda: once.stat("gone").state == "expired")
+    for listing in (lambda: fs.ls(once.name), lambda: fs.find(once.name), lambda: list(once.list())):
+        with pytest.warns(RuntimeWarning, match="gone has expired"):
+            listing()
+    assert "gone has expired" in quarry(f"ls quarry://{once.name}/")
+
+
+def test_a_recursive_copy_takes_the_object_that_is_named_like_its_folder(client: Client, tmp_path: Path) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, origin=None)
+    objects.put_many({"m": b"file", "m/x": b"below"})
+    url = f"quarry://{objects.name}"
+    quarry(f"cp -r {url}/m {url}/both")
+    quarry(f"cp -r {url}/m/ {url}/folder")
+    assert list(objects.list()) == ["both", "both/x", "folder/x", "m", "m/x"]
+    assert "a folder has the same name" in quarry(f"mv -r {url}/m {tmp_path}/out", 1)
+    assert (objects.get("m"), (tmp_path / "out/x").read_bytes()) == (b"file", b"below")
+
+
+def test_the_folders_of_s3_tools_go_with_their_files(
+    fs: AbstractFileSystem, once: Objects, cluster: LocalCluster
+) -> None:
+    keys = {"aws_access_key_id": cluster.gateway.access_key, "aws_secret_access_key": cluster.gateway.secret_key}
+    s3 = boto3.client("s3", "us-east-1", endpoint_url=cluster.gateway.endpoint, **keys)
+    for key in ("a/", "a/b/", "a/x", "ab/", "empty/", "glob/", "glob/x", "moved/", "moved/x", "rmdir/"):
+        s3.put_object(Bucket=once.name, Key=key)
+    for path in ("a", "empty", "gl*"):
+        fs.rm(f"{once.name}/{path}", recursive=True)
+    fs.mv(f"{once.name}/moved", f"{once.name}/z", recursive=True)
+    fs.rmdir(f"{once.name}/rmdir")
+    assert [it["Key"] for it in s3.list_objects_v2(Bucket=once.name)["Contents"]] == ["ab/", "z/x"]
+
+
+@pytest.mark.parametrize("layout", ["ranks", "step-100/model", "global_step100", "", "file"])
+def test_a_finished_save_in_another_layout_is_not_a_new_run(once: Objects, layout: str) -> None:
+    run, url = Run(once, "run"), f"quarry://{once.name}/run"
+    dcp.save({"a": 1}, checkpoint_id=f"{url}/pretrained")
+    once.put("run/step-7/__0_0.distcp", b"unfinished")
+    assert load_latest({}, run) is None
+    quarry(f"checkpoint ls --latest {url}", 3)
+
+    if layout == "ranks":
+        dcp.save({"a": 1}, checkpoint_id=f"{url}/step-100", use_collectives=False)
+    elif layout == "file":
+        once.put("run/checkpoint-100/model.safetensors", b"weights")
+    else:
+        dcp.save({"a": 1}, checkpoint_id=f"{url}/{layout}".rstrip("/"))
+    with pytest.raises(qs.LostError, match="layout"):
+        load_latest({}, run)
+    with pytest.warns(RuntimeWarning, match="layout"):
+        assert load_latest({}, run, strict=False) is None
+    assert "layout" in quarry(f"checkpoint ls --latest {url}", 1)
+
+
+def test_a_prune_keeps_other_runs_and_the_files_of_other_programs(
+    once: Objects, client: Client, cluster: LocalCluster
+) -> None:
+    for folder in ("step-1", "step-1/tuned/step-5", "step-2"):
+        save(once, folder, wait_for_origin=True)
+    once.put("step-1/eval.json", b"ours", wait_for_origin=True)
+    client.clear_namespace(once.name)
+    folder = cluster.origin_folder / once.name / "step-1"
+    write(folder / "notes.txt")
+    with pytest.warns(RuntimeWarning, match="another program or run stay in step-1: 3 in all"):
+        assert Run(once).keep_last(1, include_origin_only=True) == [1]
+    left = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
+    assert left == ["notes.txt", "tuned/step-5/.metadata", "tuned/step-5/model.pt"]
+
+
+@pytest.mark.parametrize("call", ["rewind", "delete", "fs.rm", "fs.mv", "fs.put", "rm", "mv", "cp", "sync"])
+def test_a_call_that_leaves_only_expiring_checkpoints_says_so(
+    fs: AbstractFileSystem, mutable: Objects, tmp_path: Path, call: str
+) -> None:
+    save(mutable, "run/step-1", upload="never", ttl=3600)
+    save(mutable, "run/step-2", wait_for_origin=True)
+    run, url, file = Run(mutable, "run"), f"quarry://{mutable.name}/run", write(tmp_path / "model.pt")
+    calls = {
+        "rewind": lambda: run.rewind(1),
+        "delete": lambda: run.delete(2),
+        "fs.rm": lambda: fs.rm(f"{url}/step-2", recursive=True),
+        "fs.mv": lambda: fs.mv(f"{url}/step-2", f"{url}-archive", recursive=True),
+        "fs.put": lambda: fs.put(str(file), f"{url}/step-2/model.pt"),
+        "rm": lambda: quarry(f"rm -r {url}/step-2"),
+        "mv": lambda: quarry(f"mv -r {url}/step-2 {url}-archive"),
+        "cp": lambda: quarry(f"cp {file} {url}/step-2/"),
+        "sync": lambda: quarry(f"sync --delete --exclude step-1 {tmp_path} {url}"),
+    }
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        said = f"{calls[call]()} {[str(it.message) for it in caught]}"
+    assert f"leaves the run {url} without a checkpoint that outlasts its TTL" in said
+    assert quarry(f"rm -r {url}") == ""
+
+
+def test_a_move_warns_if_only_the_copy_expires(fs: AbstractFileSystem, once: Objects) -> None:
+    once.put_many({"a": b"lasts", "b": b"lasts"}, upload="never")
+    url = f"quarry://{once.name}"
+    with pytest.warns(RuntimeWarning, match="will be gone when its TTL ends"):
+        fs.mv(f"{url}/a", f"{url}/c", upload="never", ttl=3600)
+    assert "will be gone when its TTL ends" in quarry(f"mv {url}/b {url}/d --upload never --ttl 1h")
+
+
+def test_a_sync_deletes_the_origins_last_checkpoint_only_after_the_next_has_arrived(
+    client: Client, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, upload_rate=1 << 20)
+    save(objects, "step-1", wait_for_origin=True)
+    write(tmp_path / "step-2/model.pt", payload(0, 3 << 20))
+    write(tmp_path / "step-2/.metadata", b"done")
+    quarry(f"sync --delete {tmp_path} quarry://{objects.name}")
+    assert [it.parent.name for it in (cluster.origin_folder / objects.name).glob("*/.metadata")] == ["step-2"]

@@ -1,0 +1,23 @@
+//! The rules for copying, moving and deleting checkpoints. The commands, the Python package and the gateway all call
+//! them, so that a guard holds in each. [`Run`](crate::Run) applies them itself.
+//!
+//! | rule | kept by |
+//! | --- | --- |
+//! | A move deletes a source only when its own, distinct target holds its bytes. | [`check_targets`], [`check_overlap`], [`secure_copy`] |
+//! | The files of a step share one fate. | [`parts_prefix`], [`RequiredPart`], and the cluster's markers |
+//! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
+//! | Only a run without a checkpoint is reported as new. | [`Resume::refusal`](crate::Resume::refusal) |
+//!
+//! A rule that lets a call go on returns warnings, which the caller must show.
+
+pub use super::{
+    moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
+    run::{
+        guards::{RunWatch, await_successors},
+        names::{
+            BEST_STEP, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, parts_prefix, save_time,
+            with_save_time,
+        },
+        parts::{FoundPart, PartFault, RequiredPart},
+    },
+};

@@ -1,0 +1,96 @@
+//! Ranks checkpoints by what they survive, and says when a change has weakened a run. No I/O.
+
+use super::{
+    folder::{CheckpointState, Folder},
+    names::{is_marker, step_folder_of},
+};
+use crate::objects::types::ObjectStat;
+use quarry_wire::object::UploadState;
+
+/// What a checkpoint survives, from the least to the most. A run has the durability of its best checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Durability {
+    /// It does not load.
+    Missing,
+    /// A TTL will end it.
+    Expiring,
+    /// It stays in the cluster.
+    InCluster,
+    /// It stays in the cluster until its upload, which is due.
+    Uploading,
+    InOrigin,
+}
+
+impl Durability {
+    pub(super) fn of_run<'a>(folders: impl IntoIterator<Item = &'a Folder>) -> Self {
+        folders.into_iter().map(Folder::durability).max().unwrap_or(Self::Missing)
+    }
+
+    fn of_marker(marker: &ObjectStat) -> Self {
+        match marker.state {
+            None | Some(UploadState::Uploaded) => Self::InOrigin,
+            _ if !marker.cached => Self::Missing,
+            // Only a marker with a list outlives its TTL.
+            Some(UploadState::Pending | UploadState::Uploading) if marker.is_marker || marker.hold_left.is_none() => {
+                Self::Uploading
+            }
+            _ if marker.hold_left.is_some() => Self::Expiring,
+            _ => Self::InCluster,
+        }
+    }
+
+    /// The warning for a change that has taken the run `url` from this durability to `after`.
+    pub(super) fn warning(self, after: Self, url: &str) -> Option<String> {
+        let lasted = self >= Self::InCluster;
+        let was_in_origin = self == Self::InOrigin;
+        let loss = match after {
+            Self::Missing if lasted => "a complete checkpoint",
+            Self::Expiring if lasted => "a checkpoint that outlasts its TTL; persist or copy one before it expires",
+            Self::InCluster if was_in_origin => "a checkpoint in its origin; persist one",
+            Self::Uploading if was_in_origin => "a checkpoint in its origin, until an upload ends",
+            _ => return None,
+        };
+        Some(format!("this leaves the run {url} without {loss}"))
+    }
+}
+
+impl Folder {
+    pub(super) fn durability(&self) -> Durability {
+        let of_markers = self.markers().map(Durability::of_marker).min().unwrap_or(Durability::Missing);
+        match self.checkpoint.state {
+            // The parts of another layout are not known, but its markers are uploaded after them.
+            _ if self.other_layout.is_some() => of_markers,
+            CheckpointState::Incomplete | CheckpointState::Broken => Durability::Missing,
+            _ if self.checkpoint.in_origin => Durability::InOrigin,
+            _ if of_markers == Durability::Missing => Durability::Missing,
+            _ if of_markers == Durability::Uploading && !self.is_cluster_only => Durability::Uploading,
+            _ if self.is_held => Durability::Expiring,
+            _ => Durability::InCluster,
+        }
+    }
+
+    /// Whether the origin has refused the upload of a checkpoint that loads. The cluster tries it again.
+    pub(super) fn has_failed_upload(&self) -> bool {
+        self.durability() != Durability::Missing && self.markers().any(|it| it.state == Some(UploadState::Failed))
+    }
+
+    /// The markers of this step, without those of a run that lies within its folder.
+    fn markers(&self) -> impl Iterator<Item = &ObjectStat> {
+        self.files.iter().filter(|file| {
+            let key = file.key.as_str();
+            is_marker(key) && step_folder_of(key) == Some(&self.checkpoint.key)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Durability::{Expiring, InCluster, InOrigin, Missing, Uploading};
+
+    #[test]
+    fn a_run_is_weakened_if_it_stops_lasting_or_leaves_its_origin() {
+        let all = [Missing, Expiring, InCluster, Uploading, InOrigin];
+        let warned = all.map(|before| all.iter().filter(|after| before.warning(**after, "run").is_some()).count());
+        assert_eq!(warned, [0, 0, 2, 2, 4]);
+    }
+}

@@ -1,0 +1,82 @@
+//! Recognises finished saves that a run cannot resume from, so that it does not report itself as new. No I/O.
+//!
+//! Only names are known here. A wrong guess causes an error or a warning, and never a delete.
+
+use super::names::{PART_SUFFIX, is_marker, is_written_by_save, parts_prefix, split};
+use std::collections::BTreeSet;
+
+/// The ends of the files that hold a whole model, or that Transformers writes after its weights.
+const MODEL_SUFFIXES: [&str; 6] = [".pt", ".pth", ".ckpt", ".safetensors", ".index.json", "trainer_state.json"];
+/// The words that trainers put beside the number of a save.
+const STEP_WORDS: [&str; 5] = ["step", "iter", "epoch", "checkpoint", "ckpt"];
+
+/// The file that shows a finished save in a folder without `.metadata`. `names` are the paths within the folder.
+pub(super) fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
+    if let Some(marker) = names.iter().find(|name| is_marker(name)) {
+        return if lacks_a_marker(names) { None } else { Some(marker) };
+    }
+    if names.iter().any(|name| is_written_by_save(name) || name.ends_with(PART_SUFFIX)) {
+        return None;
+    }
+    names.iter().copied().find(|name| is_model_file(name))
+}
+
+/// Whether a rank or a subfolder has written a shard and no marker, while another one has finished.
+fn lacks_a_marker(names: &[&str]) -> bool {
+    let covered: BTreeSet<String> = names.iter().filter_map(|name| parts_prefix(name)).collect();
+    let has_marker_at_top = covered.iter().any(|prefix| !prefix.contains('/'));
+    names.iter().filter(|name| name.ends_with(PART_SUFFIX)).any(|shard| {
+        let (folder, name) = split(shard);
+        // A failed save in the usual layout may have left this shard, before the step was saved in another one.
+        let is_of_other_save = folder.is_empty() && (!has_marker_at_top || name.contains(".save-"));
+        let rank_prefix = shard.rfind('_').map_or(*shard, |at| &shard[..=at]);
+        !is_of_other_save && !covered.contains(folder) && !covered.contains(rank_prefix)
+    })
+}
+
+pub(super) fn is_model_file(name: &str) -> bool {
+    MODEL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Whether a file or folder is named as other trainers name a save, like `global_step100` or `epoch=3.ckpt`.
+pub(super) fn is_named_like_a_save(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let stem = name.strip_suffix(".ckpt").unwrap_or(&name);
+    let mut after_words = STEP_WORDS.iter().filter_map(|word| Some(stem.rsplit_once(word)?.1));
+    after_words.any(|rest| rest.trim_start_matches(['-', '_', '=']).starts_with(|it: char| it.is_ascii_digit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finished(names: &str) -> Option<&str> {
+        finished_save(&Vec::from_iter(names.split(' ')))
+    }
+
+    #[test]
+    fn markers_of_ranks_or_subfolders_and_whole_models_show_a_finished_save() {
+        assert_eq!(finished("__0.metadata __0_0.distcp __1.metadata __1_0.distcp"), Some("__0.metadata"));
+        assert_eq!(finished("__0_0.distcp model/.metadata model/__0_0.distcp"), Some("model/.metadata"));
+        assert_eq!(finished("config.json model.safetensors"), Some("model.safetensors"));
+    }
+
+    #[test]
+    fn a_shard_without_its_marker_shows_an_unfinished_save() {
+        for names in [
+            "__0_0.distcp .metadata.tmp extra.pt",
+            "__1.metadata __1_0.distcp __10_0.distcp",
+            "model/.metadata model/__0_0.distcp optimizer/__0_0.distcp",
+            "save-0123456789abcdef/model.safetensors",
+            "eval.json",
+        ] {
+            assert_eq!(finished(names), None, "{names}");
+        }
+    }
+
+    #[test]
+    fn a_save_has_a_number_after_a_word_for_progress() {
+        assert!(["global_step100", "iter_0000100", "epoch=3-step=40.ckpt"].into_iter().all(is_named_like_a_save));
+        assert!(!["pretrained", "llama-3", "init-7b.ckpt", "checkpoints"].into_iter().any(is_named_like_a_save));
+    }
+}

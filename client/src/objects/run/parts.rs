@@ -1,0 +1,72 @@
+//! Judges whether an object is the part that a marker requires. No I/O.
+
+use crate::objects::types::ObjectStat;
+use quarry_wire::{object::UploadState, version::Version};
+
+/// What a marker requires of one of its parts.
+#[derive(Clone, Copy, Debug)]
+pub struct RequiredPart {
+    /// The version on the marker's list, if it has a list.
+    pub version: Option<Version>,
+    /// The end of the last item that the marker's bytes locate in the part.
+    pub length_min: u64,
+}
+
+/// The object or file that has the name of a part.
+#[derive(Clone, Copy, Debug)]
+pub struct FoundPart {
+    /// Its version; `None` unless Quarry wrote it.
+    pub version: Option<Version>,
+    /// Its size in bytes.
+    pub length: u64,
+    /// Whether its TTL has ended before an upload.
+    pub is_expired: bool,
+}
+
+/// Why a part breaks its checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum PartFault {
+    /// It is shorter than the marker's bytes say.
+    Truncated,
+    /// It has another version than the marker names.
+    Replaced,
+    /// Its bytes are gone.
+    Expired,
+}
+
+impl RequiredPart {
+    /// Checks the object or file that has the part's name.
+    ///
+    /// # Errors
+    /// The reason why it cannot serve.
+    pub fn check(self, found: FoundPart) -> Result<(), PartFault> {
+        if self.version.is_some() && self.version != found.version {
+            Err(PartFault::Replaced)
+        } else if found.length < self.length_min {
+            Err(PartFault::Truncated)
+        } else if found.is_expired {
+            Err(PartFault::Expired)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl From<&ObjectStat> for FoundPart {
+    fn from(stat: &ObjectStat) -> Self {
+        Self { version: stat.version, length: stat.length, is_expired: stat.state == Some(UploadState::Expired) }
+    }
+}
+
+impl PartFault {
+    /// The words that follow the part's name in a message.
+    #[must_use]
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Truncated => "is truncated",
+            Self::Replaced => "was replaced",
+            Self::Expired => "has expired",
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Warns when a command has left a run without a checkpoint that lasts.
+
+use crate::commands::objects::{
+    transfer::{Job, Target},
+    warn,
+};
+use quarry_client::{ObjectKey, Objects, rules::RunWatch};
+use quarry_tools_common::exit::Format;
+use std::collections::BTreeMap;
+
+/// One watch for each namespace that a command changes.
+#[derive(Default)]
+pub(super) struct Watches(Vec<RunWatch>);
+
+impl Watches {
+    /// Examines the runs of the objects that are about to be replaced or deleted.
+    pub(super) async fn begin<'a>(changed: impl IntoIterator<Item = (&'a Objects, &'a ObjectKey)>) -> Self {
+        let mut by_namespace = BTreeMap::new();
+        for (objects, key) in changed {
+            let (_, keys) = by_namespace.entry(&objects.info().name).or_insert_with(|| (objects, Vec::new()));
+            keys.push(key.to_string());
+        }
+        let mut watches = Vec::new();
+        for (objects, keys) in by_namespace.into_values() {
+            watches.push(RunWatch::begin(objects, &keys).await);
+        }
+        Self(watches)
+    }
+
+    pub(super) async fn warn_after_copy(self, format: Format) {
+        for watch in self.0 {
+            for warning in watch.after_copy().await {
+                warn(&warning, format);
+            }
+        }
+    }
+
+    pub(super) async fn warn_after_removal(self, format: Format) {
+        for watch in self.0 {
+            for warning in watch.after_removal().await {
+                warn(&warning, format);
+            }
+        }
+    }
+}
+
+/// The targets of `jobs` that may replace an object.
+pub(super) fn replaceable(jobs: &[Job]) -> impl Iterator<Item = (&Objects, &ObjectKey)> {
+    jobs.iter().filter_map(|job| match &job.plan {
+        Ok((_, Target::Object(objects, key))) if objects.overwrites() => Some((objects, key)),
+        _ => None,
+    })
+}
