@@ -83,6 +83,8 @@ pub struct Stored {
     pub content_type: String,
     /// The version and checksum in its metadata, if Quarry uploaded it.
     pub uploaded_as: Option<(Version, Checksum)>,
+    /// The [`Upload::md5`] in its metadata, unless the origin shows that the bytes have changed since.
+    pub md5: Option<[u8; 16]>,
     /// The user's pairs, as far as Quarry can pass them on.
     pub metadata: Metadata,
     /// When it was last changed, if the origin says so.
@@ -155,6 +157,8 @@ pub struct Upload {
     pub layout: Layout,
     /// Its checksum, which the metadata carries.
     pub checksum: Checksum,
+    /// The MD5 that its writer stated, which the metadata carries if it has room.
+    pub md5: Option<[u8; 16]>,
     /// Empty if it has none.
     pub content_type: String,
     /// The user's pairs.

@@ -118,6 +118,7 @@ fn probe(key: &ObjectKey, bytes: &[u8]) -> Upload {
         version: Version { clock: HybridClock::at(OriginTime::local().0), writer: WriterId(random()) },
         layout: Layout::new(bytes.len() as u64).expect("the probe is small"),
         checksum: Checksum(crc_fast::crc32_iscsi(bytes)),
+        md5: None,
         content_type: "text/plain".to_owned(),
         metadata: quarry_wire::object::Metadata::default(),
         id: String::new(),

@@ -67,7 +67,17 @@ pub(crate) fn uploaded_as(version: &str, checksum: &str) -> Option<(Version, Che
     Some((version, Checksum(u32::from_str_radix(checksum, 16).ok()?)))
 }
 
+/// Decodes [`Upload::md5_text`]; `None` unless it was written for an object of this length.
+pub(crate) fn stated_md5(text: &str, length: u64) -> Option<[u8; 16]> {
+    hex::decode(text.strip_suffix(&format!("-{length}"))?).ok()?.try_into().ok()
+}
+
 impl Upload {
+    /// The MD5 in hexadecimal digits, a dash and the length.
+    pub(crate) fn md5_text(&self) -> Option<String> {
+        self.md5.map(|md5| format!("{}-{}", hex::encode(md5), self.layout.length()))
+    }
+
     pub(crate) fn part_bytes(&self, number: u32) -> std::ops::Range<u64> {
         self.layout.bytes_of(self.layout.part(number))
     }

@@ -5,7 +5,7 @@ use crate::error::{CallError, untrusted};
 use quarry_proto::{convert, objects, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
-    object::{Digests, Metadata, ObjectKey, UploadState},
+    object::{DigestKind, Digests, Metadata, ObjectKey, UploadState},
     version::Version,
 };
 use std::time::{Duration, SystemTime};
@@ -22,9 +22,9 @@ pub struct ObjectStat {
     pub version: Option<Version>,
     /// The CRC-32C of all its bytes; present together with `version`. Equal checksums do not prove equal bytes.
     pub checksum: Option<u32>,
-    /// The digests that its writer stated; see [`ObjectWriter::finish_with`](crate::ObjectWriter::finish_with). The
-    /// origin does not store them. They are left out unless the journals have the object, or the origin is seen to
-    /// have it as it was uploaded.
+    /// The digests that its writer stated; see [`ObjectWriter::finish_with`](crate::ObjectWriter::finish_with). They
+    /// are left out unless the journals have the object, or the origin is seen to have it as it was uploaded. An object
+    /// that only the origin knows has at most the MD5, and none in a listing.
     pub digests: Digests,
     /// The number of its parts, if the cluster has recorded that at the completion of a multipart upload.
     pub parts: Option<u32>,
@@ -225,12 +225,16 @@ impl ObjectStat {
     /// Describes an object that only the origin knows.
     pub(crate) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
         let version = object.version.and_then(|version| Version::try_from(version).ok());
+        let mut digests = Digests::new();
+        if version.is_some() && object.md5.len() == DigestKind::Md5.bytes() {
+            digests = digests.with(DigestKind::Md5, &object.md5);
+        }
         Self {
             key,
             length: object.length,
             version,
             checksum: version.map(|_| object.checksum),
-            digests: Digests::new(),
+            digests,
             parts: None,
             state: None,
             content_type: non_empty(object.content_type),

@@ -20,7 +20,7 @@ use quarry_meta_state::shard::objects::{
 use quarry_proto::v1::{self, origin_failure::Kind};
 use quarry_wire::{
     ids::{NodeId, ShardId},
-    object::UploadState,
+    object::{DigestKind, UploadState},
 };
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ enum Phase {
     /// The reply to the single request has ended the attempt, so no HEAD follows.
     Uploaded,
     Staged {
-        target: v1::UploadTarget,
+        target: Box<v1::UploadTarget>,
         receipts: Vec<String>,
     },
     /// The upload has ended. It failed in this way unless the HEAD finds the object.
@@ -112,7 +112,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
                 },
                 (NextStep::Upload, Phase::NeedsParts) => self.stage(&head, false).await?,
                 (_, Phase::Uploaded) => unreachable!("the loop has ended"),
-                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, target, receipts).await?,
+                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, *target, receipts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
                     self.stage(&head, false).await?
@@ -171,7 +171,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
             self.record_begin(&target, is_new).await?;
         }
         match self.io.stage(layout, &target, receipts).await {
-            Ok(Some(receipts)) => Ok(Phase::Staged { target, receipts }),
+            Ok(Some(receipts)) => Ok(Phase::Staged { target: Box::new(target), receipts }),
             Ok(None) => Err(Stop::Outdated),
             // S3 also reports this after a late commit has landed, so a HEAD comes first.
             Err(failure) if lacks_parts(&failure) => Ok(Phase::Tried(failure)),
@@ -287,6 +287,7 @@ fn without_effect(why: &str) -> OriginError {
 
 /// Describes an upload. For a tombstone, only the fields that an abort needs are set.
 fn target(record: &ObjectRecord) -> v1::UploadTarget {
+    let md5 = record.digests().and_then(|digests| digests.get(DigestKind::Md5));
     let manifest = record.manifest.as_ref();
     v1::UploadTarget {
         namespace: record.id.namespace.0,
@@ -298,5 +299,6 @@ fn target(record: &ObjectRecord) -> v1::UploadTarget {
         metadata: record.extras.metadata.clone().into(),
         upload_id: record.upload_id.clone(),
         replaces: String::new(),
+        md5: md5.unwrap_or_default().to_vec().into(),
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
     Revision, Settings, Upload,
     cloud::{self, Delivery, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
-    common::{CheckedPart, crc_text, random, version_text},
+    common::{CheckedPart, crc_text, random, stated_md5, version_text},
 };
 use bytes::Bytes;
 use client::Client;
@@ -28,6 +28,7 @@ use std::{ops::Range, sync::Arc};
 
 const VERSION: &str = "x-ms-meta-quarryversion";
 const CHECKSUM: &str = "x-ms-meta-quarrycrc32c";
+const MD5: &str = "x-ms-meta-quarrymd5";
 /// The probe may be the first request, so its SAS must be valid at any skew that Azure accepts.
 const PROBE_TTL_MS: u64 = 20 * 60_000;
 
@@ -52,7 +53,8 @@ impl Azure {
     fn object_request(&self, upload: &Upload) -> Request {
         let request = self.request(Method::PUT, upload.key.as_str());
         let request = request.content_type("x-ms-blob-content-type", &upload.content_type);
-        let request = request.headers(cloud::metadata::azure_headers(&upload.metadata));
+        let md5 = upload.md5_text().map(|text| (MD5.to_owned(), text));
+        let request = request.headers(cloud::metadata::azure_headers(&upload.metadata).chain(md5));
         let request = request.replacing(upload.replaces.as_deref());
         request.header(VERSION, version_text(upload.version)).header(CHECKSUM, crc_text(upload.checksum.0))
     }
@@ -64,7 +66,10 @@ impl Azure {
             return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
         }
         let reply = reply.success(&self.name)?;
-        let object = reply.stored(VERSION, CHECKSUM)?;
+        let mut object = reply.stored(VERSION, CHECKSUM)?;
+        // Another program may copy the metadata to other bytes, but every write sets or clears Azure's own property.
+        let stated = stated_md5(reply.header(MD5), object.length);
+        object.md5 = stated.filter(|md5| base64_encode(md5) == reply.header("content-md5"));
         let is_stub = object.length == 0 && reply.header("x-ms-meta-hdi_isfolder") == "true";
         let is_directory = is_stub || reply.header("x-ms-resource-type") == "directory";
         Ok(Lookup {
@@ -208,7 +213,11 @@ impl Origin for Azure {
                 return Change::Failed(error);
             }
             let key = upload.key.as_str();
-            let request = self.object_request(upload);
+            let mut request = self.object_request(upload);
+            // Azure computes this property only for a Put Blob.
+            if let Some(md5) = upload.md5 {
+                request = request.header("x-ms-blob-content-md5", base64_encode(&md5));
+            }
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
             let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;

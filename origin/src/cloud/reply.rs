@@ -76,6 +76,7 @@ impl Response {
             length: self.object_length()?,
             content_type: self.content_type(),
             uploaded_as: uploaded_as(self.header(version), self.header(checksum)),
+            md5: None,
             metadata: super::metadata::of_headers(&self.head.headers),
             modified: OriginTime::of_http_date(self.header("last-modified")),
         })

@@ -4,8 +4,8 @@
 //! ROOT/NAME/PREFIX/KEY              an object: a plain file
 //! ROOT/NAME/.quarry/identity        one line, which every request checks
 //! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
-//! ROOT/NAME/.quarry/metadata/XX/ID  lines: ETag, version, checksum, content type, and each NAME=VALUE of the user
-//!                                   (ID is a hash of PREFIX/KEY)
+//! ROOT/NAME/.quarry/metadata/XX/ID  lines: ETag, version, checksum, content type, each NAME=VALUE of the user,
+//!                                   and possibly quarry-md5=MD5-LENGTH (ID is a hash of PREFIX/KEY)
 //! ```
 //! Metadata counts only while its ETag is that of the file, so it never describes another program's file. While a
 //! commit replaces an object, the new metadata is in `ID.next`, so either file has its metadata after a crash.
@@ -14,12 +14,12 @@ use super::{
     dir::{Dir, Result, etag, modified},
     identity::Expectations,
     list::list,
-    staging::{Staging, gone},
+    staging::{MD5, Staging, gone},
     vacancy,
 };
 use crate::{
     Change, FailureKind, Listing, OriginTime, Settings, Stored,
-    common::{too_late, uploaded_as, version_text},
+    common::{stated_md5, too_late, uploaded_as, version_text},
 };
 use bytes::Bytes;
 use quarry_wire::{
@@ -101,6 +101,7 @@ impl Tree {
             length,
             content_type: String::new(),
             uploaded_as: None,
+            md5: None,
             metadata: Metadata::default(),
             modified: modified(&stat),
         };
@@ -111,6 +112,7 @@ impl Tree {
             && etag == stored.etag
         {
             stored.uploaded_as = uploaded_as(version, checksum);
+            stored.md5 = pairs.iter().find_map(|pair| stated_md5(pair.strip_prefix(MD5)?, length));
             content_type.clone_into(&mut stored.content_type);
             stored.metadata = Metadata::of_foreign(pairs.iter().filter_map(|pair| pair.split_once('=')));
         }

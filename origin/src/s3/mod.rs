@@ -9,6 +9,7 @@
 mod client;
 mod encryption;
 mod list;
+mod md5;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
@@ -63,7 +64,7 @@ impl S3 {
     /// A request that sets the metadata of a new object.
     fn object_request(&self, method: Method, upload: &Upload) -> Request {
         let request = self.request(method, upload.key.as_str()).content_type("content-type", &upload.content_type);
-        let request = request.headers(cloud::metadata::s3_headers(&upload.metadata));
+        let request = request.headers(cloud::metadata::s3_headers(&upload.metadata).chain(md5::header(upload)));
         request.header(VERSION, version_text(upload.version)).header(CHECKSUM, crc_text(upload.checksum.0))
     }
 
@@ -93,7 +94,8 @@ impl S3 {
             return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
         }
         let mut reply = reply.success(&self.name)?;
-        let object = reply.stored(VERSION, CHECKSUM)?;
+        let mut object = reply.stored(VERSION, CHECKSUM)?;
+        object.md5 = md5::confirmed(reply.header(md5::HEADER), &object.etag, object.length);
         if reply.status() == StatusCode::PARTIAL_CONTENT {
             // Reading the byte keeps the connection open.
             reply.bytes().await?;

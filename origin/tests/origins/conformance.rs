@@ -78,6 +78,7 @@ async fn conforms(store: &Store) {
         small_objects_keep_their_bytes_and_metadata(store).boxed_local(),
         two_uploaders_share_the_parts_of_one_object(store).boxed_local(),
         a_single_request_creates_once(store).boxed_local(),
+        an_md5_counts_only_for_the_bytes_that_the_store_has(store).boxed_local(),
         the_first_commit_wins(store).boxed_local(),
         a_foreign_object_is_neither_replaced_nor_taken_for_ours(store).boxed_local(),
         a_commit_replaces_only_the_object_that_was_seen(store).boxed_local(),
@@ -95,6 +96,24 @@ async fn conforms(store: &Store) {
     assert_eq!(failures, 0, "cases failed");
 }
 
+async fn an_md5_counts_only_for_the_bytes_that_the_store_has(store: &Store) {
+    let origin = &*store.open("md5");
+    let put = async |object: &Object| {
+        assert_eq!(origin.put(&object.upload, object.bytes.clone(), later(origin).await).await.change, Change::Done);
+        head(origin, object.upload.key.as_str()).await.expect("it exists").md5
+    };
+    let old = Object::new("key", "old");
+    assert_eq!(put(&old).await, old.upload.md5);
+    store.put("md5/key", b"new");
+    assert_eq!(head(origin, "key").await.expect("it exists").md5, None);
+    if let Store::Cloud(_) = store {
+        // The same request as that of a program which stores other bytes under a copy of the metadata.
+        let mut edited = Object::new("edited", "new");
+        edited.upload.md5 = old.upload.md5;
+        assert_eq!(put(&edited).await, None);
+    }
+}
+
 async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
     let origin = &*store.open("small");
     for (name, bytes) in [("empty", ""), ("one", "1"), ("deep/er/ten", "0123456789")] {
@@ -102,6 +121,7 @@ async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
         let mut object = Object::new(name, bytes);
         let stored = object.put(origin).await;
         assert_eq!((stored.length, stored.uploaded_as), (bytes.len() as u64, object.identity()));
+        assert_eq!(stored.md5, object.upload.md5);
         assert_eq!(stored.content_type, object.upload.content_type);
         // SeaweedFS may drop a pair whose value is empty.
         let is_kept = |(_, value): &(&str, &str)| !value.is_empty() || !store.is(Kind::SeaweedFs);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use md5::{Digest as _, Md5};
 use quarry_origin::{Change, ListRequest, Origin, OriginTime, Part, Revision, Settings, Stored, Upload};
 use quarry_origin_emulators::{Emulator, Kind};
 use quarry_wire::{
@@ -103,6 +104,7 @@ impl Object {
             version: Version { clock: HybridClock(CLOCK.fetch_add(2, Ordering::Relaxed)), writer: WriterId([7; 16]) },
             layout: Layout::new(bytes.len() as u64).expect("a small object"),
             checksum: Checksum(crc_fast::crc32_iscsi(&bytes)),
+            md5: Some(Md5::digest(&bytes).into()),
             content_type: "text/csv; name=\"a b\"".to_owned(),
             metadata: Metadata::new([("run", "a=b c"), ("7-of.them", "x"), ("empty", ""), ("hdi_isfolder", "true")])
                 .expect("valid pairs"),

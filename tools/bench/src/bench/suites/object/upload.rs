@@ -73,6 +73,7 @@ impl<'a> PlainClient<'a> {
             version,
             layout,
             checksum,
+            md5: None,
             content_type,
             metadata: quarry_client::Metadata::default(),
             id: String::new(),
