@@ -14,6 +14,7 @@ use futures::stream;
 use http::Method;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
+use quarry_client::OBJECT_BYTES_MAX;
 use s3s::{Body, S3Error, S3Result};
 use std::{
     collections::VecDeque,
@@ -47,7 +48,8 @@ pub(super) fn guard(
         let checksums = plain.query.get("uploadId").is_none();
         Form::Document(Vec::new(), Verifier::new(headers, checksums, true)?)
     } else if let Some(kind) = text(headers, CONTENT_SHA256)?.and_then(|it| it.strip_prefix("STREAMING-")) {
-        Form::Chunked(Chunks::new(!kind.starts_with("UNSIGNED-"), number(headers, DECODED_LENGTH)?.unwrap_or(0)))
+        let bytes_max = number(headers, DECODED_LENGTH)?.unwrap_or(OBJECT_BYTES_MAX);
+        Form::Chunked(Chunks::new(!kind.starts_with("UNSIGNED-"), bytes_max))
     } else {
         Form::Plain
     };

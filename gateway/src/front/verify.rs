@@ -4,10 +4,11 @@
 //! that takes every request stops it between the two steps.
 
 use super::{NamespaceNames, access::Access, reply};
-use crate::rules::headers::decode;
+use crate::rules::headers::{CONTENT_SHA256, DECODED_LENGTH, decode, text};
 use async_trait::async_trait;
 use http::{Extensions, HeaderMap, HeaderValue, Method, Request, Response, Uri, request::Parts};
 use parking_lot::Mutex;
+use quarry_client::OBJECT_BYTES_MAX;
 use s3s::{
     Body, S3, S3Request, S3Response, S3Result, TrailingHeaders,
     auth::Credentials,
@@ -19,7 +20,8 @@ use std::sync::Arc;
 pub(super) struct Signatures(S3Service);
 
 pub(super) struct Verified {
-    /// Without the framing of aws-chunked. Reading it verifies the signatures or the hash of its bytes.
+    /// Without the framing of aws-chunked. Reading it verifies the signatures of its chunks, or its hash if it has a
+    /// length.
     pub(super) body: Body,
     pub(super) credentials: Option<Credentials>,
     pub(super) trailers: Option<TrailingHeaders>,
@@ -39,6 +41,19 @@ impl Signatures {
 
     /// The inner error is the refusal of `s3s`, which exists only as a reply.
     pub(super) async fn verify(&self, mut head: Parts, body: Body) -> S3Result<Result<Verified, Response<Body>>> {
+        if text(&head.headers, CONTENT_SHA256)?.is_some_and(|payload| payload.starts_with("STREAMING-")) {
+            // `s3s` requires this header, but only as a hint. The operations do not see it.
+            head.headers.entry(DECODED_LENGTH).or_insert_with(|| OBJECT_BYTES_MAX.into());
+        } else if !head.headers.contains_key("content-length") {
+            // `s3s` refuses a body without a length. The signature covers only the stated hash, which the body's reader
+            // then compares.
+            let verified = self.pass(head, Body::empty()).await?;
+            return Ok(verified.map(|verified| Verified { body, ..verified }));
+        }
+        self.pass(head, body).await
+    }
+
+    async fn pass(&self, mut head: Parts, body: Body) -> S3Result<Result<Verified, Response<Body>>> {
         // Node.js sends Latin-1 and signs UTF-8. `s3s` would leave such a value out of the signature.
         for value in head.headers.values_mut().filter(|value| str::from_utf8(value.as_bytes()).is_err()) {
             *value = HeaderValue::from_str(&decode(value.as_bytes())).expect("no control character is added");

@@ -24,7 +24,13 @@ pub(crate) fn all(stat: &ObjectStat) -> Vec<String> {
     stored_md5(stat).map(hex::encode).into_iter().chain([of_version(stat)]).collect()
 }
 
+/// The MD5 in the cluster's manifest. One in the origin's metadata is no ETag, because a listing would not agree.
 pub(crate) fn stored_md5(stat: &ObjectStat) -> Option<Md5> {
+    if stat.state.is_some() { stated_md5(stat) } else { None }
+}
+
+/// The MD5 in the manifest or in the origin's metadata.
+pub(crate) fn stated_md5(stat: &ObjectStat) -> Option<Md5> {
     stat.digests.get(DigestKind::Md5)?.try_into().ok()
 }
 

@@ -1,14 +1,16 @@
 //! Buckets. Namespaces of values are none, and do not appear.
 
-use super::{Reply, Store, owner, require};
+use super::{Reply, Store, list::fill, owner, require};
 use crate::{
     keys::Role,
     rules::{
         errors::{failed, invalid, refuse},
         headers::number,
+        listing::Listing,
         options,
     },
 };
+use http::HeaderMap;
 use quarry_client::{CallError, NamespaceError, ObjectError, ObjectsSpec, Unuploaded};
 use s3s::{S3Request, S3Response, S3Result, dto};
 
@@ -97,11 +99,7 @@ pub(super) async fn create(
 ) -> Reply<dto::CreateBucketOutput> {
     let name = request.input.bucket.as_str();
     if store.client.list_namespaces().await.map_err(failed)?.iter().any(|info| info.name == name) {
-        return Err(if holds_objects(store, name).await? {
-            failed(NamespaceError::Exists { name: name.to_owned() })
-        } else {
-            refuse(409, "BucketAlreadyExists", "a namespace of values has this name")
-        });
+        return create_again(store, name, &request.headers).await;
     }
     require(&request, Role::Admin, name)?;
     if !s3s::path::check_bucket_name(name) {
@@ -112,8 +110,27 @@ pub(super) async fn create(
     if let Some(origin) = store.origin_of(name).map_err(invalid)? {
         spec = spec.origin(origin);
     }
-    store.client.create_objects(spec).await.map_err(failed)?;
-    Ok(S3Response::new(dto::CreateBucketOutput { location: Some(format!("/{name}")) }))
+    match store.client.create_objects(spec).await {
+        Ok(_) => Ok(created(name)),
+        Err(ObjectError::Namespace(NamespaceError::Exists { .. })) => create_again(store, name, &request.headers).await,
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// Succeeds as in S3's region us-east-1, unless the request has options, which would have no effect. Quarry's Go module
+/// always sends one, and relies on the refusal.
+async fn create_again(store: &Store, name: &str, headers: &HeaderMap) -> Reply<dto::CreateBucketOutput> {
+    if !holds_objects(store, name).await? {
+        return Err(refuse(409, "BucketAlreadyExists", "a namespace of values has this name"));
+    }
+    if options::has_any(headers) {
+        return Err(failed(NamespaceError::Exists { name: name.to_owned() }));
+    }
+    Ok(created(name))
+}
+
+fn created(name: &str) -> S3Response<dto::CreateBucketOutput> {
+    S3Response::new(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
 }
 
 pub(super) async fn delete(
@@ -121,7 +138,9 @@ pub(super) async fn delete(
     request: S3Request<dto::DeleteBucketInput>,
 ) -> Reply<dto::DeleteBucketOutput> {
     let name = request.input.bucket.as_str();
-    if !store.bucket(name).await?.list("", None, 1).await.map_err(failed)?.entries.is_empty() {
+    // A tool cannot delete the objects that its listings hide.
+    let first = fill(&store.bucket(name).await?, &request.headers, "", Listing::new("", "", "", 1)).await?;
+    if !first.entries.is_empty() {
         return Err(refuse(409, "BucketNotEmpty", "the namespace or its origin has objects"));
     }
     // An object that has been put since is refused here, or else is in the origin and stays there.

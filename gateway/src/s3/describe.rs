@@ -16,7 +16,7 @@ pub(super) async fn attributes(
 ) -> Reply<dto::GetObjectAttributesOutput> {
     let input = &request.input;
     let objects = store.bucket(&input.bucket).await?;
-    let stat = get::stat(&objects, &input.key).await?;
+    let stat = get::stat(&objects, &input.key, &request.headers).await?;
     let last_modified = Some(attributes::modified(&stat));
     let mut output = dto::GetObjectAttributesOutput { last_modified, ..Default::default() };
     for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {

@@ -3,7 +3,7 @@
 use super::{Reply, put::with_condition};
 use crate::rules::{attributes::Attributes, conditions::Expected};
 use bytes::Bytes;
-use http::{HeaderMap, header::USER_AGENT};
+use http::HeaderMap;
 use quarry_client::{DigestKind, Digests, ObjectError, ObjectOptions, Objects};
 use s3s::{S3Response, dto};
 
@@ -22,10 +22,4 @@ pub(super) async fn put(objects: &Objects, key: &str, headers: &HeaderMap) -> Re
     }
     let e_tag = Some(dto::ETag::Strong(hex::encode(MD5_OF_NO_BYTES)));
     Ok(S3Response::new(dto::PutObjectOutput { e_tag, ..Default::default() }))
-}
-
-/// Whether a listing shows folders. Quarry's Go module promises that every listed key can be read, and refuses these.
-/// Its releases send only Go's default user agent, which every S3 SDK replaces.
-pub(super) fn are_listed(headers: &HeaderMap) -> bool {
-    !headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-client/"))
 }

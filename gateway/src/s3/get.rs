@@ -11,7 +11,7 @@ use crate::{
         conditions::{Validators, Verdict, judge},
         errors::{failed, no_such_key, precondition_failed, refuse},
         headers::{set, text},
-        options,
+        options, visibility,
     },
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -70,7 +70,7 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
 pub(super) async fn head(store: &Store, request: S3Request<dto::HeadObjectInput>) -> Reply<dto::HeadObjectOutput> {
     let input = &request.input;
     let objects = store.bucket(&input.bucket).await?;
-    let stat = stat(&objects, &input.key).await?;
+    let stat = stat(&objects, &input.key, &request.headers).await?;
     let Selection { range, content_range, mut headers } = select(&stat, &request, input.part_number)?;
     md5::offer(store, &objects, &stat, &request.headers, &mut headers).await?;
     let output = dto::HeadObjectOutput {
@@ -87,7 +87,7 @@ pub(super) async fn tags(
     store: &Store,
     request: S3Request<dto::GetObjectTaggingInput>,
 ) -> Reply<dto::GetObjectTaggingOutput> {
-    stat(&store.bucket(&request.input.bucket).await?, &request.input.key).await?;
+    stat(&store.bucket(&request.input.bucket).await?, &request.input.key, &request.headers).await?;
     Ok(S3Response::new(dto::GetObjectTaggingOutput::default()))
 }
 
@@ -109,8 +109,15 @@ pub(super) async fn open(objects: &Objects, key: &str) -> S3Result<Object> {
     found(objects.open(key).await)?.ok_or_else(no_such_key)
 }
 
-pub(super) async fn stat(objects: &Objects, key: &str) -> S3Result<ObjectStat> {
-    find(objects, key).await?.ok_or_else(no_such_key)
+/// A hidden object is missing, and not gone with status 410, because only then does a tool store it again.
+pub(super) async fn stat(objects: &Objects, key: &str, sent: &HeaderMap) -> S3Result<ObjectStat> {
+    let stat = find(objects, key).await?.ok_or_else(no_such_key)?;
+    if visibility::hides(sent, &stat) {
+        let mut error = refuse(404, "NoSuchKey", "the object's TTL has ended before an upload");
+        error.set_headers(attributes::of_state(&stat));
+        return Err(error);
+    }
+    Ok(stat)
 }
 
 pub(super) async fn find(objects: &Objects, key: &str) -> S3Result<Option<ObjectStat>> {

@@ -17,7 +17,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::HeaderMap;
-use quarry_client::{DigestKind, Digests, OBJECT_BYTES_MAX, Object, ObjectError, ObjectOptions};
+use quarry_client::{DigestKind, Digests, OBJECT_BYTES_MAX, Object, ObjectError, ObjectKey, ObjectOptions};
 use s3s::{S3Request, S3Result, TrailingHeaders, dto};
 use std::{mem, ops::Range};
 
@@ -56,9 +56,10 @@ impl Input {
             Some(_) => (403, "SignatureDoesNotMatch", "a chunk does not match its signature"),
             None => (400, "XAmzContentSHA256Mismatch", "the body does not match x-amz-content-sha256"),
         };
-        let chunks = futures::stream::iter(body).flatten().map_err(move |_| refuse(status, code, why)).boxed();
-        // `s3s` checks the payload's SHA-256 only in a signed request.
-        let verifier = Some(Verifier::new(headers, true, request.credentials.is_none())?);
+        let chunks = futures::stream::iter(body).flatten().map_err(move |_| refuse(status, code, why)).fuse().boxed();
+        // `s3s` checks the payload's SHA-256 only in a signed request with a length.
+        let checks_payload = request.credentials.is_none() || (length.is_none() && !is_chunked);
+        let verifier = Some(Verifier::new(headers, true, checks_payload)?);
         let trailers = request.trailing_headers.clone();
         Ok(Self { verifier, trailers, ..Self::new(chunks, length) })
     }
@@ -81,13 +82,26 @@ impl Input {
         }
     }
 
+    /// Whether the body is empty. Without an announced length, this waits for its first byte.
+    pub(super) async fn is_empty(&mut self) -> S3Result<bool> {
+        while self.length.is_none() && self.unread.is_empty() {
+            match self.receive().await? {
+                Some(bytes) => self.unread = bytes,
+                None => self.length = Some(0),
+            }
+        }
+        Ok(self.length == Some(0))
+    }
+
     /// Takes the first `length` bytes, which are not part of the object. They are verified only when the input ends.
     pub(super) async fn take_preface(&mut self, length: u64) -> S3Result<Vec<u8>> {
         let short = || invalid("the body is shorter than x-quarry-after-length");
         let wanted = usize::try_from(length).map_err(|_| short())?;
         let mut preface = Vec::new();
         while preface.len() < wanted {
-            self.unread = self.receive().await?.ok_or_else(short)?;
+            if self.unread.is_empty() {
+                self.unread = self.receive().await?.ok_or_else(short)?;
+            }
             preface.extend_from_slice(&self.unread.split_to(self.unread.len().min(wanted - preface.len())));
         }
         self.length = self.length.map(|all| all.checked_sub(length).ok_or_else(short)).transpose()?;
@@ -161,17 +175,28 @@ impl Input {
 }
 
 /// Opens the source of a copy, if the caller may read it and it meets the request's conditions.
+///
+/// Refuses a target that is the same file in another bucket: the delete that ends a move would remove both.
 pub(super) async fn open_source<T: Sync>(
     store: &Store,
     request: &S3Request<T>,
     source: &dto::CopySource,
+    (target_bucket, target_key): (&str, &str),
 ) -> S3Result<Object> {
     let dto::CopySource::Bucket { bucket, key, version_id } = source else {
         return Err(unsupported("a copy from an ARN"));
     };
     check_version(version_id.as_deref())?;
     require(request, Role::Reader, bucket)?;
-    let object = get::open(&store.bucket(bucket).await?, key).await?;
+    let objects = store.bucket(bucket).await?;
+    let object = get::open(&objects, key).await?;
+    if **bucket != *target_bucket
+        && let Ok(target_key) = ObjectKey::new(target_key)
+        && store.bucket(target_bucket).await?.location(&target_key) == objects.location(&object.stat().key)
+    {
+        let why = "the source and the target are one file, because the origins of their buckets overlap";
+        return Err(refuse(400, "InvalidRequest", why));
+    }
     match judge(&request.headers, "x-amz-copy-source-", &Validators::of(object.stat()))? {
         Verdict::Proceed => Ok(object),
         Verdict::NotModified | Verdict::Failed => Err(precondition_failed()),

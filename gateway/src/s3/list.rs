@@ -8,9 +8,9 @@ use crate::rules::{
     etag,
     listing::{Listing, NAMES_MAX, escape, key_at_or_before},
     operations::{ONLY_VERSION, check_version},
-    parts,
+    parts, visibility,
 };
-use quarry_client::{Digests, MultipartStat, ObjectStat, Part};
+use quarry_client::{Digests, MultipartStat, ObjectStat, Objects, Part};
 use s3s::{S3Request, S3Response, S3Result, dto};
 use tracing::warn;
 
@@ -122,11 +122,27 @@ async fn fetch(
     bucket: &str,
     headers: &http::HeaderMap,
     prefix: &str,
+    listing: Listing<ObjectStat>,
+) -> S3Result<Listing<ObjectStat>> {
+    let objects = store.bucket(bucket).await?.with_folders(visibility::lists_folders(headers));
+    fill(&objects, headers, prefix, listing).await
+}
+
+/// Completes `listing` with the objects that the sender of `headers` sees.
+pub(super) async fn fill(
+    objects: &Objects,
+    headers: &http::HeaderMap,
+    prefix: &str,
     mut listing: Listing<ObjectStat>,
 ) -> S3Result<Listing<ObjectStat>> {
-    let objects = store.bucket(bucket).await?.with_folders(super::folders::are_listed(headers));
+    let bucket = &objects.info().name;
+    let mut hidden = 0;
     while let Some((after, keys)) = listing.wanted() {
-        let page = objects.list(prefix, after.as_ref(), keys).await.map_err(failed)?;
+        // The requests grow, so that a short page does not pass many hidden objects one by one.
+        let mut page = objects.list(prefix, after.as_ref(), keys + hidden).await.map_err(failed)?;
+        let listed = page.entries.len();
+        page.entries.retain(|stat| !visibility::hides(headers, stat));
+        hidden += listed - page.entries.len();
         // S3's listing has no place for this.
         if let Some(first) = page.left_out.first() {
             let (count, name) = (page.left_out.len(), &first.name);

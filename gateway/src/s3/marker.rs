@@ -33,7 +33,7 @@ pub(super) async fn resolve(objects: &Objects, names: Names) -> S3Result<Vec<(Ob
 }
 
 async fn version_with(objects: &Objects, stat: &ObjectStat, wanted: Md5) -> S3Result<Option<Version>> {
-    // The MD5 is not uploaded, so it is lost once only the origin knows the object.
+    // The origin's metadata may lack the MD5, so the bytes decide.
     let found = match stat.state {
         None if stat.version.is_some() => md5::compute(objects, stat).await?,
         _ => etag::stored_md5(stat),

@@ -1,4 +1,4 @@
-//! Computes the MD5 of an object that was stored without one.
+//! Finds the MD5 of an object whose ETag is none.
 //!
 //! With `--checksum`, rclone takes two files of one size for equal if it gets no MD5, and `rclone move` then deletes the
 //! source. It asks for a missing MD5 by a head, and expects it in the metadata `md5chksum`.
@@ -12,7 +12,7 @@ use crate::rules::{
 };
 use futures::TryStreamExt as _;
 use http::HeaderMap;
-use quarry_client::{ObjectError, ObjectOptions, ObjectStat, Objects, UploadState};
+use quarry_client::{ObjectError, ObjectOptions, ObjectStat, Objects};
 use s3s::{
     S3Result,
     crypto::{self, Checksum as _},
@@ -33,20 +33,21 @@ pub(super) async fn offer(
     if !sent.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"rclone/")) {
         return Ok(());
     }
-    let md5 = if stat.state == Some(UploadState::Expired) {
-        None
-    } else if etag::stored_md5(stat).is_some() || reply.contains_key(NAME) {
+    if etag::stored_md5(stat).is_some() || reply.contains_key(NAME) {
         return Ok(());
-    } else if stat.length > store.rclone_md5_bytes {
+    }
+    let md5 = if stat.length <= store.rclone_md5_bytes {
+        let _buffers = store.budget.reserve_briefly(stat.length).await?;
+        compute(objects, stat).await?
+    } else if let Some(md5) = etag::stated_md5(stat) {
+        Some(md5)
+    } else {
         // rclone sends the same head to learn a file's time, so a listing would fill the log.
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
             warn!(key = %stat.key, "rclone compares objects without an MD5 above --rclone-md5-up-to only by size");
         });
         return Ok(());
-    } else {
-        let _buffers = store.budget.reserve_briefly(stat.length).await?;
-        compute(objects, stat).await?
     };
     // No file has the MD5 zero, so rclone stores a lost object again.
     set(reply, NAME, encode(&md5.unwrap_or_default()));

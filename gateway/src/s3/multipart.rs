@@ -60,7 +60,7 @@ pub(super) async fn copy_part(
 ) -> Reply<dto::UploadPartCopyOutput> {
     let dto::UploadPartCopyInput { bucket, key, upload_id, part_number, copy_source, copy_source_range, .. } =
         &request.input;
-    let source = open_source(store, &request, copy_source).await?;
+    let source = open_source(store, &request, copy_source, (bucket, key)).await?;
     let length = source.stat().length;
     let range = match copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..length,

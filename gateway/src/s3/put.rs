@@ -33,7 +33,7 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
     let key = request.input.key.as_str();
     let headers = &request.headers;
     let host_range = options::host_range(headers)?;
-    if key.ends_with('/') && input.length == Some(0) && host_range.is_none() {
+    if key.ends_with('/') && host_range.is_none() && input.is_empty().await? {
         while input.next().await?.is_some() {}
         return super::folders::put(&objects, key, headers).await;
     }
@@ -70,7 +70,7 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
 
 pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>) -> Reply<dto::CopyObjectOutput> {
     let dto::CopyObjectInput { bucket, key, copy_source, metadata_directive, .. } = &request.input;
-    let source = open_source(store, &request, copy_source).await?;
+    let source = open_source(store, &request, copy_source, (bucket, key)).await?;
     let is_itself = source.stat().key.as_str() == key
         && matches!(copy_source, dto::CopySource::Bucket { bucket: from, .. } if **from == **bucket);
     let attributes = match metadata_directive.as_ref().map_or("COPY", dto::MetadataDirective::as_str) {

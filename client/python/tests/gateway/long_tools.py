@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from s3_rig import ISOLATED, REGION, call, names, new_bucket, read
+from s3_rig import ISOLATED, REGION, call, damage, expire, names, nested_bucket, new_bucket, read
 
 from quarry_store import Client, LocalCluster, LocalGateway
 from support import MIB, code_blocks, payload
@@ -58,9 +58,9 @@ def run(cluster: LocalCluster, tmp_path: Path) -> Run:
         "RCLONE_CONFIG_Q_SECRET_ACCESS_KEY": gateway.secret_key,
     }
 
-    def run(*command: str) -> str:
+    def run(*command: str, fails: bool = False) -> str:
         done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=600)
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert (done.returncode != 0) == fails, done.stdout + done.stderr
         return done.stdout + done.stderr
 
     return run
@@ -149,6 +149,60 @@ def test_rclone_notices_a_change_by_its_checksum(
     run(*rclone, command, "up", f"q:{bucket}")
     assert {key: read(s3, bucket, key) for key in files} == files
     assert client.objects(bucket).stat("same").version == same.version
+
+
+@pytest.mark.parametrize("size", [4, 9 * MIB])
+def test_aws_does_not_move_a_file_onto_itself(size: int, s3: Any, client: Client, bucket: str, run: Run) -> None:
+    inner, data = nested_bucket(client, bucket), payload("key", size)
+    client.objects(bucket).put("sub/key", data)
+    client.objects(bucket).persist("sub/key")
+    assert "one file" in run("aws", "s3", "mv", f"s3://{bucket}/sub/key", f"s3://{inner}/key", fails=True)
+    assert read(s3, inner, "key") == data
+
+
+def test_rclone_notices_a_change_after_a_clear(s3: Any, client: Client, bucket: str, run: Run, tmp_path: Path) -> None:
+    source, objects = tmp_path / "up", client.objects(bucket)
+    source.mkdir()
+    for name in "changed", "same":
+        (source / name).write_bytes(payload("old", 9 * MIB))
+        run("rclone", "copy", f"up/{name}", f"q:{bucket}")
+        objects.persist(name)
+    client.clear_namespace(bucket)
+    same = objects.stat("same")
+    (source / "changed").write_bytes(payload("new", 9 * MIB))
+    run("rclone", "--retries=1", "--checksum", "move", "up", f"q:{bucket}")
+    assert read(s3, bucket, "changed") == payload("new", 9 * MIB)
+    assert objects.stat("same").version == same.version
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "aws s3 cp s3://{}/key down",
+        "aws s3 mv s3://{0}/key s3://{0}/moved",
+        "rclone --retries=1 --low-level-retries=3 copyto q:{}/key down",
+    ],
+)
+def test_a_tool_fails_on_a_damaged_file(
+    command: str, s3: Any, cluster: LocalCluster, client: Client, bucket: str, run: Run, tmp_path: Path
+) -> None:
+    client.objects(bucket).put("key", payload("key", 12 * MIB))
+    client.objects(bucket).persist("key")
+    client.clear_namespace(bucket)
+    damage(cluster.origin_folder / bucket / "key")
+    run(*command.format(bucket).split(), fails=True)
+    assert (names(s3, bucket), (tmp_path / "down").exists()) == (["key"], False)
+
+
+@pytest.mark.parametrize("command", ["aws s3 sync up s3://{}", "rclone --size-only move up/key q:{}"])
+def test_a_tool_stores_an_expired_object_again(
+    command: str, s3: Any, gateway: LocalGateway, bucket: str, run: Run, tmp_path: Path
+) -> None:
+    (tmp_path / "up").mkdir()
+    (tmp_path / "up/key").write_bytes(b"data")
+    expire(gateway, bucket, ["key"], b"data")
+    run(*command.format(bucket).split())
+    assert read(s3, bucket, "key") == b"data"
 
 
 def test_the_javascript_sdk_presigns_uploads_and_reads(bucket: str, run: Run) -> None:

@@ -23,8 +23,9 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from quarry_store import LocalCluster, LocalGateway
+from quarry_store import Client, LocalCluster, LocalGateway
 from quarry_store._cluster.local import find_command
+from support import eventually
 
 TIMEOUT = 120
 REGION = "us-east-1"
@@ -48,6 +49,19 @@ def new_bucket(s3: Any) -> str:
     name = uuid.uuid4().hex
     s3.create_bucket(Bucket=name)
     return name
+
+
+def nested_bucket(client: Client, outer: str) -> str:
+    """A new bucket whose origin is the folder `sub` in that of `outer`."""
+    return client.create_objects(f"{outer}-sub", origin=f"folder://{outer}/sub", overwrite=True).name
+
+
+def damage(file: Path) -> None:
+    """Flips a bit as a failing disk does, without a change of the file's time."""
+    before, data = file.stat(), bytearray(file.read_bytes())
+    data[0] ^= 1
+    file.write_bytes(data)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def read(s3: Any, bucket: str, key: str, **options: Any) -> bytes:
@@ -173,3 +187,11 @@ def call(
 ) -> Reply:
     """Sends a request with all its headers signed."""
     return send(gateway, method, path, sign(gateway, method, path, headers), body)
+
+
+def expire(gateway: LocalGateway, bucket: str, keys: list[str], data: bytes) -> None:
+    """Stores objects and waits until they have expired."""
+    paths = [f"/{bucket}/{key}" for key in keys]
+    for path in paths:
+        assert call(gateway, "PUT", path, {"x-quarry-upload": "manual", "x-quarry-ttl-ms": "1"}, data).status == 200
+    eventually(lambda: all(call(gateway, "HEAD", it).headers["x-quarry-upload-state"] == "expired" for it in paths))

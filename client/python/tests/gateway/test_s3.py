@@ -53,8 +53,8 @@ def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client
     values = client.create_namespace(uuid.uuid4().hex).name
     listed = [entry["Name"] for entry in s3.list_buckets()["Buckets"]]
     assert (bucket in listed, values in listed) == (True, False)
-    with refused("BucketAlreadyOwnedByYou"):
-        s3.create_bucket(Bucket=bucket)
+    with refused("BucketAlreadyExists"):
+        s3.create_bucket(Bucket=values)
     with refused("NoSuchBucket"):
         s3.delete_bucket(Bucket=values)
     client.objects(bucket).put("key", b"from Python")
@@ -65,6 +65,14 @@ def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client
     s3.delete_bucket(Bucket=bucket)
     with refused("404"):
         s3.head_bucket(Bucket=bucket)
+
+
+def test_a_bucket_is_created_again_only_without_options(s3: Any, gateway: LocalGateway, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="key", Body=b"data")
+    assert s3.create_bucket(Bucket=bucket)["Location"] == f"/{bucket}"
+    for option in {"x-quarry-overwrite": "true"}, {"x-quarry-copies": "2"}:
+        assert call(gateway, "PUT", f"/{bucket}", option).code == "BucketAlreadyOwnedByYou"
+    assert read(s3, bucket, "key") == b"data"
 
 
 def test_an_object_keeps_its_bytes_headers_and_etag(s3: Any, gateway: LocalGateway, bucket: str) -> None:
@@ -337,9 +345,38 @@ def test_a_body_that_fails_a_check_is_not_stored(s3: Any, gateway: LocalGateway,
     assert read(s3, bucket, "key") == b"good"
 
 
-def test_signed_chunks_are_verified_and_limited(s3: Any, gateway: LocalGateway, bucket: str) -> None:
+def test_a_put_needs_no_length_and_is_still_verified(s3: Any, gateway: LocalGateway, bucket: str) -> None:
+    def put(key: str, headers: dict[str, str], body: bytes, signer: LocalGateway = gateway) -> str | None:
+        path = f"/{bucket}/{key}"
+        start = head(gateway, "PUT", path, sign(signer, "PUT", path, headers) | {"transfer-encoding": "chunked"})
+        with dial(gateway) as link:
+            link.sendall(start + b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"0\r\n\r\n")
+            return receive(link).code
+
+    framed = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer": "x-amz-checksum-crc32"}
+    forms = [
+        ({"x-amz-checksum-crc32": crc32(b"good")}, b"good", "BadDigest"),
+        ({"x-amz-content-sha256": hashlib.sha256(b"good").hexdigest()}, b"good", "XAmzContentSHA256Mismatch"),
+        (framed, f"4\r\ngood\r\n0\r\nx-amz-checksum-crc32:{crc32(b'good')}\r\n\r\n".encode(), "BadDigest"),
+    ]
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="parts")["UploadId"]
+    for number, (headers, body, code) in enumerate(forms, 1):
+        for key in str(number), f"parts?partNumber={number}&uploadId={upload}":
+            assert put(key, headers, body) is None
+            assert put(key, headers, body.replace(b"good", b"evil")) == code
+            assert put(key, headers, body, replace(gateway, secret_key="wrong")) == "SignatureDoesNotMatch"
+        assert read(s3, bucket, str(number)) == b"good"
+    assert [it["Size"] for it in s3.list_parts(Bucket=bucket, Key="parts", UploadId=upload)["Parts"]] == [4] * 3
+    assert [put("empty", {}, b""), put("dir/", {}, b""), put("full/", {}, b"x")] == [None, None, "InvalidArgument"]
+    assert names(s3, bucket) == ["1", "2", "3", "dir/", "empty"]
+
+
+@pytest.mark.parametrize("length", [{"x-amz-decoded-content-length": "8"}, {}])
+def test_signed_chunks_are_verified_and_limited(
+    length: dict[str, str], s3: Any, gateway: LocalGateway, bucket: str
+) -> None:
     path, kind = f"/{bucket}/key", {"x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"}
-    headers = sign(gateway, "PUT", path, kind | {"x-amz-decoded-content-length": "8"})
+    headers = sign(gateway, "PUT", path, kind | length)
     date, signature, body = headers["X-Amz-Date"], headers["Authorization"][-64:], b""
     scope, key = [date[:8], REGION, "s3", "aws4_request"], f"AWS4{gateway.secret_key}".encode()
     for part in scope:

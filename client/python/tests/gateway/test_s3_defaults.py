@@ -109,7 +109,7 @@ def test_rclone_gets_an_md5_of_what_others_have_stored(gateway: LocalGateway, cl
     call(gateway, "PUT", f"/{bucket}/held", MANUAL | {"x-quarry-hold-ms": "1"}, b"data")
     eventually(lambda: call(gateway, "HEAD", f"/{bucket}/held").headers["x-quarry-upload-state"] == "expired")
     assert call(gateway, "HEAD", f"/{bucket}/held").headers["etag"] != md5(b"data")
-    assert offered("held") == base64.b64encode(bytes(16)).decode()
+    assert call(gateway, "HEAD", f"/{bucket}/held", RCLONE).status == 404
 
 
 def test_a_presigned_put_has_its_checksum_and_metadata_in_the_query(

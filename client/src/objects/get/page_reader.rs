@@ -2,7 +2,7 @@
 //!
 //! A page key names the version, and an origin read names one ETag, so a read never mixes two objects.
 
-use super::{plan::PageRequest, table, tally::Tally};
+use super::{plan::PageRequest, recent::SeenPages, table, tally::Tally};
 use crate::{
     boxed,
     endpoints::buffers::Buffer,
@@ -23,7 +23,7 @@ use quarry_wire::{
     key::Key,
     object::{Checksum, Layout, OBJECT_BYTES_MAX, PageMap, UploadState},
 };
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 #[derive(Debug)]
@@ -34,6 +34,8 @@ pub(crate) struct PageReader {
     pub(crate) layout: PageMap,
     /// The pages that ranged reads have returned.
     pub(crate) tally: Mutex<Tally>,
+    /// The pages that this and other readers have got from the origin.
+    seen: Option<Arc<Mutex<SeenPages>>>,
     /// The shard's count of deletes at the open. Data nodes use no origin metadata that they cached under a lower one.
     mark: Option<v1::MissMark>,
     /// Set once the cluster has no pages.
@@ -53,7 +55,8 @@ impl PageReader {
         let layout = Box::pin(table::page_map(objects, &stat, layout, limit.step())).await?;
         let origin_etag =
             if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
-        Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), mark, origin_etag })
+        let seen = objects.namespace.recent_reads.of(&stat, &layout);
+        Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), seen, mark, origin_etag })
     }
 
     /// Reads and verifies at least the wanted bytes of a page. If `into` has a buffer, which takes exactly the whole
@@ -98,9 +101,10 @@ impl PageReader {
     /// Adds the CRC of a page to `tally`, or else to the shared one. Compares the checksum once all pages are known.
     pub(crate) fn verify(&self, tally: Option<&mut Tally>, number: u32, crc: u32) -> Result<(), ObjectError> {
         let Some(expected) = self.stat.checksum else { return Ok(()) };
+        let of_all_readers = self.seen.as_ref().and_then(|seen| seen.lock().add(&self.layout, number, crc));
         let found = match tally {
             Some(tally) => tally.add(&self.layout, number, crc),
-            None => self.tally.lock().add(&self.layout, number, crc),
+            None => self.tally.lock().add(&self.layout, number, crc).or(of_all_readers),
         };
         match found {
             Some(Checksum(found)) if found != expected => {

@@ -23,7 +23,8 @@ pub(super) const AHEAD_MAX: usize = 8;
 /// The bytes of a range of an object, in chunks of at most one page; see [`Object::stream`](crate::Object::stream).
 ///
 /// The stream ends after an error. A stream of the whole object verifies the object's checksum before the last chunk.
-/// Shorter reads of one [`Object`](crate::Object) verify it once they have covered every page.
+/// Shorter reads of one [`Object`](crate::Object) verify it once they have covered every page. For an object that is
+/// read from the origin, recent reads through the same [`Objects`](crate::Objects) count too.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ObjectStream {
