@@ -21,7 +21,6 @@ from support import payload
 _WEIGHT_BYTES = 64
 _BALLAST_BYTES = int(2 * TTL * SLOW_BYTES_PER_SECOND)
 _LEFTOVER = re.compile(r"\.distcp$|\.metadata$|/save-[0-9a-f]{16}/")
-_FOREIGN = b"of another program: "
 
 action = dataclass(frozen=True, repr=False)
 
@@ -104,7 +103,7 @@ class Write(Action):
 
     def intent(self, now: Reading, data: bytes) -> Intent:
         if self.via == "foreign":
-            return Intent(writes={} if now.within(self.path) else {self.path: _FOREIGN + data})
+            return Intent(writes={} if now.within(self.path) else {self.path: _foreign(self.path) + data})
         return Intent(writes={self.path: data}, uploads={self.path} if self.wait else set(), is_by_name=True)
 
     def perform(self, world: World, intent: Intent) -> None:
@@ -278,7 +277,9 @@ def _prunable(now: Reading, run: str, keep: int, new: dict[str, int]) -> set[str
     for checkpoint in now.of_run(run):
         if checkpoint.lasts and sum(step >= checkpoint.step for step in finished.values()) <= keep:
             paths -= checkpoint.files.keys()
-    return {it for it in paths if now[it].state or not (now[it].data or b"").startswith(_FOREIGN)}
+    foreign = {it for it in paths if now[it].state is None and (now[it].data or b"").startswith(_foreign(it))}
+    # A shard belongs to its step, whichever program wrote it.
+    return paths - {it for it in foreign if not _LEFTOVER.search(it)}
 
 
 @action
@@ -377,6 +378,11 @@ class Wait(Action):
 
     def perform(self, world: World, intent: Intent) -> None:
         pass
+
+
+def _foreign(path: str) -> bytes:
+    """The start of another program's file. It has the path, because a copy that Quarry makes is Quarry's own."""
+    return f"another program wrote {path}: ".encode()
 
 
 def number_of(folder: str) -> int:

@@ -20,7 +20,7 @@ from losses.world import TIMEOUT, Site
 
 SECONDS = float(os.environ.get("QUARRY_SEARCH_SECONDS") or 3600)
 # A history mostly waits. The workers are processes, because Python cannot tell which thread's call has warned.
-_WORKERS = 4
+_WORKERS = 6
 
 
 def search(cluster: tuple[Any, ...], seeds: range) -> tuple[list[str], Counter[str]]:

@@ -118,14 +118,15 @@ class Oracle:
         self._sent: dict[str, set[bytes | None]] = defaultdict(set)
         """All bytes that a call was asked to put into each home."""
         self._save_folders: set[str] = set()
-        self._raced: set[str] = set()
-        """The homes whose content the caller has left to a race."""
+        self._put_by_name: set[str] = set()
+        self._uncertain: set[str] = set()
+        """The homes about which the model makes no further claim."""
         self.now = self._before = Reading({}, {})
         self._is_late = False
         """Whether a TTL that the last call has started may have ended before the reading."""
 
     def is_certain(self, *paths: str) -> bool:
-        return not any(self._world.home(it) in self._raced or _SCRATCH.search(it) for it in paths)
+        return not any(self._world.home(it) in self._uncertain or _SCRATCH.search(it) for it in paths)
 
     def lasting(self, reading: Reading) -> list[Checkpoint]:
         return [it for it in reading.checkpoints.values() if it.lasts and self.is_certain(*it.files)]
@@ -146,6 +147,8 @@ class Oracle:
             self._check_runs(intent)
         if is_silent:
             self._check_work(intent)
+        if intent.is_by_name:
+            self._note_replaced_parts(intent)
 
     def after_uploads(self) -> Reading:
         """The files, and the second names that they get once a shared origin has them."""
@@ -154,13 +157,13 @@ class Oracle:
 
     def note_unseen(self, intent: Intent, after_uploads: Intent) -> None:
         """A call may or may not find a file that the other namespace is uploading."""
-        self._raced |= self._touched(intent) ^ self._touched(after_uploads)
+        self._uncertain |= self._touched(intent) ^ self._touched(after_uploads)
         for source in after_uploads.copies.keys() - intent.copies.keys():
-            self._raced.update(map(self._world.home, after_uploads.copies[source]))
+            self._uncertain.update(map(self._world.home, after_uploads.copies[source]))
 
     def note_timeout(self, intent: Intent) -> None:
         """A request that has timed out may still take effect."""
-        self._raced |= self._touched(intent) & {self._world.home(it) for it in self._before.files}
+        self._uncertain |= self._touched(intent) & {self._world.home(it) for it in self._before.files}
 
     def must_resume(self, run: str) -> bool:
         """Whether the run holds nothing but checkpoints in the plain layout. Any other may cause an error."""
@@ -170,7 +173,8 @@ class Oracle:
     def check_resume(self, run: str, step: int | None, weights: bytes | None, is_silent: bool) -> None:
         """Rule 4, for a call that has returned `step`, and has loaded `weights` if it loads any."""
         for checkpoint in self.lasting(self.now):
-            if checkpoint.run == run and (step is None or (step < checkpoint.step and is_silent)):
+            is_passed_over = step is None or (step < checkpoint.step and is_silent)
+            if checkpoint.run == run and is_passed_over and self._is_finished(checkpoint):
                 raise Finding(f"rule 4: the latest step is said to be {step}, but there is {checkpoint.marker}")
         folders = [folder for folder, number in self.now.steps(run).items() if number == step]
         held = [self.now[it].data or b"" for folder in folders for it in self.now.within(folder)]
@@ -178,8 +182,16 @@ class Oracle:
         if weights and is_known and not any(weights in data for data in held):
             raise Finding(f"bytes: step {step} of {run} loads weights that none of its files has")
 
+    def _is_finished(self, checkpoint: Checkpoint) -> bool:
+        """A save with one marker per rank or subfolder is unfinished while a shard of its step has none."""
+        (folder,) = (it for it in self.now.steps(checkpoint.run) if is_within(checkpoint.marker, it))
+        shards = {it for it in self.after_uploads().within(folder) if it.endswith(".distcp")}
+        return checkpoint.is_plain or shards <= {path for it in self.lasting(self.now) for path in it.files}
+
     def _learn(self, intent: Intent, files: dict[str, File]) -> None:
         home = self._world.home
+        if intent.is_by_name:
+            self._put_by_name |= intent.targets
         for path, data in intent.writes.items():
             self._sent[home(path)].add(data)
         for source, targets in intent.copies.items():
@@ -203,9 +215,15 @@ class Oracle:
             files = [self.now[it] for it in paths]
             has_two_writers = sum(it.state is not None for it in files) > 1
             if has_two_writers or len({it.data for it in files}) > 1 or any(it.state == "conflict" for it in files):
-                self._raced.add(home)
+                self._uncertain.add(home)
             if below := [it for it in names if it.startswith(f"{home}/")]:
-                self._raced.update([home, *below])
+                self._uncertain.update([home, *below])
+
+    def _note_replaced_parts(self, intent: Intent) -> None:
+        """A marker names versions, so a put of one part may break a checkpoint even with the same bytes."""
+        for marker, checkpoint in self.now.checkpoints.items():
+            if marker in self._before.files and intent.targets & checkpoint.files.keys():
+                self._uncertain.update(map(self._world.home, checkpoint.files))
 
     def _touched(self, intent: Intent) -> set[str]:
         paths = intent.targets | intent.deletes | intent.may_delete | set(intent.copies if intent.is_move else ())
@@ -257,13 +275,16 @@ class Oracle:
         for marker, old in self._before.checkpoints.items():
             if not self.is_certain(*old.files) or touched & {self._world.home(it) for it in old.files}:
                 continue
-            if marker not in self.now.checkpoints and (old.lasts or self.now[marker].lasts):
+            # A caller that puts the files one by one chooses the fate of each.
+            is_split = self.now[marker].lasts and not self._put_by_name & old.files.keys()
+            if marker not in self.now.checkpoints and (old.lasts or is_split):
                 states = {basename(it): (old.files[it].state, self.now[it].state) for it in old.files}
                 raise Finding(f"rule 2: {dirname(marker)} has fallen apart: {states}")
 
     def _check_runs(self, intent: Intent) -> None:
         """Rule 3."""
         moved = {self._world.home(it) for it in intent.copies if intent.is_move}
+        sources = set(map(place_of, intent.copies))
         for old in self.lasting(self._before):
             if place_of(old.run) == "disk":
                 continue
@@ -271,7 +292,8 @@ class Oracle:
             home = self._world.home(old.run)
             left = [it for it in self.now.checkpoints.values() if self._world.home(it.run) == home]
             left = [it for it in left if self._world.home(it.marker) not in moved]
-            if not left and self._world.home(old.marker) in moved:
+            # A move of all checkpoints that its namespace shows is a move of the run.
+            if self._world.home(old.marker) in moved and not any(place_of(it.run) in sources for it in left):
                 continue
             if not any(it.lasts for it in left):
                 raise Finding(f"rule 3: {old.run} had {old.marker}, and now has no checkpoint that lasts")

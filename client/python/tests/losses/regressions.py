@@ -8,7 +8,6 @@ from losses.draws import History
 from losses.world import Space
 
 _PLAIN = Space(overwrite=True)
-_UPLOADS = Space("x", overwrite=True)
 _TWO_STEPS = [Save("url", "a/run/step-1"), Save("url", "a/run/step-2")]
 
 REGRESSIONS = {
