@@ -141,9 +141,14 @@ class Copy(Action):
                     copies[path] += [onto, f"{self.target}/{basename(path)}"]
                 elif self.via.startswith("fsspec") and (path == root or self.via == "fsspec-list"):
                     copies[path].append(into)
-        # A copy of one file names the key that it replaces, as a put does.
-        is_by_name = self.via == "gateway" or list(copies) == [self.source]
-        return Intent(copies=copies, is_move=isinstance(self, Move), is_by_name=is_by_name, has_ttl=self.ttl)
+        return Intent(
+            copies=copies,
+            is_move=isinstance(self, Move),
+            # A copy of one file names the key that it replaces, as a put does.
+            is_by_name=self.via == "gateway" or list(copies) == [self.source],
+            is_by_gateway=self.via == "gateway",
+            has_ttl=self.ttl,
+        )
 
     def _roots(self, paths: dict[str, object]) -> list[str]:
         if not self.source.endswith("*"):

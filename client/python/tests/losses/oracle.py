@@ -50,6 +50,7 @@ class Intent:
     """The caller names what goes, so rule 3 does not apply."""
     is_replacement: bool = False
     """The caller accepts that the origin lacks a step until its new save is uploaded."""
+    is_by_gateway: bool = False
     has_ttl: bool = False
 
     @property
@@ -119,6 +120,7 @@ class Oracle:
         """All bytes that a call was asked to put into each home."""
         self._save_folders: set[str] = set()
         self._put_by_name: set[str] = set()
+        self._put_by_gateway: set[str] = set()
         self._uncertain: set[str] = set()
         """The homes about which the model makes no further claim."""
         self.now = self._before = Reading({}, {})
@@ -129,7 +131,13 @@ class Oracle:
         return not any(self._world.home(it) in self._uncertain or _SCRATCH.search(it) for it in paths)
 
     def lasting(self, reading: Reading) -> list[Checkpoint]:
-        return [it for it in reading.checkpoints.values() if it.lasts and self.is_certain(*it.files)]
+        return [it for it in reading.checkpoints.values() if self._must_last(it) and self.is_certain(*it.files)]
+
+    def _must_last(self, checkpoint: Checkpoint) -> bool:
+        # The gateway sees only keys, so its copies expire like any other object, even if their upload is due.
+        if checkpoint.marker in self._put_by_gateway:
+            return all(it.lasts for it in checkpoint.files.values())
+        return checkpoint.lasts
 
     def check(self, intent: Intent, files: dict[str, File], is_silent: bool, seconds: float) -> None:
         """Judges a call. `seconds` have passed from its start until `files` were read."""
@@ -192,6 +200,8 @@ class Oracle:
         home = self._world.home
         if intent.is_by_name:
             self._put_by_name |= intent.targets
+        if intent.is_by_gateway:
+            self._put_by_gateway |= intent.targets
         for path, data in intent.writes.items():
             self._sent[home(path)].add(data)
         for source, targets in intent.copies.items():
@@ -277,7 +287,7 @@ class Oracle:
                 continue
             # A caller that puts the files one by one chooses the fate of each.
             is_split = self.now[marker].lasts and not self._put_by_name & old.files.keys()
-            if marker not in self.now.checkpoints and (old.lasts or is_split):
+            if marker not in self.now.checkpoints and (self._must_last(old) or is_split):
                 states = {basename(it): (old.files[it].state, self.now[it].state) for it in old.files}
                 raise Finding(f"rule 2: {dirname(marker)} has fallen apart: {states}")
 

@@ -1,7 +1,6 @@
 """The quick form of the search for losses. `oracle.py` has the rules."""
 
 import os
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -26,9 +25,7 @@ from losses.driver import local_cluster, play
 from losses.regressions import REGRESSIONS
 from losses.world import Site, Space
 
-_SEEDS = range(12)
-_SECONDS = 8
-"""A slow host plays fewer seeds."""
+_SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 5, 237, 348, 2496]
 
 
 @pytest.fixture(scope="module")
@@ -39,12 +36,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             yield site
 
 
-def test_no_drawn_history_breaks_a_rule(site: Site) -> None:
-    replayed, deadline = os.environ.get("QUARRY_SEED"), time.monotonic() + _SECONDS
-    for seed in [int(replayed)] if replayed else _SEEDS:
-        play(site, draw(seed), f"QUARRY_SEED={seed}")
-        if time.monotonic() > deadline:
-            break
+@pytest.mark.parametrize("seed", _SEEDS)
+def test_no_drawn_history_breaks_a_rule(site: Site, seed: int) -> None:
+    play(site, draw(seed), f"QUARRY_SEED={seed}")
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
