@@ -4,7 +4,7 @@
 //! | rule | kept by |
 //! | --- | --- |
 //! | A move deletes a source only when its own, distinct target holds its bytes. | [`check_targets`], [`check_overlap`], [`secure_copy`] |
-//! | The files of a step share one fate. | [`parts_prefix`], [`RequiredPart`], and the cluster's markers |
+//! | The files of a step share one fate. | [`parts_prefix`], [`RequiredPart`], [`marker_ttl`], and the cluster's markers |
 //! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
 //! | Only a run without a checkpoint is reported as new. | [`Resume::refusal`](crate::Resume::refusal) |
 //!
@@ -18,6 +18,6 @@ pub use super::{
             BEST_STEP, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, parts_prefix, save_time,
             with_save_time,
         },
-        parts::{FoundPart, PartFault, RequiredPart},
+        parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
     },
 };

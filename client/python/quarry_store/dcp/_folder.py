@@ -19,6 +19,7 @@ from typing import Self
 from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects.handles import Objects
+from .._objects.markers import marker_options
 from .._objects.options import PutOptions, Seconds
 from .._objects.run import Checkpoint, Run
 from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
@@ -29,8 +30,6 @@ TIMEOUT = 60.0
 
 _PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
 _NOTICE = ".removing-leftovers"
-_HOLD_MARGIN = 5.0
-"""The seconds by which `.metadata` ends before its parts, at most a tenth of their hold."""
 _SWEEP_TIMEOUT = 20.0
 """How long a save waits for the origin to delete leftovers. The cluster continues afterwards."""
 
@@ -99,14 +98,7 @@ class Folder:
 
     def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
         """Completes the checkpoint. `elapsed` is the number of seconds since before the first part was put."""
-        options = self._create_once(options)
-        holds = [part.hold for part in parts if part.hold is not None and part.state == "never"]
-        if holds:
-            # Otherwise the checkpoint would look complete while its parts vanish.
-            options["hold"] = hold = min(holds) - elapsed - min(_HOLD_MARGIN, min(holds) / 10)
-            if hold < 0.001:
-                raise InvalidArgumentError(f"the hold is too short for a save that takes {elapsed:.1f} s")
-        options["after"] = parts
+        options = marker_options(self._create_once(options), parts, elapsed)
         try:
             marker = self.objects.put(self.key(METADATA), metadata, **options)
         except AlreadyExistsError:

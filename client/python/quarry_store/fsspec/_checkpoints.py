@@ -12,6 +12,7 @@ from .._core.calls import Steps
 from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects import handles
+from .._objects.markers import marker_options
 from .._objects.options import PutOptions
 from . import _outage
 from ._entry import Entry
@@ -85,7 +86,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts
             raise FileNotFoundError(errno.ENOENT, message, marker.at_key(part.key).path)
     parts = [part for part in found if part.state]
     with marker.errors():
-        stat = yield from handles.put(marker.objects, marker.key, content, **options | {"after": parts})
+        stat = yield from handles.put(marker.objects, marker.key, content, **marker_options(options, parts))
     _outage.note_marker(marker, exists=True)
     return stat
 

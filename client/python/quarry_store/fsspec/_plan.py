@@ -7,8 +7,10 @@ import errno
 import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
+from glob import has_magic
 from typing import Any, Literal, TypeAlias
 
+from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
@@ -60,6 +62,7 @@ async def plan_copy(fs: AsyncFileSystem, source: Any, target: Any, recursive: bo
         target = fs._strip_protocol(target) + "/" * target.endswith("/")
     await AsyncFileSystem._copy(recorder, source, target, recursive, maxdepth=maxdepth)
     plan = await _without_folders(fs, [(fs._strip_protocol(a), fs._strip_protocol(b)) for a, b in recorder.pairs])
+    _warn_of_missing(fs, source, {*plan.targets, *plan.folders})
     _refuse_clash([(a, await _object(fs, a), await _object(fs, b)) for a, b in plan.pairs])
     return plan
 
@@ -71,6 +74,7 @@ async def plan_get(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
         source, target = await _add_contents(source, target, fs._find if recursive else None, maxdepth)
     await AsyncFileSystem._get(recorder, source, target, recursive, maxdepth=maxdepth)
     plan = await _without_folders(fs, recorder.pairs)
+    _warn_of_missing(fs, source, {*plan.targets, *plan.folders})
     # A device may take any number of files.
     files = [(a, b) for a, b in plan.pairs if os.path.isfile(b) or not os.path.exists(b)]
     _refuse_clash([(a, await _object(fs, a), os.path.abspath(b)) for a, b in files])
@@ -91,6 +95,7 @@ async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
         selected = local.expand_path(source, recursive=recursive, maxdepth=maxdepth)
     await AsyncFileSystem._put(recorder, source, target, recursive, maxdepth=maxdepth)
     plan = Plan([(a, fs._strip_protocol(b)) for a, b in recorder.pairs])
+    _warn_of_missing(local, source, {*selected})
     _refuse_clash([(a, a, await _object(fs, b)) for a, b in plan.pairs])
     for path in sorted({*selected} - folders_above(plan.targets) - plan.targets.keys()):
         if recursive and os.path.islink(path):
@@ -112,6 +117,14 @@ def folders_above(paths: Iterable[str]) -> set[str]:
             folders.add(folder)
             folder = folder.rpartition("/")[0]
     return folders
+
+
+def _warn_of_missing(fs: AbstractFileSystem, sources: Any, found: set[str]) -> None:
+    """Fsspec raises only if all sources are missing."""
+    if isinstance(sources, list | tuple | set):
+        for path in map(fs._strip_protocol, sources):
+            if path not in found and not has_magic(path):
+                warn(f"{path} is not copied, because it does not exist")
 
 
 def _are_lists(source: object, target: object) -> bool:

@@ -97,6 +97,11 @@ impl Rules {
         Ok(required.check(found).err().map(rules::PartFault::text))
     }
 
+    #[staticmethod]
+    fn marker_ttl(left: f64) -> Option<f64> {
+        Some(rules::marker_ttl(Duration::try_from_secs_f64(left).ok()?)?.as_secs_f64())
+    }
+
     /// Why the copies would lose bytes, if they would. Each has the name of its source, its source and its target.
     #[staticmethod]
     fn find_clash(copies: Vec<(PathBuf, End<'_>, End<'_>)>) -> Option<String> {

@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import uuid
 import warnings
+from itertools import pairwise
 from pathlib import Path
 
 import boto3
@@ -93,6 +94,24 @@ def test_lists_of_folders_are_transferred_or_reported(fs: AbstractFileSystem, on
     assert not list(once.list("copied/"))
 
 
+def test_a_missing_source_among_others_is_reported(fs: AbstractFileSystem, once: Objects, tmp_path: Path) -> None:
+    write(tmp_path / "in/a")
+    folders = [f"{tmp_path}/in", *(f"{once.name}/{name}" for name in ("put", "copied", "moved")), f"{tmp_path}/out"]
+    for call, (source, target) in zip((fs.put, fs.copy, fs.mv, fs.get), pairwise(folders), strict=True):
+        with pytest.warns(RuntimeWarning, match="missing is not copied"):
+            call([f"{source}/a", f"{source}/missing"], f"{target}/", recursive=True)
+    assert (tmp_path / "out/a").exists()
+
+
+def test_moving_one_file_of_the_last_checkpoint_warns(fs: AbstractFileSystem, once: Objects) -> None:
+    for run in "ab":
+        save(once, f"{run}/step-1")
+    url = f"quarry://{once.name}"
+    assert "without a complete checkpoint" in quarry(f"mv {url}/a/step-1/model.pt {url}/x")
+    with pytest.warns(RuntimeWarning, match="without a complete checkpoint"):
+        fs.mv(f"{url}/b/step-1/.metadata", f"{url}/y")
+
+
 def test_a_put_warns_of_a_link_to_a_folder(fs: AbstractFileSystem, once: Objects, tmp_path: Path) -> None:
     write(tmp_path / "elsewhere/weights")
     (write(tmp_path / "run/log").parent / "best").symlink_to(tmp_path / "elsewhere")
@@ -165,7 +184,7 @@ def test_the_folders_of_s3_tools_go_with_their_files(
     assert [it["Key"] for it in s3.list_objects_v2(Bucket=once.name)["Contents"]] == ["ab/", "z/x"]
 
 
-@pytest.mark.parametrize("layout", ["ranks", "step-100/model", "global_step100", "", "file"])
+@pytest.mark.parametrize("layout", ["ranks", "step-100/model", "global_step100", "final", "", "file"])
 def test_a_finished_save_in_another_layout_is_not_a_new_run(once: Objects, layout: str) -> None:
     run, url = Run(once, "run"), f"quarry://{once.name}/run"
     dcp.save({"a": 1}, checkpoint_id=f"{url}/pretrained")
@@ -223,6 +242,17 @@ def test_a_call_that_leaves_only_expiring_checkpoints_says_so(
         said = f"{calls[call]()} {[str(it.message) for it in caught]}"
     assert f"leaves the run {url} without a checkpoint that outlasts its TTL" in said
     assert quarry(f"rm -r {url}") == ""
+
+
+def test_the_marker_of_a_step_that_expires_ends_before_its_parts(fs: AbstractFileSystem, client: Client) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, origin=None, ttl=3600)
+    url = f"quarry://{objects.name}"
+    dcp.save({"a": 1}, checkpoint_id=f"{url}/step-1")
+    fs.copy(f"{url}/step-1", f"{url}/step-2", recursive=True)
+    quarry(f"cp -r {url}/step-1 {url}/step-3")
+    for step in (1, 2, 3):
+        marker, shard = objects.scan(f"step-{step}/")
+        assert marker.hold < shard.hold
 
 
 def test_a_move_warns_if_only_the_copy_expires(fs: AbstractFileSystem, once: Objects) -> None:

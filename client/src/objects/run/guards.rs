@@ -3,7 +3,7 @@
 use super::{
     durability::Durability,
     folder::Folder,
-    names::{PART_SUFFIX, is_marker, is_written_by_save, split, step_folder_of},
+    names::{METADATA, PART_SUFFIX, is_marker, is_written_by_save, split, step_folder_of},
     pause_after,
     survey::Survey,
     url_of,
@@ -25,6 +25,8 @@ pub struct RunWatch {
     survey: Survey,
     /// The durability before the change, by the run's prefix.
     before: BTreeMap<String, Result<Durability, ObjectError>>,
+    /// The runs in which the keys cover whole steps, and not only single files.
+    with_whole_steps: BTreeSet<String>,
 }
 
 impl RunWatch {
@@ -32,24 +34,27 @@ impl RunWatch {
     pub async fn begin(objects: &Objects, keys: &[String]) -> Self {
         let survey = Survey::new(objects.clone());
         let mut before = BTreeMap::new();
-        for run in runs_of(keys) {
-            before.insert(run.to_owned(), Box::pin(durability(&survey, run)).await);
+        for (run, keys) in by_run(keys) {
+            // A save that is written file by file must not list its run for each file.
+            if keys.iter().any(|key| is_marker(key)) || survey.may_have_any(markers_above(&keys)).await {
+                before.insert(run.to_owned(), Box::pin(durability(&survey, run)).await);
+            }
         }
-        Self { survey, before }
+        let with_whole_steps = removed_steps(keys).into_iter().map(|step| split(step).0.to_owned()).collect();
+        Self { survey, before, with_whole_steps }
     }
 
     /// Returns the warnings after a copy or a sync.
     pub async fn after_copy(&self) -> Vec<String> {
-        self.warnings(Durability::Missing).await
+        self.warnings(&BTreeSet::new()).await
     }
 
-    /// Returns the warnings after a delete or a move. Removing all checkpoints of a run by name causes none.
+    /// Returns the warnings after a delete or a move. Removing all steps of a run causes none.
     pub async fn after_removal(&self) -> Vec<String> {
-        self.warnings(Durability::Expiring).await
+        self.warnings(&self.with_whole_steps).await
     }
 
-    /// Leaves out the runs whose durability is now below `lowest`.
-    async fn warnings(&self, lowest: Durability) -> Vec<String> {
+    async fn warnings(&self, may_be_emptied: &BTreeSet<String>) -> Vec<String> {
         let mut warnings = Vec::new();
         for (run, before) in &self.before {
             if before.as_ref().is_ok_and(|before| *before < Durability::InCluster) {
@@ -57,7 +62,7 @@ impl RunWatch {
             }
             let url = url_of(self.survey.objects(), run);
             match (before, &Box::pin(durability(&self.survey, run)).await) {
-                (_, Ok(after)) if *after < lowest => {}
+                (_, Ok(Durability::Missing)) if may_be_emptied.contains(run) => {}
                 (Ok(before), Ok(after)) => warnings.extend(before.warning(*after, &url)),
                 (Err(error), _) | (_, Err(error)) => {
                     warnings.push(format!("cannot check that the run {url} keeps a checkpoint: {error}"));
@@ -68,20 +73,33 @@ impl RunWatch {
     }
 }
 
-/// The prefixes of the runs whose checkpoints may consist of `keys`. A folder's number alone does not make a run,
+/// The keys that may be files of checkpoints, by the prefix of their run. A folder's number alone does not make a run,
 /// because data sets have such folders by the thousand.
-fn runs_of(keys: &[String]) -> BTreeSet<&str> {
-    let mut runs = BTreeSet::new();
+fn by_run(keys: &[String]) -> BTreeMap<&str, Vec<&str>> {
+    let mut runs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for key in keys {
         let Some(folder) = step_folder_of(key) else { continue };
         let (run, step) = split(folder);
         let name = &key[folder.len() + 1..];
         let is_only_a_number = step.starts_with(|it: char| it.is_ascii_digit());
         if !is_only_a_number || is_marker(name) || name.ends_with(PART_SUFFIX) || is_written_by_save(name) {
-            runs.insert(run);
+            runs.entry(run).or_default().push(key);
         }
     }
     runs
+}
+
+/// The markers of which one exists if one of `keys` belongs to a finished save.
+fn markers_above(keys: &[&str]) -> Vec<String> {
+    let mut markers = BTreeSet::new();
+    for key in keys {
+        markers.extend(step_folder_of(key).map(|step| format!("{step}/{METADATA}")));
+        if key.ends_with(PART_SUFFIX) {
+            let folder = split(key).0;
+            markers.extend([format!("{folder}{METADATA}"), format!("{folder}__0{METADATA}")]);
+        }
+    }
+    markers.into_iter().collect()
 }
 
 /// Examines the steps from the highest down, until one is as durable as the namespace allows.
@@ -215,7 +233,7 @@ mod tests {
     fn keys_show_their_runs_and_the_steps_that_go_whole() {
         let keys = ["a/1/.metadata", "b/step-2/model/.metadata", "b/step-2/model/x", "zarr/0/1", "c/3/a.distcp"];
         let keys = keys.map(String::from);
-        assert_eq!(runs_of(&keys), ["a/", "b/", "c/"].into());
+        assert_eq!(Vec::from_iter(by_run(&keys).into_keys()), ["a/", "b/", "c/"]);
         assert_eq!(removed_steps(&keys), ["b/step-2"].into());
     }
 }

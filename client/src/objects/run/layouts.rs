@@ -6,9 +6,12 @@ use super::names::{PART_SUFFIX, is_marker, is_written_by_save, parts_prefix, spl
 use std::collections::BTreeSet;
 
 /// The ends of the files that hold a whole model, or that Transformers writes after its weights.
-const MODEL_SUFFIXES: [&str; 6] = [".pt", ".pth", ".ckpt", ".safetensors", ".index.json", "trainer_state.json"];
+const MODEL_SUFFIXES: [&str; 7] =
+    [".pt", ".pth", ".ckpt", ".safetensors", "model.bin", ".index.json", "trainer_state.json"];
 /// The words that trainers put beside the number of a save.
-const STEP_WORDS: [&str; 5] = ["step", "iter", "epoch", "checkpoint", "ckpt"];
+const STEP_WORDS: [&str; 6] = ["step", "iter", "epoch", "checkpoint", "ckpt", "model"];
+/// The names of saves without a number, and of the folders that trainers make for their saves.
+const SAVE_NAMES: [&str; 6] = ["last", "latest", "best", "final", "checkpoint", "checkpoints"];
 
 /// The file that shows a finished save in a folder without `.metadata`. `names` are the paths within the folder.
 pub(super) fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
@@ -38,12 +41,18 @@ pub(super) fn is_model_file(name: &str) -> bool {
     MODEL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Whether a file or folder is named as other trainers name a save, like `global_step100` or `epoch=3.ckpt`.
+/// Whether a file or folder is named as other trainers name a save, like `global_step100` or `last.ckpt`.
 pub(super) fn is_named_like_a_save(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    let stem = name.strip_suffix(".ckpt").unwrap_or(&name);
+    let stem = MODEL_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(&name);
     let mut after_words = STEP_WORDS.iter().filter_map(|word| Some(stem.rsplit_once(word)?.1));
-    after_words.any(|rest| rest.trim_start_matches(['-', '_', '=']).starts_with(|it: char| it.is_ascii_digit()))
+    SAVE_NAMES.contains(&stem) || after_words.any(starts_with_number)
+}
+
+/// A size such as `7b` is no number.
+fn starts_with_number(text: &str) -> bool {
+    let first_word = text.split(['-', '_', '=']).find(|word| !word.is_empty());
+    first_word.is_some_and(|word| word.parse::<u64>().is_ok())
 }
 
 #[cfg(test)]
@@ -75,8 +84,12 @@ mod tests {
     }
 
     #[test]
-    fn a_save_has_a_number_after_a_word_for_progress() {
-        assert!(["global_step100", "iter_0000100", "epoch=3-step=40.ckpt"].into_iter().all(is_named_like_a_save));
-        assert!(!["pretrained", "llama-3", "init-7b.ckpt", "checkpoints"].into_iter().any(is_named_like_a_save));
+    fn the_names_of_saves_differ_from_those_of_base_models() {
+        assert!(
+            ["global_step100", "iter_0000100", "epoch=3-step=40.ckpt", "last.ckpt"]
+                .into_iter()
+                .all(is_named_like_a_save)
+        );
+        assert!(!["pretrained", "llama-3", "init-7b.ckpt", "model-7b"].into_iter().any(is_named_like_a_save));
     }
 }

@@ -1,7 +1,19 @@
-//! Judges whether an object is the part that a marker requires. No I/O.
+//! Judges whether an object is the part that a marker requires, and how long the marker may last. No I/O.
 
 use crate::objects::types::ObjectStat;
 use quarry_wire::{object::UploadState, version::Version};
+use std::time::Duration;
+
+/// The time by which a marker ends before its parts, at most a tenth of what they have left.
+const TTL_MARGIN: Duration = Duration::from_secs(5);
+
+/// The TTL of a marker whose parts are never uploaded, if the first of them expires in `left`. With a TTL of its own,
+/// the checkpoint would look complete while its parts vanish. `None` if it is too late for a marker.
+#[must_use]
+pub fn marker_ttl(left: Duration) -> Option<Duration> {
+    let ttl = left - TTL_MARGIN.min(left / 10);
+    if ttl.as_millis() == 0 { None } else { Some(ttl) }
+}
 
 /// What a marker requires of one of its parts.
 #[derive(Clone, Copy, Debug)]

@@ -116,6 +116,14 @@ impl Survey {
         Ok(None)
     }
 
+    /// Whether one of `keys` may exist. An origin that is down counts as empty.
+    #[boxed]
+    pub(super) async fn may_have_any(&self, keys: Vec<String>) -> bool {
+        let objects = if self.asks_origin() { &self.objects } else { &self.cluster };
+        let stats = objects.stat_many(keys).await;
+        stats.into_iter().any(|stat| !matches!(self.unless_down(stat), Ok(None | Some(None))))
+    }
+
     /// The time and step of the last save among `folders`, as far as the cluster knows them.
     pub(super) async fn saved_last(&self, folders: &[(u64, String)]) -> Result<Option<(SystemTime, u64)>, ObjectError> {
         let keys = folders.iter().map(|(_, key)| metadata_key(key)).collect::<Result<Vec<_>, _>>()?;

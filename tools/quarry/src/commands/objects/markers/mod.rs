@@ -25,14 +25,16 @@ use crate::commands::objects::{
     transfer::{Copied, Job, Target},
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, Version};
+use quarry_client::{
+    Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version, rules::marker_ttl,
+};
 use quarry_tools_common::exit::{Code, Failure, Format};
 use sequence::Sequence;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::PathBuf,
-    time::SystemTime,
+    time::{Duration, Instant, SystemTime},
 };
 use survey::{Survey, refusal};
 use tokio::sync::OnceCell;
@@ -84,6 +86,8 @@ struct Part {
     source: Option<Version>,
     /// The copy, if a marker can name it.
     copy: Option<(ObjectKey, Version)>,
+    /// When a TTL removes the copy, if that is never uploaded.
+    expires: Option<Instant>,
 }
 
 /// What the copy of a marker needs besides its bytes.
@@ -93,6 +97,8 @@ pub(super) struct Naming {
     pub(super) stamp: Option<Stamp>,
     /// When the checkpoint was saved.
     pub(super) saved: Option<SystemTime>,
+    /// The TTL with which it ends before its parts, if those expire.
+    pub(super) ttl: Option<Duration>,
 }
 
 impl Markers {
@@ -155,11 +161,13 @@ impl Markers {
         let Some(marker) = self.by_job.get(&job) else { return Ok(None) };
         self.sequence.wait(job).await;
         let mut parts: BTreeMap<ObjectKey, Version> = marker.others.iter().cloned().collect();
+        let mut expiries = Vec::new();
         for (index, version) in &marker.parts {
             let name = &self.names[*index];
             let failure = match self.sequence.result(*index) {
                 Some(Ok(part)) if version.is_none() || *version == part.source => {
                     parts.extend(part.copy.clone());
+                    expiries.extend(part.expires.map(|at| (at, name)));
                     continue;
                 }
                 Some(Ok(_)) => refusal(name, "was replaced"),
@@ -174,7 +182,12 @@ impl Markers {
         if parts.len() > NAMED_MAX as usize {
             parts.clear();
         }
-        Ok(Some(Naming { parts, stamp: marker.stamp, saved: marker.saved }))
+        let mut ttl = None;
+        if let Some((at, name)) = expiries.into_iter().min() {
+            let left = at.saturating_duration_since(Instant::now());
+            ttl = Some(marker_ttl(left).ok_or_else(|| refusal(name, "has expired"))?);
+        }
+        Ok(Some(Naming { parts, stamp: marker.stamp, saved: marker.saved, ttl }))
     }
 
     pub(super) fn finish(&self, job: usize, result: &Result<Copied, Failure>) {
@@ -182,6 +195,10 @@ impl Markers {
             source: source.as_ref().and_then(|source| source.version),
             // A marker cannot name an object that only the origin knows, and need not wait for it.
             copy: stat.state.and(stat.version).map(|version| (stat.key.clone(), version)),
+            expires: match (stat.state, stat.hold_left) {
+                (Some(UploadState::Never), Some(left)) => Some(Instant::now() + left),
+                _ => None,
+            },
         };
         self.sequence.finish(job, || result.as_ref().map(part).map_err(|failure| failure.code));
     }

@@ -141,7 +141,10 @@ impl Transfers {
                 Some(saved) => with_save_time(metadata, saved),
                 None => metadata,
             };
-            let marking = options.clone().metadata(dated).after(naming.parts.clone());
+            let mut marking = options.clone().metadata(dated).after(naming.parts.clone());
+            if let Some(ttl) = naming.ttl {
+                marking = marking.ttl(ttl);
+            }
             match self.write(input, &objects.with_options(marking), key).await? {
                 Err(error) if lacks_markers(&error) && input.rewind() => {
                     let text =

@@ -1,0 +1,18 @@
+"""The options of the put that completes a checkpoint."""
+
+from collections.abc import Sequence
+
+from .._native import Rules
+from .._object_stat import ObjectStat
+from ..errors import InvalidArgumentError
+from .options import PutOptions
+
+
+def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: float = 0.0) -> PutOptions:
+    """Makes a put name `parts`, and end before them if they expire. Their stats are up to `elapsed` seconds old."""
+    options = options | {"after": parts}
+    if ttls := [part.hold for part in parts if part.hold is not None and part.state == "never"]:
+        if (ttl := Rules.marker_ttl(min(ttls) - elapsed)) is None:
+            raise InvalidArgumentError("the hold is too short for this save: its first part has expired")
+        options["hold"] = ttl
+    return options
