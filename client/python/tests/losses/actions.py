@@ -68,7 +68,10 @@ class Save(Action):
             doomed -= {path for it in now.checkpoints.values() if it.lasts for path in it.files}
         if self.keep_last:
             doomed |= _prunable(now, dirname(self.folder), self.keep_last, {self.folder: number_of(self.folder)})
-        return Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_replacement=self.via == "url-replace")
+        intent = Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_replacement=self.via == "url-replace")
+        if self.outage:
+            intent.may_hide = {path for path in now.within(self.folder) if now[path].state is None}
+        return intent
 
     def perform(self, world: World, intent: Intent) -> None:
         run, step = dirname(self.folder), number_of(self.folder)

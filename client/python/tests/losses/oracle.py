@@ -17,6 +17,7 @@ import pickle
 import re
 from collections import defaultdict
 from dataclasses import dataclass, field
+from pathlib import Path
 from posixpath import basename, dirname
 
 from losses.world import TTL, File, World, is_within, place_of
@@ -45,6 +46,8 @@ class Intent:
     is_move: bool = False
     deletes: set[str] = field(default_factory=set)
     may_delete: set[str] = field(default_factory=set)
+    may_hide: set[str] = field(default_factory=set)
+    """The files that the call cannot see while their origin is away. It may put others in front of them."""
     uploads: set[str] = field(default_factory=set)
     is_by_name: bool = False
     """The caller names what goes, so rule 3 does not apply."""
@@ -147,6 +150,7 @@ class Oracle:
         self._is_late = seconds > TTL / 2
         if intent.is_move:
             self._check_move(intent, is_silent)
+        self._check_hidden(intent)
         self._check_bystanders(intent)
         self._note_races()
         self._check_bytes()
@@ -260,6 +264,15 @@ class Oracle:
                 runs = {it.run for it in self._before.checkpoints.values() if source in it.files}
                 if not any(it.lasts for run in runs for it in self.now.of_run(run)):
                     raise Finding(f"rule 3: {source} of a run's last checkpoint has moved to where it expires")
+
+    def _check_hidden(self, intent: Intent) -> None:
+        """A put goes on during an outage, but without overwrite it never replaces what it could not see."""
+        for path in intent.may_hide:
+            old, home = self._before[path], self._world.home(path)
+            if old.is_stored and self.is_certain(path) and self.now[path].state is not None:
+                if not self._world.space(path).overwrite and Path(home).read_bytes() != old.data:
+                    raise Finding(f"bytes: the origin has lost {path} to a put that could not see it")
+                self._uncertain.add(home)
 
     def _check_bystanders(self, intent: Intent) -> None:
         touched = self._touched(intent)

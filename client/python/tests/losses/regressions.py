@@ -1,6 +1,6 @@
 """The histories in which the search has found a loss, cut down to the steps that matter.
 
-The seeds in the comments find these losses on release 539f8d53.
+The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
 from losses.actions import Clear, Copy, Move, Save, Wait
@@ -36,5 +36,11 @@ REGRESSIONS = {
     # Seed 237.
     "a_run_does_not_silently_move_to_where_it_expires": History(
         _PLAIN, Space(ttl=True), [*_TWO_STEPS, Move("fsspec", "a/run", "b/run")]
+    ),
+    # The oracle once took the hidden step for a lost one.
+    "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(
+        Space("x"),
+        Space("x"),
+        [Save("writer", "a/run/step-1"), Wait(), Save("callback", "b/run/step-1", outage=True)],
     ),
 }
