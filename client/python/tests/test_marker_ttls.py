@@ -65,7 +65,8 @@ def test_a_step_whose_upload_is_slower_than_its_ttl_arrives(cluster: LocalCluste
 def test_due_steps_outlast_an_outage_and_changes_of_leader_without_their_writer(
     cluster: LocalCluster, client: Client
 ) -> None:
-    objects = client.create_objects(uuid.uuid4().hex, ttl=TTL)
+    # The third marker first waits 2 s for the origin, while the TTL of its part runs.
+    objects = client.create_objects(uuid.uuid4().hex, ttl=2 * TTL)
     writer = cluster.connect(timeout=60)
     own = writer.objects(objects.name)
     # A put that begins during an outage gets no TTL, so these begin before it.

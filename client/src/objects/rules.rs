@@ -13,11 +13,12 @@
 pub use super::{
     moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
     run::{
-        guards::{RunWatch, await_successors},
         names::{
             BEST_STEP, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, parts_prefix, save_time,
             with_save_time,
         },
         parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
+        successors::await_successors,
+        watch::RunWatch,
     },
 };

@@ -97,7 +97,7 @@ class _Draws:
     def _other_name(self, path: str) -> str:
         """The other name of the same file, if the origins overlap there."""
         own, other = place_of(path), "b" if place_of(path) == "a" else "a"
-        home, root = f"{self._spaces[own].origin}/{key_of(path)}", self._spaces[other].origin
+        home, root = f"{self._spaces[own].origin}/{key_of(path)}".rstrip("/"), self._spaces[other].origin
         return other + home.removeprefix(root) if root and is_within(home, root) else path
 
     def _save(self) -> Action:

@@ -3,12 +3,13 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Move, Save, Wait
+from losses.actions import Clear, Copy, Move, Save, Sync, Wait
 from losses.draws import History
 from losses.world import Space
 
 _PLAIN = Space(overwrite=True)
 _TWO_STEPS = [Save("url", "a/run/step-1"), Save("url", "a/run/step-2")]
+_SYNC_OF_SHARDS = Sync("command", "a/run", "b/run", exclude=".metadata")
 
 REGRESSIONS = {
     # Seed 2496.
@@ -36,6 +37,14 @@ REGRESSIONS = {
     # Seed 237.
     "a_run_does_not_silently_move_to_where_it_expires": History(
         _PLAIN, Space(ttl=True), [*_TWO_STEPS, Move("fsspec", "a/run", "b/run")]
+    ),
+    "a_sync_does_not_silently_replace_the_shards_in_subfolders": History(
+        _PLAIN, _PLAIN, [Save("url-split", "a/run/step-1"), Save("url-split", "b/run/step-1"), _SYNC_OF_SHARDS]
+    ),
+    "a_sync_does_not_silently_replace_the_shards_of_a_marker_in_the_origin": History(
+        _PLAIN,
+        Space("x", overwrite=True),
+        [Save("url", "a/run/step-1"), Save("url", "b/run/step-1"), Wait(), Clear("b"), _SYNC_OF_SHARDS],
     ),
     # The oracle once took the hidden step for a lost one.
     "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(

@@ -58,7 +58,8 @@ impl Folder {
     pub(super) fn durability(&self) -> Durability {
         let of_markers = self.markers().map(Durability::of_marker).min().unwrap_or(Durability::Missing);
         match self.checkpoint.state {
-            // The parts of another layout are not known, but its markers are uploaded after them.
+            _ if self.has_broken_marker => Durability::Missing,
+            // The markers of another layout are also uploaded after their parts.
             _ if self.other_layout.is_some() => of_markers,
             CheckpointState::Incomplete | CheckpointState::Broken => Durability::Missing,
             _ if self.checkpoint.in_origin => Durability::InOrigin,
@@ -75,7 +76,7 @@ impl Folder {
     }
 
     /// The markers of this step, without those of a run that lies within its folder.
-    fn markers(&self) -> impl Iterator<Item = &ObjectStat> {
+    pub(super) fn markers(&self) -> impl Iterator<Item = &ObjectStat> {
         self.files.iter().filter(|file| {
             let key = file.key.as_str();
             is_marker(key) && step_folder_of(key) == Some(&self.checkpoint.key)

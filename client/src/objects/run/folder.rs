@@ -114,6 +114,8 @@ pub(super) struct Folder {
     pub(super) taken_in_origin: Option<ObjectKey>,
     /// A file that shows a finished save, if the folder has no `.metadata`.
     pub(super) other_layout: Option<ObjectKey>,
+    /// Whether a marker of that other layout lacks a part.
+    pub(super) has_broken_marker: bool,
     /// Whether the upload of its `.metadata` is due.
     pub(super) is_uploading: bool,
     /// Whether it needs an object that is never uploaded.
@@ -188,6 +190,10 @@ impl Facts {
 
     pub(super) fn is_readable(&self, key: &ObjectKey) -> bool {
         self.locate(&Part::any(key.clone())).fault.is_none()
+    }
+
+    pub(super) fn is_broken(&self, part: &Part) -> bool {
+        matches!(self.locate(part).fault, Some((CheckpointState::Broken, _)))
     }
 
     fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
@@ -279,6 +285,7 @@ impl Facts {
             checkpoint: Checkpoint { step, key, state, in_cluster, in_origin, bytes, detail },
             taken_in_origin: files.iter().find(is_taken).map(|file| file.key.clone()),
             other_layout,
+            has_broken_marker: false,
             files,
             note,
             parts,

@@ -2,7 +2,7 @@
 //!
 //! Only names are known here. A wrong guess causes an error or a warning, and never a delete.
 
-use super::names::{PART_SUFFIX, is_marker, is_written_by_save, parts_prefix, split};
+use super::names::{PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
 use std::collections::BTreeSet;
 
 /// The ends of the files that hold a whole model, or that Transformers writes after its weights.
@@ -32,8 +32,7 @@ fn lacks_a_marker(names: &[&str]) -> bool {
         let (folder, name) = split(shard);
         // A failed save in the usual layout may have left this shard, before the step was saved in another one.
         let is_of_other_save = folder.is_empty() && (!has_marker_at_top || name.contains(".save-"));
-        let rank_prefix = shard.rfind('_').map_or(*shard, |at| &shard[..=at]);
-        !is_of_other_save && !covered.contains(folder) && !covered.contains(rank_prefix)
+        !is_of_other_save && !is_covered(shard, &covered)
     })
 }
 

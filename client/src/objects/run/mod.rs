@@ -13,7 +13,7 @@
 //! | `retention` | choosing the folders to keep |
 //! | `prune` | deleting the others |
 //! | `foreign` | the files in a step's folder that a prune leaves |
-//! | `guards` | protecting a run from copies and deletes by key |
+//! | `successors`, `watch` | protecting a run from copies and deletes by key |
 //! | `rewind` | deleting the steps that the caller names |
 //! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
@@ -22,7 +22,6 @@ mod contents;
 mod durability;
 mod folder;
 mod foreign;
-pub(super) mod guards;
 mod layouts;
 pub(super) mod markers;
 pub(super) mod names;
@@ -32,7 +31,9 @@ mod prune;
 mod resume;
 mod retention;
 mod rewind;
+pub(super) mod successors;
 mod survey;
+pub(super) mod watch;
 
 pub use folder::{Checkpoint, CheckpointState};
 pub use prune::{Pruned, Pruning};

@@ -1,7 +1,10 @@
 //! The names in a run: those of its steps, and those that only a save of Quarry or PyTorch leaves. No I/O.
 
 use quarry_wire::{object::Metadata, units::millis};
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 /// The object that makes its folder a checkpoint.
 pub const METADATA: &str = ".metadata";
@@ -51,6 +54,11 @@ pub fn parts_prefix(path: &str) -> Option<String> {
         return None;
     }
     Some(format!("{folder}{rank}_"))
+}
+
+/// Whether `prefixes` has the [`parts_prefix`] of the marker of a shard's folder or rank.
+pub(super) fn is_covered(shard: &str, prefixes: &BTreeSet<String>) -> bool {
+    prefixes.contains(split(shard).0) || shard.rfind('_').is_some_and(|at| prefixes.contains(&shard[..=at]))
 }
 
 pub(crate) fn is_marker(path: &str) -> bool {

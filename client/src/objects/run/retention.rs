@@ -183,6 +183,7 @@ mod tests {
                 best_step: None,
                 taken_in_origin: None,
                 other_layout: None,
+                has_broken_marker: false,
                 is_uploading: kind == 'p',
                 is_cluster_only: false,
                 is_held: kind == 'h',

@@ -2,7 +2,7 @@
 
 use super::{
     folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
-    names::step_of,
+    names::{split, step_of},
 };
 use crate::{
     boxed,
@@ -31,6 +31,8 @@ use std::{
 
 const FOLDERS_AT_ONCE: usize = 4;
 const CALLS_AT_ONCE: usize = 4;
+/// A save without collectives has a marker for each of up to thousands of ranks, and each costs a request.
+const MARKERS_CHECKED_MAX: usize = 16;
 const LIST_ENTRIES: u32 = 1000;
 
 #[derive(Clone)]
@@ -75,7 +77,9 @@ impl Survey {
         let mut found = Vec::new();
         for folder in self.children(prefix).await?.folders {
             let key = folder.trim_end_matches('/');
-            found.extend(key.strip_prefix(prefix).and_then(step_of).map(|step| (step, key.to_owned())));
+            if let Some(step) = key.strip_prefix(prefix).and_then(step_of) {
+                found.push((step, key.to_owned()));
+            }
         }
         found.sort();
         Ok(found)
@@ -116,12 +120,15 @@ impl Survey {
         Ok(None)
     }
 
-    /// Whether one of `keys` may exist. An origin that is down counts as empty.
+    /// The objects among `keys` that exist. An origin that is down counts as empty.
     #[boxed]
-    pub(super) async fn may_have_any(&self, keys: Vec<String>) -> bool {
+    pub(super) async fn existing(&self, keys: Vec<String>) -> Result<Vec<ObjectStat>, ObjectError> {
         let objects = if self.asks_origin() { &self.objects } else { &self.cluster };
-        let stats = objects.stat_many(keys).await;
-        stats.into_iter().any(|stat| !matches!(self.unless_down(stat), Ok(None | Some(None))))
+        let mut found = Vec::new();
+        for stat in objects.stat_many(keys).await {
+            found.extend(self.unless_down(stat)?.flatten());
+        }
+        Ok(found)
     }
 
     /// The time and step of the last save among `folders`, as far as the cluster knows them.
@@ -158,7 +165,28 @@ impl Survey {
         if parts.is_empty() && facts.is_readable(&metadata) {
             parts = self.referred_to(&mut facts, &start, &metadata).await?;
         }
-        Ok(facts.judge(step, key, &metadata, parts))
+        let mut folder = facts.judge(step, key, &metadata, parts);
+        if folder.other_layout.is_some() {
+            folder.has_broken_marker = self.has_broken_marker(&mut facts, &folder).await?;
+        }
+        Ok(folder)
+    }
+
+    /// Whether one of the first markers of ranks or subfolders lacks a part.
+    #[boxed]
+    async fn has_broken_marker(&self, facts: &mut Facts, folder: &Folder) -> Result<bool, ObjectError> {
+        let markers: Vec<&ObjectStat> = folder.markers().take(MARKERS_CHECKED_MAX).collect();
+        for ObjectStat { key, is_marker, .. } in markers {
+            let mut parts = if *is_marker { self.named(key).await? } else { Vec::new() };
+            if parts.is_empty() && facts.is_readable(key) {
+                parts = self.referred_to(facts, split(key.as_str()).0, key).await?;
+            }
+            self.look_up(facts, parts.iter().map(|part| part.key.clone()).collect()).await?;
+            if facts.is_truncated || parts.iter().any(|part| facts.is_broken(part)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The objects that `metadata` names as a marker.

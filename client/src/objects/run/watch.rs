@@ -1,0 +1,166 @@
+//! Notices when a copy or a delete by key has left a run without a checkpoint that lasts.
+
+use super::{
+    durability::Durability,
+    names::{METADATA, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split, step_folder_of},
+    successors::removed_steps,
+    survey::Survey,
+    url_of,
+};
+use crate::objects::{Objects, error::ObjectError, types::ObjectStat};
+use quarry_wire::object::ObjectKey;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Compares runs before and after a change, and warns of one that has lost its last lasting checkpoint.
+///
+/// It sends no request unless a key lies in the folder of a step. A run that cannot be read causes a warning and no
+/// error, because a damaged run must remain deletable.
+#[derive(Clone)]
+#[must_use]
+pub struct RunWatch {
+    survey: Survey,
+    /// The runs that had a lasting checkpoint or could not be read, by their prefixes.
+    runs: BTreeMap<String, Result<Before, ObjectError>>,
+    /// The runs in which the keys cover whole steps, and not only single files.
+    with_whole_steps: BTreeSet<String>,
+}
+
+/// A run before the change.
+#[derive(Clone)]
+struct Before {
+    durability: Durability,
+    /// The shards that may change without their marker. A marker in the origin names no versions that would show it.
+    lone_shards: Vec<ObjectStat>,
+}
+
+impl RunWatch {
+    /// Examines the runs in which `keys` are about to be replaced or deleted.
+    pub async fn begin(objects: &Objects, keys: &[String]) -> Self {
+        let survey = Survey::new(objects.clone());
+        let mut runs = BTreeMap::new();
+        for (run, keys) in by_run(keys) {
+            if let Some(before) = Box::pin(examine(&survey, run, &keys)).await.transpose() {
+                runs.insert(run.to_owned(), before);
+            }
+        }
+        let with_whole_steps = removed_steps(keys).into_iter().map(|step| split(step).0.to_owned()).collect();
+        Self { survey, runs, with_whole_steps }
+    }
+
+    /// Returns the warnings after a copy or a sync.
+    pub async fn after_copy(&self) -> Vec<String> {
+        self.warnings(&BTreeSet::new()).await
+    }
+
+    /// Returns the warnings after a delete or a move. Removing all steps of a run causes none.
+    pub async fn after_removal(&self) -> Vec<String> {
+        self.warnings(&self.with_whole_steps).await
+    }
+
+    async fn warnings(&self, may_be_emptied: &BTreeSet<String>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (run, before) in &self.runs {
+            let url = url_of(self.survey.objects(), run);
+            let shards = before.as_ref().map_or(&[][..], |before| &before.lone_shards);
+            match (before, &Box::pin(self.durability_after(run, shards)).await) {
+                (_, Ok(Durability::Missing)) if may_be_emptied.contains(run) => {}
+                (Ok(before), Ok(after)) => warnings.extend(before.durability.warning(*after, &url)),
+                (Err(error), _) | (_, Err(error)) => {
+                    warnings.push(format!("cannot check that the run {url} keeps a checkpoint: {error}"));
+                }
+            }
+        }
+        warnings
+    }
+
+    async fn durability_after(&self, run: &str, shards: &[ObjectStat]) -> Result<Durability, ObjectError> {
+        let versions: BTreeMap<_, _> = shards.iter().map(|shard| (&shard.key, shard.version)).collect();
+        let now = self.survey.existing(versions.keys().map(ToString::to_string).collect()).await?;
+        let replaced = now.into_iter().filter(|shard| versions.get(&shard.key) != Some(&shard.version));
+        let replaced = replaced.map(|shard| shard.key).collect();
+        durability(&self.survey, run, &replaced).await
+    }
+}
+
+/// `None` if a change of `keys` cannot cost the run a checkpoint that lasts.
+async fn examine(survey: &Survey, run: &str, keys: &[&str]) -> Result<Option<Before>, ObjectError> {
+    // A save that is written file by file must not list its run for each file.
+    if !keys.iter().any(|key| is_marker(key)) && survey.existing(markers_above(keys)).await?.is_empty() {
+        return Ok(None);
+    }
+    let durability = durability(survey, run, &BTreeSet::new()).await?;
+    if durability < Durability::InCluster {
+        return Ok(None);
+    }
+    Ok(Some(Before { durability, lone_shards: survey.existing(lone_shards(keys)).await? }))
+}
+
+/// Examines the steps from the highest down, until one is as durable as the namespace allows.
+async fn durability(survey: &Survey, run: &str, replaced: &BTreeSet<ObjectKey>) -> Result<Durability, ObjectError> {
+    let has_origin = survey.objects().policy().origin.is_some();
+    let highest = if has_origin { Durability::InOrigin } else { Durability::InCluster };
+    let mut found = Durability::Missing;
+    for (step, key) in survey.folders(run).await?.into_iter().rev() {
+        let folder = survey.folder(step, key).await?;
+        if !folder.parts.iter().any(|part| replaced.contains(&part.key)) {
+            found = found.max(folder.durability());
+        }
+        if found >= highest {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// The keys that may be files of checkpoints, by the prefix of their run. A folder's number alone does not make a run,
+/// because data sets have such folders by the thousand.
+fn by_run(keys: &[String]) -> BTreeMap<&str, Vec<&str>> {
+    let mut runs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for key in keys {
+        let Some(folder) = step_folder_of(key) else { continue };
+        let (run, step) = split(folder);
+        let name = &key[folder.len() + 1..];
+        let is_only_a_number = step.starts_with(|it: char| it.is_ascii_digit());
+        if !is_only_a_number || is_marker(name) || name.ends_with(PART_SUFFIX) || is_written_by_save(name) {
+            runs.entry(run).or_default().push(key);
+        }
+    }
+    runs
+}
+
+/// The markers of which one exists if one of `keys` belongs to a finished save.
+fn markers_above(keys: &[&str]) -> Vec<String> {
+    let mut markers = BTreeSet::new();
+    for key in keys {
+        markers.extend(step_folder_of(key).map(|step| format!("{step}/{METADATA}")));
+        if key.ends_with(PART_SUFFIX) {
+            let folder = split(key).0;
+            markers.extend([format!("{folder}{METADATA}"), format!("{folder}__0{METADATA}")]);
+        }
+    }
+    markers.into_iter().collect()
+}
+
+/// The shards among `keys` whose marker is not among them.
+fn lone_shards(keys: &[&str]) -> Vec<String> {
+    let covered: BTreeSet<String> = keys.iter().filter_map(|key| parts_prefix(key)).collect();
+    let shards = keys.iter().filter(|key| key.ends_with(PART_SUFFIX));
+    shards.filter(|shard| !is_covered(shard, &covered)).map(ToString::to_string).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_is_only_a_number_needs_a_marker_or_a_shard_to_be_watched() {
+        let keys = ["a/1/.metadata", "b/step-2/model/x", "zarr/0/1", "c/3/a.distcp"].map(String::from);
+        assert_eq!(Vec::from_iter(by_run(&keys).into_keys()), ["a/", "b/", "c/"]);
+    }
+
+    #[test]
+    fn a_shard_is_alone_without_the_marker_of_its_folder_or_rank() {
+        let keys = ["1/.metadata", "1/__0_0.distcp", "2/__1.metadata", "2/__1_0.distcp", "2/__10_0.distcp", "3/log"];
+        assert_eq!(lone_shards(&keys), ["2/__10_0.distcp"]);
+    }
+}
