@@ -18,6 +18,8 @@ const DURABLE_RELEASE: &str = "c8f53eb";
 const OBJECTS_RELEASE: &str = "5d360e5";
 /// A release that reads versions 6 to 9.
 const COLD_RELEASE: &str = "798b3f3d";
+/// A release that reads versions 6 to 10.
+const TIER_RELEASE: &str = "539f8d53";
 const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
 
 /// Why the task failed.
@@ -35,11 +37,12 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
         ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
         ("QUARRY_OBJECTS_BINARIES", build_release(root, OBJECTS_RELEASE)?),
         ("QUARRY_COLD_BINARIES", build_release(root, COLD_RELEASE)?),
+        ("QUARRY_TIER_BINARIES", build_release(root, TIER_RELEASE)?),
     ];
     execute("the build of this tree", cargo(root).args(BUILD))?;
     let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
     execute("the upgrade tests", cargo(root).args(tests).envs(binaries))?;
-    let releases = format!("{RELEASE}, {DURABLE_RELEASE}, {OBJECTS_RELEASE} and {COLD_RELEASE}");
+    let releases = format!("{RELEASE}, {DURABLE_RELEASE}, {OBJECTS_RELEASE}, {COLD_RELEASE} and {TIER_RELEASE}");
     Ok(format!("clusters of the releases {releases} upgrade to this build"))
 }
 
