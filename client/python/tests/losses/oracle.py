@@ -161,6 +161,7 @@ class Oracle:
             self._check_work(intent)
         if intent.is_by_name:
             self._note_replaced_parts(intent)
+        self._note_refilled_steps(intent, is_silent)
 
     def after_uploads(self) -> Reading:
         """The files, and the second names that they get once a shared origin has them."""
@@ -218,6 +219,13 @@ class Oracle:
                     parts = {it: files.get(f"{folder}/{it}", _NOTHING).data for it in _parts_of(file.data)}
                     if None not in parts.values() and any(weights in it for it in parts.values()):
                         self._saves.setdefault(file.data, (parts, weights))
+
+    def _note_refilled_steps(self, intent: Intent, is_silent: bool) -> None:
+        """A copy that fails for a marker, or excludes it, may add the part that a broken step has lacked."""
+        for marker in self.now.checkpoints.keys() - self._before.checkpoints.keys():
+            has_old_marker = self._before[marker].data == self.now[marker].data
+            if has_old_marker and not (is_silent and marker in intent.targets):
+                self._put_by_name |= intent.targets & self.now.checkpoints[marker].files.keys()
 
     def _note_races(self) -> None:
         """Namespaces that share an origin do not coordinate, and a folder cannot hold both `m` and `m/x`."""
