@@ -34,10 +34,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::PathBuf,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 use survey::{Survey, refusal};
-use tokio::sync::OnceCell;
+use tokio::{sync::OnceCell, time::Instant};
 
 /// A `.metadata` may have hundreds of megabytes.
 const SURVEYS_AT_ONCE: usize = 4;
