@@ -173,6 +173,11 @@ class Oracle:
         self._uncertain |= self._touched(intent) ^ self._touched(after_uploads)
         for source in after_uploads.copies.keys() - intent.copies.keys():
             self._uncertain.update(map(self._world.home, after_uploads.copies[source]))
+        # A folder takes one save at a time, and the other namespace's save is still arriving in it.
+        for folder in intent.saves:
+            arriving = self.after_uploads().within(folder)
+            if arriving != self.now.within(folder):
+                self._uncertain.update(map(self._world.home, arriving))
 
     def note_timeout(self, intent: Intent) -> None:
         """A request that has timed out may still take effect."""
