@@ -297,7 +297,10 @@ def test_the_leftovers_of_a_failed_save_give_their_room_to_the_next(client: Clie
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_slow_save_whose_parts_another_takes_for_leftovers_fails(run: Run, moment: str) -> None:
+def test_a_slow_save_whose_parts_another_takes_for_leftovers_fails(client: Client, moment: str) -> None:
+    # A shard that is already uploaded is not taken for a leftover, and its save then succeeds.
+    run = Run(client.create_objects(uuid.uuid4().hex, upload="manual"), "run")
+
     class Slow(QuarryWriter):
         def finish(self, *arguments: Any, **named: Any) -> None:
             if moment == "before":
