@@ -148,6 +148,8 @@ class Oracle:
         self._before, self.now = self.now, Reading(files, self._saves)
         # Half of the TTL leaves room for a marker, which ends before its parts.
         self._is_late = seconds > TTL / 2
+        if intent.is_by_gateway:
+            self._note_chains(intent)
         if intent.is_move:
             self._check_move(intent, is_silent)
         self._check_hidden(intent)
@@ -232,6 +234,14 @@ class Oracle:
             if has_old_marker and not (is_silent and marker in intent.targets):
                 self._put_by_name |= intent.targets & self.now.checkpoints[marker].files.keys()
 
+    def _note_chains(self, intent: Intent) -> None:
+        """An S3 tool sends one request per key, so it may itself replace a source that it has yet to copy."""
+        home = self._world.home
+        targets = {home(source): home(target) for source, (target,) in intent.copies.items()}
+        for source, target in targets.items():
+            if target != source and target in targets:
+                self._uncertain.update([target, targets[target]])
+
     def _note_races(self) -> None:
         """Namespaces that share an origin do not coordinate, and a folder cannot hold both `m` and `m/x`."""
         names = defaultdict(list)
@@ -298,10 +308,10 @@ class Oracle:
     def _check_bytes(self) -> None:
         for path, file in self.now.files.items():
             home = self._world.home(path)
-            if file.data is None or not self.is_certain(path):
+            if file.data is None:
                 continue
             is_saved = any(is_within(home, it) for it in self._save_folders)
-            if file.data not in self._sent[home] and not is_saved:
+            if file.data not in self._sent[home] and not is_saved and self.is_certain(path):
                 raise Finding(f"bytes: {path} has bytes that no call has sent there")
             self._sent[home].add(file.data)
 

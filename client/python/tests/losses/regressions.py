@@ -52,4 +52,10 @@ REGRESSIONS = {
         Space("x"),
         [Save("writer", "a/run/step-1"), Wait(), Save("callback", "b/run/step-1", outage=True)],
     ),
+    # The oracle once blamed the gateway for the order of its caller's requests.
+    "an_s3_tool_moves_a_run_into_its_own_subfolder": History(
+        _PLAIN,
+        _PLAIN,
+        [*_TWO_STEPS, Save("url", "a/run/step-2/eval/step-1"), Move("gateway", "a/run", "a/run/step-2/eval")],
+    ),
 }
