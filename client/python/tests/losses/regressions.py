@@ -46,6 +46,16 @@ REGRESSIONS = {
         Space("x", overwrite=True),
         [Save("url", "a/run/step-1"), Save("url", "b/run/step-1"), Wait(), Clear("b"), _SYNC_OF_SHARDS],
     ),
+    # Seeds 663834369 and 663834543, at commit 7047a739.
+    "a_sync_puts_no_marker_beside_the_shards_of_another_save": History(
+        _PLAIN,
+        _PLAIN,
+        [
+            Save("url-ranks", "a/run/step-1"),
+            Save("url", "disk/run/step-1"),
+            Sync("command", "disk/run", "a/run", delete=True, exclude="*.distcp"),
+        ],
+    ),
     # The oracle once took the hidden step for a lost one.
     "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(
         Space("x"),

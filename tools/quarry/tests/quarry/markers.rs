@@ -126,6 +126,25 @@ async fn a_copy_gets_its_marker_last_and_only_if_it_is_whole() {
 }
 
 #[tokio::test]
+async fn a_marker_is_not_copied_beside_the_shards_of_another_save() {
+    let saved = Saved::new("--upload manual").await;
+    save(&saved, "new", [b"a", b"b"]);
+    saved.run("sync new quarry://saved/new", 0);
+    for (folder, shard) in [("same", b"b"), ("other", b"c")] {
+        saved.0.file(&format!("{folder}/__1_0.distcp"), shard);
+        saved.run(&format!("sync {folder} quarry://saved/{folder}"), 0);
+    }
+    for (source, place) in
+        [("new", "quarry://saved/"), ("quarry://saved/new", "quarry://saved/"), ("quarry://saved/new", "")]
+    {
+        saved.refuses(&format!("sync {source} {place}other --exclude __1_*"), 1, "has other bytes");
+        saved.run(&format!("sync {source} {place}same --exclude __1_*"), 0);
+    }
+    saved.run("stat quarry://saved/other/.metadata", 3);
+    assert!(saved.path("same/.metadata").exists() && !saved.path("other/.metadata").exists());
+}
+
+#[tokio::test]
 async fn a_marker_goes_before_its_parts_are_replaced_or_deleted() {
     let saved = Saved::new("--overwrite").await;
     let client = connect(&saved).await;

@@ -8,9 +8,13 @@
 //! | --- | --- |
 //! | `names` | the markers and parts that paths alone show |
 //! | `survey` | reading each marker, and refusing a broken one before any byte moves |
+//! | `earlier` | the parts that a command leaves out, and that the destination must have already |
+//! | `faults` | the messages about a broken marker |
 //! | `sequence` | steps that wait for others |
 //! | `removal` | the order of deletes |
 
+mod earlier;
+mod faults;
 mod names;
 mod removal;
 mod sequence;
@@ -24,6 +28,7 @@ use crate::commands::objects::{
     printable,
     transfer::{Copied, Job, Target},
 };
+use faults::refusal;
 use futures::{StreamExt as _, stream};
 use quarry_client::{
     Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version, rules::marker_ttl,
@@ -36,7 +41,7 @@ use std::{
     path::PathBuf,
     time::{Duration, SystemTime},
 };
-use survey::{Survey, refusal};
+use survey::Survey;
 use tokio::{sync::OnceCell, time::Instant};
 
 /// A `.metadata` may have hundreds of megabytes.

@@ -6,6 +6,8 @@ use crate::commands::{
         location::url,
         markers::{
             Marker, Place,
+            earlier::find_copy,
+            faults::{BROKEN_HINT, check_object, refusal},
             names::{Paths, relative, resolve, split},
         },
         metadata::CALLS_MAX,
@@ -13,19 +15,20 @@ use crate::commands::{
         transfer::{Job, Target},
         warn,
     },
-    values::{destination::folder_of, sources::is_input},
+    values::sources::is_input,
 };
 use futures::{StreamExt as _, stream};
 use quarry_client::{
-    Checkpoint, ObjectKey, ObjectOptions, ObjectStat, Objects, Version,
+    Checkpoint, ObjectKey, ObjectOptions, Objects, Version,
     rules::{FoundPart, RequiredPart, is_marker_by_name, parts_prefix},
 };
 use quarry_tools_common::exit::{Failure, Format};
+use std::collections::BTreeMap;
 
 /// A larger `.metadata` is not read into memory to find its parts.
 const METADATA_BYTES_MAX: u64 = 1 << 30;
-const BROKEN_HINT: &str =
-    "quarry cp copies the marker regardless if it is the only source; sync --exclude leaves it out";
+/// Each comparison of a part may read two streams.
+const COMPARISONS_AT_ONCE: usize = 8;
 
 pub(super) struct Survey<'a> {
     jobs: &'a [Job],
@@ -48,15 +51,6 @@ enum Basis {
     Bytes,
     /// Nothing: it is some program's file that happens to be called `.metadata`.
     Nothing,
-}
-
-/// A part that a marker needs, and that the command does not copy.
-struct Outside {
-    /// Its path from the marker's folder.
-    path: String,
-    length_min: u64,
-    /// The object that the marker names.
-    source: Option<ObjectStat>,
 }
 
 impl<'a> Survey<'a> {
@@ -183,7 +177,8 @@ impl<'a> Survey<'a> {
 
         // Collect all parts first: a marker with a fault still protects the earlier copies of the others.
         let mut elsewhere = Vec::new();
-        let mut outside = Vec::new();
+        // The parts that the command does not copy, by their paths from the marker's folder, with their least lengths.
+        let mut outside = BTreeMap::new();
         if let Source::Object(objects, _) = source {
             for (key, version) in list {
                 match self.by_source.find(&printable(&url(&objects.info().name, key.as_ref()))) {
@@ -199,7 +194,7 @@ impl<'a> Survey<'a> {
                     marker.parts.entry(part).or_default();
                     lengths.push((part, length_min));
                 }
-                None => outside.push(Outside { path, length_min, source: None }),
+                None => drop(outside.insert(path, length_min)),
             }
         }
         marker.parts.iter().try_for_each(|(part, version)| self.check_version(*part, *version))?;
@@ -214,11 +209,13 @@ impl<'a> Survey<'a> {
                 if is_borrowed && matches!(target, Target::Object(other, _) if other.info().id == objects.info().id) {
                     marker.others.extend(stat.state.map(|_| (part, version)));
                 } else if is_metadata || !is_borrowed {
-                    outside.push(Outside { path, length_min: stat.length, source: Some(stat) });
+                    outside.entry(path).or_insert(stat.length);
                 }
             }
         }
-        let mut found = stream::iter(&outside).map(|part| find_earlier(target, part)).buffered(CALLS_MAX);
+        let find =
+            async |(path, length_min): (String, u64)| Box::pin(find_copy(source, target, &path, length_min)).await;
+        let mut found = stream::iter(outside).map(&find).buffered(COMPARISONS_AT_ONCE);
         while let Some(named) = found.next().await {
             marker.others.extend(named?);
         }
@@ -254,40 +251,4 @@ fn object_of(job: &Job) -> Option<(&Objects, &ObjectKey)> {
 /// Whether `folder` is `above` or lies in it.
 fn is_within(folder: &str, above: &str) -> bool {
     above.is_empty() || folder.strip_prefix(above.trim_end_matches('/')).is_some_and(|rest| rest.starts_with('/'))
-}
-
-fn check_object(name: &str, stat: &ObjectStat, version: Option<Version>) -> Result<(), Failure> {
-    RequiredPart { version, length_min: 0 }.check(stat.into()).map_err(|fault| refusal(name, fault.text()))
-}
-
-/// Finds the copy of a part that an earlier command has put beside `marker`. Returns it if a marker can name it.
-async fn find_earlier(marker: &Target, part: &Outside) -> Result<Option<(ObjectKey, Version)>, Failure> {
-    let fits = |length| length >= part.length_min && part.source.as_ref().is_none_or(|it| it.length == length);
-    let missing = || refusal(&part.path, "is missing from the copy");
-    let file = match marker {
-        Target::Object(objects, key) => {
-            let key = resolve(split(key.as_str()).0, &part.path).and_then(|key| ObjectKey::for_reading(key).ok());
-            let stat = objects.stat(key.ok_or_else(missing)?).await?.filter(|stat| fits(stat.length));
-            let stat = stat.ok_or_else(missing)?;
-            let checksums = stat.checksum.zip(part.source.as_ref().and_then(|it| it.checksum));
-            if checksums.is_some_and(|(one, other)| one != other) {
-                return Err(missing());
-            }
-            check_object(&part.path, &stat, None)?;
-            return Ok(stat.state.and(stat.version).map(|version| (stat.key, version)));
-        }
-        Target::File(path) => path.clone(),
-        Target::InFolder(root, relative) => root.join(relative),
-        Target::Stdout => unreachable!("standard output gets no marker"),
-    };
-    // The marker's folder may not exist yet, so the file system cannot follow `..`.
-    let folder = std::path::absolute(folder_of(&file))?;
-    let ups = part.path.len() - part.path.trim_start_matches("../").len();
-    let path = folder.ancestors().nth(ups / "../".len()).ok_or_else(missing)?.join(&part.path[ups..]);
-    path.metadata().ok().filter(|about| fits(about.len())).map(|_| None).ok_or_else(missing)
-}
-
-/// The failure of a marker that is not copied because of a part.
-pub(super) fn refusal(part: &str, why: &str) -> Failure {
-    Failure::error(printable(&format!("it is not copied, because its part {part} {why}"))).hint(BROKEN_HINT)
 }

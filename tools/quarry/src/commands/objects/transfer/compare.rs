@@ -45,7 +45,10 @@ pub(super) fn known_digest(input: &Input) -> Option<Digests> {
 
 /// Whether `input` has the bytes of the object `stat`. `None` if only a read of the object can tell; `input` is then
 /// still unread.
-pub(super) async fn by_record(input: &mut Input, stat: &ObjectStat) -> Result<Option<bool>, Failure> {
+pub(in crate::commands::objects) async fn by_record(
+    input: &mut Input,
+    stat: &ObjectStat,
+) -> Result<Option<bool>, Failure> {
     if !input.may_have(stat.length) || input.checksum().zip(stat.checksum).is_some_and(|it| it.0 != it.1) {
         return Ok(Some(false));
     }
@@ -68,7 +71,7 @@ pub(super) async fn by_record(input: &mut Input, stat: &ObjectStat) -> Result<Op
 }
 
 /// Whether `input` has the bytes of the object `theirs`, whose record has not decided it.
-pub(super) async fn by_reading(input: &mut Input, theirs: &mut Input) -> Result<bool, Failure> {
+pub(in crate::commands::objects) async fn by_reading(input: &mut Input, theirs: &mut Input) -> Result<bool, Failure> {
     if let Some(stat) = input.whole_object()
         && let Some(is_same) = by_record(theirs, stat).await?
     {

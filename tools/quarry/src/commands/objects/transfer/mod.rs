@@ -1,6 +1,6 @@
 //! Runs transfers concurrently and reports them in order. A signal aborts the unfinished ones.
 
-mod compare;
+pub(super) mod compare;
 mod download;
 mod existing;
 mod requested;
