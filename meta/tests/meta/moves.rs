@@ -189,11 +189,16 @@ async fn recently_leased_values_are_moved_before_eviction() {
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let keys: Vec<String> = (0..8).map(|slot| format!("key-{slot}")).collect();
     put(&cluster, &writer, &node, (SLOT / 8, 8), &keys).await;
-    let before = location(&cluster, &writer, "key-3", 1_000).await.unwrap();
-    // Fill more than half of the memory with 16 slabs, all newer than that lease.
-    for slab in 0..16 {
-        put(&cluster, &writer, &node, (SLOT, 1), &[format!("more-{slab}")]).await;
+    // A lease is recent for only 10 s, so nearly half of the memory is filled before it.
+    let others: Vec<String> = (0..14).map(|slab| format!("other-{slab}")).collect();
+    for key in others.chunks(1) {
+        put(&cluster, &writer, &node, (SLOT, 1), key).await;
     }
+    let before = location(&cluster, &writer, "key-3", 1_000).await.unwrap();
+    // The other slabs are used later, and one more starts the eviction.
+    let request = writer.resolve(&Vec::from_iter(others.iter().map(String::as_str)), 1_000);
+    cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
+    put(&cluster, &writer, &node, (2 * SLOT, 1), &["last".to_owned()]).await;
     until("the slab is gone", async || location(&cluster, &writer, "key-0", 0).await.is_none().then_some(())).await;
     let after = location(&cluster, &writer, "key-3", 0).await.expect("the recently leased value survives");
     assert_eq!(after.0, before.0);
