@@ -341,10 +341,20 @@ class Oracle:
             # A move of all checkpoints that its namespace shows is a move of the run.
             if self._world.home(old.marker) in moved and not any(place_of(it.run) in sources for it in left):
                 continue
+            if left and self._is_only_hidden(old):
+                continue
             if not any(it.lasts for it in left):
                 raise Finding(f"rule 3: {old.run} had {old.marker}, and now has no checkpoint that lasts")
             if old.is_stored and not intent.is_replacement and not any(it.is_stored for it in left):
                 raise Finding(f"rule 3: the origin of {old.run} had {old.marker}, and now has no checkpoint")
+
+    def _is_only_hidden(self, old: Checkpoint) -> bool:
+        """An object that is never uploaded may stand in front of the origin's file, which returns after it."""
+        if not old.is_stored or self._world.space(old.marker).overwrite:
+            return False
+        homes = {Path(self._world.home(path)): file.data for path, file in old.files.items()}
+        is_in_origin = all(home.is_file() and home.read_bytes() == data for home, data in homes.items())
+        return is_in_origin and all(self.now[it].state == "never" or self.now[it].is_stored for it in old.files)
 
     def _check_work(self, intent: Intent) -> None:
         """Rule 5."""

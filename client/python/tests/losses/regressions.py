@@ -62,6 +62,17 @@ REGRESSIONS = {
         Space("x"),
         [Save("writer", "a/run/step-1"), Wait(), Save("callback", "b/run/step-1", outage=True)],
     ),
+    "a_copy_that_is_never_uploaded_leaves_the_origins_step_of_that_name": History(
+        Space("x"),
+        _PLAIN,
+        [
+            Save("writer", "b/run/step-1"),
+            Copy("command", "b/run", "a/run"),
+            Wait(),
+            Clear("a"),
+            Copy("command", "b/run", "a/run", never=True, ttl=True),
+        ],
+    ),
     # The oracle once blamed the gateway for the order of its caller's requests.
     "an_s3_tool_moves_a_run_into_its_own_subfolder": History(
         _PLAIN,
