@@ -1,4 +1,4 @@
-//! The disk tier, with one key, one place on disk, and a spill and a load that each take two steps.
+//! The disk tier, with one key, one place on disk, and a spill, a load and a move that each take two steps.
 //!
 //! The disk is not trusted: at any time it may return to an old image or have its bytes damaged.
 
@@ -19,6 +19,7 @@ enum Rules {
     ReplaceKeepsTheEntry,
     LoadIgnoresTheEntry,
     LoadTrustsTheDisk,
+    MoveIgnoresTheEntry,
 }
 
 /// The bytes of a version, or damaged ones.
@@ -39,6 +40,8 @@ struct State {
     spill: Option<u8>,
     /// The version that a load was asked for and the bytes that it has attested, until they are published.
     load: Option<(u8, Bytes)>,
+    /// The version that another disk has copied and its bytes there, until that disk takes the place of this one.
+    moving: Option<(u8, Bytes)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +56,8 @@ enum Action {
     Load,
     Publish,
     Trim,
+    Move,
+    RecordMove,
     Corrupt(Bytes),
 }
 
@@ -65,8 +70,25 @@ impl Model for Rules {
     }
 
     fn actions(&self) -> Vec<Action> {
-        use Action::{Corrupt, Crash, Delete, Evict, Load, Publish, Put, Record, Restart, Spill, Trim};
-        vec![Put, Delete, Evict, Crash, Restart, Spill, Record, Load, Publish, Trim, Corrupt(None), Corrupt(Some(1))]
+        use Action::{
+            Corrupt, Crash, Delete, Evict, Load, Move, Publish, Put, Record, RecordMove, Restart, Spill, Trim,
+        };
+        vec![
+            Put,
+            Delete,
+            Evict,
+            Crash,
+            Restart,
+            Spill,
+            Record,
+            Load,
+            Publish,
+            Trim,
+            Move,
+            RecordMove,
+            Corrupt(None),
+            Corrupt(Some(1)),
+        ]
     }
 
     fn step(&self, before: &State, action: Action) -> Option<State> {
@@ -110,6 +132,15 @@ impl Model for Rules {
                     state.memory = Some((version, bytes));
                 }
             }
+            Action::Move => state.moving = Some((before.entry?, before.disk)),
+            Action::RecordMove => {
+                let (version, bytes) = state.moving.take()?;
+                if *self == Self::MoveIgnoresTheEntry {
+                    state.entry = Some(version);
+                }
+                // The command names only positions, which an old image may have given to another version.
+                state.disk = bytes;
+            }
             Action::Trim => state.entry = None,
             Action::Corrupt(bytes) => state.disk = bytes,
         }
@@ -136,6 +167,7 @@ fn each_guard_of_the_disk_tier_is_needed() {
         (Rules::DeleteSkipsANodeThatIsDown, CAME_BACK),
         (Rules::ReplaceKeepsTheEntry, CAME_BACK),
         (Rules::LoadIgnoresTheEntry, CAME_BACK),
+        (Rules::MoveIgnoresTheEntry, CAME_BACK),
         (Rules::LoadTrustsTheDisk, WRONG_BYTES),
     ] {
         assert_eq!(check(&rules).unwrap_err().violation, violation);
