@@ -470,7 +470,7 @@ async fn mutated_durable_requests_lose_no_page() {
     send_mutants(shard, "/quarry.v1.Durability/DecideOrphans", &discard, seed).await;
     send_mutants(shard, "/quarry.v1.Durability/Evacuate", &v1::EvacuateRequest { shard: SHARD, node: NODE.0 }, seed)
         .await;
-    let progress = v1::DrainProgressRequest { shard: SHARD, node: NODE.0 };
+    let progress = v1::DrainProgressRequest { shard: SHARD, node: NODE.0, move_disk: true };
     send_mutants(shard, "/quarry.v1.Durability/DrainProgress", &progress, seed).await;
     let forget = v1::ForgetDiskRequest { node: 177, instance: 1, abandon_durable: false };
     send_mutants(shard, "/quarry.v1.Durability/ForgetDisk", &forget, seed).await;

@@ -2,7 +2,7 @@
 
 use crate::blocks::{connect, engine, hits, keys, load, metric, store};
 use quarry_client::{
-    Key, PutItem,
+    Key, Namespace, PutItem,
     blocks::{Group, PART_BYTES},
 };
 use quarry_tests::{
@@ -12,7 +12,8 @@ use quarry_tests::{
     soon,
     wait::TIMEOUT,
 };
-use std::fs;
+use serde_json::Value;
+use std::{fs, ops::Range};
 
 const ON_DISK: &str = "quarry_meta_disk_values";
 
@@ -29,16 +30,118 @@ async fn wait_for_disk(cluster: &TestCluster, values: u64) {
     soon("the values are on disk", async || (metric(cluster, ON_DISK, &[]).await >= values as f64).then_some(())).await;
 }
 
+fn key(number: u64) -> Key {
+    Key::new(format!("key-{number}")).unwrap()
+}
+
+async fn put(values: &Namespace, numbers: Range<u64>, bytes: usize) {
+    let items = numbers.map(|it| PutItem::replace(key(it), pattern(it, bytes)));
+    assert!(values.put_many(items.collect()).await.iter().all(Result::is_ok));
+}
+
+/// A load that is late on a busy machine is a miss, and continues.
+async fn assert_return(values: &Namespace, numbers: Range<u64>, bytes: usize) {
+    for number in numbers {
+        let value = soon("the value returns", async || values.get(&key(number)).await.ok().flatten()).await;
+        assert!(value.bytes == pattern(number, bytes));
+    }
+}
+
+/// Waits until `node list` shows `value` in this field of a node's disk tier.
+async fn wait_for_listed(cluster: &TestCluster, node: usize, field: &str, value: impl Into<Value>) {
+    let value = value.into();
+    soon(&format!("the disk tier has {field} {value}"), async || {
+        let listed = cluster.raft_admin(&["node", "list"]).await.expect_success();
+        (listed["data_nodes"][node]["disk_tier"][field] == value).then_some(())
+    })
+    .await;
+}
+
+/// Leaves the values of the first data node only on its disk.
+async fn restart_in_order(cluster: &mut TestCluster) {
+    let node = cluster.data_nodes()[0];
+    cluster.kill(node, Signal::TERM).await.unwrap();
+    cluster.restart(node).unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+}
+
+#[tokio::test]
+async fn retiring_a_node_asks_about_its_disk_and_can_move_it() {
+    let mut cluster = TestCluster::start_configured(&[("cache.size", r#""512MiB""#)], |spec| {
+        small(spec, 2, 128 << 20);
+        spec.plaintext = false;
+    })
+    .await;
+    let values = create_namespace(&cluster.patient_client().await, 1, None).await;
+    cluster.raft_admin(&["node", "drain", "102", "--wait", "60s"]).await.expect_success();
+    put(&values, 0..20, 1_000_000).await;
+    wait_for_disk(&cluster, 20).await;
+    restart_in_order(&mut cluster).await;
+    wait_for_listed(&cluster, 0, "used_bytes", 20_000_000).await;
+    assert_return(&values, 0..2, 1_000_000).await;
+    cluster.raft_admin(&["node", "drain", "102", "--undo"]).await.expect_success();
+
+    let drained = cluster.raft_admin(&["node", "drain", "101", "--wait", "60s"]).await.expect_success();
+    assert_eq!([&drained["moved"], &drained["disk_values"]], [2, 18]);
+    wait_for_listed(&cluster, 1, "values", 2).await;
+    let refused = cluster.raft_admin(&["node", "decommission", "101"]).await;
+    assert_eq!(refused.code, Some(1));
+    assert!((refused.stdout + &refused.stderr).contains("the only copy of 18 cache values"));
+
+    let retired = cluster.raft_admin(&["node", "decommission", "101", "--move-disk"]).await.expect_success();
+    assert_eq!(retired["disk_values"], 0);
+    wait_for_listed(&cluster, 1, "values", 20).await;
+    assert_return(&values, 0..20, 1_000_000).await;
+}
+
+#[tokio::test]
+async fn a_disk_that_cannot_be_written_is_still_read() {
+    let mut cluster = start(64 << 20).await;
+    let values = create_namespace(&cluster.patient_client().await, 1, None).await;
+    put(&values, 0..9, 1_000_000).await;
+    wait_for_disk(&cluster, 9).await;
+    restart_in_order(&mut cluster).await;
+    // As on a full file system, the label for the next segment cannot be created.
+    let obstacle = cluster.member_dir(cluster.data_nodes()[0]).join("data/cache/ring.new");
+    fs::create_dir(&obstacle).unwrap();
+    put(&values, 9..18, 1_000_000).await;
+    wait_for_listed(&cluster, 0, "state", "read-only").await;
+    assert_return(&values, 0..9, 1_000_000).await;
+    assert!(cluster.raft_admin(&["health"]).await.stdout.contains("cannot be written"));
+    fs::remove_dir(obstacle).unwrap();
+    wait_for_disk(&cluster, 18).await;
+    wait_for_listed(&cluster, 0, "state", "working").await;
+}
+
+#[tokio::test]
+async fn a_flood_that_reaches_the_write_limit_leaves_another_namespace_its_share() {
+    // The node starts with 16 MiB, and gets 114 KiB every ten minutes.
+    let settings = [("cache.size", r#""64MiB""#), ("cache.writes_per_day", "0.25")];
+    let mut cluster = TestCluster::start_configured(&settings, |spec| small(spec, 1, 128 << 20)).await;
+    let client = cluster.patient_client().await;
+    let (flood, quiet) = (create_namespace(&client, 1, None).await, create_namespace(&client, 1, None).await);
+    put(&flood, 0..700, 30_000).await;
+    let is_reported = async || cluster.raft_admin(&["health"]).await.stdout.contains("write limit of 16.0 MiB a day");
+    soon("health names the limit", async || is_reported().await.then_some(())).await;
+    put(&quiet, 0..3, 1_001).await;
+    soon("the small values are on disk", async || {
+        let listed = cluster.raft_admin(&["node", "list"]).await.expect_success();
+        (listed["data_nodes"][0]["disk_tier"]["used_bytes"].as_u64()? % 30_000 == 3_003).then_some(())
+    })
+    .await;
+    let node = cluster.data_nodes()[0];
+    cluster.restart(node).unwrap();
+    assert_return(&quiet, 0..3, 1_001).await;
+}
+
 #[tokio::test]
 async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_deleted_or_damaged() {
     let mut cluster = start(64 << 20).await;
     let node = cluster.data_nodes()[0];
     let client = cluster.patient_client().await;
     let values = create_namespace(&client, 1, None).await;
-    let key = |number: u64| Key::new(format!("key-{number}")).unwrap();
     for round in 0..10 {
-        let items = (round * 8..round * 8 + 8).map(|it| PutItem::replace(key(it), pattern(it, 1_000_000)));
-        assert!(values.put_many(items.collect()).await.iter().all(Result::is_ok));
+        put(&values, round * 8..round * 8 + 8, 1_000_000).await;
         wait_for_disk(&cluster, round * 8).await;
     }
     let found = async |number| {

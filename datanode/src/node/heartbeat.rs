@@ -174,6 +174,9 @@ impl Heartbeats {
         }
         self.record_reply(address, Some(None));
         self.cluster.metas().learn_leaders(&reply.groups);
+        if let Some(tier) = &self.tier {
+            tier.record_reply(&reply);
+        }
         let feed = reply.changes.as_ref().and_then(|changes| changes.at).map(FeedNumber::from);
         let ended: Vec<(RegionId, Incarnation)> = reply
             .void
@@ -182,7 +185,6 @@ impl Heartbeats {
             .collect();
         self.store.void(&ended, feed);
         self.cluster.see_shard_count(Generation(reply.generation), reply.shards);
-        self.tier.iter().for_each(|tier| tier.record_spilled(&reply.spilled, reply.shards));
         self.reporter.prompt(&reply.report_to);
         self.cluster.metas().learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
         if let Some(changes) = reply.changes {

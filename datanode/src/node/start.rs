@@ -150,7 +150,13 @@ impl DataNode {
             page_reader,
             staging,
             repairer: Arc::new(repairer),
-            tier: TierCalls { tier: tier.clone(), store: Arc::clone(&store), slabs: slabs.clone() },
+            tier: TierCalls {
+                tier: tier.clone(),
+                store: Arc::clone(&store),
+                slabs: slabs.clone(),
+                cluster: Arc::clone(&cluster),
+                peers: Channels::new(trust.clone()),
+            },
             mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
             replenisher: Replenisher::new(
                 Arc::clone(&store),

@@ -314,6 +314,22 @@ impl Tier for Service {
         let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.tier.load(request.into_inner(), deadline).await?))
     }
+
+    async fn fetch_to_disk(
+        &self,
+        request: Request<v1::FetchToDiskRequest>,
+    ) -> Result<Response<v1::SpillCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.tier.fetch(request.into_inner(), deadline).await?))
+    }
+
+    async fn read_disk(
+        &self,
+        request: Request<v1::ReadDiskRequest>,
+    ) -> Result<Response<services::Stream<v1::FramePart>>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.tier.read(request.into_inner(), deadline).await?))
+    }
 }
 
 impl Replenish for Service {

@@ -6,11 +6,13 @@
 use super::{DiskTier, metrics, ring::Wanted};
 use crate::{
     calls::refusals,
+    cluster::meta_client::Channels,
     copies::{
         moves::{FrameMove, parse_move, parse_moves},
         own_slab::{OwnSlab, OwnSlabs, WrittenFrame},
     },
     journal::disk::buffer::size,
+    membership::sync::ClusterSync,
     memory::store::Store,
 };
 use bytes::Bytes;
@@ -22,17 +24,17 @@ use tokio::time::Instant;
 
 /// Concurrent reads per request.
 const READS_MAX: usize = 4;
-/// A spill is cut into operations of about this size, so that a long one does not count as slow.
-const APPEND_BYTES: u64 = 16 << 20;
 
 pub(crate) struct TierCalls {
     pub(crate) tier: Option<Arc<DiskTier>>,
     pub(crate) store: Arc<Store>,
     pub(crate) slabs: OwnSlabs,
+    pub(crate) cluster: Arc<ClusterSync>,
+    pub(crate) peers: Channels,
 }
 
 impl TierCalls {
-    fn tier(&self) -> Result<&DiskTier, Refusal> {
+    pub(super) fn tier(&self) -> Result<&DiskTier, Refusal> {
         self.tier.as_deref().ok_or_else(|| refusals::not_ready("the node has no disk tier", 1_000))
     }
 
@@ -42,41 +44,14 @@ impl TierCalls {
         deadline: Instant,
     ) -> Result<v1::SpillCopiesReply, Refusal> {
         let tier = self.tier()?;
-        let ring = tier.ring()?;
-        refusals::check_count(request.slabs.iter().map(|slab| slab.frames.len()).sum())?;
-        let frames = request
-            .slabs
-            .into_iter()
-            .flat_map(|slab| slab.frames.into_iter().map(move |frame| parse_move(NamespaceId(slab.namespace), frame)));
-        let mut frames = frames.collect::<Result<Vec<FrameMove>, _>>()?.into_iter().peekable();
-        let mut positions = Vec::new();
-        while frames.peek().is_some() {
-            let (mut some, mut bytes) = (Vec::new(), 0_u64);
-            while let Some(frame) = frames.next_if(|_| bytes < APPEND_BYTES) {
-                bytes = bytes.saturating_add(frame.bytes());
-                some.push(frame);
-            }
-            let status = tier.status();
-            if status.is_resting && status.stop == 0 {
-                positions.extend(some.iter().map(|_| u64::MAX));
-                continue;
-            }
-            let (ring, store) = (Arc::clone(&ring), Arc::clone(&self.store));
-            let append = move || {
-                let headers = Vec::from_iter(some.iter().map(|frame| frame.header.clone()));
-                ring.append(&headers, |index, into| {
-                    let region = store.regions().get(some[index].region.0 as usize);
-                    region.is_some_and(|region| region.memory().copy_out(size(some[index].offset), into).is_ok())
-                })
-            };
-            let (placed, written) = tier.operate(deadline, append).await?;
-            positions.extend(placed.into_iter().map(|position| position.unwrap_or(u64::MAX)));
-            metrics::written(written);
-            let mut shared = tier.shared.lock();
-            shared.budget.spend(written);
-            shared.last_write = Instant::now();
-        }
-        Ok(v1::SpillCopiesReply { disk: ring.id, positions })
+        let frames = parse_slabs(request.slabs)?;
+        let headers = frames.iter().map(|frame| frame.header.clone()).collect();
+        let store = Arc::clone(&self.store);
+        let fill = move |index: usize, into: &mut [u8]| {
+            let region = store.regions().get(frames[index].region.0 as usize);
+            region.is_some_and(|region| region.memory().copy_out(size(frames[index].offset), into).is_ok())
+        };
+        tier.write(headers, fill, deadline).await
     }
 
     pub(crate) async fn load(
@@ -125,6 +100,13 @@ impl TierCalls {
         );
         Ok(v1::LoadCopiesReply { loaded: Some(slab.attest(written)?), lost })
     }
+}
+
+pub(super) fn parse_slabs(slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>, Refusal> {
+    refusals::check_count(slabs.iter().map(|slab| slab.frames.len()).sum())?;
+    let parse =
+        |slab: v1::SpilledSlab| slab.frames.into_iter().map(move |it| parse_move(NamespaceId(slab.namespace), it));
+    slabs.into_iter().flat_map(parse).collect()
 }
 
 async fn write(slab: &OwnSlab<'_>, frame: &FrameMove, bytes: Option<Bytes>) -> Option<WrittenFrame> {

@@ -11,7 +11,11 @@ const READ: &str = "quarry_datanode_disk_read_bytes_total";
 const LOST: &str = "quarry_datanode_disk_lost_values_total";
 
 pub(crate) fn describe() {
-    describe_gauge!(BYTES, Unit::Bytes, "Space of the disk tier, by kind: capacity, used.");
+    describe_gauge!(
+        BYTES,
+        Unit::Bytes,
+        "Space of the disk tier, by kind: capacity, used (by the payloads of current values)."
+    );
     describe_gauge!(WORKING, "1 while the disk tier has all its space and answers in time.");
     describe_gauge!(RESTING, "1 while the disk tier has used up its write limit.");
     describe_counter!(WRITTEN, Unit::Bytes, "Bytes that the disk tier has written, which is the wear that it causes.");
@@ -22,7 +26,9 @@ pub(crate) fn describe() {
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes stay far below 2^53")]
 pub(crate) fn record(status: &v1::DiskStatus) {
     gauge!(BYTES, "kind" => "capacity").set(status.size_bytes as f64);
-    gauge!(BYTES, "kind" => "used").set(status.head.saturating_sub(status.tail) as f64);
+    // Meta nodes of release 0.2.0 report no usage. The ring's span is an upper bound.
+    let used = status.usage.map_or_else(|| status.head.saturating_sub(status.tail), |usage| usage.bytes);
+    gauge!(BYTES, "kind" => "used").set(used as f64);
     gauge!(WORKING).set(f64::from(status.state() == State::Working));
     gauge!(RESTING).set(f64::from(status.is_resting));
     written(0);

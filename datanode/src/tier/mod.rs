@@ -1,7 +1,8 @@
 //! The disk tier: `cache` values on a local disk, from which they return to memory.
 //!
-//! Shard leaders decide what is written and loaded (`calls`), and keep the only index. `ring` holds the bytes, and `budget`
-//! limits the wear. This module keeps the ring open and judges its health.
+//! Shard leaders decide what is written and loaded (`calls`), and keep the only index. `ring` holds the bytes, `writes`
+//! appends within the limit of `budget`, and `moves` copies between two nodes' disks.
+//! This module keeps the ring open and judges its health.
 //!
 //! All I/O runs on threads of its own, and few at a time. A frozen disk therefore blocks nothing else, not even an exit.
 
@@ -9,11 +10,13 @@ mod budget;
 pub(crate) mod calls;
 mod label;
 pub(crate) mod metrics;
+mod moves;
 mod ring;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 #[cfg(test)]
 mod tests;
+mod writes;
 
 use crate::{calls::refusals, config::DiskTierConfig, entropy, journal::Folder};
 use budget::Budget;
@@ -64,6 +67,10 @@ struct Shared {
     /// When each operation in flight began, by a random number.
     running: BTreeMap<u64, Instant>,
     last_write: Instant,
+    /// Why the last write has failed. The ring stays open for reads.
+    write_problem: Option<String>,
+    /// What the shards have recorded on this disk.
+    usage: Option<v1::DiskUsage>,
     /// The values that loads have found damaged since the last quiet period, and when they found the last.
     damage: Option<(usize, Instant)>,
     /// Not 0 once the node is stopping.
@@ -90,6 +97,8 @@ impl DiskTier {
             budget: Budget::new(config.size_bytes, config.writes_per_day, wall_seconds()),
             running: BTreeMap::new(),
             last_write: Instant::now(),
+            write_problem: None,
+            usage: None,
             damage: None,
             stop: 0,
             spilled: (BTreeSet::new(), usize::MAX),
@@ -116,8 +125,10 @@ impl DiskTier {
             };
             match on_thread(open).await.unwrap_or_else(|error| Err(error.into())) {
                 Ok(ring) => {
-                    tracing::info!(folder = %self.config.folder.display(), used_bytes = ring.span().end - ring.span().start, "disk tier opened");
-                    self.shared.lock().ring = Ok(Arc::new(ring));
+                    tracing::info!(folder = %self.config.folder.display(), span_bytes = ring.span().end - ring.span().start, "disk tier opened");
+                    let mut shared = self.shared.lock();
+                    shared.ring = Ok(Arc::new(ring));
+                    shared.write_problem = None;
                 }
                 Err(OpenError::Foreign(why)) => self.fail(State::Foreign, why),
                 Err(OpenError::Io(error)) => self.fail(State::Failed, error.to_string()),
@@ -168,7 +179,7 @@ impl DiskTier {
         self.shared.lock().ring.clone().map_err(|_| refusals::not_ready("the disk tier is not open", 1_000))
     }
 
-    /// Runs a read or a write. An error closes the ring. After `deadline` the work continues, and keeps its turn.
+    /// Runs I/O on the ring. An error closes the ring. After `deadline` the work continues, and keeps its turn.
     async fn operate<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -195,10 +206,16 @@ impl DiskTier {
 
     pub(crate) fn status(&self) -> v1::DiskStatus {
         let mut shared = self.shared.lock();
+        shared.budget.renew(wall_seconds());
+        let exhausted = shared.budget.exhausted();
         let mut status = v1::DiskStatus {
             size_bytes: self.config.size_bytes,
             memory_only: self.config.memory_only.clone(),
-            is_resting: shared.budget.is_used_up(wall_seconds()),
+            is_resting: shared.budget.is_used_up(),
+            shares: exhausted.map(|all| v1::WriteShares { exhausted: all.iter().map(|it| it.0).collect() }),
+            write_bytes_per_day: shared.budget.bytes_per_day().unwrap_or(0),
+            write_problem: shared.write_problem.clone().unwrap_or_default(),
+            usage: shared.usage,
             stop: shared.stop,
             ..Default::default()
         };
@@ -209,7 +226,7 @@ impl DiskTier {
                 (status.id, status.tail, status.head, status.frame_bytes_max) =
                     (ring.id, span.start, span.end, ring.frame_bytes_max());
                 status.damaged_values = shared.recent_damage().unwrap_or(0) as u64;
-                match (is_slow, ring.is_full()) {
+                match (is_slow, ring.is_full() || shared.write_problem.is_some()) {
                     (true, _) => State::Slow,
                     (false, true) => State::Full,
                     (false, false) => State::Working,
@@ -235,11 +252,13 @@ impl DiskTier {
         }
     }
 
-    /// Notes a meta node's reply to a heartbeat: of all `shards`, the `spilled` ones have nothing more to write.
-    pub(crate) fn record_spilled(&self, spilled: &[u32], shards: u32) {
-        let (known, count) = &mut self.shared.lock().spilled;
-        known.extend(spilled);
-        *count = shards as usize;
+    /// Notes a meta node's reply to a heartbeat.
+    pub(crate) fn record_reply(&self, reply: &v1::HeartbeatReply) {
+        let mut shared = self.shared.lock();
+        shared.usage = reply.disk_usage.or(shared.usage);
+        let (known, count) = &mut shared.spilled;
+        known.extend(&reply.spilled);
+        *count = reply.shards as usize;
     }
 
     /// Asks the leaders to write what is only in memory, and waits for them, within the configured time.
@@ -252,6 +271,9 @@ impl DiskTier {
             {
                 let shared = self.shared.lock();
                 if shared.spilled.0.len() >= shared.spilled.1 {
+                    if shared.write_problem.is_some() {
+                        break;
+                    }
                     return;
                 }
                 if shared.running.is_empty() && shared.last_write.max(began).elapsed() >= STOP_SILENCE {

@@ -97,6 +97,12 @@ impl Ring {
         let label = match find_label(&*disk, &pool, owner)? {
             Some(label) if label.shape == shape => label,
             found => {
+                if let Some(Label { shape: old, .. }) = found {
+                    let reason =
+                        if old.key == shape.key { "cache.size has changed" } else { "the data key has changed" };
+                    let old_size_bytes = old.segments * old.segment_bytes;
+                    tracing::warn!(reason, old_size_bytes, size_bytes, "the disk tier is emptied");
+                }
                 let is_plain = found.is_some_and(|label| label.shape.key == 0);
                 remove_segments(&*disk, &pool, is_plain && key.is_some())?;
                 let label = Label { owner, id: entropy::key().max(1), shape, next_segment: 0 };
@@ -217,10 +223,11 @@ impl Ring {
             let length = filled.next_multiple_of(self.disk.block_bytes());
             buffer[size(filled)..size(length)].fill(0);
             let (file, offset) = self.locate(start);
-            self.head.store(start + length, Ordering::SeqCst);
             if length > 0 {
                 self.disk.write(&file, offset, &[&buffer[..size(length)]])?;
             }
+            // Only now: writes that keep failing must not go round the ring and void its values.
+            self.head.store(start + length, Ordering::SeqCst);
             written += length;
         }
         Ok((positions, written))

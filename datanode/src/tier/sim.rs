@@ -35,6 +35,14 @@ impl SimRing {
         self.0.span()
     }
 
+    /// Checks that the disk still holds this ring.
+    ///
+    /// # Errors
+    /// If its label is gone or damaged.
+    pub fn check_folder(&self) -> io::Result<()> {
+        self.0.check_folder()
+    }
+
     /// Writes frames, which `fill` copies by their index. Returns the position of each intact one.
     ///
     /// # Errors

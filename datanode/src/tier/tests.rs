@@ -135,3 +135,22 @@ fn segments_without_a_readable_label_are_left_alone() {
         assert_eq!(disk.list().unwrap(), before);
     }
 }
+
+#[test]
+fn writes_that_keep_failing_cost_no_record() {
+    let disk = SimDisk::new(1);
+    let ring = open(&disk, None);
+    let mut recorded = Vec::from_iter((0..100).map(|number| append(&ring, number)));
+    recorded.retain(|(position, _)| ring.span().contains(position));
+    let (span, (header, bytes)) = (ring.span(), frame(100));
+    let fill = |_, into: &mut [u8]| {
+        into.copy_from_slice(&bytes);
+        true
+    };
+    for _ in 0..100 {
+        disk.fail_at(0, std::io::ErrorKind::StorageFull);
+        assert!(ring.append(std::slice::from_ref(&header), fill).is_err());
+    }
+    assert_eq!(ring.span(), span);
+    assert!(recorded.iter().all(|it| read(&ring, it) == Some(true)));
+}

@@ -500,6 +500,7 @@ impl Registry for FakeMetaService {
             shards: state.shards,
             report_to: if state.orders.is_empty() { Vec::new() } else { vec![1] },
             spilled: Vec::new(),
+            disk_usage: None,
         }))
     }
 }

@@ -14,6 +14,10 @@ impl CacheDisks {
         self.0.lock().insert(node, status);
     }
 
+    pub(crate) fn of(&self, node: NodeId) -> Option<v1::DiskStatus> {
+        self.0.lock().get(&node)?.clone()
+    }
+
     /// The nodes that have a disk.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, v1::DiskStatus> {
         self.0.lock().iter().filter_map(|(node, status)| Some((*node, status.clone()?))).collect()

@@ -350,6 +350,7 @@ fn spawn_copy_tasks(
         tasks.spawn(Arc::new(load_planner).run());
         let tier = Arc::new(crate::copies::tier::TierJobs::new(config, groups, liveness, holders, index));
         tasks.spawn(Arc::clone(&tier).run_spills());
+        tasks.spawn(Arc::clone(&tier).run_moves());
         tasks.spawn(tier.run_loads());
         let replenish_planner =
             ReplenishPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));

@@ -75,6 +75,7 @@ impl StatusReporter {
                     host: labels(info.node).host,
                     zone: labels(info.node).zone,
                     journal: self.liveness.journal(NodeId(info.node)),
+                    disk: self.liveness.cache_disks.of(NodeId(info.node)),
                     missing_disk: self.liveness.missing_disks.of(NodeId(info.node), now),
                     duplicates: self.liveness.duplicates.of(NodeId(info.node), now),
                 }

@@ -62,7 +62,7 @@ impl LoadQueue {
     }
 
     /// Requests the loads, which may start until `wanted_until`.
-    pub(super) fn request(
+    fn request(
         &self,
         demand: Demand,
         namespace: NamespaceId,

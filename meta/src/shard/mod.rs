@@ -2,6 +2,8 @@
 //!
 //! Request handlers and background tasks communicate through this state. It is lost when the process ends.
 
+pub(crate) mod disk_loads;
+pub(crate) mod disk_moves;
 pub(crate) mod drains;
 pub(crate) mod eviction;
 pub(crate) mod homes;

@@ -1,29 +1,48 @@
 //! What the requests of one shard share with the tasks of its disk tier.
 
-use super::{
-    HostedShard,
-    loads::{self, Demand, LoadQueue},
-};
+use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, loads};
 use parking_lot::Mutex;
 use quarry_meta_state::Shard;
 use quarry_wire::{
-    ids::{NamespaceId, NodeId},
+    ids::{NamespaceId, NodeId, Ordinal},
     key::Key,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
-/// A load may start for this long after its request, so that a value which came too late for it is there for the next.
-const WANTED_FOR: Duration = Duration::from_secs(5);
+/// The time from the end of a caller's wait until it has leased or pinned its values, or has asked again.
+const READ_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(crate) struct TierWork {
-    pub(crate) loads: LoadQueue,
+    pub(crate) loads: DiskLoads,
+    pub(crate) moves: DiskMoves,
+    /// The slabs that a caller will read once its other values have returned, each with the end of that wait.
+    awaited: Mutex<BTreeMap<Ordinal, Instant>>,
     /// The stop of each node for which this leader has nothing more to spill.
     spilled: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl TierWork {
+    /// Has eviction take `slabs` last while their caller waits. Otherwise a prompt's tail would displace its head.
+    pub(crate) fn await_slabs(&self, slabs: impl IntoIterator<Item = Ordinal>, until: Instant) {
+        let mut awaited = self.awaited.lock();
+        for slab in slabs {
+            let known = awaited.entry(slab).or_insert(until);
+            *known = until.max(*known);
+        }
+    }
+
+    /// The slabs that are about to be read. Forgets the others.
+    pub(crate) fn awaited_slabs(&self, now: Instant) -> BTreeSet<Ordinal> {
+        let mut awaited = self.awaited.lock();
+        awaited.retain(|_, until| now < *until + READ_DELAY);
+        awaited.keys().copied().collect()
+    }
+
     pub(crate) fn is_spilled(&self, node: NodeId, stop: u64) -> bool {
         self.spilled.lock().get(&node) == Some(&stop)
     }
@@ -53,6 +72,14 @@ impl Repeats {
     }
 }
 
+/// Where the values of some keys are.
+#[derive(Default)]
+struct Located {
+    /// The slab of each value in memory.
+    slabs: Vec<Ordinal>,
+    on_disk: Vec<Key>,
+}
+
 impl HostedShard {
     /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `patience`.
     /// Returns the number that are late if the caller will ask again, and else 0.
@@ -64,24 +91,29 @@ impl HostedShard {
         patience: Duration,
         repeats: Repeats,
     ) -> usize {
-        let in_memory =
-            |state: &Shard, keys: &[Key]| keys.iter().filter(|key| state.place_of(namespace, key).is_some()).count();
-        let found = self.hosted.read(|state| {
-            (state.values_on_disk() > 0 && !state.is_durable(namespace)).then(|| {
-                let is_on_disk =
-                    |key: &&Key| state.loadable(namespace, key).is_some_and(|(_, bytes, _)| is_wanted(bytes));
-                (in_memory(state, keys), Vec::from_iter(keys.iter().filter(is_on_disk).cloned()))
-            })
-        });
-        let Some((resident, on_disk)) = found else { return 0 };
-        let mut loaded = 0;
-        if !on_disk.is_empty() {
-            let now = Instant::now();
-            let requested = self.tier.loads.request(Demand::Read, namespace, on_disk.clone(), now + WANTED_FOR);
-            Box::pin(loads::wait(requested, now + patience)).await;
-            loaded = self.hosted.read(|state| in_memory(state, &on_disk));
+        let locate = |state: &Shard, keys: &[Key]| {
+            let is_on_disk = |key: &&Key| state.loadable(namespace, key).is_some_and(|(_, bytes, _)| is_wanted(bytes));
+            let places = keys.iter().filter_map(|key| state.place_of(namespace, key));
+            Located {
+                slabs: places.map(|place| place.grant.sequence).collect(),
+                on_disk: keys.iter().filter(is_on_disk).cloned().collect(),
+            }
+        };
+        if self.hosted.read(|state| state.values_on_disk() == 0 || state.is_durable(namespace)) {
+            return 0;
         }
-        let late = on_disk.len() - loaded;
+        let before = self.hosted.read(|state| locate(state, keys));
+        let resident = before.slabs.len();
+        let mut after = Located::default();
+        if !before.on_disk.is_empty() {
+            let now = Instant::now();
+            self.tier.await_slabs(before.slabs, now + patience);
+            let requested = self.tier.loads.request(namespace, &before.on_disk, now, patience);
+            Box::pin(loads::wait(requested, now + patience)).await;
+            after = self.hosted.read(|state| locate(state, &before.on_disk));
+        }
+        // A value that was damaged, or has been deleted meanwhile, is neither.
+        let (loaded, late) = (after.slabs.len(), after.on_disk.len());
         let [memory, disk, missed] = repeats.count(resident, loaded, late);
         self.meters(namespace).inspect(|meters| meters.found_by_tier(memory, disk, missed));
         late - missed

@@ -28,7 +28,7 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     lending::IncomingExtent,
-    shard::{Ages, Need, Pace, REACTION, Shortage, SlotRef, Victim},
+    shard::{Ages, Need, Pace, REACTION, Shortage, SlabUse, SlotRef, Victim},
 };
 use quarry_raft::Term;
 use quarry_wire::{
@@ -262,11 +262,17 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 
 /// The slabs to evict, in order.
 fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages: &mut Ages) -> Vec<Victim> {
+    let awaited = shard.tier.awaited_slabs(Instant::now());
     if need.watermarks.low == 0 {
         Vec::new()
     } else if state.has_version_9() {
         state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), ages, |slab| {
-            shard.leases.of(slab)
+            if awaited.contains(&slab) {
+                // This only ranks the slab. Its quarantine counts from its real leases.
+                SlabUse { last_used: pace.now, leased_until: Some(pace.now.after(LEASE_MAX)) }
+            } else {
+                shard.leases.of(slab)
+            }
         })
     } else {
         state.victims(need, |slab| shard.leases.of(slab).last_used)

@@ -65,6 +65,8 @@ pub enum Mutant {
     LoadResurrects,
     /// A delete is answered from a read, which does not see a value whose disk is away.
     DeleteSkipsAbsentDisk,
+    /// The disk tier writes values again without the credit of new ones.
+    UnboundedRewrites,
 }
 
 impl Mutant {
@@ -90,7 +92,8 @@ impl Mutant {
             | Self::UncheckedPayload
             | Self::RepeatedPositions
             | Self::LoadResurrects
-            | Self::DeleteSkipsAbsentDisk => Scenario::Rings,
+            | Self::DeleteSkipsAbsentDisk
+            | Self::UnboundedRewrites => Scenario::Rings,
             _ => Scenario::Journals,
         }
     }

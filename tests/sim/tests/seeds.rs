@@ -182,7 +182,7 @@ fn the_same_seed_is_the_same_history_of_the_objects() {
 fn the_disk_tier_gives_misses_and_never_wrong_or_deleted_values() {
     let faults = ["kill", "declared dead", "power cut", "flipped bits", "old image", "new disk", "full file system"];
     let results = ["failed disk", "unusable disk", "damaged record", "overwritten record", "overtaken load", "load"];
-    let mut missing = [&faults[..], &results, &["verified read"]].concat();
+    let mut missing = [&faults[..], &results, &["verified read", "failed write", "rewrite", "move"]].concat();
     for seed in 0..40 {
         let report = run_without_violations(Scenario::Rings, seed);
         missing.retain(|event| !report.coverage.contains_key(*event));
@@ -213,6 +213,7 @@ fn each_missing_guard_of_the_disk_tier_is_found() {
     assert_detected(Mutant::RepeatedPositions, MUTANT_SEEDS, "Recorded values survive");
     assert_detected(Mutant::LoadResurrects, MUTANT_SEEDS, "Deleted stays deleted");
     assert_detected(Mutant::DeleteSkipsAbsentDisk, MUTANT_SEEDS, "Deleted stays deleted");
+    assert_detected(Mutant::UnboundedRewrites, MUTANT_SEEDS, "Writes are bounded");
 }
 
 /// Asserts that at least one seed detects the mutant by the `named` invariant. A code change can alter which seeds do,

@@ -47,11 +47,20 @@ impl Durability {
     /// # Errors
     /// [`CallError`].
     pub async fn drain_progress(&self, shard: u32, node: u64) -> Result<Option<v1::DrainProgressReply>, CallError> {
-        let call = rpc::drain_progress(&v1::DrainProgressRequest { shard, node });
+        let call = rpc::drain_progress(&v1::DrainProgressRequest { shard, node, move_disk: false });
         match self.call(shard, call.if_unknown(lacks_call)).await {
             Err(error) if error.refusal() == Some(&lacks_call()) => Ok(None),
             result => result.map(Some),
         }
+    }
+
+    /// Has `shard` go on moving values off the disk tier of `node`. Returns `None` before state version 11.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn move_disk(&self, shard: u32, node: u64) -> Result<Option<v1::DiskMove>, CallError> {
+        let call = rpc::drain_progress(&v1::DrainProgressRequest { shard, node, move_disk: true });
+        Ok(self.call(shard, call).await?.disk_move)
     }
 
     /// Admits a data node that waits for its disk, or reports how far that has got.

@@ -6,6 +6,7 @@
 pub mod backups;
 mod bootstrap;
 mod call;
+pub mod disk_tier;
 pub mod durability;
 pub mod durable;
 pub mod encryption;

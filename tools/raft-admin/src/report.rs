@@ -2,7 +2,7 @@
 
 use comfy_table::Table;
 use quarry_admin as admin;
-use quarry_admin::{CallError, durable, durable::DurableShard};
+use quarry_admin::{CallError, disk_tier, durable, durable::DurableShard};
 use quarry_proto::v1;
 pub(crate) use quarry_tools_common::output::table;
 use quarry_tools_common::stderr;
@@ -77,6 +77,7 @@ fn of_data_node(it: &v1::DataNodeStatus) -> Value {
         "host": it.host,
         "zone": it.zone,
         "journal": it.journal.as_ref().map(durable::journal_json),
+        "disk_tier": it.disk.as_ref().map(disk_tier::json),
         "regions": it.regions.iter().map(region).collect::<Value>(),
     })
 }
@@ -172,7 +173,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         .iter()
         .find(|reply| Some(reply.node) == directory_leader.map(|node| node.0))
         .or_else(|| replies.first());
-    let mut data = table(&["data node", "address", "alive", "silent", "regions", "journal"]);
+    let mut data = table(&["data node", "address", "alive", "silent", "regions", "journal", "disk tier"]);
     for it in seen.into_iter().flat_map(|reply| &reply.data_nodes) {
         data.add_row(vec![
             it.node.to_string(),
@@ -181,6 +182,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
             format!("{} ms", it.silent_ms),
             it.regions.len().to_string(),
             it.journal.as_ref().map(durable::journal_text).unwrap_or_default(),
+            it.disk.as_ref().map(disk_tier::text).unwrap_or_default(),
         ]);
     }
     let mut space = table(&[

@@ -75,6 +75,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Fabric/DescribeFabric", &[Reader, Writer, Admin]),
     ("/quarry.v1.Tier/SpillCopies", &[Meta]),
     ("/quarry.v1.Tier/LoadCopies", &[Meta]),
+    ("/quarry.v1.Tier/FetchToDisk", &[Meta]),
+    ("/quarry.v1.Tier/ReadDisk", &[DataNode]),
     ("/quarry.v1.Replenish/FetchCopies", &[Meta]),
     ("/quarry.v1.Replenish/ReadRanges", &[DataNode]),
     ("/quarry.v1.Objects/CreateObjectNamespace", &[Admin]),

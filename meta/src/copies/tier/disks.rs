@@ -2,17 +2,26 @@
 
 use super::TierJobs;
 use crate::replica::hosted::PROPOSAL_TIMEOUT;
-use quarry_meta_state::shard::{
-    ShardCommand,
-    tier::{DiskReport, SpillTarget, SpillTargets},
+use quarry_meta_state::{
+    Directory,
+    directory::Standing,
+    shard::{
+        ShardCommand,
+        tier::{DiskReport, SpillTarget, SpillTargets},
+    },
 };
 use quarry_proto::v1::{self, disk_status::State};
-use quarry_wire::{certificate::Role, ids::NodeId};
+use quarry_wire::{
+    certificate::Role,
+    ids::{NamespaceId, NodeId},
+};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// On a smaller disk than this many times the memory, writing values again would push out those that are still needed.
 const REFRESH_FACTOR: u64 = 4;
+/// A value is about to be overwritten once it lies in the oldest 1/N of its ring. That is at least two segments.
+const STALE_DIVISOR: u64 = 4;
 
 pub(super) type Statuses = BTreeMap<NodeId, v1::DiskStatus>;
 
@@ -24,8 +33,10 @@ impl TierJobs {
             shard.hosted.read(|state| state.nodes_with_disks().chain(statuses.keys().copied()).collect());
         for node in nodes {
             // What a revoked node has attested is not trusted, on its disk as little as in its memory.
-            let is_void = |it: &quarry_meta_state::Directory| {
-                it.is_retired(node) || it.was_certified(node, Role::DataNode) && !it.is_certified(node, Role::DataNode)
+            let is_void = |it: &Directory| {
+                it.is_retired(node)
+                    || it.node(node).is_some_and(|known| known.standing == Standing::Decommissioned)
+                    || it.was_certified(node, Role::DataNode) && !it.is_certified(node, Role::DataNode)
             };
             let is_gone = self.liveness.cache_disks.has_none(node) || self.groups.directory.read(is_void);
             let update = shard.hosted.read(|state| {
@@ -57,19 +68,25 @@ impl TierJobs {
             let is_known =
                 self.shard().hosted.read(|it| it.is_disk_usable(*node) && it.disk_of(*node) == Some(status.id));
             let is_stopping = status.stop != 0;
-            if !is_known || !is_working(status) || silent.contains(node) || status.is_resting && !is_stopping {
+            if !is_known || !is_working(status) || silent.contains(node) {
                 return None;
             }
+            let mut exhausted = BTreeSet::new();
+            if status.is_resting && !is_stopping {
+                exhausted.extend(status.shares.as_ref()?.exhausted.iter().copied().map(NamespaceId));
+            }
+            let fresh_bytes = status.size_bytes - status.size_bytes / STALE_DIVISOR;
             let memory_bytes: u64 =
                 self.groups.directory.read(|it| it.regions_of(*node).map(|region| region.state.bytes).sum());
             let is_refreshed = status.size_bytes / REFRESH_FACTOR >= memory_bytes && !is_stopping;
             Some((
                 *node,
                 SpillTarget {
-                    stale_before: if is_refreshed { status.head.saturating_sub(status.size_bytes / 2) } else { 0 },
+                    stale_before: if is_refreshed { status.head.saturating_sub(fresh_bytes) } else { 0 },
                     frame_bytes_max: status.frame_bytes_max,
                     memory_only: status.memory_only.iter().cloned().collect(),
                     is_stopping,
+                    exhausted,
                 },
             ))
         };
@@ -77,6 +94,6 @@ impl TierJobs {
     }
 }
 
-fn is_working(status: &v1::DiskStatus) -> bool {
+pub(super) fn is_working(status: &v1::DiskStatus) -> bool {
     matches!(status.state(), State::Working | State::Full)
 }

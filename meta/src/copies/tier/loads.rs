@@ -2,6 +2,8 @@
 //!
 //! The task grants one slab at a time, so that its plans do not overlap, and each node fills several at once. Unlike a
 //! durable value, a value on disk has no other way to its reader, so its load waits for eviction to make room.
+//!
+//! A node that cannot start the loads of one kind of [`Caller`] is overloaded, and sheds those of the less urgent kinds.
 
 use super::{TierJobs, frame};
 use crate::{
@@ -12,11 +14,15 @@ use crate::{
     },
     lending,
     replica::hosted::PROPOSAL_TIMEOUT,
+    shard::disk_loads::{Batch, Caller},
 };
-use quarry_meta_state::shard::{
-    CommitEntry, ShardCommand, Shortage,
-    durable::LoadLimits,
-    tier::{PlannedDiskLoad, TierCommand},
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        CommitEntry, ShardCommand, Shortage,
+        durable::LoadLimits,
+        tier::{PlannedDiskLoad, TierCommand},
+    },
 };
 use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
@@ -35,8 +41,6 @@ use tokio::{
 };
 
 const JOBS_PER_NODE_MAX: usize = 4;
-/// Maximum keys per plan. Looking them up blocks applies.
-const CANDIDATES_MAX: usize = 512;
 /// A round ends after this many batches have found no room.
 const BLOCKED_MAX: usize = 8;
 /// How soon values that have found no room are planned again.
@@ -70,27 +74,45 @@ impl TierJobs {
     pub(crate) async fn run_loads(self: Arc<Self>) {
         let queue = &self.shard().tier.loads;
         let mut loads = Loads::default();
-        let mut waiting: Vec<(NamespaceId, Vec<Key>)> = Vec::new();
+        let mut has_waiting = false;
         loop {
             tokio::select! {
-                batches = queue.take() => for ((_, namespace), keys) in batches {
-                    waiting.extend(keys.chunks(CANDIDATES_MAX).map(|keys| (namespace, keys.to_vec())));
-                },
+                () = queue.requested() => {}
                 Some(Ok(ended)) = loads.jobs.join_next() => loads.end(ended),
-                () = sleep(ROOM_PAUSE), if !waiting.is_empty() => {}
+                () = sleep(ROOM_PAUSE), if has_waiting => {}
             }
-            let mut blocked = 0;
-            for (namespace, keys) in &mut waiting {
-                queue.finish_unwanted(*namespace, keys, Instant::now());
-                if blocked < BLOCKED_MAX
-                    && let Err(refusal) = self.start_loads(&mut loads, *namespace, keys).await
-                {
-                    tracing::debug!(shard = self.shard().id.0, %refusal, "load from disk not started");
-                    queue.finish(*namespace, keys.drain(..));
-                }
-                blocked += usize::from(!keys.is_empty());
+            let batches = queue.waiting(Instant::now());
+            has_waiting = !batches.is_empty();
+            self.serve(&mut loads, batches).await;
+        }
+    }
+
+    /// Starts or sheds what it can of `batches`, which begin with the most urgent.
+    async fn serve(self: &Arc<Self>, loads: &mut Loads, batches: Vec<Batch>) {
+        let shard = self.shard();
+        // The most urgent caller that waits for each node.
+        let mut overloaded: BTreeMap<NodeId, Caller> = BTreeMap::new();
+        let mut blocked = 0;
+        for Batch { caller, namespace, mut keys } in batches {
+            let node_of = |state: &Shard, key: &Key| state.loadable(namespace, key).map(|(node, ..)| node);
+            let is_shed = |node| overloaded.get(&node).is_some_and(|first| *first < caller);
+            if overloaded.values().any(|first| *first < caller) {
+                let shed = shard
+                    .hosted
+                    .read(|state| keys.extract_if(.., |key| node_of(state, key).is_some_and(is_shed)).collect());
+                shard.tier.loads.shed(namespace, shed, caller, Instant::now());
             }
-            waiting.retain(|(_, keys)| !keys.is_empty());
+            if blocked == BLOCKED_MAX {
+                continue;
+            }
+            if let Err(refusal) = self.start_loads(loads, namespace, &mut keys).await {
+                tracing::debug!(shard = shard.id.0, %refusal, "load from disk not started");
+                shard.tier.loads.finish(namespace, keys.drain(..));
+            }
+            blocked += usize::from(!keys.is_empty());
+            for node in shard.hosted.read(|state| Vec::from_iter(keys.iter().filter_map(|key| node_of(state, key)))) {
+                overloaded.entry(node).or_insert(caller);
+            }
         }
     }
 
@@ -104,12 +126,11 @@ impl TierJobs {
         let shard = self.shard();
         let mut failing = self.liveness.unusable_nodes(&self.groups.directory, &[]);
         failing.extend(loads.pauses.paused(Instant::now()));
-        let is_hopeless = |state: &quarry_meta_state::Shard, key: &Key| {
-            state.loadable(namespace, key).is_none_or(|(node, ..)| failing.contains(&node))
-        };
-        let hopeless: Vec<Key> =
-            shard.hosted.read(|state| keys.extract_if(.., |key| is_hopeless(state, key)).collect());
-        shard.tier.loads.finish(namespace, hopeless);
+        let is_unloadable =
+            |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|(node, ..)| failing.contains(&node));
+        let unloadable: Vec<Key> =
+            shard.hosted.read(|state| keys.extract_if(.., |key| is_unloadable(state, key)).collect());
+        shard.tier.loads.finish(namespace, unloadable);
         while !keys.is_empty() {
             while let Some(Ok(ended)) = loads.jobs.try_join_next() {
                 loads.end(ended);
@@ -122,6 +143,9 @@ impl TierJobs {
             let Ok(job) = proposed.await? else { break };
             let taken: BTreeSet<&Key> = plan.entries.iter().map(|entry| &entry.key).collect();
             keys.retain(|key| !taken.contains(key));
+            if let Some(gone_at) = shard.tier.loads.start(namespace, taken) {
+                shard.tier.await_slabs([job.grant.id.sequence], gone_at);
+            }
             *loads.running.entry(job.grant.holders[0].region.node).or_default() += 1;
             loads.jobs.spawn(Arc::clone(self).load(job, plan));
         }

@@ -1,11 +1,13 @@
 //! The leader's jobs for the disk tier of one shard.
 //!
-//! `disks` has the shard follow what the nodes report. `spills` writes values to disk in the order of `backlog`, and
-//! `loads` brings them back. Eviction and puts never wait for any of them, so a bad disk costs only hits.
+//! `disks` has the shard follow what the nodes report. `spills` writes values to disk, `loads` brings them back, and
+//! `moves` empties the disk of a retiring node.
+//!
+//! Eviction and puts never wait for any of them, so a bad disk costs only hits.
 
-mod backlog;
 mod disks;
 mod loads;
+mod moves;
 mod spills;
 
 use crate::{
@@ -18,6 +20,9 @@ use bytes::Bytes;
 use quarry_proto::v1;
 use quarry_wire::frame::FrameHeader;
 use std::sync::Arc;
+
+/// The position that a data node returns for a frame that it has not written.
+const NOT_WRITTEN: u64 = u64::MAX;
 
 pub(crate) struct TierJobs {
     config: Arc<MetaConfig>,

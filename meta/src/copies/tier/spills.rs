@@ -1,11 +1,6 @@
 //! Has data nodes write slabs to their disks, one job per node at a time, and records what they have written.
 
-use super::{
-    TierJobs,
-    backlog::{Backlog, Job},
-    disks::Statuses,
-    frame,
-};
+use super::{NOT_WRITTEN, TierJobs, disks::Statuses, frame};
 use crate::{
     copies::{job::JOB_TIMEOUT, pauses::NodePauses},
     metrics,
@@ -15,7 +10,7 @@ use quarry_meta_state::{
     Shard,
     shard::{
         ShardCommand,
-        tier::{SpillTargets, SpilledFrame, TierCommand},
+        tier::{Backlog, SpillJob, SpillTargets, SpilledFrame, TierCommand},
     },
 };
 use quarry_proto::{rpc, v1};
@@ -30,15 +25,15 @@ use tokio::{
 /// The pause between two rounds while there are disks, and while there are none.
 const PAUSE: Duration = Duration::from_millis(25);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
-/// Only a slab that was used this recently is written again. Otherwise a disk smaller than the memory would never rest.
+/// Only a slab that was used this recently is written again.
 const IN_USE: Duration = Duration::from_secs(60);
 
 /// What the task knows in one term.
 #[derive(Default)]
 struct Spills {
     backlog: Backlog,
-    /// Each job returns its node, and whether it has succeeded.
-    jobs: JoinSet<(NodeId, bool)>,
+    /// Each job returns its node, and the written frames unless it has failed.
+    jobs: JoinSet<(NodeId, Option<Vec<SpilledFrame>>)>,
     busy: BTreeSet<NodeId>,
     pauses: NodePauses,
 }
@@ -87,7 +82,7 @@ impl TierJobs {
             used > shard.leases.inherited().last_used && used.after(IN_USE) > log_now
         };
         let rooms = shard.hosted.read(|state| {
-            backlog.follow(state, &targets, now, in_use);
+            backlog.follow(state, &targets, log_now, in_use);
             state.room()
         });
         for (node, status) in statuses.iter().filter(|(node, _)| !busy.contains(node)).collect::<Vec<_>>() {
@@ -95,10 +90,11 @@ impl TierJobs {
                 self.queue_hottest(backlog, &targets, *node, status.size_bytes);
             }
             let memory_bytes = rooms.get(node).map_or(0, |room| room.lent);
-            let job = shard.hosted.read(|state| backlog.take(state, &targets, *node, memory_bytes, now));
+            let job = shard.hosted.read(|state| backlog.take(state, &targets, *node, memory_bytes, log_now));
             if !job.is_empty() {
                 busy.insert(*node);
-                jobs.spawn(Arc::clone(self).spill(*node, job));
+                let (this, node) = (Arc::clone(self), *node);
+                jobs.spawn(async move { (node, this.spill(node, job).await) });
             } else if status.stop != 0 && backlog.is_empty(*node) {
                 shard.tier.record_spilled(*node, status.stop);
             }
@@ -113,7 +109,8 @@ impl TierJobs {
         backlog.stop(&state, targets, node, &order, size_bytes / 4 * 3 / u64::from(self.groups.shard_count()));
     }
 
-    async fn spill(self: Arc<Self>, node: NodeId, job: Job) -> (NodeId, bool) {
+    /// Returns the frames that are written and recorded, or `None` after a failure.
+    async fn spill(&self, node: NodeId, job: SpillJob) -> Option<Vec<SpilledFrame>> {
         let source =
             |it: &SpilledFrame| v1::MovedCopy { region: it.region.0, offset: it.offset.0, ..frame(&it.header) };
         let slab = |(_, frames): &(_, Vec<SpilledFrame>)| v1::SpilledSlab {
@@ -125,23 +122,32 @@ impl TierJobs {
             Ok(reply) => reply,
             Err(why) => {
                 tracing::debug!(%node, %why, "values not written to disk");
-                return (node, false);
+                return None;
             }
         };
         let mut positions = reply.positions.into_iter();
-        let slabs = job.into_iter().map(|(grant, frames)| {
-            let placed = frames.into_iter().map(|frame| frame.slot).zip(positions.by_ref());
-            (grant, placed.filter(|(_, position)| *position != u64::MAX).collect())
-        });
-        let command = ShardCommand::Tier(TierCommand::Spilled { node, disk: reply.disk, slabs: slabs.collect() });
-        (node, self.shard().hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.is_ok())
+        let (mut slabs, mut written) = (Vec::new(), Vec::new());
+        for (grant, frames) in job {
+            let mut placed = Vec::new();
+            for (frame, position) in frames.into_iter().zip(&mut positions).filter(|(_, at)| *at != NOT_WRITTEN) {
+                placed.push((frame.slot, position));
+                written.push(frame);
+            }
+            slabs.push((grant, placed));
+        }
+        if !written.is_empty() {
+            let command = ShardCommand::Tier(TierCommand::Spilled { node, disk: reply.disk, slabs });
+            self.shard().hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.ok()?;
+        }
+        Some(written)
     }
 }
 
 impl Spills {
-    fn end(&mut self, (node, has_succeeded): (NodeId, bool)) {
+    fn end(&mut self, (node, written): (NodeId, Option<Vec<SpilledFrame>>)) {
         self.busy.remove(&node);
-        if has_succeeded {
+        if let Some(written) = written {
+            self.backlog.record_written(node, &written);
             self.pauses.record_success(node);
         } else {
             self.pauses.record_failure(node, Instant::now());

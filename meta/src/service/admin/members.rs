@@ -321,11 +321,14 @@ pub(crate) async fn set_standing(
     }
     let mut copies = 0;
     let mut last_copies = 0;
+    let mut disk_values = 0;
     for shard in groups.shards.iter() {
-        let (all, last) = shard.hosted.frozen().copies_on(node);
+        let state = shard.hosted.frozen();
+        let (all, last) = state.copies_on(node);
+        disk_values += state.only_on_disk(node);
         (copies, last_copies) = (copies + all, last_copies + last);
     }
-    let reply = v1::SetStandingReply { copies, last_copies };
+    let reply = v1::SetStandingReply { copies, last_copies, disk_values };
     if request.look_only {
         return Ok(reply);
     }
@@ -337,6 +340,10 @@ pub(crate) async fn set_standing(
     }
     if is_guarded && last_copies > 0 {
         let why = format!("{last_copies} values have their last copy on {node}: drain it and wait, or force it");
+        return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
+    }
+    if is_guarded && disk_values > 0 {
+        let why = format!("{disk_values} values are only on the disk of {node}: move them, or force it");
         return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
     }
     let standing = match request.standing() {

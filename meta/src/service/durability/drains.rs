@@ -2,8 +2,9 @@
 
 use crate::{
     calls::refusals, datanodes::liveness::NodeLiveness, groups::Groups, service::control::probe::at_one_index,
+    shard::disk_moves::Obstacle,
 };
-use quarry_meta_state::{Directory, Shard};
+use quarry_meta_state::{Directory, Shard, shard::tier::DiskUsage};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NodeId, RegionId, RegionIndex, ShardId},
@@ -29,6 +30,10 @@ pub(super) async fn progress(
     let region = state.region(RegionId { node, index: RegionIndex(0) });
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
+    let mut disk_move = None;
+    if request.move_disk && state.has_version_11() {
+        disk_move = Some(describe_move(state.disk_usage(node), shard.tier.moves.request(node)));
+    }
     let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;
     let remaining = remaining.map_err(|_| refusals::not_ready("the node is stopping", refusals::RETRY))?;
     let tally = shard.drains.of(term, node);
@@ -49,5 +54,15 @@ pub(super) async fn progress(
         moved_bytes: tally.moved_bytes,
         dropped: tally.dropped,
         evicted: tally.evicted,
+        disk_move,
     })
+}
+
+fn describe_move(DiskUsage { values, bytes }: DiskUsage, obstacle: Option<Obstacle>) -> v1::DiskMove {
+    let moving = v1::DiskMove { left: Some(v1::DiskUsage { values, bytes }), ..Default::default() };
+    match obstacle {
+        Some(Obstacle::WriteLimit) => v1::DiskMove { limited: true, ..moving },
+        Some(Obstacle::Fault(blocked)) => v1::DiskMove { blocked, ..moving },
+        None => moving,
+    }
 }

@@ -286,6 +286,8 @@ fn heartbeat(
     let stop = request.disk.as_ref().map_or(0, |disk| disk.stop);
     let is_spilled = |shard: &&crate::shard::HostedShard| stop != 0 && shard.tier.is_spilled(node, stop);
     let spilled = groups.shards.iter().filter(is_spilled).map(|shard| shard.id.0).collect();
+    // One meta node reports this, so that the figure does not alternate with those of lagging replicas.
+    let reports_usage = request.disk.is_some() && groups.directory.leads().is_ok();
     if counts {
         liveness.cache_disks.record(node, request.disk);
         liveness.record_heartbeat(node, Instant::now());
@@ -301,7 +303,18 @@ fn heartbeat(
         shards: groups.shard_count(),
         report_to,
         spilled,
+        disk_usage: reports_usage.then(|| disk_usage(groups, node)),
     })
+}
+
+/// What all shards have recorded on the disk of `node`.
+fn disk_usage(groups: &Groups, node: NodeId) -> v1::DiskUsage {
+    let mut total = v1::DiskUsage::default();
+    for usage in groups.shards.iter().map(|shard| shard.hosted.read(|state| state.disk_usage(node))) {
+        total.values += usage.values;
+        total.bytes += usage.bytes;
+    }
+    total
 }
 
 /// Validates the incarnations that `node` reports of its regions.

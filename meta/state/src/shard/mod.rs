@@ -269,7 +269,7 @@ impl snapshot::Stored for Shard {
     type Objects = Objects;
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
     type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
-    type Version11 = objects::StoredKeeps;
+    type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -303,10 +303,13 @@ impl snapshot::Stored for Shard {
     }
 
     fn extension_11(&self) -> Option<Self::Version11> {
-        self.has_version_11.then(|| self.objects.stored_keeps())
+        self.has_version_11.then(|| (self.objects.stored_keeps(), self.overwritten_slabs()))
     }
 
-    fn extended_11(self, keeps: Self::Version11) -> Self {
+    fn extended_11(mut self, (keeps, overwritten): Self::Version11) -> Self {
+        for slab in overwritten {
+            self.mark_overwritten(slab);
+        }
         Self { objects: self.objects.with_keeps(keeps), has_version_11: true, ..self }
     }
 }

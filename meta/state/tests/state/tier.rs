@@ -7,7 +7,7 @@ use quarry_meta_state::{
     shard::{
         ColdCommand, ColdVictim, CommitEntry, CommitRefusal, Committed, Mode, ShardCommand,
         durable::LoadLimits,
-        tier::{DiskReport, SpillTarget, SpillTargets, TierCommand},
+        tier::{Backlog, DiskReport, SpillTarget, SpillTargets, TierCommand, Writing},
     },
 };
 use quarry_wire::{
@@ -58,7 +58,7 @@ impl Tiered {
     /// The command that follows once the node has written the slab.
     fn spill(&mut self, grant: &Grant) -> TierCommand {
         let targets = SpillTargets::from([(NODE, SpillTarget { frame_bytes_max: 1 << 20, ..Default::default() })]);
-        let slots = self.bench.shard.frames_to_spill(grant.id, NODE, &targets).map(|frame| frame.slot);
+        let slots = self.bench.shard.frames_to_spill(grant.id, NODE, &targets, Writing::First).map(|frame| frame.slot);
         let frames: Vec<(SlotIndex, u64)> = slots.zip(self.head..).collect();
         self.head += frames.len() as u64;
         TierCommand::Spilled { node: NODE, disk: self.disk.id.unwrap(), slabs: vec![(grant.id, frames)] }
@@ -82,6 +82,24 @@ impl Tiered {
             LoadLimits { avoid: BTreeSet::new(), draining_extents: BTreeSet::new(), reserve: 0, reserve_max: 0 };
         let mut plan = self.bench.shard.plan_disk_load(META, LogTime(self.bench.at), SPACE, &[key(name)], &limits)?;
         Some((self.bench.try_grant(plan.command).unwrap(), plan.entries.remove(0)))
+    }
+
+    /// Runs a round of the leader, on a ring of `ring` frames whose newest `fresh` need no rewrite. Returns the writes.
+    fn write_due(&mut self, backlog: &mut Backlog, ring: u64, fresh: u64) -> u64 {
+        let stale_before = self.head.saturating_sub(fresh);
+        let targets =
+            SpillTargets::from([(NODE, SpillTarget { stale_before, frame_bytes_max: 1 << 20, ..Default::default() })]);
+        let (now, before) = (LogTime(self.bench.at), self.head);
+        backlog.follow(&self.bench.shard, &targets, now, |_| true);
+        for (grant, frames) in backlog.take(&self.bench.shard, &targets, NODE, 0, now) {
+            let placed = frames.iter().map(|frame| frame.slot).zip(self.head..).collect();
+            self.apply(TierCommand::Spilled { node: NODE, disk: 1, slabs: vec![(grant, placed)] });
+            self.head += frames.len() as u64;
+            backlog.record_written(NODE, &frames);
+        }
+        self.disk.tail = self.head.saturating_sub(ring);
+        self.report();
+        self.head - before
     }
 
     fn restart(&mut self) {
@@ -147,8 +165,70 @@ fn the_marker_of_a_cleared_group_outlasts_memory_and_disk() {
     assert_eq!(it.bench.current(&marker), None);
 }
 
+#[test]
+fn a_value_in_use_outlasts_many_laps_of_new_values() {
+    let (mut it, mut backlog) = (Tiered::new(), Backlog::default());
+    let hot = it.put("hot-0");
+    for number in 10..50 {
+        let cold = it.put(&format!("cold{number}"));
+        it.write_due(&mut backlog, 8, 6);
+        it.evict(&cold);
+    }
+    it.evict(&hot);
+    assert_eq!((it.bench.current("hot-0"), it.bench.current("cold10")), (Some(version(1)), None));
+}
+
+#[test]
+fn a_move_to_another_disk_brings_no_deleted_or_replaced_value_back() {
+    let (mut it, other) = (Tiered::new(), NodeId(2));
+    ["deleted", "replaced", "kept"].into_iter().for_each(|name| it.put_on_disk(name));
+    it.bench.apply_feed(vec![region_change(2, 1, true)]);
+    it.apply(TierCommand::Disk(DiskReport { node: other, id: Some(7), tail: 0, is_online: true }));
+    let mut targets = SpillTargets::from([(other, SpillTarget { frame_bytes_max: 1 << 20, ..Default::default() })]);
+    let batch = it.bench.shard.plan_disk_move(NODE, u64::MAX, &targets).unwrap();
+    assert_eq!((batch.frames.len(), it.bench.shard.only_on_disk(NODE)), (3, 3));
+    it.bench.delete("deleted").unwrap();
+    it.put_on_disk("replaced");
+    let positions = batch.frames.iter().map(|frame| frame.position).zip(100..).collect();
+    it.apply(TierCommand::Moved { disks: batch.disks.unwrap(), positions });
+    let holder = |name| it.bench.shard.loadable(SPACE, &key(name)).map(|(node, ..)| node);
+    assert_eq!(["deleted", "replaced", "kept"].map(holder), [None, Some(NODE), Some(other)]);
+
+    targets.get_mut(&other).unwrap().memory_only.insert("blocks".to_owned());
+    assert_eq!(it.bench.shard.plan_disk_move(NODE, u64::MAX, &targets).unwrap().disks, None);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
+
+    #[test]
+    fn writes_need_new_values_and_are_at_most_twice_those(
+        (ring, fresh, memory) in (1..16_u64, 0..16_u64, 1..16_usize),
+        steps in vec((0..8_u8, any::<u64>()), 0..50),
+    ) {
+        let (mut it, mut backlog) = (Tiered::new(), Backlog::default());
+        it.bench.apply(ShardCommand::EnableVersion11);
+        let (mut new, mut slabs) = (0, Vec::new());
+        for (step, pick) in steps {
+            let is_put = step < 3;
+            if is_put {
+                slabs.push(it.put(&format!("{new:02}")));
+                new += 1;
+            } else if step == 3 {
+                // A new leader has only the replicated state.
+                backlog = Backlog::default();
+                it.bench.shard = Shard::decode(&it.bench.shard.encode()).unwrap();
+            } else if let Some((grant, loaded)) = it.begin_load(&format!("{:02}", pick % (new + 1))) {
+                it.bench.commit(&grant, loaded).unwrap();
+                slabs.push(grant);
+            }
+            prop_assert_eq!(it.write_due(&mut backlog, ring, fresh) > 0, is_put);
+            prop_assert!(it.head <= 2 * new);
+            if slabs.len() > memory {
+                it.evict(&slabs.remove(0));
+            }
+        }
+    }
 
     /// Spills and loads end in any order, long after they began.
     #[test]

@@ -12,10 +12,13 @@ use quarry_wire::ids::RegionIndex;
 use std::{io::ErrorKind, time::Duration};
 use tokio::time::{Instant, sleep};
 
+/// The first kinds of fault damage no record.
+const HARMLESS_KINDS: u64 = 4;
+
 /// Injects faults until `end`, and leaves the nodes running.
 pub(super) async fn inject_faults(cluster: &Cluster, end: Instant) {
     // Damage excuses the loss of a record, so some seeds have none.
-    let kinds = if sim::chance(250) { 4 } else { 16 };
+    let kinds = if sim::chance(250) { HARMLESS_KINDS } else { 16 };
     let pause = || sleep(sim::between(Duration::ZERO, Duration::from_millis(1_200)));
     while Instant::now() < end && cluster.is_running() {
         let node = &cluster.nodes[usize::from(sim::chance(500))];
@@ -30,6 +33,9 @@ pub(super) async fn inject_faults(cluster: &Cluster, end: Instant) {
 }
 
 async fn inject(cluster: &Cluster, node: &DataNode, kind: u64) {
+    if kind >= HARMLESS_KINDS {
+        cluster.wear.borrow_mut().record_fault();
+    }
     match kind {
         0 => {
             node.event("kill");

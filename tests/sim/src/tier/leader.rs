@@ -13,7 +13,9 @@ use quarry_meta_state::{
     shard::{
         CommitEntry, CommitRefusal, Committed, Publish, ShardCommand, ShardOutcome,
         durable::LoadLimits,
-        tier::{PlannedDiskLoad, SpillTarget, SpillTargets, SpilledFrame, TierCommand},
+        tier::{
+            Backlog, DiskMove, PlannedDiskLoad, SpillJob, SpillTarget, SpillTargets, SpilledFrame, TierCommand, Writing,
+        },
     },
 };
 use quarry_raft::sim;
@@ -23,7 +25,7 @@ use quarry_wire::{
     key::Key,
     units::SlotCount,
 };
-use std::{collections::BTreeSet, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, iter, rc::Rc, time::Duration};
 use tokio::{
     task::spawn_local,
     time::{Instant, sleep},
@@ -32,15 +34,26 @@ use tokio::{
 /// Follows the disks, spills and evicts, until the stop flag is set.
 pub(super) async fn run(cluster: Rc<Cluster>, shard: ShardId) {
     let mut client = Client::internal(&cluster.world);
+    let spills = Rc::new(RefCell::new(Spills::default()));
     while cluster.is_running() {
         sleep(sim::between(Duration::from_millis(20), Duration::from_millis(200))).await;
         let mut targets = SpillTargets::new();
         for node in &cluster.nodes {
             targets.extend(follow_disk(&cluster, &mut client, shard, node).await.map(|target| (node.id, target)));
         }
-        let Some((jobs, victims)) = cluster.world.read_leader(shard, |state| plan(state, &targets)) else { continue };
-        for job in jobs {
-            spawn_local(spill(Rc::clone(&cluster), job));
+        let plan = |state: &Shard| {
+            (spills.borrow_mut().plan(state, &targets, cluster.world.mutant()), victims(state, &targets))
+        };
+        let Some((jobs, victims)) = cluster.world.read_leader(shard, plan) else { continue };
+        for (node, job) in jobs {
+            let (cluster, spills) = (Rc::clone(&cluster), Rc::clone(&spills));
+            spawn_local(async move {
+                let written = spill(&cluster, shard, node, job).await.unwrap_or_default();
+                spills.borrow_mut().end(node, &written);
+            });
+        }
+        if sim::chance(10) {
+            spawn_local(move_values(Rc::clone(&cluster), shard, targets));
         }
         if !victims.is_empty() {
             client.propose(shard, ShardCommand::Evict { victims }).await;
@@ -57,40 +70,107 @@ async fn follow_disk(cluster: &Cluster, client: &mut Client, shard: ShardId, nod
     {
         client.propose(shard, ShardCommand::Tier(update)).await;
     }
-    let stale_before = head.saturating_sub(RING_BYTES / 2);
-    report.is_online.then(|| SpillTarget { stale_before, frame_bytes_max: RING_BYTES, ..SpillTarget::default() })
+    let stale_before = head.saturating_sub(cluster.fresh_bytes);
+    let is_known = |state: &Shard| state.is_disk_usable(node.id) && state.disk_of(node.id) == report.id;
+    (report.is_online && cluster.world.read_leader(shard, is_known)?).then(|| SpillTarget {
+        stale_before,
+        frame_bytes_max: RING_BYTES,
+        ..SpillTarget::default()
+    })
 }
 
-struct Spill {
-    node: NodeId,
-    grant: GrantId,
-    frames: Vec<SpilledFrame>,
+#[derive(Default)]
+struct Spills {
+    backlog: Backlog,
+    busy: BTreeSet<NodeId>,
 }
 
-/// Draws the slabs to write and to evict. Eviction does not wait for a spill, and sometimes overtakes it.
-fn plan(state: &Shard, targets: &SpillTargets) -> (Vec<Spill>, Vec<GrantId>) {
-    let (mut jobs, mut victims) = (Vec::new(), Vec::new());
-    for (sequence, _) in state.slabs_after(None) {
-        let unspilled = state.unspilled(sequence, targets).filter(|it| state.is_disk_usable(it.node));
-        if let Some(slab) = unspilled {
-            let frames = Vec::from_iter(state.frames_to_spill(slab.grant, slab.node, targets));
-            jobs.extend((!frames.is_empty()).then_some(Spill { node: slab.node, grant: slab.grant, frames }));
+impl Spills {
+    /// Plans one job per idle node. Every slab counts as in use and as due.
+    fn plan(&mut self, state: &Shard, targets: &SpillTargets, mutant: Option<Mutant>) -> Vec<(NodeId, SpillJob)> {
+        self.backlog.follow(state, targets, state.log_time(), |_| true);
+        let idle = targets.keys().copied().filter(|node| !self.busy.contains(node));
+        let mut jobs =
+            Vec::from_iter(idle.map(|node| (node, self.backlog.take(state, targets, node, 0, state.log_time()))));
+        if mutant == Some(Mutant::UnboundedRewrites) {
+            for (node, job) in &mut jobs {
+                for slab in state.slabs_of(*node).filter_map(|id| state.unspilled(id, targets, Writing::Again)) {
+                    job.push((slab.grant, state.frames_to_spill(slab.grant, *node, targets, Writing::Again).collect()));
+                }
+            }
         }
-        if sim::chance(if unspilled.is_some() { 50 } else { 200 }) {
+        jobs.retain(|(_, job)| !job.is_empty());
+        self.busy.extend(jobs.iter().map(|(node, _)| *node));
+        jobs
+    }
+
+    fn end(&mut self, node: NodeId, written: &[SpilledFrame]) {
+        self.busy.remove(&node);
+        self.backlog.record_written(node, written);
+    }
+}
+
+/// Draws the slabs to evict. Eviction does not wait for a spill, and sometimes overtakes it.
+fn victims(state: &Shard, targets: &SpillTargets) -> Vec<GrantId> {
+    let mut victims = Vec::new();
+    for (sequence, _) in state.slabs_after(None) {
+        if sim::chance(if state.unspilled(sequence, targets, Writing::First).is_some() { 50 } else { 200 }) {
             victims.push(GrantId { shard: state.id(), sequence });
         }
     }
-    (jobs, victims)
+    victims
 }
 
-async fn spill(cluster: Rc<Cluster>, Spill { node, grant, frames }: Spill) -> Option<()> {
+/// Returns the frames that are written and recorded.
+async fn spill(cluster: &Cluster, shard: ShardId, node: NodeId, job: SpillJob) -> Option<Vec<SpilledFrame>> {
     let holder = cluster.node(node);
     holder.transmit().await?;
+    let frames = Vec::from_iter(job.iter().flat_map(|(_, frames)| frames.clone()));
+    let grants = job.iter().flat_map(|(grant, frames)| iter::repeat_n(*grant, frames.len()));
     let (disk, positions) = holder.spill(&frames)?;
+    let (mut slabs, mut written) = (Vec::new(), Vec::new());
+    for ((grant, frame), position) in grants.zip(frames).zip(positions) {
+        let Some(position) = position else { continue };
+        slabs.push((grant, vec![(frame.slot, position)]));
+        written.push(frame);
+    }
+    let faults = cluster.wear.borrow().faults();
+    match cluster.wear.borrow_mut().count(&written) {
+        Ok(0) => {}
+        Ok(_) => holder.event("rewrite"),
+        Err(why) => cluster.world.checks.violation(why),
+    }
     holder.transmit().await?;
-    let placed = frames.iter().zip(positions).filter_map(|(frame, position)| Some((frame.slot, position?)));
-    let command = TierCommand::Spilled { node, disk, slabs: vec![(grant, placed.collect())] };
-    Client::internal(&cluster.world).propose(grant.shard, ShardCommand::Tier(command)).await.map(drop)
+    let is_known = cluster.world.read_leader(shard, |state| state.disk_of(node)) == Some(Some(disk));
+    let command = TierCommand::Spilled { node, disk, slabs };
+    Client::internal(&cluster.world).propose(shard, ShardCommand::Tier(command)).await?;
+    if is_known {
+        cluster.wear.borrow_mut().record(&written, faults);
+    }
+    Some(written)
+}
+
+/// Moves the values of one disk to the other.
+async fn move_values(cluster: Rc<Cluster>, shard: ShardId, targets: SpillTargets) -> Option<()> {
+    let source = &cluster.nodes[usize::from(sim::chance(500))];
+    let batch = cluster.world.read_leader(shard, |state| state.plan_disk_move(source.id, u64::MAX, &targets))??;
+    let (disks, wanted) = (batch.disks?, Vec::from_iter(batch.frames.into_iter().map(|it| (it.position, it.header))));
+    let target = cluster.node(disks.target);
+    source.transmit().await?;
+    let read = source.load(disks.source_disk, &wanted)?;
+    target.transmit().await?;
+    let (old, headers): (Vec<u64>, Vec<_>) = wanted.into_iter().unzip();
+    let (target_disk, new) = target.append(&headers, |_, number, into| {
+        let Some(bytes) = &read[number] else { return false };
+        into.copy_from_slice(bytes);
+        true
+    })?;
+    target.transmit().await?;
+    let positions = old.into_iter().zip(new).filter_map(|(old, new)| Some((old, new?))).collect();
+    let command = TierCommand::Moved { disks: DiskMove { target_disk, ..disks }, positions };
+    Client::internal(&cluster.world).propose(shard, ShardCommand::Tier(command)).await?;
+    target.event("move");
+    Some(())
 }
 
 /// Loads those of `keys` that one plan covers, and drops the entries whose frames are lost.

@@ -5,9 +5,10 @@
 //! | `frames` | the bytes of each version |
 //! | `node` | a data node's memory and ring, and checks of what the ring returns |
 //! | `client` | puts, deletes and verified gets |
-//! | `leader` | the drivers of disk reports, spills, evictions and loads |
+//! | `leader` | the drivers of disk reports, spills, moves, evictions and loads |
 //! | `chaos` | faults of data nodes and their disks |
 //! | `history` | the check that no deleted or replaced value comes back |
+//! | `wear` | the check that at most two frames are written per new one |
 
 mod chaos;
 mod client;
@@ -15,6 +16,7 @@ mod frames;
 mod history;
 mod leader;
 mod node;
+mod wear;
 
 use crate::{
     chaos::FaultProfile,
@@ -28,8 +30,9 @@ use quarry_encryption::DataKey;
 use quarry_meta_state::{directory::Policy, shard::ShardCommand};
 use quarry_raft::sim;
 use quarry_wire::{grant::Class, ids::NodeId};
-use std::{rc::Rc, sync::Arc};
+use std::{cell::RefCell, rc::Rc, sync::Arc};
 use tokio::task::spawn_local;
+use wear::Wear;
 
 const CLIENTS: u8 = 3;
 const DATA_NODES: [u64; 2] = [11, 12];
@@ -39,6 +42,9 @@ struct Cluster {
     world: Rc<World>,
     log: Rc<ClientLog>,
     nodes: [DataNode; 2],
+    wear: RefCell<Wear>,
+    /// How long a copy on disk counts as fresh. With 0, only the credit of new values limits the writes.
+    fresh_bytes: u64,
 }
 
 impl Cluster {
@@ -74,13 +80,14 @@ async fn start(world: &Rc<World>, log: &Rc<ClientLog>, encrypts: bool) -> Result
     let copies = if sim::chance(500) { 1 } else { 2 };
     run::bootstrap_with(world, &DATA_NODES, Policy { least: 1, ..Policy::new(Class::Cache, copies) }).await?;
     for shard in World::shards() {
-        let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion10).await;
-        enabled.ok_or("a shard does not enter state version 10")?;
+        let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion11).await;
+        enabled.ok_or("a shard does not enter state version 11")?;
     }
     let key = encrypts.then(|| Arc::new(DataKey::generate()));
     let nodes = DATA_NODES.map(|id| DataNode::new(NodeId(id), world, key.clone()));
     for node in &nodes {
         node.start().await;
     }
-    Ok(Rc::new(Cluster { world: Rc::clone(world), log: Rc::clone(log), nodes }))
+    let fresh_bytes = if sim::chance(250) { 0 } else { node::RING_BYTES / 4 * 3 };
+    Ok(Rc::new(Cluster { world: Rc::clone(world), log: Rc::clone(log), nodes, wear: RefCell::default(), fresh_bytes }))
 }

@@ -120,15 +120,27 @@ impl DataNode {
     /// Writes what the memory holds now at these places. Returns the disk's ID and the positions.
     pub(super) fn spill(&self, frames: &[SpilledFrame]) -> Option<(u64, Vec<Option<u64>>)> {
         let headers = Vec::from_iter(frames.iter().map(|frame| frame.header.clone()));
-        self.operate(|ring, memory, drive| {
-            let positions = ring.append(&headers, |number, into| {
-                into.copy_from_slice(&memory[index(frames[number].offset.0)..][..into.len()]);
-                true
-            })?;
-            let placed = positions.iter().zip(&headers).filter_map(|(position, it)| Some(((*position)?, it.version)));
-            drive.sound.extend(placed);
-            Ok((drive.rank(ring), positions))
+        self.append(&headers, |memory, number, into| {
+            into.copy_from_slice(&memory[index(frames[number].offset.0)..][..into.len()]);
+            true
         })
+    }
+
+    /// Writes frames, which `fill` copies by their index. It also gets the memory. A failure leaves the ring open.
+    pub(super) fn append(
+        &self,
+        headers: &[FrameHeader],
+        fill: impl Fn(&[u8], usize, &mut [u8]) -> bool,
+    ) -> Option<(u64, Vec<Option<u64>>)> {
+        self.operate(|ring, memory, drive| {
+            let Ok(positions) = ring.append(headers, |number, into| fill(memory, number, into)) else {
+                self.event("failed write");
+                return ring.check_folder().map(|()| None);
+            };
+            let placed = positions.iter().zip(headers).filter_map(|(position, it)| Some(((*position)?, it.version)));
+            drive.sound.extend(placed);
+            Ok(Some((drive.rank(ring), positions)))
+        })?
     }
 
     /// Reads frames from the disk with this ID. Checks that the ring has kept each one that no fault has touched.

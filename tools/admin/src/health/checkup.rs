@@ -147,6 +147,7 @@ impl Checkup {
                 Ok(reply) if reply.node == node.node => {
                     self.credentials(now_ms, &format!("{name} at {}", node.address), reply.credentials.as_ref());
                     self.warn("disk tier", super::disks::problem(reply));
+                    self.warn("disk tier", super::disks::write_limit(reply));
                     for problem in super::paths::failed_rails(reply) {
                         self.health.add(State::Degraded, problem);
                     }

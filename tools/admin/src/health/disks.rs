@@ -1,7 +1,7 @@
 //! Describes a disk tier that does not work as configured.
 
 use quarry_proto::v1::{self, disk_status::State};
-use quarry_tools_common::output::plural;
+use quarry_tools_common::{machine::size, output::plural};
 
 /// Names the namespaces that a node's disk excludes, but that are not among the `known` ones.
 pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace]) -> Option<String> {
@@ -9,6 +9,20 @@ pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace])
     let unknown = Vec::from_iter(names.filter(|name| known.iter().all(|it| it.name != **name)));
     (!unknown.is_empty())
         .then(|| format!("cache.memory_only of data node {} names no existing namespace with {unknown:?}", node.node))
+}
+
+pub(super) fn write_limit(node: &v1::NodeStatusReply) -> Option<String> {
+    let disk = node.disk.as_ref().filter(|disk| disk.is_resting)?;
+    // Release 0.2.0 does not report its limit.
+    let limit = match disk.write_bytes_per_day {
+        0 => String::new(),
+        bytes => format!(" of {} a day", size(bytes)),
+    };
+    Some(format!(
+        "the disk tier of data node {} has reached its write limit{limit}, so new values may stay in memory only: \
+         add flash, or raise cache.writes_per_day if the drive allows it",
+        node.node
+    ))
 }
 
 pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
@@ -19,6 +33,12 @@ pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
             format!("has recently lost {values}: unless its machine has lost power, test the drive")
         }
         State::Opening | State::Working => return None,
+        State::Full if !disk.write_problem.is_empty() => {
+            format!(
+                "cannot be written, and serves only its present values: {}; free some space, or check the drive",
+                disk.write_problem
+            )
+        }
         State::Full => {
             "has less room than cache.size on its file system: free some space, or lower the size".to_owned()
         }

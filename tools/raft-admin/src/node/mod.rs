@@ -1,6 +1,7 @@
 //! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
 mod disk;
+mod disk_move;
 mod drain;
 mod evacuation;
 
@@ -8,7 +9,7 @@ use crate::{ClusterArgs, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
 use drain::Until;
 use quarry_admin as admin;
-use quarry_admin::{CallError, durable, members, regions, revocations, revocations::Admitted};
+use quarry_admin::{CallError, disk_tier, durable, members, regions, revocations, revocations::Admitted};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
@@ -32,7 +33,7 @@ pub(crate) enum NodeCommand {
     /// List the data nodes with their state and memory usage.
     List(ClusterArgs),
     /// Stop new grants on a data node and move its cache values to other nodes, where they stay readable. If those are
-    /// full, the coldest values are evicted. Durable values stay in its journal.
+    /// full, the coldest values are evicted. Durable values stay in its journal, and those only in its disk tier stay there.
     Drain {
         /// The data node.
         node: u64,
@@ -47,7 +48,8 @@ pub(crate) enum NodeCommand {
         target: ClusterArgs,
     },
     /// Copy a data node's values to other nodes, then permanently take it out of service and drop its copies. If it has
-    /// the last copy of cache values, drain it first or pass --yes. Repeat the command to resume.
+    /// the last copy of cache values, drain it first or pass --yes. If its disk tier has any, pass --move-disk or --yes.
+    /// Repeat the command to resume.
     Decommission(DecommissionArgs),
     /// Forget a data node that is dead or decommissioned. Its number is never used again.
     Forget {
@@ -83,9 +85,14 @@ pub(crate) enum NodeCommand {
 pub(crate) struct DecommissionArgs {
     /// The data node.
     node: u64,
-    /// Accept the loss of cache values whose last copy is on this node, as far as they cannot move.
+    /// Accept the loss of cache values whose last copy is on this node, as far as they cannot move. Without
+    /// --move-disk, that includes all that are only in its disk tier.
     #[arg(long)]
     yes: bool,
+    /// Drain the node, and move the values of its disk tier to the other nodes' disks, within their write limits. They
+    /// move only while this command runs.
+    #[arg(long, conflicts_with = "force")]
+    move_disk: bool,
     /// Copy nothing, and accept the loss of all values whose last copy is on this node, durable ones too.
     #[arg(long)]
     force: bool,
@@ -134,11 +141,15 @@ async fn set(
 fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingReply) -> Result<ExitCode, Failure> {
     let copies = held.copies;
     let last = held.last_copies;
+    let on_disk = match held.disk_values {
+        0 => String::new(),
+        values => format!(", and {} only in its disk tier", plural(values, "value")),
+    };
     line(match format {
-        Format::Json => json!({ "node": node, "state": state, "copies": copies, "last_copies": last }).to_string(),
+        Format::Json => json!({ "node": node, "state": state, "copies": copies, "last_copies": last, "disk_values": held.disk_values }).to_string(),
         Format::Text => {
             format!(
-                "node {node} is {state}; it held {}, including {}",
+                "node {node} is {state}; it held {}, including {}{on_disk}",
                 plural(copies, "copy"),
                 plural(last, "last copy")
             )
@@ -161,7 +172,14 @@ async fn wait_for_drain(
     }
     // No cache value has its last copy on the node any more, so the repeated request counts only durable ones.
     let again = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
-    let durable = set(&survey.trust, &survey.metas, again, target).await?.last_copies;
+    let v1::SetStandingReply { last_copies: durable, disk_values, .. } =
+        set(&survey.trust, &survey.metas, again, target).await?;
+    let on_disk = match disk_values {
+        0 => String::new(),
+        values => {
+            format!("; its disk tier keeps the only copy of {}, unreadable until --undo", plural(values, "value"))
+        }
+    };
     if durable > 0 {
         let values = plural(durable, "durable value");
         stderr::line(format!("warning: node {node} has the only copy of {values}, unreadable while it is stopped"));
@@ -170,31 +188,37 @@ async fn wait_for_drain(
         Format::Json => {
             json!({ "node": node, "state": "draining", "copies": held.copies, "last_copies": held.last_copies,
             "moved": totals.moved, "moved_bytes": totals.moved_bytes, "dropped": totals.dropped,
-            "evicted": totals.evicted, "staying": totals.staying, "partial_counts": totals.is_partial })
+            "evicted": totals.evicted, "staying": totals.staying, "partial_counts": totals.is_partial,
+            "disk_values": disk_values })
             .to_string()
         }
         Format::Text if totals.staying > 0 => format!(
-            "node {node} can be stopped: {totals}; it still holds a copy of {} that other nodes have too",
+            "node {node} can be stopped: {totals}; it still holds a copy of {} that other nodes have too{on_disk}",
             plural(totals.staying, "value")
         ),
-        Format::Text => format!("node {node} can be stopped: {totals}"),
+        Format::Text => format!("node {node} can be stopped: {totals}{on_disk}"),
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Copies the values of a node that is about to be decommissioned. Returns what has changed, for error messages.
 async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str, Failure> {
-    let &DecommissionArgs { node, yes, wait, ref target, .. } = args;
+    let &DecommissionArgs { node, yes, move_disk, wait, ref target, .. } = args;
     evacuation::check_orphans(survey, node).await?;
+    let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+    let disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    if disk_values > 0 && !yes && !move_disk {
+        return Err(disk_move::refusal(node, disk_values, UNCHANGED));
+    }
     let cache = drain::look(survey, node).await?.unwrap_or_default();
     // A drain may evict values, so it starts only with consent to that.
     let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();
-    if last > 0 && !yes {
+    if last > 0 && !yes && !move_disk {
         return Err(last_copies(node, last, UNCHANGED));
     }
     let has_pages = evacuation::count(survey, node).await?.pages > 0;
     let has_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
-    if !has_pages && !has_cache {
+    if !has_pages && !has_cache && !move_disk {
         return Ok(UNCHANGED);
     }
     let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
@@ -209,6 +233,13 @@ async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str,
         let until = if yes { Until::Moved } else { Until::Unused };
         match drain::wait(survey, node, until, wait.saturating_sub(began.elapsed())).await {
             Ok(totals) => stderr::line(format!("node {node}: {totals}")),
+            Err(failure) if yes => stderr::line(failure.to_string()),
+            Err(failure) => return Err(with_effect(failure)),
+        }
+    }
+    if move_disk {
+        match disk_move::wait(survey, node, wait.saturating_sub(began.elapsed())).await {
+            Ok(()) => {}
             Err(failure) if yes => stderr::line(failure.to_string()),
             Err(failure) => return Err(with_effect(failure)),
         }
@@ -242,6 +273,9 @@ async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCod
     if held.last_copies > 0 && !accepts_loss {
         return Err(last_copies(node, held.last_copies, effect));
     }
+    if held.disk_values > 0 && !accepts_loss && survey.is_holder(node) {
+        return Err(disk_move::refusal(node, held.disk_values, effect));
+    }
     // The meta node recounts from committed state and enforces the same check.
     let held = set(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
     print_standing(format, node, name(v1::Standing::Decommissioned), held)
@@ -259,10 +293,21 @@ async fn forget(node: u64, force: bool, target: &ClusterArgs, format: Format) ->
             return Err(Failure::error(what).hint(hint));
         }
     }
+    let mut disk_values = 0;
+    if survey.is_holder(node) {
+        let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+        disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    }
     let request = v1::ForgetNodeRequest { node, abandon_durable: force };
     members::forget_with(&survey.trust, &survey.metas, request, target.timeout).await.map_err(failure)?;
     line(match format {
-        Format::Json => json!({ "node": node, "state": "forgotten" }).to_string(),
+        Format::Json => json!({ "node": node, "state": "forgotten", "disk_values": disk_values }).to_string(),
+        Format::Text if disk_values > 0 => {
+            let values = plural(disk_values, "cache value");
+            format!(
+                "node {node} is forgotten, with {values} that only its disk tier had; its number is never used again"
+            )
+        }
         Format::Text => format!("node {node} is forgotten; its number is never used again"),
     })?;
     Ok(ExitCode::SUCCESS)
@@ -320,7 +365,8 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                     "host": it.host, "zone": it.zone,
                     "regions": it.regions.len(), "free_bytes": free, "granted_bytes": granted,
                     "committed_bytes": committed, "resting_bytes": resting,
-                    "journal": it.journal.as_ref().map(durable::journal_json) })
+                    "journal": it.journal.as_ref().map(durable::journal_json),
+                    "disk_tier": it.disk.as_ref().map(disk_tier::json) })
             };
             json!({ "data_nodes": view.data_nodes.iter().map(row).collect::<Value>() }).to_string()
         }
@@ -338,6 +384,7 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                 "committed",
                 "resting",
                 "journal",
+                "disk tier",
             ];
             let mut shown = table(&header);
             for it in &view.data_nodes {
@@ -351,7 +398,8 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                     it.regions.len().to_string(),
                 ];
                 row.extend(bytes(it.node).map(|bytes| format!("{} MiB", bytes >> 20)));
-                row.extend(it.journal.as_ref().map(durable::journal_text));
+                row.push(it.journal.as_ref().map(durable::journal_text).unwrap_or_default());
+                row.extend(it.disk.as_ref().map(disk_tier::text));
                 shown.add_row(row);
             }
             shown.to_string()

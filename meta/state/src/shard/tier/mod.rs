@@ -9,13 +9,17 @@
 //! - A put, a delete and a clear remove it in the same apply, also while its disk is away.
 //! - A load is published only if the entry still names its version and content.
 //!
-//! `spills` and `loads` plan the leader's jobs.
+//! `backlog`, `spills`, `loads` and `moves` plan the leader's jobs.
 
+mod backlog;
 mod loads;
+mod moves;
 mod spills;
 
+pub use backlog::{Backlog, SpillJob};
 pub use loads::PlannedDiskLoad;
-pub use spills::{SpillTarget, SpillTargets, SpilledFrame, Unspilled};
+pub use moves::{DiskFrame, DiskMove, DiskMoveBatch};
+pub use spills::{SpillTarget, SpillTargets, SpilledFrame, Unspilled, Writing};
 
 use super::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, MoveRequest, Proposed, Shard, ShardOutcome,
@@ -24,7 +28,7 @@ use super::{
 use crate::{Invariant, Violation, ordered::Map};
 use quarry_wire::{
     grant::{Class, Purpose},
-    ids::{GrantId, NamespaceId, NodeId, RegionId, RegionIndex, SlotIndex},
+    ids::{GrantId, NamespaceId, NodeId, Ordinal, RegionId, RegionIndex, SlotIndex},
     key::Key,
     limits::{DISK_VALUES_MAX, GROUP_MARKER_PREFIX},
     page::Content,
@@ -66,6 +70,29 @@ pub enum TierCommand {
         /// Its location.
         holder: Proposed,
     },
+    /// Records the frames that a node has copied from another node's disk. Needs state version 11.
+    Moved {
+        /// The two disks.
+        disks: DiskMove,
+        /// The old and the new position of each frame.
+        positions: Vec<(u64, u64)>,
+    },
+}
+
+/// What a shard has recorded on one disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskUsage {
+    /// The number of values.
+    pub values: u64,
+    /// The bytes of their payloads.
+    pub bytes: u64,
+}
+
+impl DiskUsage {
+    const fn add(&mut self, content: Content) {
+        self.values += 1;
+        self.bytes += content.payload_bytes;
+    }
 }
 
 /// What a data node says about its disk.
@@ -89,6 +116,9 @@ pub(crate) struct Tier {
     /// The key of the entry at each place.
     #[serde(skip)]
     places: Map<Place, ValueKey>,
+    /// The totals of each node that has a place.
+    #[serde(skip)]
+    usage: BTreeMap<NodeId, DiskUsage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -120,7 +150,17 @@ impl Tier {
     pub(super) fn indexed(self) -> Self {
         let mut places = Vec::from_iter(self.entries.iter().filter_map(|(key, it)| Some((it.place?, key.clone()))));
         places.sort_unstable_by_key(|(place, _)| *place);
-        Self { places: places.into_iter().collect(), ..self }
+        Self { places: places.into_iter().collect(), usage: self.count_usage(), ..self }
+    }
+
+    fn count_usage(&self) -> BTreeMap<NodeId, DiskUsage> {
+        let mut usage = BTreeMap::<NodeId, DiskUsage>::new();
+        for entry in self.entries.values() {
+            if let Some((node, _)) = entry.place {
+                usage.entry(node).or_default().add(entry.content);
+            }
+        }
+        usage
     }
 
     fn insert(&mut self, key: ValueKey, entry: Entry) {
@@ -129,22 +169,33 @@ impl Tier {
             // An old image of a disk gives its positions out again.
             self.lose(place);
             self.places.insert(place, key.clone());
+            self.usage.entry(place.0).or_default().add(entry.content);
         }
         self.entries.insert(key, entry);
     }
 
-    pub(super) fn remove(&mut self, key: &ValueKey) {
-        if let Some(place) = self.entries.remove(key).and_then(|entry| entry.place) {
+    pub(super) fn remove(&mut self, key: &ValueKey) -> Option<Entry> {
+        let entry = self.entries.remove(key)?;
+        if let Some(place @ (node, _)) = entry.place {
             self.places.remove(&place);
+            let usage = self.usage.get_mut(&node).expect("every place is counted");
+            usage.values -= 1;
+            usage.bytes -= entry.content.payload_bytes;
+            if usage.values == 0 {
+                self.usage.remove(&node);
+            }
         }
+        Some(entry)
     }
 
-    fn lose(&mut self, place: Place) {
-        let Some(key) = self.places.remove(&place) else { return };
-        match self.entries.get_mut(&key).filter(|_| is_marker(&key.1)) {
-            Some(marker) => marker.place = None,
-            None => _ = self.entries.remove(&key),
+    /// Drops the copy at `place`, and returns its key.
+    fn lose(&mut self, place: Place) -> Option<ValueKey> {
+        let key = self.places.get(&place)?.clone();
+        let entry = self.remove(&key)?;
+        if is_marker(&key.1) {
+            self.entries.insert(key.clone(), Entry { place: None, ..entry });
         }
+        Some(key)
     }
 
     /// The places on the disk of `node` before `end`, oldest first.
@@ -169,7 +220,11 @@ impl Shard {
                     slabs.iter().for_each(|(grant, frames)| self.record_spilled(node, *grant, frames));
                 }
             }
-            TierCommand::Lost { node, positions } => positions.into_iter().for_each(|at| self.tier.lose((node, at))),
+            TierCommand::Lost { node, positions } => positions.into_iter().for_each(|at| self.overwrite((node, at))),
+            TierCommand::Moved { disks, positions } => {
+                self.enter_version_11();
+                self.record_moved(disks, &positions);
+            }
             TierCommand::GrantLoad { meta, asked, holder } => {
                 return ShardOutcome::Grant(self.grant_to_holders(meta, Purpose::Load, asked, &[holder]));
             }
@@ -179,18 +234,43 @@ impl Shard {
 
     fn follow_disk(&mut self, report: DiskReport) {
         let (node, (end, next)) = (report.node, self.tier.follow(report));
+        let is_replaced = self.disk_of(node) != report.id;
         if self.tier.disks.is_empty() {
             self.enter_markers();
         }
         for place in Vec::from_iter(self.tier.before(node, end).take(DROPS_MAX)) {
-            self.tier.lose(place);
+            if is_replaced {
+                self.tier.lose(place);
+            } else {
+                self.overwrite(place);
+            }
         }
-        let is_emptying = end == u64::MAX && self.tier.before(node, end).next().is_some();
+        let is_emptying = is_replaced && self.tier.before(node, end).next().is_some();
         match (is_emptying, next) {
             (true, _) => _ = self.tier.disks.entry(node).and_modify(|old| old.is_online = false),
             (false, Some(disk)) => _ = self.tier.disks.insert(node, disk),
             (false, None) => _ = self.tier.disks.remove(&node),
         }
+    }
+
+    /// Drops the copy at `place`. If the value is still in memory, it does not count as new a second time.
+    fn overwrite(&mut self, place: Place) {
+        let key = self.tier.lose(place);
+        if self.has_version_11
+            && let Some(value) = key.and_then(|key| self.values.get(&key))
+        {
+            self.mark_overwritten(value.grant());
+        }
+    }
+
+    pub(super) fn mark_overwritten(&mut self, slab: Ordinal) {
+        if let Some(slab) = self.slabs.get_mut(&slab) {
+            slab.is_overwritten = true;
+        }
+    }
+
+    pub(super) fn overwritten_slabs(&self) -> Vec<Ordinal> {
+        self.slabs.iter().filter(|(_, slab)| slab.is_overwritten).map(|(id, _)| *id).collect()
     }
 
     /// The command that `report` calls for, if any.
@@ -203,8 +283,11 @@ impl Shard {
     }
 
     fn record_spilled(&mut self, node: NodeId, grant: GrantId, frames: &[(SlotIndex, u64)]) {
-        let Some(slab) =
-            self.slabs.get(&grant.sequence).filter(|it| it.grant.id == grant && it.grant.class == Class::Cache)
+        let Some(slab) = self
+            .slabs
+            .get(&grant.sequence)
+            .filter(|it| it.grant.id == grant && it.grant.class == Class::Cache)
+            .cloned()
         else {
             return;
         };
@@ -218,7 +301,7 @@ impl Shard {
             self.tier.insert((slab.grant.namespace, record.key.clone()), entry);
             if self.tier.entries.len() > DISK_VALUES_MAX {
                 let oldest = self.tier.before(node, u64::MAX).next();
-                oldest.into_iter().for_each(|place| self.tier.lose(place));
+                oldest.into_iter().for_each(|place| self.overwrite(place));
             }
         }
     }
@@ -300,11 +383,25 @@ impl Shard {
         self.tier.places.len()
     }
 
+    /// What the disk of `node` holds.
+    #[must_use]
+    pub fn disk_usage(&self, node: NodeId) -> DiskUsage {
+        self.tier.usage.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The number of values that are on the disk of `node` and in no memory. Visits all values of that disk.
+    #[must_use]
+    pub fn only_on_disk(&self, node: NodeId) -> u64 {
+        let places = self.tier.places.range((node, 0)..=(node, u64::MAX));
+        places.filter(|(_, key)| !self.values.contains_key(key) && !is_marker(&key.1)).count() as u64
+    }
+
     /// *Deleted stays deleted*: a key has the same version on disk as in memory.
     pub(super) fn check_tier(&self) -> Result<(), Violation> {
-        let Tier { disks, entries, places } = &self.tier;
+        let Tier { disks, entries, places, usage } = &self.tier;
         let is_versioned = self.has_version_10 || self.tier == Tier::default();
-        let is_counted = places.len() == entries.values().filter(|entry| entry.place.is_some()).count();
+        let is_counted = places.len() == entries.values().filter(|entry| entry.place.is_some()).count()
+            && *usage == self.tier.count_usage();
         Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;
         for (key, entry) in entries {
             let is_placed = |place: Place| disks.contains_key(&place.0) && places.get(&place) == Some(key);

@@ -1,16 +1,19 @@
 //! Plans spills: which frames of a slab one of its holders should write to its disk.
 
-use crate::shard::{
-    Shard,
-    writes::{
-        grants::{Slab, Slot},
-        records::Record,
+use crate::{
+    directory::Namespace,
+    shard::{
+        Shard,
+        writes::{
+            grants::{Slab, Slot},
+            records::Record,
+        },
     },
 };
 use quarry_wire::{
     frame::{FrameHeader, header_bytes},
-    grant::Class,
-    ids::{GrantId, NodeId, Ordinal, RegionIndex, SlotIndex},
+    grant::{Class, Purpose},
+    ids::{GrantId, NamespaceId, NodeId, Ordinal, RegionIndex, SlotIndex},
     units::Offset,
 };
 use std::{
@@ -21,7 +24,7 @@ use std::{
 /// A disk that takes writes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SpillTarget {
-    /// A value in memory is written again if its copy lies before this position, where it will soon be overwritten.
+    /// A value in memory may be written again if its copy lies before this position, where it will soon be overwritten.
     pub stale_before: u64,
     /// The largest frame that the disk takes.
     pub frame_bytes_max: u64,
@@ -29,6 +32,23 @@ pub struct SpillTarget {
     pub memory_only: BTreeSet<String>,
     /// Whether the node is about to stop.
     pub is_stopping: bool,
+    /// The namespaces that have used up their share of the write limit.
+    pub exhausted: BTreeSet<NamespaceId>,
+}
+
+impl SpillTarget {
+    pub(super) fn takes(&self, namespace: &Namespace) -> bool {
+        !self.memory_only.contains(&namespace.name) && !self.exhausted.contains(&namespace.id)
+    }
+}
+
+/// Why a value is written to a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Writing {
+    /// It is new, has moved off a draining node, or has lost its disk.
+    First,
+    /// Its copy on disk is overwritten, or soon will be.
+    Again,
 }
 
 /// The disks that take writes, by node.
@@ -43,8 +63,8 @@ pub struct Unspilled {
     pub node: NodeId,
     /// Its bytes at that holder.
     pub bytes: u64,
-    /// Whether its namespace has a quota, for which it may be evicted while memory is free.
-    pub has_quota: bool,
+    /// Whether it may be evicted early: for its namespace's quota, or because a move has given it an old slab's age.
+    pub is_urgent: bool,
 }
 
 /// A frame in the memory of the node that is to write it.
@@ -58,6 +78,16 @@ pub struct SpilledFrame {
     pub offset: Offset,
     /// What it must contain.
     pub header: FrameHeader,
+    /// Why it is written.
+    pub writing: Writing,
+}
+
+impl SpilledFrame {
+    /// The length of its header and payload.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.header.bytes() as u64 + self.header.payload_bytes
+    }
 }
 
 impl Shard {
@@ -74,14 +104,15 @@ impl Shard {
 
     /// Chooses the holder that should write the slab `id`, if there is something to write. A stopping one goes first.
     #[must_use]
-    pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets) -> Option<Unspilled> {
+    pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
         let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
         let grant = &slab.grant;
-        let name = &self.namespace(grant.namespace)?.name;
+        let namespace = self.namespace(grant.namespace)?;
+        let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
             let node = holder.region.node;
-            let target = targets.get(&node).filter(|it| !it.memory_only.contains(name) && self.is_present(holder))?;
-            let has_work = slab.phase.is_live() || self.wanted_slots(slab, index, targets).next().is_some();
+            let target = targets.get(&node).filter(|it| it.takes(namespace) && self.is_present(holder))?;
+            let has_work = may_get_values || self.wanted_slots(slab, index, targets, writing).next().is_some();
             // The holders of a slab take turns.
             has_work.then_some(((target.is_stopping, (id.number + index as u64) % grant.holders.len() as u64), node))
         });
@@ -90,7 +121,7 @@ impl Shard {
             grant: grant.id,
             node,
             bytes: grant.slab_bytes(),
-            has_quota: self.quota_of(grant.namespace).is_some(),
+            is_urgent: self.quota_of(grant.namespace).is_some() || grant.purpose == Purpose::Move,
         })
     }
 
@@ -100,6 +131,7 @@ impl Shard {
         grant: GrantId,
         node: NodeId,
         targets: &'a SpillTargets,
+        writing: Writing,
     ) -> impl Iterator<Item = SpilledFrame> {
         let found =
             self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant).and_then(|slab| {
@@ -107,7 +139,7 @@ impl Shard {
             });
         found.into_iter().flat_map(move |(slab, index)| {
             let (namespace, holder) = (slab.grant.namespace, &slab.grant.holders[index]);
-            self.wanted_slots(slab, index, targets).filter_map(move |(slot, record)| {
+            self.wanted_slots(slab, index, targets, writing).filter_map(move |(slot, record)| {
                 let Record { ref key, version, kind, payload_bytes, payload_crc, .. } = *record;
                 let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
                 Some(SpilledFrame {
@@ -115,6 +147,7 @@ impl Shard {
                     region: holder.region.index,
                     offset: slab.grant.offset(holder, slot)?,
                     header,
+                    writing,
                 })
             })
         })
@@ -125,15 +158,26 @@ impl Shard {
         slab: &'a Slab,
         holder: usize,
         targets: &'a SpillTargets,
+        writing: Writing,
     ) -> impl Iterator<Item = (SlotIndex, &'a Record)> {
         let limit = targets.get(&slab.grant.holders[holder].region.node).map_or(0, |target| target.frame_bytes_max);
         slab.records.iter().filter(move |(slot, record)| {
-            // A copy on a disk that is away counts, or each restart would make the other holders write everything.
-            let is_fresh = |(node, position)| targets.get(&node).is_none_or(|target| position >= target.stale_before);
-            let place = || self.tier.entries.get(&(slab.grant.namespace, record.key.clone()))?.place;
             matches!(slab.slot(holder, *slot), Some(Slot::Committed { .. }))
                 && record.payload_bytes + header_bytes(record.key.as_bytes().len()) as u64 <= limit
-                && !place().is_some_and(is_fresh)
+                && self.writing_of(slab, record, targets) == Some(writing)
         })
+    }
+
+    /// `None` if the value needs no write.
+    fn writing_of(&self, slab: &Slab, record: &Record, targets: &SpillTargets) -> Option<Writing> {
+        let entry = self.tier.entries.get(&(slab.grant.namespace, record.key.clone()));
+        let Some((node, position)) = entry.and_then(|entry| entry.place) else {
+            return Some(if slab.is_overwritten { Writing::Again } else { Writing::First });
+        };
+        if slab.grant.purpose == Purpose::Move && self.is_drained(node) {
+            return Some(Writing::First);
+        }
+        // A copy on a disk that is away counts, or each restart would make the other holders write everything.
+        if position < targets.get(&node)?.stale_before { Some(Writing::Again) } else { None }
     }
 }

@@ -87,6 +87,9 @@ pub(in crate::shard) struct Slab {
     pub(in crate::shard) slots: Vec<Row>,
     /// Commit outcomes. A forgotten grant keeps only those of slots that hold copies.
     pub(in crate::shard) records: CowArc<Records>,
+    /// Whether a disk has overwritten one of its values. Snapshots store this separately, and only from version 11.
+    #[serde(skip)]
+    pub(in crate::shard) is_overwritten: bool,
 }
 
 impl Slab {
@@ -265,7 +268,7 @@ impl Shard {
         let slots = vec![row; grant.holders.len()];
         let fill = grant.slots;
         let records = CowArc::new(Records::default());
-        let slab = Slab { grant, expires_at, phase: Phase::Open, fill, slots, records };
+        let slab = Slab { grant, expires_at, phase: Phase::Open, fill, slots, records, is_overwritten: false };
         self.occupancy.add(&slab);
         self.slabs.insert(id, CowArc::new(slab));
     }

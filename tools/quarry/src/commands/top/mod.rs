@@ -3,12 +3,13 @@
 //! The meta nodes' status replies name the data nodes, and each node reports the admin port to scrape. Rates are
 //! computed from consecutive readings. A process that cannot be scraped gets a row with the error.
 
+mod disks;
 mod namespaces;
 
 use crate::cli::TopArgs;
 use quarry_admin as admin;
 use quarry_admin::{
-    ObjectCounts, durable,
+    ObjectCounts, disk_tier, durable,
     durable::DurableShard,
     scrape::{Scrape, quantile},
 };
@@ -52,6 +53,9 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
             Format::Text => {
                 let above = if namespaces.is_empty() { String::new() } else { namespaces::text(&namespaces) + "\n\n" };
                 line(format_args!("{}{above}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
+                if !now.disks.is_empty() {
+                    line(format_args!("\n{}", disks::text(&rows)))?;
+                }
                 if !now.durable.is_empty() {
                     line(durable_text(&now.durable))?;
                 }
@@ -77,6 +81,8 @@ struct Reading {
     processes: BTreeMap<String, (&'static str, u64, Result<Scrape, String>)>,
     /// The journals of the data nodes, by gRPC address.
     journals: BTreeMap<String, v1::JournalStatus>,
+    /// The same for their disk tiers.
+    disks: BTreeMap<String, v1::DiskStatus>,
     namespaces: namespaces::Counts,
     durable: Vec<v1::DurableStatus>,
     objects: Result<ObjectCounts, admin::CallError>,
@@ -107,17 +113,19 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         processes.insert(address, process);
     }
     let mut journals = BTreeMap::new();
+    let mut disks = BTreeMap::new();
     for (node, address) in data {
         let scraped = match admin::node_status(trust, &address, CALL_TIMEOUT).await {
             Ok(status) => {
                 journals.extend(status.journal.map(|journal| (address.clone(), journal)));
+                disks.extend(status.disk.map(|disk| (address.clone(), disk)));
                 scrape(&status.admin_address).await
             }
             Err(error) => Err(error.to_string()),
         };
         processes.insert(address, ("datanode", node, scraped));
     }
-    Ok(Reading { at: Instant::now(), processes, journals, namespaces, durable, objects, unconfirmed_groups })
+    Ok(Reading { at: Instant::now(), processes, journals, disks, namespaces, durable, objects, unconfirmed_groups })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
@@ -139,6 +147,7 @@ fn rows(before: &Reading, now: &Reading) -> Vec<Value> {
                 let earlier = before.processes.get(address).and_then(|(_, _, earlier)| earlier.as_ref().ok());
                 let mut row = row(role, *node, address, earlier, scraped, seconds);
                 row["journal"] = now.journals.get(address).map(durable::journal_json).into();
+                row["disk_tier"] = now.disks.get(address).map(disk_tier::json).into();
                 row
             }
         })
@@ -208,6 +217,8 @@ fn row(role: &str, node: u64, address: &str, before: Option<&Scrape>, now: &Scra
         "lanes": now.sum("quarry_datanode_lanes_open", &[]),
         "registered_bytes": now.sum("quarry_datanode_mr_registered_bytes", &[]),
         "uploaded_bytes_per_second": rate("quarry_origin_uploaded_bytes_total", &[]),
+        "disk_read_bytes_per_second": rate("quarry_datanode_disk_read_bytes_total", &[]),
+        "disk_written_bytes_per_second": rate("quarry_datanode_disk_written_bytes_total", &[]),
         "resident_bytes": now.sum("quarry_process_resident_bytes", &[]),
     })
 }
@@ -357,6 +368,7 @@ mod tests {
             at: Instant::now(),
             processes: BTreeMap::from([("m:1".to_owned(), process)]),
             journals: BTreeMap::new(),
+            disks: BTreeMap::new(),
             durable: Vec::new(),
             objects: Ok(ObjectCounts::default()),
         };

@@ -1,0 +1,110 @@
+//! Both ends of a copy from one node's disk to another's. Each end checks every frame against the leader's header.
+
+use super::{
+    calls::{TierCalls, parse_slabs},
+    metrics,
+    ring::{Ring, Wanted},
+};
+use crate::{calls::refusals, cluster::meta_client::with_timeout, copies::moves::FrameMove};
+use futures::{StreamExt as _, stream};
+use quarry_proto::{
+    convert::required,
+    refusal::Refusal,
+    services::Stream,
+    v1::{self, tier_client::TierClient},
+};
+use quarry_trust::Expect;
+use quarry_wire::ids::NodeId;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+/// Both ends hold the frames of a call in memory. A single frame may be larger.
+const CALL_BYTES_MAX: u64 = 32 << 20;
+const PART_BYTES: usize = 256 << 10;
+
+impl TierCalls {
+    pub(crate) async fn fetch(
+        &self,
+        request: v1::FetchToDiskRequest,
+        deadline: Instant,
+    ) -> Result<v1::SpillCopiesReply, Refusal> {
+        let tier = self.tier()?;
+        let (source, read) = (NodeId(request.source), required("read", request.read)?);
+        let frames = parse_frames(&*tier.ring()?, read.slabs.clone())?;
+        let received = timeout_at(deadline, Box::pin(self.receive(source, read, &frames, deadline))).await;
+        let received = received.unwrap_or_else(|_| Err(Status::deadline_exceeded("it did not answer in time")));
+        let received = received
+            .map_err(|why| refusals::not_ready(&format!("cannot read from {source}: {}", why.message()), 1_000))?;
+        let lost = (0..).zip(&received).filter(|(_, bytes)| bytes.is_empty()).map(|(index, _)| index).collect();
+        let fill = move |index: usize, into: &mut [u8]| {
+            if received[index].len() != into.len() {
+                return false;
+            }
+            into.copy_from_slice(&received[index]);
+            true
+        };
+        let written = tier.write(frames.into_iter().map(|frame| frame.header).collect(), fill, deadline).await?;
+        Ok(v1::SpillCopiesReply { lost, ..written })
+    }
+
+    /// The bytes of each frame. Those that the source has lost are empty.
+    async fn receive(
+        &self,
+        source: NodeId,
+        read: v1::ReadDiskRequest,
+        frames: &[FrameMove],
+        deadline: Instant,
+    ) -> Result<Vec<Vec<u8>>, Status> {
+        let address = self.cluster.address_of(source, deadline).await;
+        let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
+        let mut client = TierClient::new(self.peers.to(&address, Expect::data_node(source))?);
+        let mut parts = client.read_disk(with_timeout(read, deadline)).await?.into_inner();
+        let mut received = vec![Vec::new(); frames.len()];
+        while let Some(v1::FramePart { index, chunk }) = parts.message().await? {
+            match received.get_mut(index as usize).zip(frames.get(index as usize)) {
+                Some((bytes, frame)) if (bytes.len() + chunk.len()) as u64 <= frame.bytes() => {
+                    bytes.extend_from_slice(&chunk)
+                }
+                _ => return Err(Status::internal("it sends more than was requested")),
+            }
+        }
+        Ok(received)
+    }
+
+    pub(crate) async fn read(
+        &self,
+        request: v1::ReadDiskRequest,
+        deadline: Instant,
+    ) -> Result<Stream<v1::FramePart>, Refusal> {
+        let tier = self.tier()?;
+        let ring = tier.ring()?;
+        if request.disk != ring.id {
+            return Err(refusals::not_ready("the node has another disk now", 1_000));
+        }
+        let wanted: Vec<Wanted> =
+            parse_frames(&ring, request.slabs)?.into_iter().map(|it| (it.offset, it.header)).collect();
+        let mut frames = Vec::new();
+        for run in ring.runs(&wanted) {
+            let (ring, run) = (Arc::clone(&ring), wanted[run].to_vec());
+            frames.extend(tier.operate(deadline, move || ring.read(&run)).await?);
+        }
+        metrics::loaded(0, frames.iter().filter(|frame| frame.is_none()).count());
+        let mut parts = Vec::new();
+        for (index, frame) in (0..).zip(frames) {
+            let Some(frame) = frame else { continue };
+            parts.extend(frame.chunks(PART_BYTES).map(|chunk| v1::FramePart { index, chunk: frame.slice_ref(chunk) }));
+        }
+        Ok(stream::iter(parts).map(Ok).boxed())
+    }
+}
+
+fn parse_frames(ring: &Ring, slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>, Refusal> {
+    let frames = parse_slabs(slabs)?;
+    let total = frames.iter().map(FrameMove::bytes).fold(0, u64::saturating_add);
+    let most = if frames.len() == 1 { ring.frame_bytes_max() } else { CALL_BYTES_MAX };
+    if total > most {
+        return Err(Refusal::malformed("slabs", format_args!("at most {most} bytes"), total));
+    }
+    Ok(frames)
+}

@@ -1,0 +1,82 @@
+//! Appends frames to the ring, as far as the write limit allows. A failed write leaves the ring open for reads.
+
+use super::{DiskTier, metrics, wall_seconds};
+use crate::{calls::refusals, copies::own_slab::frame_bytes};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{frame::FrameHeader, ids::NamespaceId};
+use std::{io, sync::Arc};
+use tokio::time::Instant;
+
+/// A write is cut into operations of about this size, so that a long one does not count as slow.
+const APPEND_BYTES: u64 = 16 << 20;
+
+impl DiskTier {
+    /// Writes the frames with these `headers`, which `fill` copies by their index.
+    pub(super) async fn write(
+        &self,
+        headers: Vec<FrameHeader>,
+        fill: impl Fn(usize, &mut [u8]) -> bool + Send + Sync + 'static,
+        deadline: Instant,
+    ) -> Result<v1::SpillCopiesReply, Refusal> {
+        let (ring, fill) = (self.ring()?, Arc::new(fill));
+        let mut positions: Vec<Option<u64>> = Vec::new();
+        while let Some(&FrameHeader { namespace, .. }) = headers.get(positions.len()) {
+            let first = positions.len();
+            let run = leading(&headers[first..], self.allowance(namespace));
+            if run.is_empty() {
+                positions.push(None);
+                continue;
+            }
+            let (ring, fill) = (Arc::clone(&ring), Arc::clone(&fill));
+            let append = move || Ok(ring.append(&run, |index, into| fill(first + index, into)));
+            let (placed, written) =
+                self.operate(deadline, append).await?.map_err(|error| self.record_failure(&error))?;
+            positions.extend(placed);
+            self.record_write(namespace, written);
+        }
+        let positions = positions.into_iter().map(|position| position.unwrap_or(u64::MAX)).collect();
+        Ok(v1::SpillCopiesReply { disk: ring.id, positions, lost: Vec::new() })
+    }
+
+    /// The bytes of the next operation for `namespace`. An orderly stop may exceed the write limit.
+    fn allowance(&self, namespace: NamespaceId) -> u64 {
+        let mut shared = self.shared.lock();
+        shared.budget.renew(wall_seconds());
+        match shared.budget.allowance(namespace) {
+            Some(bytes) if shared.stop == 0 => bytes.min(APPEND_BYTES),
+            _ => APPEND_BYTES,
+        }
+    }
+
+    fn record_write(&self, namespace: NamespaceId, bytes: u64) {
+        metrics::written(bytes);
+        let mut shared = self.shared.lock();
+        shared.budget.spend(namespace, bytes);
+        shared.last_write = Instant::now();
+        if bytes > 0 && shared.write_problem.is_some() {
+            shared.write_problem = None;
+            tracing::info!(folder = %self.config.folder.display(), "the disk tier is written again");
+        }
+    }
+
+    fn record_failure(&self, error: &io::Error) -> Refusal {
+        let earlier = self.shared.lock().write_problem.replace(error.to_string());
+        if earlier.is_none() {
+            tracing::warn!(folder = %self.config.folder.display(), %error, "the disk tier cannot be written, and is only read");
+        }
+        refusals::not_ready(&format!("the disk cannot be written: {error}"), 1_000)
+    }
+}
+
+/// The first frames that share a namespace, until they have `bytes_max`.
+fn leading(headers: &[FrameHeader], bytes_max: u64) -> Vec<FrameHeader> {
+    let (mut run, mut bytes) = (Vec::new(), 0_u64);
+    for header in headers {
+        if bytes >= bytes_max || header.namespace != headers[0].namespace {
+            break;
+        }
+        bytes = bytes.saturating_add(frame_bytes(header));
+        run.push(header.clone());
+    }
+    run
+}

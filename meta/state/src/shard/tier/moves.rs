@@ -1,0 +1,98 @@
+//! Moves values from the disk of a retiring node to other disks. They pass through no node's registered memory.
+
+use super::{Entry, SpillTarget, SpillTargets};
+use crate::shard::{Shard, plan::score};
+use quarry_wire::{frame::FrameHeader, ids::NodeId, limits::COMMAND_BYTES_MAX, page::Content};
+use serde::{Deserialize, Serialize};
+
+/// The limits of one batch. A single frame may be larger.
+const BATCH_BYTES_MAX: u64 = 16 << 20;
+const EXAMINED_MAX: usize = 1024;
+// Two positions encode to at most 20 bytes.
+const _: () = assert!(EXAMINED_MAX * 20 + 256 <= COMMAND_BYTES_MAX);
+
+/// The two disks of a move.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskMove {
+    /// The node that has the values.
+    pub source: NodeId,
+    /// The ID of its disk.
+    pub source_disk: u64,
+    /// The node that gets them.
+    pub target: NodeId,
+    /// The ID of its disk.
+    pub target_disk: u64,
+}
+
+/// A frame on a disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskFrame {
+    /// Where it begins.
+    pub position: u64,
+    /// What it must contain.
+    pub header: FrameHeader,
+}
+
+/// One step of a pass over a disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskMoveBatch {
+    /// `None` if no disk takes any of the examined values.
+    pub disks: Option<DiskMove>,
+    /// The frames to copy, in ascending order.
+    pub frames: Vec<DiskFrame>,
+    /// The lowest position that was examined.
+    pub reached: u64,
+}
+
+impl Shard {
+    /// Plans the move of the newest values before the position `end` on the disk of `source`. `None` if there are none.
+    #[must_use]
+    pub fn plan_disk_move(&self, source: NodeId, end: u64, targets: &SpillTargets) -> Option<DiskMoveBatch> {
+        let source_disk = self.disk_of(source)?;
+        let mut ranked = Vec::from_iter(targets.iter().filter(|(node, it)| **node != source && !it.is_stopping));
+        ranked.sort_by_cached_key(|(node, _)| score(end, **node, 1 << 20));
+        let mut batch = DiskMoveBatch { disks: None, frames: Vec::new(), reached: end };
+        let mut total = 0;
+        for _ in 0..EXAMINED_MAX {
+            let Some(frame) = self.frame_before(source, batch.reached) else { break };
+            let bytes = frame.header.bytes() as u64 + frame.header.payload_bytes;
+            if total > 0 && total + bytes > BATCH_BYTES_MAX {
+                break;
+            }
+            batch.reached = frame.position;
+            let namespace = self.namespace(frame.header.namespace);
+            let takes = |it: &SpillTarget| bytes <= it.frame_bytes_max && namespace.is_some_and(|of| it.takes(of));
+            let Some(&(&target, _)) = ranked.iter().find(|(_, it)| takes(it)) else { continue };
+            // The first frame chooses the disk. A frame that only another disk takes waits for the next pass.
+            ranked.retain(|(node, _)| **node == target);
+            batch.disks = Some(DiskMove { source, source_disk, target, target_disk: self.disk_of(target)? });
+            batch.frames.push(frame);
+            total += bytes;
+        }
+        batch.frames.reverse();
+        if batch.reached < end { Some(batch) } else { None }
+    }
+
+    fn frame_before(&self, node: NodeId, end: u64) -> Option<DiskFrame> {
+        let (&(_, position), value) = self.tier.places.before(&(node, end)).filter(|((of, _), _)| *of == node)?;
+        let Entry { version, content: Content { kind, payload_bytes, payload_crc }, .. } =
+            *self.tier.entries.get(value)?;
+        let (namespace, key) = value.clone();
+        Some(DiskFrame { position, header: FrameHeader { namespace, key, version, kind, payload_bytes, payload_crc } })
+    }
+
+    /// Only changes the places of entries, so a value that was deleted or replaced meanwhile stays gone.
+    pub(super) fn record_moved(&mut self, disks: DiskMove, positions: &[(u64, u64)]) {
+        let DiskMove { source, source_disk, target, target_disk } = disks;
+        if self.disk_of(source) != Some(source_disk) || self.disk_of(target) != Some(target_disk) {
+            return;
+        }
+        for &(old, new) in positions {
+            if let Some(key) = self.tier.places.get(&(source, old)).cloned()
+                && let Some(entry) = self.tier.remove(&key)
+            {
+                self.tier.insert(key, Entry { place: Some((target, new)), ..entry });
+            }
+        }
+    }
+}

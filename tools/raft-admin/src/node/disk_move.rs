@@ -1,0 +1,79 @@
+//! Has the shards move the values of a drained node's disk tier to other disks, and waits for them.
+
+use crate::{report::print_if_new, survey::Survey};
+use futures::future::try_join_all;
+use quarry_proto::v1::DiskMove;
+use quarry_tools_common::{
+    exit::{Code, Failure},
+    machine::size,
+    output::plural,
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const POLL: Duration = Duration::from_secs(1);
+/// How long a fault may hold up all shards. The write limit is no fault.
+const BLOCKED_MAX: Duration = Duration::from_secs(15);
+
+/// The failure of a command that would lose `values`.
+pub(super) fn refusal(node: u64, values: u64, effect: &str) -> Failure {
+    let values = plural(values, "cache value");
+    Failure::error(format!("the disk tier of node {node} has the only copy of {values}: {effect}"))
+        .hint("--move-disk moves them to the other nodes' disks, within their write limits; --yes loses them")
+}
+
+/// Returns once the disk is empty, or fails after `limit`. Reports progress on stderr.
+pub(super) async fn wait(survey: &Survey, node: u64, limit: Duration) -> Result<(), Failure> {
+    let began = Instant::now();
+    let mut unblocked_at = began;
+    let mut shown = String::new();
+    loop {
+        let calls = (1..=survey.shards()).map(|shard| survey.durability.move_disk(shard, node));
+        let report = match try_join_all(calls).await {
+            Ok(replies) => {
+                let shards = unfinished(replies)?;
+                if shards.is_empty() {
+                    print_if_new(&mut shown, format!("node {node}: its disk tier is empty"));
+                    return Ok(());
+                }
+                if shards.iter().any(|shard| shard.blocked.is_empty()) {
+                    unblocked_at = Instant::now();
+                } else if unblocked_at.elapsed() > BLOCKED_MAX {
+                    return Err(Failure::error(format!("node {node} cannot be emptied: {}", describe(&shards)))
+                        .hint("remove the cause, then repeat the command; --yes loses these values"));
+                }
+                describe(&shards)
+            }
+            Err(error) if error.is_transient() => format!("retrying: {error}"),
+            Err(error) => return Err(error.into()),
+        };
+        if began.elapsed() >= limit {
+            return Err(Failure::new(Code::Unavailable, format!("node {node} is not empty after --wait: {report}"))
+                .hint("repeat the command to move the rest; --yes loses it"));
+        }
+        print_if_new(&mut shown, format!("node {node}: {report}"));
+        sleep(POLL).await;
+    }
+}
+
+/// The shards that still have values on the disk.
+fn unfinished(replies: Vec<Option<DiskMove>>) -> Result<Vec<DiskMove>, Failure> {
+    let Some(mut shards) = replies.into_iter().collect::<Option<Vec<DiskMove>>>() else {
+        return Err(Failure::error("--move-disk needs state version 11")
+            .hint("update all nodes, then run raft-admin finish-upgrade"));
+    };
+    shards.retain(|shard| shard.left.is_some_and(|left| left.values > 0));
+    Ok(shards)
+}
+
+fn describe(shards: &[DiskMove]) -> String {
+    let left = || shards.iter().filter_map(|shard| shard.left);
+    let values = plural(left().map(|it| it.values).sum::<u64>(), "value");
+    let mut text = format!("{values} left in its disk tier ({})", size(left().map(|it| it.bytes).sum()));
+    if let Some(shard) = shards.iter().find(|shard| !shard.blocked.is_empty()) {
+        text += &format!("; {}", shard.blocked);
+    } else if shards.iter().any(|shard| shard.limited) {
+        text += "; waiting for the write limits of the other disks, which renew every ten minutes";
+    }
+    text
+}
