@@ -86,7 +86,8 @@ impl Backlog {
             self.push(state, targets, id, Writing::First, now);
         }
         let swept = leading(state, self.swept, SWEPT_SLOTS_MAX);
-        self.swept = swept.last().copied();
+        // The sweep starts again at the last slab, or steady puts would keep it among the new ones.
+        self.swept = swept.last().copied().filter(|last| state.slabs_after(Some(*last)).next().is_some());
         for id in swept.into_iter().filter(|id| in_use(*id)) {
             self.push(state, targets, id, Writing::First, now);
             self.push(state, targets, id, Writing::Again, now);
