@@ -10,16 +10,18 @@ one at a time and never early, so a slow machine lengthens the run but does not 
 has a host and an address of its own.
 
 The defaults model a 70B model on 1 TiB at a scale of 1:1024, where a block of 512 tokens is 160 KiB. Scaling distorts
-two things:
+three things:
 - Slabs and the shares of a write do not shrink, so a prompt lies on fewer nodes than a real one.
   `--sample 8 --block 1280` keeps every eighth conversation, with blocks of eight times the size.
 - Leases do not shrink with `--speed`. Keep `turnover_s` above 10.
 - `--writes` counts days of the trace, but the write limit is still granted only every ten minutes of the run.
+  `--steady` corrects that: it needs `faketime`, with which the data node's wall clock follows the trace.
 
 of_ideal         the hit rate, over that of an ideal LRU with as much memory per copy, or with the size of the disks
 payload_share    the share of the memory that holds blocks at the end
 turnover_s       the time in which stores fill the memory
 nodes_per_store  the data nodes that received a block of a request, on average over all stored blocks
+written_mib      what Quarry's disk tiers wrote during the trace
 behind_gap       blocks that were found, but after a miss
 after_loss       with --kill: the shares of the blocks and of the prefix hits that remain, of each conversation's last
                  prompt without the system prompt, which the next request would store again
@@ -27,6 +29,7 @@ after_loss       with --kill: the shares of the blocks and of the prefix hits th
 
 import argparse
 import json
+import shutil
 import sys
 import time
 import zlib
@@ -80,13 +83,35 @@ class Replay:
         self.cluster, self.nodes = Cluster(network, METAS[:1]), list(range(FIRST_NODE, FIRST_NODE + args.nodes))
         for node in self.nodes:
             network.plug(node, args.mbit)
-        disk = [f'cache.size = "{args.disk // args.nodes}MiB"', f"cache.writes_per_day = {args.writes * args.speed}"]
+        writes_per_day = args.writes * args.speed
+        if args.steady:
+            self.cluster.wrapper = ["faketime", "-m", "--exclude-monotonic", "-f", f"+0 x{args.speed}"]
+            writes_per_day = args.writes
+        disk = [f'cache.size = "{args.disk // args.nodes}MiB"', f"cache.writes_per_day = {writes_per_day}"]
         self.cluster.add_nodes(self.nodes, args.memory // args.nodes, 1, "", *(disk if args.disk else []))
         self.cluster.create_namespaces()
         time.sleep(SETTLE_SECONDS)
         return [caches.Quarry(target, args.parts, args.budget) for _ in range(args.engines)]
 
+    def spend_savings(self) -> None:
+        """Stores unrelated blocks until the disk has used up the allowance with which its node starts."""
+        deadline, stored = time.monotonic() + sandbox.TIMEOUT, 0
+        while not self.cluster.metric(self.nodes, "quarry_datanode_disk_write_limited"):
+            if time.monotonic() > deadline:
+                raise TimeoutError("the disk does not reach its write limit")
+            keys = [f"filler-{stored + number}" for number in range(len(self.target))]
+            self.engines[0].store(keys, [self.content(key) for key in keys])
+            stored += len(keys)
+
+    def written_mib(self) -> int:
+        if not self.nodes:
+            return 0
+        return round(self.cluster.metric(self.nodes, "quarry_datanode_disk_written_bytes_total") / MIB)
+
     def run(self, requests: list[Request]) -> dict[str, float]:
+        if self.args.steady:
+            self.spend_savings()
+        written_before = self.written_mib()
         began = due = time.monotonic()
         previous = requests[0].seconds
         for (seconds, keys), engine in zip(requests, cycle(self.engines)):
@@ -102,6 +127,7 @@ class Replay:
             **({} if self.args.disk else {"payload_share": round(self.held(requests) / self.capacity, 3)}),
             "turnover_s": round(took * self.capacity / stored),
             "nodes_per_store": round(count.pop("spread", 0) / stored, 1),
+            **({"written_mib": self.written_mib() - written_before} if self.args.disk and self.nodes else {}),
             "seconds": round(took),
             **count,
         }
@@ -160,6 +186,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("trace", type=Path)
     parser.add_argument("--store", choices=["quarry", "mooncake", "redis"], default="quarry")
     parser.add_argument("--kill", action="store_true", help="kills one data node at the end")
+    parser.add_argument("--steady", action="store_true", help="spends the saved write allowance before the trace")
     numbers: list[tuple[str, float, str]] = [
         ("memory", 1024, "MiB in all"),
         ("disk", 0, "MiB of the disk tiers in all, for Quarry or Mooncake; their files are in memory too"),
@@ -189,6 +216,8 @@ def parse() -> argparse.Namespace:
         parser.error("Redis has no disk tier")
     if args.kill and args.disk:
         parser.error("--kill does not work with --disk: disk.py measures restarts")
+    if args.steady and not (args.disk and args.writes and args.nodes == 1 and shutil.which("faketime")):
+        parser.error("--steady needs --disk, --writes, --nodes 1 and the program faketime")
     return args
 
 

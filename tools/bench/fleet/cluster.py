@@ -22,6 +22,8 @@ class Cluster:
         """Starts the meta nodes, whose links are unlimited."""
         self.network, self.options = network, network.options
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.wrapper: list[str] = []
+        """A command that runs the nodes which start from now on."""
         ORIGIN.mkdir(parents=True)
         names = "\n".join(re.findall(r"^(?:uuid|root) = .*", sh("quarry keys root --out root.key"), re.M))
         addresses = json.dumps([network.address(meta) for meta in metas])
@@ -102,7 +104,9 @@ class Cluster:
         self._start(role, host)
 
     def _start(self, role: str, host: int) -> None:
-        self.processes[host] = self.network.spawn(host, "quarry", role, "--config", f"{host}/config.toml")
+        self.processes[host] = self.network.spawn(
+            host, *self.wrapper, "quarry", role, "--config", f"{host}/config.toml"
+        )
 
     def _wait_ready(self, node: int) -> None:
         self._get(node, "readyz")
