@@ -84,9 +84,11 @@ async fn retiring_a_node_asks_about_its_disk_and_can_move_it() {
     let drained = cluster.raft_admin(&["node", "drain", "101", "--wait", "60s"]).await.expect_success();
     assert_eq!([&drained["moved"], &drained["disk_values"]], [2, 18]);
     wait_for_listed(&cluster, 1, "values", 2).await;
-    let refused = cluster.raft_admin(&["node", "decommission", "101"]).await;
-    assert_eq!(refused.code, Some(1));
-    assert!((refused.stdout + &refused.stderr).contains("the only copy of 18 cache values"));
+    for command in ["decommission", "forget"] {
+        let refused = cluster.raft_admin(&["node", command, "101"]).await;
+        assert_eq!(refused.code, Some(1));
+        assert!((refused.stdout + &refused.stderr).contains("the only copy of 18 cache values"));
+    }
 
     let retired = cluster.raft_admin(&["node", "decommission", "101", "--move-disk"]).await.expect_success();
     assert_eq!(retired["disk_values"], 0);

@@ -23,7 +23,7 @@ pub fn text(disk: &DiskStatus) -> String {
     let capacity = size(disk.size_bytes);
     let mut text = match disk.usage {
         Some(usage) => format!("{} of {capacity}, {}", size(usage.bytes), plural(usage.values, "value")),
-        None => capacity,
+        None => format!("? of {capacity}"),
     };
     if disk.state() != State::Working {
         text += &format!(", {}", state(disk));

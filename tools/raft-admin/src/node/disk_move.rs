@@ -27,20 +27,25 @@ pub(super) async fn wait(survey: &Survey, node: u64, limit: Duration) -> Result<
     let began = Instant::now();
     let mut unblocked_at = began;
     let mut shown = String::new();
+    let mut at_first = None;
     loop {
         let calls = (1..=survey.shards()).map(|shard| survey.durability.move_disk(shard, node));
         let report = match try_join_all(calls).await {
             Ok(replies) => {
                 let shards = unfinished(replies)?;
+                let values = *at_first.get_or_insert_with(|| values_left(&shards));
                 if shards.is_empty() {
-                    print_if_new(&mut shown, format!("node {node}: its disk tier is empty"));
+                    print_if_new(
+                        &mut shown,
+                        format!("node {node}: {} left its disk tier, which is now empty", plural(values, "value")),
+                    );
                     return Ok(());
                 }
                 if shards.iter().any(|shard| shard.blocked.is_empty()) {
                     unblocked_at = Instant::now();
                 } else if unblocked_at.elapsed() > BLOCKED_MAX {
                     return Err(Failure::error(format!("node {node} cannot be emptied: {}", describe(&shards)))
-                        .hint("remove the cause, then repeat the command; --yes loses these values"));
+                        .hint(format!("remove the cause and repeat the command, or run raft-admin node drain {node} --undo; --yes loses these values")));
                 }
                 describe(&shards)
             }
@@ -66,10 +71,14 @@ fn unfinished(replies: Vec<Option<DiskMove>>) -> Result<Vec<DiskMove>, Failure> 
     Ok(shards)
 }
 
+fn values_left(shards: &[DiskMove]) -> u64 {
+    shards.iter().filter_map(|shard| shard.left).map(|left| left.values).sum()
+}
+
 fn describe(shards: &[DiskMove]) -> String {
-    let left = || shards.iter().filter_map(|shard| shard.left);
-    let values = plural(left().map(|it| it.values).sum::<u64>(), "value");
-    let mut text = format!("{values} left in its disk tier ({})", size(left().map(|it| it.bytes).sum()));
+    let bytes = shards.iter().filter_map(|shard| shard.left).map(|left| left.bytes).sum();
+    let values = plural(values_left(shards), "value");
+    let mut text = format!("{values} still in its disk tier ({})", size(bytes));
     if let Some(shard) = shards.iter().find(|shard| !shard.blocked.is_empty()) {
         text += &format!("; {}", shard.blocked);
     } else if shards.iter().any(|shard| shard.limited) {

@@ -55,6 +55,9 @@ pub(crate) enum NodeCommand {
     Forget {
         /// The data node.
         node: u64,
+        /// Accept the loss of cache values that are only in its disk tier.
+        #[arg(long)]
+        yes: bool,
         /// Accept the loss of durable values and orphans whose last copy is on this node.
         #[arg(long)]
         force: bool,
@@ -117,7 +120,7 @@ pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode
             }
         }
         NodeCommand::Decommission(args) => decommission(&args, format).await,
-        NodeCommand::Forget { node, force, target } => forget(node, force, &target, format).await,
+        NodeCommand::Forget { node, yes, force, target } => forget(node, yes, force, &target, format).await,
         NodeCommand::ForgetDisk(args) => disk::forget(&args, format).await,
         NodeCommand::RotateKey { node, why, wait, target } => rotate_key(node, &why, wait, &target, format).await,
     }
@@ -143,6 +146,9 @@ fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingR
     let last = held.last_copies;
     let on_disk = match held.disk_values {
         0 => String::new(),
+        values if state == name(v1::Standing::Decommissioned) => {
+            format!(", and has lost {} that only its disk tier had", plural(values, "value"))
+        }
         values => format!(", and {} only in its disk tier", plural(values, "value")),
     };
     line(match format {
@@ -281,7 +287,7 @@ async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCod
     print_standing(format, node, name(v1::Standing::Decommissioned), held)
 }
 
-async fn forget(node: u64, force: bool, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+async fn forget(node: u64, yes: bool, force: bool, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let survey = Survey::take(target).await?;
     if !force && survey.is_holder(node) {
         evacuation::check_orphans(&survey, node).await?;
@@ -297,6 +303,10 @@ async fn forget(node: u64, force: bool, target: &ClusterArgs, format: Format) ->
     if survey.is_holder(node) {
         let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
         disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    }
+    if disk_values > 0 && !yes && !force {
+        let hint = "decommission it with --move-disk while it runs; --yes loses them";
+        return Err(disk_move::refusal(node, disk_values, "it was not forgotten").hint(hint));
     }
     let request = v1::ForgetNodeRequest { node, abandon_durable: force };
     members::forget_with(&survey.trust, &survey.metas, request, target.timeout).await.map_err(failure)?;
