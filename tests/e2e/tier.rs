@@ -1,9 +1,11 @@
 //! The disk tier of a whole cluster: hits beyond the memory and after restarts, and disks that go bad.
 
 use crate::blocks::{connect, engine, hits, keys, load, metric, store};
+use quarry_admin::scrape::Scrape;
 use quarry_client::{
     Key, Namespace, PutItem,
     blocks::{Group, PART_BYTES},
+    with_deadline,
 };
 use quarry_tests::{
     Signal, TestCluster,
@@ -13,7 +15,8 @@ use quarry_tests::{
     wait::TIMEOUT,
 };
 use serde_json::Value;
-use std::{fs, ops::Range};
+use std::{fs, ops::Range, time::Duration};
+use tokio::time::Instant;
 
 const ON_DISK: &str = "quarry_meta_disk_values";
 
@@ -94,6 +97,32 @@ async fn retiring_a_node_asks_about_its_disk_and_can_move_it() {
     assert_eq!(retired["disk_values"], 0);
     wait_for_listed(&cluster, 1, "values", 20).await;
     assert_return(&values, 0..20, 1_000_000).await;
+}
+
+#[tokio::test]
+async fn an_overloaded_node_serves_a_waiting_caller_and_drops_the_loads_of_those_that_left() {
+    let mut cluster = start(32 << 20).await;
+    let node = cluster.data_nodes()[0];
+    let values = create_namespace(&cluster.patient_client().await, 1, None).await;
+    for first in (0..120).step_by(8) {
+        put(&values, first..first + 8, 1_000_000).await;
+        wait_for_disk(&cluster, first).await;
+    }
+    restart_in_order(&mut cluster).await;
+    assert_return(&values, 0..1, 1_000_000).await;
+
+    // The loads of both callers queue up while the node is frozen.
+    cluster.kill(node, Signal::STOP).await.unwrap();
+    for numbers in [1..110, 110..112] {
+        let keys = Vec::from_iter(numbers.map(key));
+        let late = with_deadline(Instant::now() + Duration::from_secs(1), values.get_many(&keys)).await;
+        assert!(!late.iter().any(|it| matches!(it, Ok(Some(_)))));
+    }
+    cluster.kill(node, Signal::CONT).await.unwrap();
+    assert_return(&values, 110..112, 1_000_000).await;
+    let metrics = Scrape::of(&cluster.admin_address(node).await, TIMEOUT).await.unwrap();
+    let read = metrics.sum("quarry_datanode_disk_read_bytes_total", &[]);
+    assert!((3e6..40e6).contains(&read), "read {read} bytes, but only the loads that fit into memory had started");
 }
 
 #[tokio::test]
