@@ -27,12 +27,13 @@ enum Rules {
     BlockEndsWithLeadership,
     ProposedInAnyTerm,
     HorizonNotInherited,
+    InheritsLessThanALease,
     PinsForgotten,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Node {
-    /// The horizon at the start of its last term.
+    /// The bound on earlier leases at the start of its last term: the horizon, or one lease if that is less.
     inherited: u8,
     /// The end of the last lease that it has given since then.
     leased_until: u8,
@@ -123,7 +124,11 @@ impl State {
         } else {
             self.commit(rules)?;
         }
-        let inherited = if rules == Rules::HorizonNotInherited { 0 } else { self.horizon };
+        let inherited = match rules {
+            Rules::HorizonNotInherited => 0,
+            Rules::InheritsLessThanALease => self.horizon.min(self.now + LEASE - 1),
+            _ => self.horizon.min(self.now + LEASE),
+        };
         let sees_eviction = self.free_at.is_some();
         let leader = &mut self.nodes[self.term as usize % 2];
         *leader = Node { inherited, sees_eviction, resolving: leader.resolving, ..Node::default() };
@@ -157,7 +162,7 @@ impl Model for Cold {
             Action::Confirm => {
                 require(leader.resolving.is_none())?;
                 leader.resolving = Some(before.now + LEASE);
-                state.horizon = before.now + LEASE;
+                state.horizon = before.now + 2 * LEASE;
             }
             Action::Read(node) => {
                 let node = &mut state.nodes[node];
@@ -236,6 +241,7 @@ fn an_eviction_proposed_in_a_later_term_misses_the_leases_in_between() {
 #[test]
 fn without_the_inherited_horizon_a_new_leader_breaks_earlier_leases() {
     assert_eq!(violation_of(Rules::HorizonNotInherited), REUSED);
+    assert_eq!(violation_of(Rules::InheritsLessThanALease), REUSED);
 }
 
 #[test]

@@ -23,6 +23,8 @@ mod keep;
 #[cfg(test)]
 mod keys;
 #[cfg(test)]
+mod late_pin;
+#[cfg(test)]
 mod lease;
 #[cfg(test)]
 mod lookup;
