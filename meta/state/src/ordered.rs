@@ -15,6 +15,7 @@ use std::{
     borrow::Borrow,
     cmp::Ordering,
     fmt,
+    hint::black_box,
     iter::FusedIterator,
     marker::PhantomData,
     ops::{Bound, Index, RangeBounds},
@@ -126,6 +127,25 @@ impl<K: Ord, V> Map<K, V> {
     }
     pub(crate) fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
+    }
+    /// Brings the paths to `keys` into the processor's cache. `peek` must read some word of a key.
+    ///
+    /// A search waits for memory twice on each level. These searches advance together, so that their waits overlap.
+    pub(crate) fn prefetch(&self, keys: &[K], peek: impl Fn(&K) -> u64) {
+        let mut nodes = vec![&*self.root; keys.len()];
+        while !nodes.is_empty() {
+            black_box(nodes.iter().map(|node| node.len()).sum::<usize>());
+            for node in &nodes {
+                black_box(match node {
+                    Node::Leaf(entries) => entries.iter().fold(0, |bits, (key, _)| bits ^ peek(key)),
+                    Node::Branch(children) => children.iter().fold(0, |bits, (key, _)| bits ^ peek(key)),
+                });
+            }
+            for (node, key) in nodes.iter_mut().zip(keys) {
+                let Node::Branch(children) = node else { return };
+                *node = &children[child_of(children, key)].1;
+            }
+        }
     }
     /// The entry with the highest key below `key`.
     pub(crate) fn before(&self, key: &K) -> Option<(&K, &V)> {

@@ -148,16 +148,16 @@ impl Shard {
     }
 
     fn check_values(&self) -> Result<(), Violation> {
-        for ((namespace, key), value) in &self.values {
+        for (namespace, key, value) in self.values.iter() {
             let slab = self.slabs.get(&value.grant());
             let record = slab.and_then(|slab| slab.records.get(&value.slot));
             let fits = slab.zip(record).is_some_and(|(slab, record)| {
-                slab.grant.namespace == *namespace && record.key == *key && record.outcome() == Ok(Committed::Applied)
+                slab.grant.namespace == namespace && record.key == *key && record.outcome() == Ok(Committed::Applied)
             });
             Violation::unless(fits, Invariant::NoPartialCopies, || {
                 format!("{key} is at {value:?}, which is not its record")
             })?;
-            let home = key.shard(*namespace, self.settings.shards);
+            let home = key.shard(namespace, self.settings.shards);
             Violation::unless(home == self.id, Invariant::NoPartialCopies, || format!("{key} belongs to {home}"))?;
         }
         Ok(())
@@ -385,7 +385,8 @@ impl Shard {
     /// *No partial copies*: a moved value (new slot, same version) keeps its frame and copy count, and no pin forbade
     /// the move.
     fn check_moves(&self, before: &Self) -> Result<(), Violation> {
-        for (value, old) in &before.values {
+        for (namespace, key, ref old) in before.values.iter() {
+            let value = &(namespace, key.clone());
             let Some(new) = self.values.get(value).filter(|new| *new != old) else { continue };
             if self.slabs.get(&new.grant()).is_some_and(|slab| slab.grant.purpose == Purpose::Load) {
                 continue;

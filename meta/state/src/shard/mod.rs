@@ -39,6 +39,7 @@ mod purge;
 mod read;
 mod refusal;
 pub mod tier;
+mod value_index;
 mod writes;
 
 use crate::{
@@ -85,7 +86,6 @@ use quarry_wire::{
         ExtentId, FeedNumber, Generation, LendNumber, NamespaceId, NodeId, Ordinal, PinId, RegionId, ShardId,
         SlotIndex, WriterId,
     },
-    key::Key,
     limits::{HORIZON_AHEAD, OUTCOME_KEPT, QUARANTINE},
     units::LogTime,
 };
@@ -200,7 +200,7 @@ pub struct Shard {
     /// Signed batches that at least one copy refers to.
     batches: Map<BatchRef, CowArc<Batch>>,
     /// The values that have a copy in memory.
-    values: Map<(NamespaceId, Key), ValueRef>,
+    values: value_index::ValueIndex,
     requests: Requests<RequestOutcome>,
     /// Number of the last pin; not reset by a new generation.
     pin_last: u64,
@@ -341,7 +341,7 @@ impl Shard {
             wants: BTreeMap::new(),
             slabs: Map::new(),
             batches: Map::new(),
-            values: Map::new(),
+            values: value_index::ValueIndex::default(),
             requests: Requests::new(),
             pin_last: 0,
             pins: Map::new(),
@@ -525,11 +525,12 @@ impl Shard {
 
     /// A snapshot stores each key twice. Makes the value index share the record's allocation.
     fn share_keys(&mut self) {
-        let same = |at: &ValueRef| Some(self.slabs.get(&at.grant())?.records.get(&at.slot)?.key.clone());
-        let shared = self.values.iter().map(|((namespace, key), at)| {
-            let known = same(at).filter(|known| known == key);
-            ((*namespace, known.unwrap_or_else(|| key.clone())), *at)
-        });
-        self.values = shared.collect();
+        let of_record = |at: ValueRef| Some(&self.slabs.get(&at.grant())?.records.get(&at.slot)?.key);
+        let mut shared = value_index::ValueIndex::default();
+        for (namespace, key, at) in self.values.iter() {
+            let key = of_record(at).filter(|known| *known == key).unwrap_or(key);
+            shared.insert((namespace, key.clone()), at);
+        }
+        self.values = shared;
     }
 }

@@ -220,25 +220,25 @@ impl Shard {
             (Some(least), _) => Some(Bound::Included((namespace, least))),
             (None, _) => None,
         };
-        let matches = move |(of, key): &(NamespaceId, Key)| *of == namespace && key.as_bytes().starts_with(prefix);
+        let matches = move |of: NamespaceId, key: &Key| of == namespace && key.as_bytes().starts_with(prefix);
         let (durable, cache) = if self.is_durable(namespace) { (lower, None) } else { (None, lower) };
         let durable = durable
             .into_iter()
             .flat_map(|lower| self.durable.catalog.values().range((lower, Bound::Unbounded)))
-            .take_while(move |(key, _)| matches(key))
+            .take_while(move |((of, key), _)| matches(*of, key))
             .map(|((_, key), value)| self.listed_durable(key, value));
         let on_disk = (cache.clone().into_iter())
             .flat_map(|lower| self.tier.entries.range((lower, Bound::Unbounded)))
-            .take_while(move |(key, _)| matches(key))
+            .take_while(move |((of, key), _)| matches(*of, key))
             .map(|((_, key), entry)| {
                 let Content { payload_bytes, payload_crc, .. } = entry.content;
                 Listed { key, version: entry.version, payload_bytes, payload_crc, copies: 0 }
             });
         let in_memory = cache
             .into_iter()
-            .flat_map(|lower| self.values.range((lower, Bound::Unbounded)))
-            .take_while(move |(key, _)| matches(key))
-            .filter_map(|((_, key), value)| {
+            .flat_map(|lower| self.values.iter_from(lower))
+            .take_while(move |(of, key, _)| matches(*of, key))
+            .filter_map(|(_, key, value)| {
                 let slab = self.slabs.get(&value.grant())?;
                 let record = slab.records.get(&value.slot)?;
                 let resident = |slots: &&Row| matches!(slots.get(value.slot.0 as usize), Some(Slot::Committed { .. }));
@@ -258,7 +258,7 @@ impl Shard {
     pub fn values(&self) -> usize {
         match self.durable.catalog.values().len() {
             0 => self.values.len(),
-            durable => durable + self.values.keys().filter(|(namespace, _)| !self.is_durable(*namespace)).count(),
+            durable => durable + self.values.iter().filter(|(namespace, ..)| !self.is_durable(*namespace)).count(),
         }
     }
 

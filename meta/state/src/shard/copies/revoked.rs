@@ -71,6 +71,6 @@ impl Shard {
                 is_pinned: self.is_pinned(place),
             })
         };
-        self.values.values().filter_map(affected).collect()
+        self.values.iter().filter_map(|(.., value)| affected(&value)).collect()
     }
 }

@@ -57,11 +57,12 @@ impl Shard {
 
     /// Memory holds only the version that the catalog names.
     fn check_resident_values(&self) -> Result<(), Violation> {
-        for (key, place) in self.values.iter().filter(|(key, _)| self.is_durable(key.0)) {
-            let resident = self.resolved(*place).map(|it| (it.version, it.payload_crc));
-            let current = self.durable.catalog.get(key).map(|it| (it.version, it.content.payload_crc));
+        for (namespace, key, place) in self.values.iter().filter(|(namespace, ..)| self.is_durable(*namespace)) {
+            let resident = self.resolved(place).map(|it| (it.version, it.payload_crc));
+            let current =
+                self.durable.catalog.get(&(namespace, key.clone())).map(|it| (it.version, it.content.payload_crc));
             Violation::unless(resident == current, Invariant::NoPartialCopies, || {
-                format!("{} is {resident:?} in memory and {current:?} in journals", key.1)
+                format!("{key} is {resident:?} in memory and {current:?} in journals")
             })?;
         }
         Ok(())

@@ -17,8 +17,10 @@ use quarry_wire::{
     version::HybridClock,
 };
 use std::{
+    cell::LazyCell,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
+    hint::black_box,
     ops::Bound,
     time::Duration,
 };
@@ -27,6 +29,9 @@ use std::{
 const RECHECK: Duration = Duration::from_secs(1);
 /// The queues start anew when they have this many entries per slab, because most then belong to deleted ones.
 const ENTRIES_PER_SLAB_MAX: usize = 2 * (COPIES_MAX + 1);
+/// Searching for a slab costs about this many times as much as visiting it in order.
+const SEARCH_COST: usize = 8;
+const PREFETCH_SLABS: usize = 64;
 
 /// The slabs that compete for the same room.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -197,7 +202,42 @@ impl Ages {
         self.seen = self.seen.max(shard.slabs.last_key_value().map(|(id, _)| *id));
     }
 
-    /// The oldest slabs of `scope`. The caller must have called [`Self::follow`] with this state.
+    /// Creates the queues that `scopes` lack. The caller must have called [`Self::follow`] with this state.
+    ///
+    /// A new leader needs many at once. One pass over all slabs is then far cheaper than a search for each holder's.
+    pub(super) fn fill(
+        &mut self,
+        shard: &Shard,
+        scopes: impl Iterator<Item = Scope>,
+        now: LogTime,
+        uses: &impl Fn(Ordinal) -> SlabUse,
+    ) {
+        let missing = scopes.filter(|scope| !self.queues.contains_key(scope));
+        let mut new: BTreeMap<Scope, Queue> = missing.map(|scope| (scope, Queue::default())).collect();
+        let has_namespace = new.keys().any(|scope| matches!(scope, Scope::Namespace(_)));
+        if has_namespace || new.len() * SEARCH_COST > shard.index.nodes().count() {
+            let slabs = Vec::from_iter(shard.slabs.values().map(|slab| &**slab));
+            for slab in slabs.chunks(PREFETCH_SLABS).flat_map(prefetched) {
+                let id = slab.grant.id.sequence;
+                let used = LazyCell::new(|| uses(id));
+                for scope in Scope::all_of(slab) {
+                    if let Some(queue) = new.get_mut(&scope) {
+                        queue.push(id, shard.part_of(slab, scope, now, *used, self.inherited));
+                    }
+                }
+            }
+        } else {
+            for (scope, queue) in &mut new {
+                let Scope::Node(node) = scope else { continue };
+                for id in shard.occupancy.slabs_on(*node) {
+                    queue.push(id, shard.part_of(&shard.slabs[&id], *scope, now, uses(id), self.inherited));
+                }
+            }
+        }
+        self.queues.extend(new);
+    }
+
+    /// The oldest slabs of `scope`, whose queue the caller has [filled](Self::fill).
     pub(super) fn window(
         &mut self,
         shard: &Shard,
@@ -209,24 +249,26 @@ impl Ages {
         let inherited = self.inherited;
         let part_of =
             |id| shard.slabs.get(&id).map_or(Part::None, |slab| shard.part_of(slab, scope, now, uses(id), inherited));
-        let queue = self.queues.entry(scope).or_insert_with(|| {
-            let mut queue = Queue::default();
-            let add = |id| queue.push(id, part_of(id));
-            match scope {
-                Scope::Node(node) => shard.occupancy.slabs_on(node).for_each(add),
-                Scope::Namespace(namespace) => {
-                    shard
-                        .slabs
-                        .iter()
-                        .filter(|(_, it)| it.grant.namespace == namespace)
-                        .map(|(id, _)| *id)
-                        .for_each(add);
-                }
-            }
-            queue
-        });
-        queue.window(now, depth, part_of)
+        self.queues.get_mut(&scope).expect("the caller has filled the queue").window(now, depth, part_of)
     }
+}
+
+/// Brings what [`Shard::part_of`] reads into the processor's cache. Each loop follows one more pointer of all `slabs`, so
+/// that their waits for memory overlap.
+fn prefetched<'a>(slabs: &'a [&'a Slab]) -> &'a [&'a Slab] {
+    for slab in slabs {
+        black_box((slab.slots.len(), slab.grant.holders.len(), slab.grant.id, slab.expires_at, slab.phase));
+    }
+    for slab in slabs {
+        black_box((slab.grant.holders.iter().map(|holder| holder.region.node).max(), slab.written()));
+    }
+    for slab in slabs {
+        black_box(slab.slots.iter().map(|row| row.len()).sum::<usize>());
+    }
+    for row in slabs.iter().flat_map(|slab| &slab.slots) {
+        black_box((row.first().copied(), row.last().copied()));
+    }
+    slabs
 }
 
 impl Shard {

@@ -43,6 +43,7 @@ impl Shard {
         let values: Vec<_> = slab.values().map(|(_, record)| (slab.grant.namespace, record.key.clone())).collect();
         let runs: Vec<_> = (0..slab.slots.len()).map(|holder| (holder, slab.runs_of_copies(holder))).collect();
         let mut evicted = Evicted { values: u32::try_from(values.len()).unwrap_or(u32::MAX), bytes: 0 };
+        self.values.prefetch(slab.grant.namespace, values.iter().map(|(_, key)| key));
         for value in values {
             let gone = self.values.remove(&value);
             assert!(gone.is_some_and(|at| at.grant() == grant.sequence), "a committed slot is its key's current value");

@@ -303,6 +303,7 @@ impl Shard {
         let round = Round { need, near_quota, targets, is_settled: ages.is_settled(self, pace.now) };
         ages.follow(self, need.at_quota);
         let mut depths = self.first_depths(&round, &plan);
+        ages.fill(self, depths.keys().copied(), pace.now, &uses);
         let mut windows: BTreeMap<Scope, Window> = BTreeMap::new();
         loop {
             windows.extend(depths.iter().map(|(scope, it)| (*scope, ages.window(self, *scope, *it, pace.now, &uses))));

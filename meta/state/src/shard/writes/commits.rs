@@ -116,6 +116,7 @@ impl Shard {
             let unknown = CommitRefusal::UnknownGrant { grant: publish.grant };
             return vec![Err(unknown); publish.entries.len()];
         }
+        self.values.prefetch(self.slabs[&id].grant.namespace, publish.entries.iter().map(|entry| &entry.key));
         let accepted = self.accept_batches(id, publish);
         let outcomes =
             publish.entries.iter().enumerate().map(|(index, entry)| self.commit(id, index, entry, &accepted));

@@ -1,0 +1,118 @@
+//! The index from keys to the slots of their values.
+//!
+//! A large index does not fit into the processor's cache, and a key's bytes lie behind a pointer. Each entry therefore
+//! repeats the start of its key, which decides nearly all comparisons without a second cache miss.
+
+use super::ValueRef;
+use crate::ordered::Map;
+use quarry_wire::{ids::NamespaceId, key::Key};
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+
+/// The parts of one group of blocks share their first 16 bytes.
+const INLINE_BYTES: usize = 20;
+/// A smaller index stays in the processor's cache.
+const PREFETCH_VALUES_MIN: usize = 100_000;
+/// The paths of many more keys would displace each other.
+const PREFETCH_KEYS_MAX: usize = 256;
+
+/// Has the order and the encoding of a map with the keys `(NamespaceId, Key)`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct ValueIndex(Map<IndexKey, ValueRef>);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(from = "(NamespaceId, Key)", into = "(NamespaceId, Key)")]
+struct IndexKey {
+    /// The namespace and the first bytes of the key, big-endian and padded with zeros.
+    start: [u64; 3],
+    key: Key,
+}
+
+impl IndexKey {
+    const fn namespace(&self) -> NamespaceId {
+        NamespaceId((self.start[0] >> 32) as u32)
+    }
+}
+
+impl From<(NamespaceId, Key)> for IndexKey {
+    fn from((namespace, key): (NamespaceId, Key)) -> Self {
+        let mut words = [[0; 8]; 3];
+        let (id, inline) = words.as_flattened_mut().split_at_mut(size_of::<NamespaceId>());
+        id.copy_from_slice(&namespace.0.to_be_bytes());
+        let length = key.as_bytes().len().min(INLINE_BYTES);
+        inline[..length].copy_from_slice(&key.as_bytes()[..length]);
+        Self { start: words.map(u64::from_be_bytes), key }
+    }
+}
+
+impl From<IndexKey> for (NamespaceId, Key) {
+    fn from(entry: IndexKey) -> Self {
+        (entry.namespace(), entry.key)
+    }
+}
+
+impl ValueIndex {
+    pub(super) const fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn get(&self, key: &(NamespaceId, Key)) -> Option<&ValueRef> {
+        self.0.get(&IndexKey::from(key.clone()))
+    }
+
+    pub(super) fn contains_key(&self, key: &(NamespaceId, Key)) -> bool {
+        self.get(key).is_some()
+    }
+
+    /// Speeds up the calls for `keys` that follow, and changes nothing.
+    pub(super) fn prefetch<'a>(&self, namespace: NamespaceId, keys: impl Iterator<Item = &'a Key>) {
+        if self.len() >= PREFETCH_VALUES_MIN {
+            let keys = Vec::from_iter(keys.take(PREFETCH_KEYS_MAX).map(|key| IndexKey::from((namespace, key.clone()))));
+            self.0.prefetch(&keys, |entry| entry.start[0]);
+        }
+    }
+
+    /// Returns the previous slot.
+    pub(super) fn insert(&mut self, key: (NamespaceId, Key), slot: ValueRef) -> Option<ValueRef> {
+        self.0.insert(key.into(), slot)
+    }
+
+    pub(super) fn remove(&mut self, key: &(NamespaceId, Key)) -> Option<ValueRef> {
+        self.0.remove(&IndexKey::from(key.clone()))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
+        self.iter_from(Bound::Unbounded)
+    }
+
+    pub(super) fn iter_from(
+        &self,
+        lower: Bound<(NamespaceId, Key)>,
+    ) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
+        let entries = self.0.range((lower.map(IndexKey::from), Bound::Unbounded));
+        entries.map(|(entry, slot)| (entry.namespace(), &entry.key, *slot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_have_the_order_and_the_encoding_of_their_keys() {
+        let mut keys = Vec::new();
+        for namespace in [1, 256, u32::MAX].map(NamespaceId) {
+            for length in [0, 3, 4, 12, INLINE_BYTES - 1, INLINE_BYTES] {
+                for end in [&[0][..], &[0, 0], &[0, 1], &[7], &[255]] {
+                    keys.push((namespace, Key::new([&vec![7; length][..], end].concat()).unwrap()));
+                }
+            }
+        }
+        for one in &keys {
+            let entry = IndexKey::from(one.clone());
+            assert_eq!(postcard::to_allocvec(&entry), postcard::to_allocvec(one));
+            assert!(keys.iter().all(|other| entry.cmp(&other.clone().into()) == one.cmp(other)), "{one:?}");
+        }
+    }
+}
