@@ -303,6 +303,8 @@ impl Host {
             // A leader without a majority falls silent for this long. The followers that still hear it would otherwise
             // refuse their votes to a connected majority (*A majority serves*).
             quorum_loss_probe_interval: Some(millis(2 * config.timing.election_max)),
+            // A read under the leader lease neither waits for the core task nor queues behind writes.
+            enable_local_lease_read: Some(true),
             ..Config::default()
         };
         #[cfg(feature = "sim")]

@@ -67,7 +67,7 @@ impl<M: Machine> Group<M> {
         self.refuse_if_replaced()?;
         let lease = LinearizerOption::new(Some(self.inner.leader_lease), false).with_wait_timeout(Duration::ZERO);
         let read = async {
-            match self.inner.raft.get_read_linearizer(lease).await {
+            match self.inner.raft.get_local_read_linearizer(lease).await {
                 Ok(linearizer) => self.wait_until_applied(linearizer.read_log_id().log_id().index()).await,
                 Err(_) => self.read_index(deadline).await,
             }
