@@ -1,7 +1,7 @@
 //! Read leases and the lease horizon that bounds them.
 //!
 //! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
-//! the horizon when less than half of that margin remains. Keeps *Leases hold*: a lease ends no later than the horizon,
+//! the horizon in the background before that margin runs out. Keeps *Leases hold*: a lease ends no later than the horizon,
 //! on the clock of a node that led after the call arrived.
 //!
 //! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are short.
@@ -27,6 +27,10 @@ use tokio::{
 /// The lease while writers wait, and the slowest transfer of a value that it still covers.
 const LEASE_SHORT: Duration = Duration::from_secs(1);
 const SLOW_READ_BYTES_PER_MS: u64 = 16 << 10;
+/// A raise starts at least this long before a lease would have to wait for it.
+const RAISE_LEAD: Duration = Duration::from_secs(2);
+// Otherwise each read would start a raise.
+const _: () = assert!(LEASE_MAX.as_secs() + RAISE_LEAD.as_secs() < HORIZON_AHEAD.as_secs());
 
 /// The memory that a reply lets its reader access.
 #[derive(Default)]
@@ -88,7 +92,7 @@ impl Horizon {
         let requested = requested.min(LEASE_MAX);
         let current_margin = |shard: &Hosted<Shard>| Ok(shard.read(Shard::horizon).since(shard.log_now()?));
         let margin = current_margin(shard)?;
-        if margin >= HORIZON_AHEAD / 2 {
+        if margin >= (requested + RAISE_LEAD).max(HORIZON_AHEAD / 2) {
             return Ok(());
         }
         if margin >= requested {

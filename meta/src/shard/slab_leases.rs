@@ -2,7 +2,8 @@
 //!
 //! Keeps *Leases hold* (`tests/models/src/cold.rs`):
 //!
-//! - A lease end is a true upper bound. The horizon at the start of the term stands for the leases of earlier leaders.
+//! - A lease end is a true upper bound. The leases of earlier leaders end by the horizon, and within [`LEASE_MAX`] of the
+//!   election, because a client counts its lease from before it was confirmed.
 //! - A victim gets no lease from the moment that its lease end is read until its entry is applied or can never be. A
 //!   block outlasts the leadership, because a resolve that was confirmed earlier may still read the old state. The next
 //!   term of this node ends it.
@@ -17,6 +18,7 @@ use quarry_meta_state::{
 use quarry_raft::Term;
 use quarry_wire::{
     ids::{GrantId, Ordinal},
+    limits::LEASE_MAX,
     units::LogTime,
 };
 use std::{collections::BTreeMap, mem, time::Duration};
@@ -39,8 +41,10 @@ pub(crate) struct Blocked;
 struct Ledger {
     /// The last term in which this node led.
     term: Option<Term>,
-    /// The bounds that apply to every slab: the start of the term, and the horizon at that time.
+    /// The bounds that apply to every slab: the start of the term, and the end of all earlier leases.
     inherited: SlabUse,
+    /// The latest end of any lease in `slabs`. A leader may give leases before it enters their term here.
+    leased_until: LogTime,
     /// Not a hash map, whose growth would block readers, and with them apply.
     slabs: BTreeMap<Ordinal, SlabUse>,
     /// Where [`SlabLeases::prune`] continues.
@@ -74,7 +78,8 @@ impl SlabLeases {
     pub(crate) fn enter(&self, term: Term, state: &Shard) {
         let mut ledger = self.ledger.lock();
         if ledger.term < Some(term) {
-            let leased_until = Some(state.horizon()).filter(|horizon| *horizon > LogTime(0));
+            let bound = state.log_time().after(LEASE_MAX).max(ledger.leased_until);
+            let leased_until = Some(state.horizon().min(bound)).filter(|end| *end > LogTime(0));
             let inherited = SlabUse { last_used: state.log_time(), leased_until };
             *ledger = Ledger { term: Some(term), inherited, ..Ledger::default() };
             self.unblocked.notify_waiters();
@@ -88,6 +93,7 @@ impl SlabLeases {
             return Err(Blocked);
         }
         ledger.record(slabs, now, Some(now.after(lease)));
+        ledger.leased_until = ledger.leased_until.max(now.after(lease));
         Ok(())
     }
 
@@ -215,14 +221,16 @@ mod tests {
     }
 
     #[test]
-    fn a_victim_names_its_longest_lease_or_the_inherited_horizon() {
+    fn a_victim_names_its_longest_lease_or_the_bound_on_those_of_earlier_terms() {
         let (leases, state, both) = (SlabLeases::default(), shard(0), [grant(1), grant(2)]);
         leases.enter(Term(1), &state);
         assert!(leases.lease(&state, &[grant(1).sequence], LogTime(1_000), 5 * SECOND).is_ok());
         assert!(leases.lease(&state, &[grant(1).sequence], LogTime(2_000), SECOND).is_ok());
         leases.touch(&[grant(2).sequence], LogTime(3_000));
         assert_eq!(ends(leases.block(Term(1), &shard(10_000), &both)), [Some(6_000), None]);
-        assert_eq!(ends(leases.block(Term(3), &shard(12_000), &both)), [Some(12_000), Some(12_000)]);
+        assert_eq!(ends(leases.block(Term(3), &shard(12_000), &both)), [Some(6_000), Some(6_000)]);
+        assert_eq!(ends(leases.block(Term(5), &shard(12_000), &both)), [Some(5_000), Some(5_000)]);
+        assert_eq!(ends(leases.block(Term(7), &shard(3_000), &both)), [Some(3_000), Some(3_000)]);
         assert!(leases.block(Term(1), &state, &both).is_none(), "that term is over");
     }
 

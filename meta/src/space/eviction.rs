@@ -49,6 +49,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_FACTOR: u32 = 20;
 /// The pause before a shortage is served, as a multiple of the scan time.
 const SHORTAGE_PAUSE_FACTOR: u32 = 2;
+/// A longer scan counts as this long. A new leader's first one visits every slab, and says nothing about the next.
+const SCAN_TIME_MAX: Duration = Duration::from_millis(25);
 /// Maximum slots evicted by one command, so that it applies within a few milliseconds.
 const SLOTS_MAX: u32 = 16_384;
 /// A value that was leased within this time is likely to be read again.
@@ -156,7 +158,7 @@ impl Evictor {
             let reported = shard.eviction.take_shortages();
             recent.record(&reported, Instant::now());
             let shortages = &reported.memory | &reported.quota;
-            let scan_time = self.make_room(shard, &shortages, &recent, &mut waits, ages).await;
+            let scan_time = self.make_room(shard, &shortages, &recent, &mut waits, ages).await.min(SCAN_TIME_MAX);
             let shortest = scan_time * SHORTAGE_PAUSE_FACTOR;
             sleep(shortest).await;
             if timeout(PAUSE.max(scan_time * PAUSE_FACTOR) - shortest, shard.eviction.reported()).await.is_ok() {
