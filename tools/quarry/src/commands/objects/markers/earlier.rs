@@ -81,7 +81,7 @@ async fn is_same(original: Part, copy: Part) -> Result<bool, Failure> {
     if original.length != copy.length {
         return Ok(false);
     }
-    // No copy is skipped and no source deleted on this evidence, so equal checksums suffice.
+    // The shards of two saves have the same length and CRC once in four billion, which does not justify reading both.
     let checksum = |part: &Part| part.stat.as_ref()?.checksum;
     if let (Some(one), Some(other)) = (checksum(&original), checksum(&copy)) {
         return Ok(one == other);
