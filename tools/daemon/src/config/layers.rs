@@ -1,6 +1,6 @@
 //! Merges the file, the environment and the flags, and reports errors by key and origin.
 
-use super::{encryption::EncryptionSection, schema::CONFIG_VERSION, validate::ConfigFile};
+use super::{encryption::EncryptionSection, schema::CONFIG_VERSION_MAX, validate::ConfigFile};
 use figment::{
     Figment, Metadata, Profile, Provider,
     error::Kind,
@@ -172,10 +172,14 @@ impl Overrides {
 /// # Errors
 /// [`ConfigError`], with the key and where it was set.
 pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
-    let mut config: T = extract(path, flags)?;
-    if config.version() != CONFIG_VERSION {
+    let file = read(path)?;
+    let mut config: T = extract(&file, path, flags)?;
+    if config.version() == 1 {
+        config = extract(&file.join(Toml::string(T::VERSION_1_DEFAULTS)), path, flags)?;
+    }
+    if !(1..=CONFIG_VERSION_MAX).contains(&config.version()) {
         let found = config.version().to_string();
-        let expected = CONFIG_VERSION.to_string();
+        let expected = format!("1 or {CONFIG_VERSION_MAX}");
         return Err(ConfigError::Value {
             key: "version".to_owned(),
             expected,
@@ -200,7 +204,7 @@ pub fn is_encrypted(path: &Path) -> Result<bool, ConfigError> {
         #[serde(default)]
         encryption: EncryptionSection,
     }
-    Ok(extract::<AnyNode>(path, &Overrides::default())?.encryption.source().is_some())
+    Ok(extract::<AnyNode>(&read(path)?, path, &Overrides::default())?.encryption.source().is_some())
 }
 
 fn environment() -> Vec<Override> {
@@ -220,11 +224,14 @@ fn origin(path: &Path, flags: &Overrides, key: &str) -> String {
     }
 }
 
+fn read(path: &Path) -> Result<Figment, ConfigError> {
+    let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
+    Ok(Figment::new().merge(Toml::string(&text)))
+}
+
 /// Merges the overrides into the file. A rejected override is retried as a string, because
 /// only the setting's type distinguishes the number 12 from the string "12".
-fn extract<T: DeserializeOwned>(path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
-    let file = Figment::new().merge(Toml::string(&text));
+fn extract<T: DeserializeOwned>(file: &Figment, path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
     let mut environment = environment();
     let mut flags = flags.0.clone();
     let mut first: Option<figment::Error> = None;

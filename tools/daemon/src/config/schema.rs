@@ -17,8 +17,10 @@ use std::{
     time::Duration,
 };
 
-/// Format version of configuration files.
+/// The format version of generated configuration files, which every release reads. They state `raft.shards`.
 pub const CONFIG_VERSION: u32 = 1;
+/// The newest format version. It differs from version 1 only in the default of `raft.shards`.
+pub(super) const CONFIG_VERSION_MAX: u32 = 2;
 
 /// Configuration of `quarry meta`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -168,7 +170,7 @@ pub struct RaftSection {
     pub snapshot_after_entries: u64,
     /// Entries retained before a snapshot's index, for lagging followers.
     pub entries_kept: u64,
-    /// The number of shards, set at bootstrap or restore.
+    /// The number of shards, set at bootstrap or restore. In a file with `version = 1`, the default is 8.
     pub shards: u32,
     /// Whether a node transfers surplus leaderships to other nodes, at most one per second.
     pub balance: bool,
@@ -182,7 +184,7 @@ impl Default for RaftSection {
             election_ms_max: 1_200,
             snapshot_after_entries: 50_000,
             entries_kept: 1_000,
-            shards: 8,
+            shards: 1,
             balance: true,
         }
     }

@@ -27,7 +27,7 @@ fn the_environment_wins_over_the_file_and_flags_win_over_both() {
         let path = jail.directory().join("meta.toml");
         let read = |flags: &Overrides| load::<MetaFile>(&path, flags).unwrap();
         let none = Overrides::default();
-        assert_eq!(read(&none).raft, RaftSection { heartbeat_ms: 100, ..RaftSection::default() });
+        assert_eq!(read(&none).raft, RaftSection { heartbeat_ms: 100, shards: 8, ..RaftSection::default() });
         jail.set_env("QUARRY_RAFT__HEARTBEAT_MS", "50");
         jail.set_env("QUARRY_NODE__LISTEN", "127.0.0.1:9");
         assert_eq!(read(&none).raft.heartbeat_ms, 50);
@@ -37,6 +37,18 @@ fn the_environment_wins_over_the_file_and_flags_win_over_both() {
         flags.text("node.listen", Some("127.0.0.1:8"));
         assert_eq!(read(&flags).raft.heartbeat_ms, 25);
         assert_eq!(read(&flags).node.listen.port(), 8);
+        Ok(())
+    });
+}
+
+#[test]
+fn only_a_file_of_version_1_defaults_to_eight_shards() {
+    in_jail(|jail| {
+        for (version, setting, shards) in [(1, "", 8), (1, "shards = 1", 1), (2, "", 1), (2, "shards = 8", 8)] {
+            jail.create_file("meta.toml", &(META.replace("version = 1", &format!("version = {version}")) + setting))?;
+            let file: MetaFile = load(&jail.directory().join("meta.toml"), &Overrides::default()).unwrap();
+            assert_eq!(file.raft.shards, shards);
+        }
         Ok(())
     });
 }
@@ -131,7 +143,7 @@ fn an_invalid_value_is_reported_with_its_key() {
         ] {
             assert_eq!(invalid(&format!("{key}={found}")), (key.to_owned(), found.to_owned()));
         }
-        assert_eq!(invalid("version=2"), ("version".to_owned(), "2".to_owned()));
+        assert_eq!(invalid("version=3"), ("version".to_owned(), "3".to_owned()));
         assert_eq!(invalid("raft.shards=many").0, "raft.shards");
         assert!(matches!(Overrides::default().set("raft"), Err(ConfigError::Flag { .. })));
         assert!(matches!(Overrides::default().set(".x=1"), Err(ConfigError::Flag { .. })));

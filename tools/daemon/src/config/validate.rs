@@ -22,6 +22,9 @@ const HEARTBEAT_MS: (u64, u64) = (10, 60_000);
 
 /// A daemon's configuration file.
 pub trait ConfigFile: Serialize + DeserializeOwned {
+    /// The defaults that differ in version 1, as TOML.
+    const VERSION_1_DEFAULTS: &str = "";
+
     /// The file's format version.
     fn version(&self) -> u32;
     /// Makes the relative paths start at `base`, the folder of the file.
@@ -31,6 +34,8 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
 }
 
 impl ConfigFile for MetaFile {
+    const VERSION_1_DEFAULTS: &str = "raft.shards = 8";
+
     fn version(&self) -> u32 {
         self.version
     }

@@ -11,7 +11,8 @@ use toml::{Table, Value};
 const INTRODUCTION: &str = "\
 # Configuration
 
-`quarry meta` and `quarry datanode` read the TOML file that `--config` names. It begins with `version = 1`.
+`quarry meta` and `quarry datanode` read the TOML file that `--config` names. It begins with `version = 2`.
+Releases before 0.3.0 read only `version = 1`, which differs in the default of `raft.shards`.
 [Deploy](../operate/deploy.md#configure-a-node) has an example, and `--check-config` validates a file.
 
 - The variable `QUARRY_SECTION__KEY` overrides the file, and `--set section.key=VALUE` overrides both. The value is parsed
@@ -24,7 +25,7 @@ const INTRODUCTION: &str = "\
   below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
 
 /// The required settings of each daemon.
-const NODE: &str = "version = 1\n[node]\ncluster = 'c'\nkey = 'k'\ndata_dir = 'd'\nlisten = '127.0.0.1:1'\n";
+const NODE: &str = "version = 2\n[node]\ncluster = 'c'\nkey = 'k'\ndata_dir = 'd'\nlisten = '127.0.0.1:1'\n";
 const MEMORY: &str = "[memory]\nregion_bytes = [1073741824]\n";
 
 /// Values of several types that are outside most ranges.
