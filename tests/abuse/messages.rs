@@ -311,8 +311,12 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         seen,
         repeats_below: 2,
         were_loading: 2,
+        lease_hits: true,
+        group_tag: Bytes::from_static(b"groups"),
     };
     send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
+    let lookups = v1::LookupShardsRequest { items: vec![lookup] };
+    send_mutants(&shard, "/quarry.v1.Control/LookupShards", &lookups, &mut seed).await;
     let (renew, release) = (pins.clone(), pins);
     let keep =
         v1::KeepPinsRequest { shard: SHARD, namespace, owner: owner.clone(), pin_ms: 500, renew, release, tally };

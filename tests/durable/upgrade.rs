@@ -8,7 +8,8 @@ use crate::{
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
 use quarry_client::{
-    DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectOptions, ObjectsSpec, Options, Run, UploadMode,
+    Cluster, DigestKind, Digests, NamespaceChange, NamespaceSpec, ObjectOptions, ObjectsSpec, Options, Run, UploadMode,
+    blocks::{BlockClient, BlockKey, BlockOptions, Group},
 };
 use quarry_local::built_binary;
 use quarry_tests::{
@@ -69,6 +70,10 @@ struct Installation(TempDir);
 impl Installation {
     /// Starts a cluster of `build` with three data nodes.
     async fn start(build: Build, metas: u32) -> (Self, TestCluster) {
+        Self::start_sharded(build, metas, 1).await
+    }
+
+    async fn start_sharded(build: Build, metas: u32, shards: u32) -> (Self, TestCluster) {
         let installation = Self(tempfile::tempdir().unwrap());
         // The cluster checks the binary's build ID when it writes its configuration.
         installation.install(Build::New);
@@ -76,6 +81,7 @@ impl Installation {
             spec.binary = installation.link();
             (spec.metas, spec.data_nodes) = (metas, 3);
             spec.region_bytes = vec![256 << 20];
+            spec.raft.shards = shards;
             // Each build then reads the other's snapshots as well as its entries.
             spec.raft.snapshot_after_entries = 50;
             spec.raft.entries_kept = 5;
@@ -517,4 +523,36 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     assert_eq!(client.objects("saved").await.unwrap().get("3/0").await.unwrap().unwrap(), "3/0");
     assert_eq!(cluster.status(first).await.unwrap().state_version, 10);
+}
+
+#[tokio::test]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn an_engine_that_leases_its_hits_keeps_them_while_meta_nodes_of_version_10_are_updated() {
+    for shards in [1, 8] {
+        let (installation, mut cluster) = Installation::start_sharded(Build::Tier, 3, shards).await;
+        cluster.patient_client().await.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+        let mut options = BlockOptions::new("kv");
+        options.budget = TIMEOUT;
+        options.lease_hits = true;
+        let file = Cluster::from_file(cluster.cluster_file()).unwrap();
+        let connect = async || BlockClient::connect(file.clone(), options.clone()).await.unwrap();
+        let (keys, group) = (Vec::from_iter((0..48).map(|number| BlockKey::new([number]))), Some(Group::new("model")));
+        let assert_hits = async |engine: &BlockClient| {
+            let memory = engine.client().unwrap().buffers(1 << 20).unwrap();
+            let buffers = keys.iter().map(|_| vec![memory.try_take(BYTES).unwrap()]).collect();
+            let (buffers, loaded) = engine.load(&keys, group).read_into(buffers).await;
+            assert!(!loaded.ok.contains(&false), "{loaded:?}");
+            assert!((0..).zip(buffers).all(|(number, mut block)| *block[0].bytes() == [number; BYTES]));
+        };
+        let engine = connect().await;
+        let blocks = (0..).zip(&keys).map(|(number, key)| (key.clone(), vec![vec![number; BYTES].into()]));
+        engine.store(blocks.collect(), group).await;
+        assert_hits(&engine).await;
+        for meta in cluster.metas() {
+            installation.restart(&mut cluster, meta, Build::New).await;
+            transfer_all(&cluster, meta).await;
+            assert_hits(&engine).await;
+            assert_hits(&connect().await).await;
+        }
+    }
 }

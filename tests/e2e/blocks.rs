@@ -28,7 +28,7 @@ pub(crate) async fn engine(cluster: &TestCluster) -> (BlockClient, String) {
 }
 
 /// A cluster that evicts.
-async fn cache(data_nodes: u32, region_bytes: u64) -> TestCluster {
+pub(crate) async fn cache(data_nodes: u32, region_bytes: u64) -> TestCluster {
     TestCluster::start_with(|spec| {
         let eviction = spec.eviction.clone();
         small(spec, data_nodes, region_bytes);

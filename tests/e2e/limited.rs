@@ -144,6 +144,7 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
         forbidden(calls::reply(meta.seal(seal)).await),
         forbidden(calls::reply(meta.renew_pin(renew)).await),
         forbidden(calls::reply(meta.release_pin(release)).await),
+        forbidden(calls::reply(meta.lookup_shards(v1::LookupShardsRequest { items: vec![lookup.clone()] })).await),
         forbidden(calls::reply(meta.lookup(lookup)).await),
         forbidden(calls::reply(meta.keep_pins(keep)).await),
     ];

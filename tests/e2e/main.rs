@@ -13,6 +13,7 @@ mod eviction;
 mod examples;
 mod health;
 mod hints;
+mod leased_hits;
 mod leases;
 mod library;
 mod limited;

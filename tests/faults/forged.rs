@@ -1,6 +1,6 @@
 //! A malicious meta node: the client accepts only descriptors that a data node signed (*Nothing unsigned*).
 //!
-//! A proxy between the client and the real meta nodes forwards calls and modifies Resolve replies.
+//! A proxy between the client and the real meta nodes forwards calls and modifies the replies of Resolve and Pin.
 
 use quarry_client::{CallError, Client, Cluster, GetError, Options};
 use quarry_proto::{
@@ -8,6 +8,7 @@ use quarry_proto::{
     v1::{self, control_server::ControlServer},
 };
 use quarry_tests::{
+    Signal, TestCluster,
     calls::{self, CallFailure, CallResult, Connection, at_leader},
     seed::pattern,
     shared_without_tls,
@@ -100,6 +101,18 @@ macro_rules! forwarded {
                 Ok(Response::new(reply))
             }
 
+            async fn pin(&self, request: Request<v1::PinRequest>) -> Reply<v1::PinReply> {
+                let request = request.get_ref();
+                let call = |mut control: v1::control_client::ControlClient<Connection>| async move {
+                    calls::reply(control.pin(request.clone())).await
+                };
+                let mut reply = self.forward(call).await?;
+                if let (Some(change), Some(values)) = (*self.change.lock().unwrap(), &mut reply.values) {
+                    change(values);
+                }
+                Ok(Response::new(reply))
+            }
+
             $(async fn $name(&self, request: Request<$request>) -> Reply<$reply> {
                 let request = request.into_inner();
                 let reply = self
@@ -120,7 +133,6 @@ forwarded! {
     publish: v1::PublishRequest => v1::PublishReply;
     seal: v1::SealRequest => v1::SealReply;
     delete: v1::DeleteRequest => v1::DeleteReply;
-    pin: v1::PinRequest => v1::PinReply;
     renew_pin: v1::RenewPinRequest => v1::RenewPinReply;
     release_pin: v1::ReleasePinRequest => v1::ReleasePinReply;
     exists: v1::ExistsRequest => v1::ExistsReply;
@@ -203,4 +215,36 @@ async fn client_rejects_forged_descriptors() {
     *forger.change.lock().unwrap() = None;
     let honest = patiently(theirs.get_many(&keys)).await;
     assert_eq!(honest[0].as_ref().unwrap().as_ref().unwrap().bytes, expected.bytes);
+}
+
+#[tokio::test]
+async fn a_second_copy_is_not_read_unless_its_signature_is_valid() {
+    let mut cluster = TestCluster::start_small(2, 64 << 20).await;
+    let (_client, values) = cluster.namespace().await;
+    let keys = [quarry_client::Key::new("key").unwrap()];
+    patiently(values.put(&keys[0], "value")).await.unwrap();
+    let honest = cluster.data_nodes()[1];
+    cluster.kill(honest, Signal::KILL).await.unwrap();
+
+    let real = Cluster::from_file(cluster.cluster_file()).unwrap();
+    let (forger, _running) = Forger::start(real.metas.clone()).await;
+    let cluster_of_forger = Cluster::new(real.uuid, real.root, vec![forger.own.clone()]).unwrap().without_tls();
+    let client = patiently(Client::connect(cluster_of_forger, Options::default())).await.unwrap();
+    let theirs = patiently(client.namespace(&values.info().name)).await.unwrap();
+    let get = async || {
+        let pin = patiently(theirs.pin(&keys, Duration::from_secs(60))).await.unwrap();
+        patiently(pin.get(&keys[0])).await
+    };
+    *forger.change.lock().unwrap() = Some(|reply| {
+        for batch in reply.batches.iter_mut().filter(|batch| batch.region.unwrap().node == 101) {
+            batch.signed = flip(&batch.signed, batch.signed.len() - 10);
+        }
+    });
+    // In the second round at the latest, the honest copy is known, so the pin itself checks no signature.
+    for _ in 0..2 {
+        let forged = get().await;
+        assert!(matches!(forged, Err(GetError::Unreachable { .. })), "{forged:?}");
+    }
+    *forger.change.lock().unwrap() = None;
+    assert_eq!(get().await.unwrap().unwrap().bytes, "value");
 }

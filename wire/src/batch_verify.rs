@@ -4,8 +4,8 @@
 //! `verify_batch` leaves the checks of R to this module. [`crate::signed::PublicKey`] rejects small-order keys.
 //!
 //! One difference remains: small-order components can cancel in the batch equation, so a signature may pass here and
-//! fail individually. Only the holder of the secret key can craft one, so it still authenticates the node. Readers
-//! verify individually and treat that copy as damaged, which the node could also achieve by corrupting it.
+//! fail individually. Only the holder of the secret key can craft one, so it still authenticates the node. A reader
+//! may then refuse that copy, which the node could also achieve by corrupting it.
 
 use curve25519_dalek::constants::EIGHT_TORSION;
 use ed25519_dalek::{Signature, Verifier as _, VerifyingKey, verify_batch};

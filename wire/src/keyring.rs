@@ -264,6 +264,14 @@ impl Keyring {
         signers.into_iter().map(verdict).collect()
     }
 
+    /// Makes the checks of [`Self::verify`] except the costly one of the signature.
+    ///
+    /// # Errors
+    /// The first check that fails.
+    pub fn check_signer<S: Statement>(&self, signed: &Signed<S>) -> Result<(), TrustError> {
+        self.signer(signed).map(drop)
+    }
+
     /// Checks that the signer is authorized for the statement and returns its key.
     fn signer<S: Statement>(&self, signed: &Signed<S>) -> Result<&VerifyingKey, TrustError> {
         let expected_role = match S::KIND {

@@ -18,6 +18,7 @@ pub mod ids;
 pub mod key;
 pub mod keyring;
 pub mod limits;
+pub mod manifest;
 pub mod merkle;
 pub mod object;
 pub mod owner;

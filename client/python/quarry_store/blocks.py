@@ -37,6 +37,7 @@ SETTINGS: Mapping[str, type] = {
     "credentials": str,
     "budget": float,
     "lock_ttl": float,
+    "lease_hits": bool,
     "window_bytes": int,
     "provider": str,
     "fabric_bind": str,
@@ -47,6 +48,7 @@ SETTINGS: Mapping[str, type] = {
 """The keys and types that `BlockClient.from_config` accepts."""
 
 _WARNING_INTERVAL = 10.0
+_FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 
 @dataclass(frozen=True)
@@ -125,6 +127,9 @@ class BlockClient:
 
     `budget` is the time in seconds for a lookup, and for each 32 MiB of a transfer. A lock that is never unlocked ends
     after `lock_ttl` seconds. Wrong settings raise an error; an unreachable cluster is retried in the background.
+
+    With `lease_hits`, a lookup is several times faster, but a block that vanishes in the next half second can be loaded
+    for only 2 s. Turn it on for an engine that recomputes after a failed load.
     """
 
     def __init__(
@@ -134,21 +139,23 @@ class BlockClient:
         *,
         budget: float = 1.0,
         lock_ttl: float = 60.0,
+        lease_hits: bool = False,
         **options: Unpack[Options],
     ) -> None:
         logs.start()
         self.namespace = namespace
-        self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl).wait()
+        self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl, lease_hits).wait()
         self._errors = _ErrorLog()
         self._errors.record(self.outage)
 
     @classmethod
-    def from_config(cls, config: Mapping[str, Any], *, others: Sequence[str] = ()) -> Self:
+    def from_config(cls, config: Mapping[str, Any], *, others: Sequence[str] = (), lease_hits: bool = False) -> Self:
         """Connects with an engine's JSON settings. Numbers may be quoted, and null selects the default.
 
         `others` names the settings that the caller reads itself. They are skipped, and listed if a name is unknown.
+        `lease_hits` is the default of that setting.
         """
-        settings = {}
+        settings: dict[str, Any] = {"lease_hits": True} if lease_hits else {}
         for name, value in config.items():
             if value is None or name in others:
                 continue
@@ -178,7 +185,7 @@ class BlockClient:
         fields = self._native.stats()
         lookups, loads, stores = (JobStats(**fields[kind]) for kind in ("lookups", "loads", "stores"))
         connection = Stats(**fields["connection"]) if fields["connection"] else None
-        return BlockStats(lookups, loads, stores, fields["limited"], connection)
+        return BlockStats(lookups, loads, stores, fields["limited"], connection, fields["lapsed"])
 
     def register(self, memory: Data) -> None:
         """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`.
@@ -195,7 +202,7 @@ class BlockClient:
         return Job(self._native.lookup(key_list(keys), group), self._errors)
 
     def unlock(self, keys: Iterable[Key]) -> None:
-        """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks pinned."""
+        """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks."""
         self._native.unlock(key_list(keys))
 
     def touch(self, keys: Iterable[Key]) -> None:
@@ -233,6 +240,10 @@ def _views(block: Any) -> list[memoryview]:
 
 
 def _setting(name: str, value: object) -> Any:
+    if SETTINGS[name] is bool:
+        if (flag := _FLAGS.get(str(value).strip().lower())) is None:
+            raise ConfigurationError(f"the Quarry setting {name} must be true or false, not {value!r}")
+        return flag
     try:
         return SETTINGS[name](str(value))
     except ValueError:

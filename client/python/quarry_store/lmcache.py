@@ -45,7 +45,7 @@ class QuarryL2Adapter(L2AdapterInterface):
             self._keys = Keys(settings.get("salt"), serde_config())
             # The lazy allocator also reserves its final size at once. LMCache closes its adapters before it frees L1.
             l1 = memory_at(l1_memory_desc.ptr, l1_memory_desc.size, l1_memory_desc)
-        self._client = BlockClient.from_config(settings, others=["salt"])
+        self._client = BlockClient.from_config(settings, others=["salt"], lease_hits=True)
         export(self._client)
         self._client.register(l1)
         self._stores, self._lookups, self._loads = Tasks(), Tasks(), Tasks()

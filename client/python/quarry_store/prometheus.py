@@ -33,6 +33,7 @@ _Series: TypeAlias = tuple[_Family, tuple[str, ...]]
 
 _CALLS = _Family("quarry_client_calls", "Attempts to call meta and data nodes.", ("method",))
 _LIMITED = _Family("quarry_blocks_limited_jobs", "Jobs cut short by the limits of locks.", ("namespace",))
+_LAPSED = _Family("quarry_blocks_lapsed_jobs", "Loads that lost a leased hit.", ("namespace",))
 # By the attribute that holds their value.
 _OF_CONNECTION = {
     "retries": _Family("quarry_client_retries", "Retries of calls, puts and reads."),
@@ -147,6 +148,7 @@ def _of_connection(stats: Stats) -> dict[_Series, float]:
 def _of_blocks(namespace: str, stats: BlockStats) -> dict[_Series, float]:
     counts = _of_connection(stats.connection) if stats.connection else {}
     counts[_LIMITED, (namespace,)] = stats.limited
+    counts[_LAPSED, (namespace,)] = stats.lapsed
     for kind, jobs in {"lookup": stats.lookups, "load": stats.loads, "store": stats.stores}.items():
         counts.update({(family, (namespace, kind)): getattr(jobs, name) for name, family in _OF_JOBS.items()})
     return counts

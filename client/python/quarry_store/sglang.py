@@ -58,7 +58,7 @@ class QuarryStorage(HiCacheStorage):
             settings = _settings(config.extra_config)
         self._config = config
         self._pools: dict[str, Pool] = {}
-        self.client = BlockClient.from_config(settings)
+        self.client = BlockClient.from_config(settings, lease_hits=True)
         self._locks = Locks(self.client, float(settings["lock_ttl"]))
         export(self.client)
 

@@ -83,7 +83,9 @@ class QuarryTier(Tier):
             description = identity(engine.vllm_config, offloading_spec, self.block_size_bytes, salt)
             self._keys = Keys(offloading_spec.config.engine_id, description)
             _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
-        self.client = BlockClient.from_config(settings, others=["salt", "access_mode", "backpressure", "locality"])
+        self.client = BlockClient.from_config(
+            settings, others=["salt", "access_mode", "backpressure", "locality"], lease_hits=True
+        )
         export(self.client)
         self._pool = self.memory.cast("B")
         self.client.register(self._pool)

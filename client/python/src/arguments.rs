@@ -87,7 +87,7 @@ pub(crate) struct Connector {
 impl Connector {
     pub(crate) fn for_blocks(self, namespace: String) -> (Cluster, BlockOptions) {
         let mut options = BlockOptions::new(namespace);
-        options.client = self.options;
+        options.client = Options { idle: options.client.idle, ..self.options };
         options.locality = Some(self.locality);
         options.congestion_control = self.congestion_control;
         (self.cluster, options)

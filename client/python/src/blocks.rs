@@ -17,10 +17,17 @@ use quarry_client::{
 use std::sync::Arc;
 
 #[pyfunction]
-pub(crate) fn open_blocks(settings: Settings, namespace: String, budget: f64, lock_ttl: f64) -> PyResult<Call> {
+pub(crate) fn open_blocks(
+    settings: Settings,
+    namespace: String,
+    budget: f64,
+    lock_ttl: f64,
+    lease_hits: bool,
+) -> PyResult<Call> {
     let (cluster, mut options) = settings.load()?.for_blocks(namespace);
     options.budget = seconds("budget", budget)?;
     options.lock_ttl = seconds("lock_ttl", lock_ttl)?;
+    options.lease_hits = lease_hits;
     Call::new(None, async move {
         let client = BlockClient::connect(cluster, options).await?;
         Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default() })))

@@ -39,6 +39,7 @@ pub(crate) struct Blocks {
     loads: Jobs,
     stores: Jobs,
     limited: u64,
+    lapsed: u64,
     connection: Option<Connection>,
 }
 
@@ -50,6 +51,7 @@ impl Blocks {
             loads: stats.loads.into(),
             stores: stats.stores.into(),
             limited: stats.limited,
+            lapsed: stats.lapsed,
             connection: client.client().ok().as_ref().map(Connection::of),
         }
     }

@@ -3,11 +3,9 @@
 //! Deleting the parts makes the blocks miss. Their manifests remain until a store replaces them or they are evicted.
 //! A block that was stored without its group cannot be listed, so the group's marker hides it instead.
 
-use super::{
-    BlockError,
-    layout::{Group, Manifest},
-};
+use super::{BlockError, layout::Group};
 use crate::{GetError, Key, Namespace, PutMode};
+use quarry_wire::manifest::Manifest;
 
 const PAGE_KEYS: usize = 1024;
 
@@ -35,7 +33,8 @@ pub(super) async fn accepts(
     blocks: &[Option<Manifest>],
 ) -> Result<Vec<bool>, GetError> {
     let Some(group) = group else { return Ok(vec![true; blocks.len()]) };
-    let mut accepted: Vec<bool> = blocks.iter().map(|it| it.is_some_and(|manifest| manifest.is_in(group))).collect();
+    let mut accepted: Vec<bool> =
+        blocks.iter().map(|it| it.is_some_and(|manifest| manifest.is_in(group.tag()))).collect();
     // Reading the marker keeps it from eviction while it hides blocks.
     if accepted.contains(&false) {
         match namespace.fresh().get(group.marker_key()).await {

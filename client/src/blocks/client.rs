@@ -3,10 +3,9 @@
 use super::{
     BlockError, BlockKey, BlockOptions, BlockStats, Group, Outcome, clear,
     guard::Route,
+    hit::Hit,
     link::{Connected, Link},
-    load,
-    locks::Pinned,
-    store,
+    load, store,
 };
 use crate::{Buffer, Client, Cluster, Key};
 use bytes::Bytes;
@@ -33,12 +32,12 @@ struct Shared {
     stats: Mutex<BlockStats>,
 }
 
-/// A load that has not started. It keeps the blocks pinned that were locked when it was created.
+/// A load that has not started. It keeps the blocks that were locked when it was created.
 #[must_use = "a load reads nothing until `read_into` is awaited"]
 pub struct Load {
     client: BlockClient,
     heads: Vec<Key>,
-    locked: Vec<Option<Pinned>>,
+    locked: Vec<Option<Arc<Hit>>>,
     group: Option<Group>,
 }
 
@@ -63,6 +62,7 @@ impl BlockClient {
     }
 
     /// Finds and locks blocks. A locked block can be loaded despite eviction and deletes, without a meta node.
+    /// [`BlockOptions::lease_hits`] makes one exception.
     ///
     /// If too much of the cache is locked, only the leading hits are reported, with [`BlockError::Limited`].
     pub fn lookup(&self, keys: &[BlockKey], group: Option<Group>) -> BoxFuture<'_, Outcome> {

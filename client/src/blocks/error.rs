@@ -66,6 +66,11 @@ pub enum BlockError {
     /// The lookup has locked only its leading hits.
     #[error("too much of the cache is locked, so later blocks miss: unlock blocks sooner, or add memory")]
     Limited,
+    /// A block vanished before its pin, and its load outlasted the [lease](super::BlockOptions::lease_hits).
+    #[error(
+        "a hit could not be pinned, and its lease ended before its load; turn lease_hits off if this happens often"
+    )]
+    Lapsed,
 }
 
 impl BlockError {

@@ -1,10 +1,10 @@
 //! Interprets the values under head keys, and reads those that are manifests.
 
-use super::layout::{MANIFEST_BYTES, Manifest};
 use crate::{
     GetError, Key, Namespace, Version,
     read::resolve::cache::{Resolved, ValueLocation},
 };
+use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
 use std::sync::Arc;
 
 /// What a head key holds.

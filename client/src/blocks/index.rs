@@ -4,28 +4,30 @@
 
 use super::{
     BlockError,
-    keeper::{Keeper, Kept, PIN_MS, PIN_TTL},
-    layout::MANIFEST_BYTES,
+    keeper::{Cargo, Hold, Keeper, Kept, PIN_MS, PIN_TTL},
+    layout::Group,
+    leaders::{self, Answer, Support},
 };
 use crate::{
-    CallError, GetError, Key, Namespace, Pin, Refusal,
+    CallError, GetError, Key, Namespace, Pin,
     namespace::pins::Described,
-    read::resolve::{self, ResolveOptions, cache::Resolved},
+    read::resolve::{self, ResolveOptions, cache::Resolved, signatures::Checks},
     session::{Session, calls},
 };
-use futures::future::join_all;
-use parking_lot::Mutex;
-use quarry_proto::{cause::Cause, confirmation::Confirmation, rpc, v1};
+use bytes::Bytes;
+use quarry_proto::{cause::Cause, confirmation::Confirmation, v1};
 use quarry_wire::{
     ids::{PinId, ShardId},
     limits::{KEYS_PER_CALL_MAX, PINS_PER_CALL_MAX},
+    manifest::{MANIFEST_BYTES, Manifest},
     units::millis,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// How long a client assumes that the cluster still lacks `Lookup`.
-const OLD_CLUSTER_FOR: Duration = Duration::from_secs(30);
+/// The lease of a hit that is not pinned.
+const HIT_LEASE_MS: u32 = 2_000;
+pub(super) const HIT_LEASE: Duration = Duration::from_millis(HIT_LEASE_MS as u64);
 
 /// What a call does with the values that it finds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,40 +35,60 @@ pub(super) enum Access {
     /// Leases manifests, and pins the other values.
     PinHeads,
     PinParts,
-    Lease,
+    /// Like `PinHeads`, but the leader may lease all values, and add the parts of this group's manifests.
+    LeaseHeads(Option<Group>),
+    /// Like `PinParts`, but the leader may lease them.
+    LeaseParts,
+    /// Leases them for a caller that reads only manifests.
+    Inspect,
     /// Only counts them as used.
     Touch,
+}
+
+impl Access {
+    const fn finds_hits(self) -> bool {
+        !matches!(self, Self::Inspect | Self::Touch)
+    }
+
+    const fn leases_hits(self) -> bool {
+        matches!(self, Self::LeaseHeads(_) | Self::LeaseParts)
+    }
+
+    const fn group(self) -> Option<Group> {
+        if let Self::LeaseHeads(group) = self { group } else { None }
+    }
 }
 
 /// The values that a call has found.
 pub(super) struct Found {
     /// One per key.
     pub(super) values: Vec<Resolved>,
-    pub(super) pin: Arc<Kept>,
+    pub(super) kept: Arc<Kept>,
     /// The first key that exists, but was beyond the limits of pins.
     pub(super) refused_from: Option<usize>,
 }
 
-/// The keys of one call, by their indices, and its reply.
-struct Answer<'a> {
+/// The keys of one request.
+struct Batch<'a> {
     shard: ShardId,
+    /// Their indices among all keys.
     indices: &'a [usize],
-    /// When the request was sent, on the boot clock.
-    sent: Duration,
-    reply: v1::LookupReply,
+    /// The keys of this shard in later requests.
+    following: usize,
+    cargo: Cargo<'a>,
 }
 
 pub(super) struct Index {
     pub(super) namespace: Namespace,
     keeper: Arc<Keeper>,
-    /// When the cluster last refused `Lookup`.
-    refused_at: Mutex<Option<Instant>>,
+    lookup: Support,
+    lookup_shards: Support,
 }
 
 impl Index {
     pub(super) fn new(namespace: Namespace) -> Self {
         let keeper = Keeper::start(&namespace.shared().session, namespace.info().id);
-        Self { namespace, keeper, refused_at: Mutex::default() }
+        Self { namespace, keeper, lookup: Support::default(), lookup_shards: Support::default() }
     }
 
     fn session(&self) -> &Session {
@@ -74,7 +96,7 @@ impl Index {
     }
 
     pub(super) fn is_old_cluster(&self) -> bool {
-        self.refused_at.lock().is_some_and(|at| at.elapsed() < OLD_CLUSTER_FOR)
+        self.lookup.is_lacking()
     }
 
     /// Reports a lookup's result for the cluster's metrics.
@@ -91,7 +113,7 @@ impl Index {
             let shards = session.control.shards();
             match calls::call(session, "lookup", Box::pin(self.look_up(keys, access, deadline))).await {
                 Err(CallError::Refused(refusal)) if Cause::of(&refusal) == Cause::StateVersion => {
-                    *self.refused_at.lock() = Some(Instant::now());
+                    self.lookup.record_refusal();
                 }
                 found if session.control.shards() == shards => return Ok(found?),
                 _ => {}
@@ -103,103 +125,119 @@ impl Index {
     async fn look_up(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, CallError> {
         let (session, namespace) = (self.session(), self.namespace.info().id);
         let by_shard = resolve::by_shard(&session.control, namespace, keys);
-        let mut calls = Vec::new();
-        for (shard, all) in &by_shard {
+        let mut batches = Vec::new();
+        for (&shard, all) in &by_shard {
             for (number, indices) in (1..).zip(all.chunks(KEYS_PER_CALL_MAX)) {
                 let following = all.len().saturating_sub(number * KEYS_PER_CALL_MAX);
-                calls.push(self.call(*shard, keys, indices, following, access, deadline));
+                // Only an entry carries releases. A call that is unlikely to write one would just delay them.
+                let releases =
+                    if matches!(access, Access::PinHeads | Access::PinParts) { PINS_PER_CALL_MAX } else { 0 };
+                batches.push(Batch { shard, indices, following, cargo: self.keeper.cargo(shard, releases) });
             }
         }
-        let (mut leases, mut parts, mut ids) = (Vec::new(), Vec::new(), Vec::new());
+        let requests = batches.iter().map(|batch| self.request(batch, keys, access, deadline)).collect();
+        let answers = leaders::send(session, &self.lookup_shards, requests, deadline).await;
+        self.accept(keys, access, batches.into_iter().zip(answers).collect(), deadline).await
+    }
+
+    fn request(&self, batch: &Batch<'_>, keys: &[Key], access: Access, deadline: Instant) -> v1::LookupRequest {
+        let session = self.session();
+        let lease = match access {
+            Access::Touch => Duration::ZERO,
+            Access::LeaseHeads(_) | Access::LeaseParts => HIT_LEASE,
+            Access::PinHeads | Access::PinParts | Access::Inspect => session.options.lease,
+        };
+        v1::LookupRequest {
+            shard: batch.shard.0,
+            namespace: self.namespace.info().id.0,
+            keys: resolve::encode_keys(batch.indices.iter().map(|index| &keys[*index])),
+            owner: session.writer_bytes.clone(),
+            pin_ms: if access.finds_hits() { PIN_MS } else { 0 },
+            lease_ms: u32::try_from(millis(lease)).unwrap_or(0),
+            manifest_bytes: if matches!(access, Access::PinParts | Access::LeaseParts) {
+                None
+            } else {
+                Some(MANIFEST_BYTES)
+            },
+            following: u32::try_from(batch.following).unwrap_or(u32::MAX),
+            release: batch.cargo.releases.iter().map(|pin| (*pin).into()).collect(),
+            tally: batch.cargo.tally,
+            seen: session.control.view().read().seen(),
+            repeats_below: if leaders::may_repeat(session, deadline) { u32::MAX } else { 0 },
+            were_loading: 0,
+            lease_hits: access.leases_hits(),
+            group_tag: access.group().map(|group| Bytes::copy_from_slice(&group.tag())).unwrap_or_default(),
+        }
+    }
+
+    /// Takes over the pins and leases of the answers, and verifies their descriptors.
+    async fn accept(
+        &self,
+        keys: &[Key],
+        access: Access,
+        answers: Vec<(Batch<'_>, Result<Answer, CallError>)>,
+        deadline: Instant,
+    ) -> Result<Found, CallError> {
+        let (session, namespace) = (self.session(), self.namespace.info().id);
+        let (mut other_leases, mut parts, mut holds) = (Vec::new(), Vec::new(), Vec::new());
         let (mut failure, mut refused_from) = (None, None);
-        for answer in join_all(calls).await {
-            let Ok(Answer { shard, indices, sent, reply }) = answer.map_err(|error| failure = Some(error)) else {
-                continue;
+        for (Batch { shard, indices, mut cargo, .. }, answer) in answers {
+            let Answer { sent, reply } = match answer {
+                Ok(answer) => answer,
+                Err(error) => {
+                    failure = Some(error);
+                    continue;
+                }
             };
+            cargo.tally = None;
+            if reply.released {
+                cargo.releases.clear();
+            }
             let refused = reply.refused_from.and_then(|at| indices.get(at as usize).copied());
             refused_from = refused_from.into_iter().chain(refused).min();
-            leases.extend(reply.leased.filter(|it| !it.items.is_empty()).map(|leased| (indices, sent, leased)));
+            let own_keys = || Vec::from_iter(indices.iter().map(|index| keys[*index].clone()));
             if let Some(pinned) = reply.pinned {
-                let keys = indices.iter().map(|index| keys[*index].clone()).collect();
-                parts.push(Described { shard, sent, ms: PIN_MS, keys, reply: pinned });
-                ids.push((shard, reply.pins.into_iter().map(PinId::from).collect()));
+                parts.push(Described { shard, sent, ms: PIN_MS, keys: own_keys(), reply: pinned });
+                holds.push(Hold::Pins(shard, reply.pins.into_iter().map(PinId::from).collect()));
+            }
+            let mut leased = reply.leased.unwrap_or_default();
+            session.control.record_reply(shard.0, leased.applied_ms, leased.changes.take());
+            if leased.items.is_empty() {
+                continue;
+            }
+            if reply.hits_leased && access.leases_hits() {
+                let keys = with_part_keys(own_keys(), &leased.items, access.group());
+                parts.push(Described { shard, sent, ms: HIT_LEASE_MS, keys, reply: leased });
+                holds.push(Hold::Lease);
+            } else {
+                other_leases.push((indices, sent, leased));
             }
         }
         // From here on, an error releases the pins.
-        let pin = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, parts), ids);
+        let kept = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, parts), holds);
         failure.map_or(Ok(()), Err)?;
-        pin.verify(deadline).await?;
-        let mut values: Vec<Resolved> = keys.iter().map(|key| Ok(pin.location(key))).collect();
-        for (indices, sent, reply) in leases {
+        kept.verify(deadline).await?;
+        let mut values: Vec<Resolved> = keys.iter().map(|key| kept.resolved(key)).collect();
+        for (indices, sent, reply) in other_leases {
             let keys: Vec<&Key> = indices.iter().map(|index| &keys[*index]).collect();
             let lease = Duration::from_millis(reply.lease_ms.into()).min(session.options.lease);
             let times = (sent, sent + lease - lease / 100);
-            let leased = resolve::verify_reply(&session.control, namespace, &keys, &reply, times, deadline).await?;
+            let leased =
+                resolve::verify_reply(session, namespace, &keys, &reply, times, Checks::OneCopy, deadline).await?;
             for (index, value) in indices.iter().zip(leased).filter(|(_, value)| !matches!(value, Ok(None))) {
                 values[*index] = value;
             }
         }
-        Ok(Found { values, pin, refused_from })
-    }
-
-    async fn call<'a>(
-        &self,
-        shard: ShardId,
-        keys: &[Key],
-        indices: &'a [usize],
-        following: usize,
-        access: Access,
-        deadline: Instant,
-    ) -> Result<Answer<'a>, CallError> {
-        let session = self.session();
-        let pins = matches!(access, Access::PinHeads | Access::PinParts);
-        let mut cargo = self.keeper.cargo(shard, if pins { PINS_PER_CALL_MAX } else { 0 });
-        let lease = if access == Access::Touch { 0 } else { millis(session.options.lease) };
-        let mut request = v1::LookupRequest {
-            shard: shard.0,
-            namespace: self.namespace.info().id.0,
-            keys: resolve::encode_keys(indices.iter().map(|index| &keys[*index])),
-            owner: session.writer_bytes.clone(),
-            pin_ms: if pins { PIN_MS } else { 0 },
-            lease_ms: u32::try_from(lease).unwrap_or(0),
-            manifest_bytes: (access != Access::PinParts).then_some(MANIFEST_BYTES),
-            following: u32::try_from(following).unwrap_or(u32::MAX),
-            release: cargo.releases.iter().map(|pin| (*pin).into()).collect(),
-            tally: cargo.tally,
-            seen: session.control.view().read().seen(),
-            repeats_below: u32::MAX,
-            were_loading: 0,
-        };
-        // One call waits only briefly for values on disk. A long budget waits for as long as their number falls.
-        let (sent, mut reply) = loop {
-            if deadline < Instant::now() + session.options.attempt_timeout {
-                request.repeats_below = 0;
-            }
-            let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease);
-            // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
-            let sent = session.options.clock.boot();
-            let reply =
-                session.control.call_leader(shard.0, call.if_unknown(Refusal::upgrade_unfinished), deadline).await?;
-            if !(1..request.repeats_below).contains(&reply.loading) {
-                break (sent, reply);
-            }
-            (request.repeats_below, request.were_loading) = (reply.loading, reply.loading);
-        };
-        cargo.tally = None;
-        cargo.releases.retain(|_| !reply.released);
-        if let Some(leased) = &mut reply.leased {
-            session.control.record_reply(shard.0, leased.applied_ms, leased.changes.take());
-        }
-        Ok(Answer { shard, indices, sent, reply })
+        Ok(Found { values, kept, refused_from })
     }
 
     async fn find_in_old_cluster(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, BlockError> {
         let (session, namespace) = (self.session(), self.namespace.info().id);
-        if matches!(access, Access::PinHeads | Access::PinParts) {
-            let pin = self.keeper.keep(self.namespace.pin(keys, PIN_TTL).await?, Vec::new());
+        if access.finds_hits() {
+            let kept = self.keeper.keep(self.namespace.pin(keys, PIN_TTL).await?, Vec::new());
             return Ok(Found {
-                values: keys.iter().map(|key| Ok(pin.location(key))).collect(),
-                pin,
+                values: keys.iter().map(|key| Ok(kept.location(key))).collect(),
+                kept,
                 refused_from: None,
             });
         }
@@ -209,7 +247,21 @@ impl Index {
         if let Some(error) = values.iter().filter_map(|value| value.as_ref().err()).find(is_unanswered) {
             return Err(error.clone().into());
         }
-        let pin = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, Vec::new()), Vec::new());
-        Ok(Found { values, pin, refused_from: None })
+        let kept = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, Vec::new()), Vec::new());
+        Ok(Found { values, kept, refused_from: None })
     }
+}
+
+/// The keys of all `items`: the heads, and after them the parts that the leader has added.
+///
+/// The items are not verified yet. A lookup derives each manifest again once its descriptor is.
+fn with_part_keys(mut heads: Vec<Key>, items: &[v1::Resolved], group: Option<Group>) -> Vec<Key> {
+    let derive = |(head, item): (&Key, &v1::Resolved)| {
+        let version = item.version.clone()?.try_into().ok()?;
+        Manifest::derive(head, version, group.map(Group::tag), item.payload_crc)
+    };
+    let manifests = heads.iter().zip(items).filter(|(_, item)| item.payload_bytes == MANIFEST_BYTES).filter_map(derive);
+    let parts = Vec::from_iter(manifests.flat_map(Manifest::part_keys).take(items.len().saturating_sub(heads.len())));
+    heads.extend(parts);
+    heads
 }

@@ -46,12 +46,18 @@ struct Unsent {
     tally: Option<v1::Tally>,
 }
 
-/// A pin that is renewed until it is dropped.
+/// The values that a lookup has found. Its pins are renewed until it is dropped, and its leases are not.
 pub(super) struct Kept {
     pin: Pin,
-    /// The IDs behind each part of `pin`. Empty if it came from `Pin` calls, and so renews and releases itself.
-    ids: Vec<(ShardId, Vec<PinId>)>,
+    /// One for each part of `pin`. Empty if it came from `Pin` calls, and so renews and releases itself.
+    holds: Vec<Hold>,
     keeper: Arc<Keeper>,
+}
+
+/// What keeps the values of one reply in place.
+pub(super) enum Hold {
+    Lease,
+    Pins(ShardId, Vec<PinId>),
 }
 
 /// The releases and counts that one call carries. Those that are left when it is dropped wait for another.
@@ -71,9 +77,9 @@ impl Keeper {
         keeper
     }
 
-    pub(super) fn keep(self: &Arc<Self>, pin: Pin, ids: Vec<(ShardId, Vec<PinId>)>) -> Arc<Kept> {
-        let is_held = !ids.is_empty() || !pin.remaining().is_zero();
-        let kept = Arc::new(Kept { pin, ids, keeper: Arc::clone(self) });
+    pub(super) fn keep(self: &Arc<Self>, pin: Pin, holds: Vec<Hold>) -> Arc<Kept> {
+        let is_held = holds.iter().any(|hold| matches!(hold, Hold::Pins(..))) || !pin.remaining().is_zero();
+        let kept = Arc::new(Kept { pin, holds, keeper: Arc::clone(self) });
         if is_held {
             self.live.lock().push(Arc::downgrade(&kept));
         }
@@ -152,7 +158,8 @@ impl Keeper {
         let mut live = Vec::new();
         self.live.lock().retain(|kept| kept.upgrade().map(|kept| live.push(kept)).is_some());
         let mut by_shard: BTreeMap<ShardId, Vec<PinId>> = BTreeMap::new();
-        for (shard, pins) in live.iter().flat_map(|kept| &kept.ids) {
+        for hold in live.iter().flat_map(|kept| &kept.holds) {
+            let Hold::Pins(shard, pins) = hold else { continue };
             by_shard.entry(*shard).or_default().extend(pins);
         }
         let sent = self.session.options.clock.boot();
@@ -160,12 +167,14 @@ impl Keeper {
         for (shard, pins) in &by_shard {
             calls.extend(pins.chunks(PINS_PER_CALL_MAX).map(|pins| self.renew_in(*shard, pins)));
         }
-        let own = Vec::from_iter(live.iter().filter(|kept| kept.ids.is_empty()).map(|kept| kept.pin.renew(PIN_TTL)));
+        let own = Vec::from_iter(live.iter().filter(|kept| kept.holds.is_empty()).map(|kept| kept.pin.renew(PIN_TTL)));
         let (renewed, _) = tokio::join!(join_all(calls), join_all(own));
         let renewed: BTreeSet<(ShardId, PinId)> = renewed.into_iter().flatten().collect();
         for kept in &live {
-            for (part, (shard, pins)) in kept.ids.iter().enumerate() {
-                if pins.iter().all(|pin| renewed.contains(&(*shard, *pin))) {
+            for (part, hold) in kept.holds.iter().enumerate() {
+                if let Hold::Pins(shard, pins) = hold
+                    && pins.iter().all(|pin| renewed.contains(&(*shard, *pin)))
+                {
                     kept.pin.record_renewal(part, sent, PIN_MS);
                 }
             }
@@ -198,6 +207,13 @@ impl Keeper {
     }
 }
 
+impl Kept {
+    /// Whether some of the values are only leased.
+    pub(super) fn is_leased(&self) -> bool {
+        self.holds.iter().any(|hold| matches!(hold, Hold::Lease))
+    }
+}
+
 impl Deref for Kept {
     type Target = Pin;
 
@@ -208,7 +224,8 @@ impl Deref for Kept {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        for (shard, pins) in &self.ids {
+        for hold in &self.holds {
+            let Hold::Pins(shard, pins) = hold else { continue };
             self.keeper.postpone(*shard, pins, None);
         }
     }

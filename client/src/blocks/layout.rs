@@ -1,12 +1,10 @@
 //! How a block is stored as values.
 //!
 //! A block of one part is the value of its *head* key. Any other block has a manifest there, which is written last.
-//! Each writer names its parts with its own random ID, so a block never mixes the bytes of two writers.
+//! Each writer names its parts with an [ID](quarry_wire::manifest) of its own, so a block never mixes two writers.
 //!
 //! ```text
 //! head key = "kv1/" ‖ first 16 bytes of SHA-256(the engine's key), in hex
-//! part key = "kv1/" ‖ ID in hex ‖ "/" ‖ part number in decimal
-//! manifest = ID (16) ‖ number of parts (4, little-endian) ‖ "KVM"
 //! marker   = "kv1/cleared/" ‖ the group's tag in hex
 //! ```
 //!
@@ -16,18 +14,17 @@
 //! The length tells a manifest from a block, so a block of exactly that length also gets a manifest.
 
 use super::BlockError;
-use crate::{Entropy as _, Key, PutItem, SystemEntropy};
+use crate::{Key, PutItem, Version};
 use bytes::Bytes;
-use quarry_wire::limits::GROUP_MARKER_PREFIX;
+use quarry_wire::{
+    limits::GROUP_MARKER_PREFIX,
+    manifest::{GroupTag, MANIFEST_BYTES, Manifest, PARTS_MAX},
+};
 use sha2::{Digest as _, Sha256};
 
 /// Larger buffers are stored in parts of this size. Larger parts would leave much of an extent unused: one of 64 MiB
 /// holds a single value of 32 MiB and its header.
 pub const PART_BYTES: usize = 2 << 20;
-const PARTS_MAX: u32 = 4096;
-const MAGIC: &[u8] = b"KVM";
-pub(super) const MANIFEST_BYTES: u64 = 23;
-const TAG_BYTES: usize = 6;
 
 /// The key of a block. It is a hash of the engine's key, which may have any length.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -62,14 +59,21 @@ pub fn check_block(lengths: impl IntoIterator<Item = usize>) -> Result<(), Block
 /// The values that store one block.
 pub(super) struct Values {
     pub(super) head: PutItem,
+    /// The version of the head, from which the keys of the parts follow.
+    pub(super) version: Version,
     /// Absent if the block has no group and fits under its head key.
     pub(super) manifest: Option<Manifest>,
     pub(super) parts: Vec<PutItem>,
 }
 
 impl Values {
-    /// Draws a new ID for the parts.
-    pub(super) fn new(BlockKey(head): BlockKey, buffers: &[Bytes], group: Option<Group>) -> Result<Self, BlockError> {
+    /// `version` must be used for no other block.
+    pub(super) fn new(
+        BlockKey(head): BlockKey,
+        version: Version,
+        buffers: &[Bytes],
+        group: Option<Group>,
+    ) -> Result<Self, BlockError> {
         check_block(buffers.iter().map(Bytes::len))?;
         let mut parts = Vec::with_capacity(buffers.len());
         for buffer in buffers {
@@ -78,15 +82,12 @@ impl Values {
         if let (None, [part]) = (group, &parts[..])
             && part.len() as u64 != MANIFEST_BYTES
         {
-            return Ok(Self { head: PutItem::create(head, part.clone()), manifest: None, parts: Vec::new() });
+            return Ok(Self { head: PutItem::create(head, part.clone()), version, manifest: None, parts: Vec::new() });
         }
-        let mut id = (u128::from(SystemEntropy.bits()) << 64 | u128::from(SystemEntropy.bits())).to_le_bytes();
-        if let Some(Group(tag)) = group {
-            id[..TAG_BYTES].copy_from_slice(&tag);
-        }
-        let manifest = Manifest { id, parts: parts.len().try_into().expect("the parts were counted") };
+        let count = parts.len().try_into().expect("the parts were counted");
+        let manifest = Manifest::new(&head, version, group.map(Group::tag), count);
         let parts = manifest.part_keys().zip(parts).map(|(key, bytes)| PutItem::create(key, bytes)).collect();
-        Ok(Self { head: PutItem::create(head, manifest.encode()), manifest: Some(manifest), parts })
+        Ok(Self { head: PutItem::create(head, manifest.encode()), version, manifest: Some(manifest), parts })
     }
 }
 
@@ -96,12 +97,16 @@ fn key(suffix: &str) -> Key {
 
 /// Blocks that are cleared together, such as those of one model.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Group([u8; TAG_BYTES]);
+pub struct Group(GroupTag);
 
 impl Group {
     /// The group with this name. It is no part of the keys of its blocks.
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         Self(*Sha256::digest(name).first_chunk().expect("a digest is longer than a tag"))
+    }
+
+    pub(super) const fn tag(self) -> GroupTag {
+        self.0
     }
 
     pub(super) fn part_prefix(self) -> Key {
@@ -114,43 +119,17 @@ impl Group {
     }
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct Manifest {
-    id: [u8; 16],
-    parts: u32,
-}
-
-impl Manifest {
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (id, parts) = bytes.strip_suffix(MAGIC)?.split_first_chunk()?;
-        let parts = u32::from_le_bytes(parts.try_into().ok()?);
-        (1..=PARTS_MAX).contains(&parts).then_some(Self { id: *id, parts })
-    }
-
-    fn encode(self) -> Vec<u8> {
-        [&self.id[..], &self.parts.to_le_bytes(), MAGIC].concat()
-    }
-
-    pub(super) fn is_in(self, group: Group) -> bool {
-        self.id.starts_with(&group.0)
-    }
-
-    pub(super) const fn parts(self) -> usize {
-        self.parts as usize
-    }
-
-    pub(super) fn part_keys(self) -> impl Iterator<Item = Key> {
-        let id = hex::encode(self.id);
-        (0..self.parts).map(move |part| key(&format!("{id}/{part}")))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn values(lengths: &[usize], group: Option<Group>) -> Result<Values, BlockError> {
-        Values::new(BlockKey::new("abc"), &Vec::from_iter(lengths.iter().map(|it| vec![0; *it].into())), group)
+        Values::new(
+            BlockKey::new("abc"),
+            Version::default(),
+            &Vec::from_iter(lengths.iter().map(|it| vec![0; *it].into())),
+            group,
+        )
     }
 
     #[test]

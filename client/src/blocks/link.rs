@@ -78,6 +78,6 @@ async fn connect(cluster: &Cluster, options: &BlockOptions) -> State {
     let guard = Arc::new(Guard::new(client.clone(), namespace.clone(), options.budget));
     let index = Arc::new(Index::new(namespace));
     let uses = Arc::new(Uses::new(Arc::clone(&guard), Arc::clone(&index)));
-    let finder = Finder::new(Arc::clone(&index), Arc::clone(&guard), Arc::clone(&uses), options.lock_ttl);
+    let finder = Finder::new(Arc::clone(&index), Arc::clone(&guard), Arc::clone(&uses), options);
     Ok(Arc::new(Connected { client, index, guard, uses, finder }))
 }

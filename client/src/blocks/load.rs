@@ -1,11 +1,12 @@
-//! Reads pinned blocks into an engine's memory.
+//! Reads hits into an engine's memory. A part whose lease ends before it has arrived is pinned and read again.
 
 use super::{
     BlockError, Outcome,
     guard::{Guard, Route, slices},
-    keeper::Kept,
+    hit::Hit,
+    index::Index,
+    late_pins,
     layout::{Group, PART_BYTES},
-    locks::Pinned,
     lookup::Finder,
 };
 use crate::{Buffer, GetError, Key};
@@ -53,8 +54,13 @@ struct Part {
     block: usize,
     number: usize,
     bytes: usize,
-    pin: Arc<Kept>,
-    key: Key,
+    hit: Arc<Hit>,
+}
+
+impl Part {
+    fn key(&self) -> &Key {
+        &self.hit.parts[self.number]
+    }
 }
 
 /// Loads the blocks of `heads`. Those without an entry in `locked` are looked up first.
@@ -62,7 +68,7 @@ pub(super) async fn load(
     guard: &Guard,
     finder: &Finder,
     heads: Vec<Key>,
-    locked: Vec<Option<Pinned>>,
+    locked: Vec<Option<Arc<Hit>>>,
     targets: &mut Targets,
     group: Option<Group>,
 ) -> Outcome {
@@ -72,15 +78,14 @@ pub(super) async fn load(
         return outcome;
     }
     let unlocked: Vec<Key> = heads.into_iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|it| it.0).collect();
-    let mut found = finder.find(&unlocked, group, &mut outcome).await.into_iter();
+    let mut found = finder.find_unlocked(&unlocked, group, &mut outcome).await.into_iter();
     let mut parts = Vec::new();
     for (block, (buffers, locked)) in targets.parts.iter().zip(locked).enumerate() {
-        let Some(pinned) = locked.or_else(|| found.next().flatten()) else { continue };
+        let Some(hit) = locked.or_else(|| found.next().flatten()) else { continue };
         let sizes = buffers.iter().flatten().map(Buffer::len);
-        if outcome.check(check_shape(sizes.clone(), &pinned)).is_some() {
+        if outcome.check(check_shape(sizes.clone(), &hit)).is_some() {
             outcome.ok[block] = true;
-            let part = |(number, (key, bytes))| Part { block, number, bytes, pin: Arc::clone(&pinned.pin), key };
-            parts.extend(pinned.parts.iter().cloned().zip(sizes).enumerate().map(part));
+            parts.extend(sizes.enumerate().map(|(number, bytes)| Part { block, number, bytes, hit: Arc::clone(&hit) }));
         }
     }
     let mut unread = vec![0_usize; outcome.ok.len()];
@@ -93,44 +98,77 @@ pub(super) async fn load(
         }
         true
     };
-    guard.run_slices(Route::Load, slices(parts, |part| part.bytes), |slice| read(guard, slice, &targets), record).await;
+    let step = |slice| read_slice(guard, &finder.index, slice, &targets);
+    guard.run_slices(Route::Load, slices(parts, |part| part.bytes), step, record).await;
     outcome.ok.iter_mut().zip(unread).for_each(|(is_ok, unread)| *is_ok &= unread == 0);
     outcome
 }
 
 /// A shorter value would leave stale bytes in the engine's block.
-fn check_shape(sizes: impl Iterator<Item = usize> + Clone, pinned: &Pinned) -> Result<(), BlockError> {
-    let stored = pinned.parts.iter().filter_map(|part| pinned.pin.payload_bytes(part));
+fn check_shape(sizes: impl Iterator<Item = usize> + Clone, hit: &Hit) -> Result<(), BlockError> {
+    let kept = hit.kept();
+    let stored = hit.parts.iter().filter_map(|part| kept.payload_bytes(part));
     let wanted = sizes.map(|bytes| bytes as u64);
     if stored.clone().eq(wanted.clone()) {
         return Ok(());
     }
-    let stored = format!("{} bytes in {} parts", stored.sum::<u64>(), pinned.parts.len());
+    let stored = format!("{} bytes in {} parts", stored.sum::<u64>(), hit.parts.len());
     let wanted = format!("{} bytes in {} parts", wanted.clone().sum::<u64>(), wanted.count());
     let why = format!("a block needs buffers of the sizes that it was stored from: {stored}, not {wanted}");
     Err(BlockError::Invalid { why })
 }
 
 /// For each part, its block and whether it was found.
-type Found = Vec<(usize, Result<bool, GetError>)>;
+type Found = Vec<(usize, Result<bool, BlockError>)>;
 
-async fn read(guard: &Guard, parts: Vec<Part>, targets: &Mutex<&mut Targets>) -> Found {
+async fn read_slice(guard: &Guard, index: &Index, parts: Vec<Part>, targets: &Mutex<&mut Targets>) -> Found {
+    let mut found = Vec::with_capacity(parts.len());
+    let lapsed = read(guard, parts, targets, &mut found).await;
+    if lapsed.is_empty() {
+        return found;
+    }
+    let mut unpinned: Vec<Arc<Hit>> = lapsed.iter().map(|part| Arc::clone(&part.hit)).collect();
+    unpinned.dedup_by_key(|hit| Arc::as_ptr(hit));
+    unpinned.retain(|hit| hit.is_leased());
+    // During an outage, each slice would lose its whole budget.
+    if guard.check(Route::Lookup).is_ok()
+        && let Err(error) = late_pins::pin(index, &unpinned).await
+    {
+        let error = guard.report(&lapsed[0].hit.parts, error);
+        tracing::debug!(%error, "hits not pinned after their lease");
+    }
+    let (mut lost, pinned): (Vec<Part>, Vec<Part>) = lapsed.into_iter().partition(|part| part.hit.is_leased());
+    lost.extend(Box::pin(read(guard, pinned, targets, &mut found)).await);
+    found.extend(lost.iter().map(|part| (part.block, Err(BlockError::Lapsed))));
+    found
+}
+
+/// Adds the results of `parts` to `found`, and returns instead those whose lease has ended.
+async fn read(guard: &Guard, parts: Vec<Part>, targets: &Mutex<&mut Targets>, found: &mut Found) -> Vec<Part> {
+    let parts = Vec::from_iter(parts.into_iter().map(|part| (part.hit.kept(), part)));
     let mut reads = Vec::new();
-    for of_pin in parts.chunk_by(|one, next| Arc::ptr_eq(&one.pin, &next.pin)) {
+    for together in parts.chunk_by(|(one, _), (next, _)| Arc::ptr_eq(one, next)) {
         let mut targets = targets.lock();
-        let lend = |part: &Part| {
-            (part.key.clone(), targets.parts[part.block][part.number].take().expect("each part is read once"))
-        };
-        reads.push(of_pin[0].pin.get_into_many(of_pin.iter().map(lend).collect()));
+        let mut items = Vec::with_capacity(together.len());
+        for (_, part) in together {
+            let buffer = targets.parts[part.block][part.number].take().expect("a part has one read at a time");
+            items.push((part.key().clone(), buffer));
+        }
+        let (kept, _) = &together[0];
+        reads.push(kept.get_into_many(items));
     }
     let results = join_all(reads).await;
-    let mut found = Vec::with_capacity(parts.len());
-    for (Part { block, number, pin, key, .. }, (buffer, got)) in parts.iter().zip(results.into_iter().flatten()) {
-        targets.lock().parts[*block][*number] = Some(buffer);
+    let mut lapsed = Vec::new();
+    for ((kept, part), (buffer, got)) in parts.into_iter().zip(results.into_iter().flatten()) {
+        targets.lock().parts[part.block][part.number] = Some(buffer);
         if matches!(got, Err(GetError::Corrupt { .. })) {
-            guard.discard(key.clone(), pin.version(key));
+            guard.discard(part.key().clone(), kept.version(part.key()));
         }
-        found.push((*block, got.map(|it| it.is_some())));
+        if kept.is_leased() && matches!(got, Err(GetError::PinOver)) {
+            lapsed.push(part);
+        } else {
+            found.push((part.block, got.map(|it| it.is_some()).map_err(BlockError::from)));
+        }
     }
-    found
+    lapsed
 }

@@ -1,20 +1,12 @@
 //! The blocks that lookups have reported and that the engine has not unlocked yet.
 
-use super::{keeper::Kept, layout::Manifest};
+use super::{hit::Hit, keeper::Kept};
 use crate::Key;
 use std::{collections::HashMap, sync::Arc};
 use tokio::time::Instant;
 
-/// A complete block, and the pin that keeps its parts.
-#[derive(Clone)]
-pub(super) struct Pinned {
-    pub(super) pin: Arc<Kept>,
-    pub(super) manifest: Option<Manifest>,
-    pub(super) parts: Arc<[Key]>,
-}
-
 struct Lock {
-    block: Pinned,
+    block: Arc<Hit>,
     /// Lookups minus unlocks.
     count: usize,
     expires: Instant,
@@ -25,9 +17,15 @@ struct Lock {
 pub(super) struct Locks(HashMap<Key, Lock>);
 
 impl Locks {
-    pub(super) fn lock(&mut self, head: Key, block: Pinned, expires: Instant) {
-        let count = self.0.get(&head).map_or(0, |lock| lock.count) + 1;
-        self.0.insert(head, Lock { block, count, expires });
+    /// Returns the hit that the lock holds now. A leased hit does not displace the pin that earlier lookups rely on.
+    pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, expires: Instant) -> &Arc<Hit> {
+        let lock = self.0.entry(head).or_insert_with(|| Lock { block: Arc::clone(&hit), count: 0, expires });
+        if lock.count > 0 && !(hit.is_leased() && lock.block.absorb(&hit)) {
+            lock.block = hit;
+        }
+        lock.count += 1;
+        lock.expires = expires;
+        &lock.block
     }
 
     pub(super) fn unlock(&mut self, head: &Key) {
@@ -37,8 +35,8 @@ impl Locks {
         }
     }
 
-    pub(super) fn get(&self, head: &Key) -> Option<Pinned> {
-        self.0.get(head).map(|lock| lock.block.clone())
+    pub(super) fn get(&self, head: &Key) -> Option<Arc<Hit>> {
+        self.0.get(head).map(|lock| Arc::clone(&lock.block))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -53,7 +51,7 @@ impl Locks {
     pub(super) fn sparse_pins(&self, parts_min: usize) -> Vec<Vec<Key>> {
         let mut by_pin: HashMap<_, Vec<&Key>> = HashMap::new();
         for Lock { block, .. } in self.0.values() {
-            by_pin.entry(Arc::as_ptr(&block.pin)).or_default().extend(block.parts.iter().take(parts_min));
+            by_pin.entry(Arc::as_ptr(&block.kept())).or_default().extend(block.parts.iter().take(parts_min));
         }
         by_pin
             .into_values()
@@ -63,11 +61,9 @@ impl Locks {
     }
 
     /// Moves a block to `pin` if `pin` holds all its parts, in the same versions as the block's current pin.
-    pub(super) fn move_to(&mut self, pin: &Arc<Kept>) {
-        for Lock { block, .. } in self.0.values_mut() {
-            if block.parts.iter().all(|part| pin.version(part).is_some_and(|it| block.pin.version(part) == Some(it))) {
-                block.pin = Arc::clone(pin);
-            }
+    pub(super) fn move_to(&self, pin: &Arc<Kept>) {
+        for lock in self.0.values() {
+            lock.block.adopt(pin);
         }
     }
 }

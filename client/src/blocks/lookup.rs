@@ -1,19 +1,19 @@
-//! Finds complete blocks, pins them and keeps them locked. A block that needs a silent node counts as missing.
+//! Runs lookups within their budget, and keeps their hits locked.
 //!
-//! A miss takes one call and no log entry. A hit takes one entry: for whole blocks in that call, and otherwise in a
-//! second one, for the parts that the manifests name.
+//! A miss writes no log entry. A hit writes one per shard, or with `lease_hits` none unless it waits for its load.
 
 use super::{
-    BlockError, Outcome,
-    clear::accepts,
+    BlockError, BlockOptions, Outcome,
     guard::{Guard, Route},
-    heads::{self, Head},
-    index::{Access, Index},
+    hit::Hit,
+    index::{Access, HIT_LEASE, Index},
+    late_pins::LatePins,
     layout::Group,
-    locks::{Locks, Pinned},
+    locks::Locks,
+    search::Search,
     uses::{Known, Uses},
 };
-use crate::{Key, read::resolve::cache::Resolved};
+use crate::Key;
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -35,57 +35,93 @@ const SPARSE_PINS_MAX: usize = 16;
 const DENSE_PARTS: usize = 210;
 
 pub(super) struct Finder {
-    index: Arc<Index>,
+    pub(super) index: Arc<Index>,
     guard: Arc<Guard>,
     uses: Arc<Uses>,
     pub(super) locks: Arc<Mutex<Locks>>,
     lock_ttl: Duration,
+    lease_hits: bool,
+    late_pins: LatePins,
     running: Semaphore,
     lookups: AtomicUsize,
     _expiry: AbortOnDropHandle<()>,
 }
 
 impl Finder {
-    pub(super) fn new(index: Arc<Index>, guard: Arc<Guard>, uses: Arc<Uses>, lock_ttl: Duration) -> Self {
+    pub(super) fn new(index: Arc<Index>, guard: Arc<Guard>, uses: Arc<Uses>, options: &BlockOptions) -> Self {
+        let BlockOptions { lock_ttl, lease_hits, .. } = *options;
+        let late_pins = LatePins::start(Arc::clone(&index));
         let locks = Arc::default();
         let expiry = AbortOnDropHandle::new(tokio::spawn(expire(Arc::clone(&locks), lock_ttl / 8)));
         let running = Semaphore::new(CONCURRENT_MAX);
-        Self { index, guard, uses, locks, lock_ttl, running, lookups: AtomicUsize::new(0), _expiry: expiry }
+        Self {
+            index,
+            guard,
+            uses,
+            locks,
+            lock_ttl,
+            lease_hits,
+            late_pins,
+            running,
+            lookups: AtomicUsize::new(0),
+            _expiry: expiry,
+        }
     }
 
     /// Locks the blocks that exist.
     pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
         let mut outcome = Outcome::misses(heads.len());
         let found = self.find(&heads, group, &mut outcome).await;
-        let known = |(head, block): (&Key, &Option<Pinned>)| {
+        let known = |(head, block): (&Key, &Option<Arc<Hit>>)| {
             Some(Known { head: head.clone(), manifest: block.as_ref()?.manifest })
         };
         self.uses.looked_up(&heads, heads.iter().zip(&found).map_while(known).collect());
         let mut locks = self.locks.lock();
         let expires = Instant::now() + self.lock_ttl;
+        let mut to_pin = Vec::new();
         for ((head, block), ok) in heads.into_iter().zip(found).zip(&mut outcome.ok) {
             if let Some(block) = block {
-                locks.lock(head, block, expires);
+                let is_leased = block.is_leased();
+                let locked = locks.lock(head, block, expires);
+                // A block that keeps an earlier pin gets a new one too. Otherwise a prefix that is always locked would keep
+                // the other blocks of that pin forever.
+                if is_leased {
+                    to_pin.push(Arc::clone(locked));
+                }
                 *ok = true;
             }
         }
+        self.late_pins.schedule(&to_pin);
         outcome
     }
 
-    /// Pins the blocks that exist, within one budget. Returns one entry per head, and records errors in `outcome`.
-    pub(super) async fn find(&self, heads: &[Key], group: Option<Group>, outcome: &mut Outcome) -> Vec<Option<Pinned>> {
+    /// Like [`Self::lookup`], for a load that holds the hits itself.
+    pub(super) async fn find_unlocked(
+        &self,
+        heads: &[Key],
+        group: Option<Group>,
+        outcome: &mut Outcome,
+    ) -> Vec<Option<Arc<Hit>>> {
+        let found = self.find(heads, group, outcome).await;
+        self.late_pins.schedule(&Vec::from_iter(found.iter().flatten().filter(|hit| hit.is_leased()).cloned()));
+        found
+    }
+
+    /// Finds the blocks that exist, within one budget. Returns one entry per head, and records errors in `outcome`.
+    async fn find(&self, heads: &[Key], group: Option<Group>, outcome: &mut Outcome) -> Vec<Option<Arc<Hit>>> {
         let mut found = vec![None; heads.len()];
         if heads.is_empty() {
             return found;
         }
         let step = async {
             let _turn = self.turn().await?;
-            let (pinned, ()) = tokio::join!(self.pin_blocks(heads, group, &mut found, outcome), self.merge_pins());
-            pinned.map_err(|error| self.guard.report(heads, error))
+            let (searched, ()) = tokio::join!(self.search(heads, group, &mut found, outcome), self.merge_pins());
+            searched.map_err(|error| self.guard.report(heads, error))
         };
         let result = self.guard.run(Route::Lookup, 0, Box::pin(step)).await.flatten();
-        if let Some(refused) = outcome.check(result).flatten() {
-            found[refused..].fill(None);
+        outcome.check(result);
+        if found.len() < heads.len() {
+            found.resize(heads.len(), None);
             outcome.fail(BlockError::Limited);
         }
         self.index.count(heads.len(), found.iter().flatten().count());
@@ -99,56 +135,25 @@ impl Finder {
         Ok(turn.map_err(|_| BlockError::Queued { what: "lookups" })?.expect("the semaphore is never closed"))
     }
 
-    /// Enters each complete block into `found`. Returns the first block that was beyond the limits of pins.
-    async fn pin_blocks(
+    /// Fills `hits`, and cuts it off at the first block that was beyond the limits of pins.
+    async fn search(
         &self,
         heads: &[Key],
         group: Option<Group>,
-        found: &mut [Option<Pinned>],
+        hits: &mut Vec<Option<Arc<Hit>>>,
         outcome: &mut Outcome,
-    ) -> Result<Option<usize>, BlockError> {
-        let namespace = &self.index.namespace;
-        let first = self.index.find(heads, Access::PinHeads).await?;
-        let read = heads::read(namespace, heads, first.values, |it| self.guard.is_readable(it)).await;
-        let (mut indices, mut manifests) = (Vec::new(), Vec::new());
-        for (index, head) in read.into_iter().enumerate().take(first.refused_from.unwrap_or(usize::MAX)) {
-            match head {
-                // A block that has just replaced a manifest is only leased.
-                Head::Block(_, manifest) if manifest.is_some() || first.pin.version(&heads[index]).is_some() => {
-                    indices.push(index);
-                    manifests.push(manifest);
-                }
-                Head::Failed(_, error) => outcome.fail(self.guard.report_manifest(&heads[index], error)),
-                Head::Absent | Head::Unusable(_) | Head::Block(..) => {}
+    ) -> Result<(), BlockError> {
+        let Self { index, guard, .. } = self;
+        if self.lease_hits {
+            let began = Instant::now();
+            Search { index, guard, heads, group, leases_hits: true, hits, outcome }.run().await?;
+            if began.elapsed() < HIT_LEASE / 2 || !hits.iter().flatten().any(|hit| hit.is_leased()) {
+                return Ok(());
             }
+            // An election or a disk has used up much of the lease.
+            *hits = vec![None; heads.len()];
         }
-        let accepted = accepts(namespace, group, &manifests).await?;
-        let (mut with_parts, mut keys) = (Vec::new(), Vec::new());
-        for ((index, manifest), _) in indices.into_iter().zip(manifests).zip(accepted).filter(|(_, it)| *it) {
-            if let Some(manifest) = manifest {
-                let start = keys.len();
-                keys.extend(manifest.part_keys());
-                with_parts.push((index, manifest, start..keys.len()));
-            } else {
-                found[index] =
-                    Some(Pinned { pin: Arc::clone(&first.pin), parts: [heads[index].clone()].into(), manifest });
-            }
-        }
-        if keys.is_empty() {
-            return Ok(first.refused_from);
-        }
-        let second = self.index.find(&keys, Access::PinParts).await?;
-        let is_readable = |value: &Resolved| matches!(value, Ok(Some(it)) if self.guard.is_readable(it));
-        for (index, manifest, range) in with_parts {
-            if second.refused_from.is_some_and(|refused| refused < range.end) {
-                return Ok(Some(index));
-            }
-            if second.values[range.clone()].iter().all(is_readable) {
-                let (pin, parts) = (Arc::clone(&second.pin), keys[range].into());
-                found[index] = Some(Pinned { pin, parts, manifest: Some(manifest) });
-            }
-        }
-        Ok(first.refused_from)
+        Search { index, guard, heads, group, leases_hits: false, hits, outcome }.run().await
     }
 
     /// In an older cluster, replaces the sparse pins by one if there are [`SPARSE_PINS_MAX`] or more. Checks only once in
@@ -162,7 +167,7 @@ impl Finder {
         if sparse.len() >= SPARSE_PINS_MAX
             && let Ok(found) = Box::pin(self.index.find(&sparse.concat(), Access::PinParts)).await
         {
-            self.locks.lock().move_to(&found.pin);
+            self.locks.lock().move_to(&found.kept);
         }
     }
 }

@@ -24,23 +24,28 @@
 //! # }
 //! ```
 
-// `layout` maps blocks to values, and `index` finds them. `lookup`, `load`, `store` and `clear` run the jobs, and `guard`
-// limits their time. `locks` and `keeper` hold pins, and `uses` tells eviction the order of a prompt.
+// `layout` maps blocks to values, and `index` finds those at the `leaders`. `lookup` (with `search`), `load`, `store` and
+// `clear` run the jobs, and `guard` limits their time. `locks` holds each `hit`, `late_pins` pins the leased ones, and
+// `keeper` renews the pins. `uses` tells eviction the order of a prompt.
 mod breaker;
 mod clear;
 mod client;
 mod error;
 mod guard;
 mod heads;
+mod hit;
 mod index;
 mod keeper;
+mod late_pins;
 mod layout;
+mod leaders;
 mod link;
 mod load;
 mod locks;
 mod lookup;
 mod options;
 mod outcome;
+mod search;
 mod stats;
 mod store;
 mod uses;

@@ -16,7 +16,12 @@ pub struct BlockOptions {
     pub budget: Duration,
     /// The time after a block's last lookup at which its locks end. The default is 60 s.
     pub lock_ttl: Duration,
-    /// The options of the connection.
+    /// Whether a hit is leased for 2 s, and pinned only if it still waits after half a second. The default is false.
+    ///
+    /// A lookup then writes no log entry, and is several times faster. A block that vanishes before its pin can be loaded
+    /// only within the lease, so turn this on for an engine that recomputes after a failed load.
+    pub lease_hits: bool,
+    /// The options of the connection. Their default [`idle`](Options::idle) is 5 s here, which spans an engine's pauses.
     pub client: Options,
     /// The client's host and zone. By default they come from the environment.
     pub locality: Option<Locality>,
@@ -31,7 +36,8 @@ impl BlockOptions {
             namespace: namespace.into(),
             budget: Duration::from_secs(1),
             lock_ttl: Duration::from_secs(60),
-            client: Options::default(),
+            lease_hits: false,
+            client: Options { idle: Duration::from_secs(5), ..Options::default() },
             locality: None,
             congestion_control: None,
         }

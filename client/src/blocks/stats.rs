@@ -15,6 +15,8 @@ pub struct BlockStats {
     pub stores: JobStats,
     /// Jobs that the limits of pins cut short.
     pub limited: u64,
+    /// Loads that failed with [`BlockError::Lapsed`].
+    pub lapsed: u64,
 }
 
 /// The finished jobs of one kind.
@@ -50,5 +52,6 @@ impl BlockStats {
         stats.bytes += sizes.iter().zip(&outcome.ok).filter(|(_, ok)| **ok).map(|(size, _)| *size as u64).sum::<u64>();
         stats.time += time;
         self.limited += u64::from(matches!(outcome.error, Some(BlockError::Limited)));
+        self.lapsed += u64::from(matches!(outcome.error, Some(BlockError::Lapsed)));
     }
 }

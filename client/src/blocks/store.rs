@@ -6,11 +6,12 @@ use super::{
     guard::{Guard, Route, slices},
     heads::{self, Head},
     index::{Access, Index},
-    layout::{Group, Manifest, Values},
+    layout::{Group, Values},
     uses::{Known, Uses},
 };
 use crate::{GetError, Key, Namespace, PutError, PutItem, PutMode, Version, read::resolve::cache::Resolved};
 use bytes::Bytes;
+use quarry_wire::manifest::Manifest;
 use tokio::time::Instant;
 
 /// A job of up to this size opens its slabs while it checks its heads. They stay unused if its blocks exist.
@@ -44,6 +45,7 @@ struct Plan {
     index: usize,
     /// The value of its head key.
     head: PutItem,
+    version: Version,
     manifest: Option<Manifest>,
     parts: usize,
     /// The manifest of the block that it replaces.
@@ -61,8 +63,10 @@ pub(super) async fn store(
     let namespace = &index.namespace;
     let mut outcome = Outcome::misses(blocks.len());
     let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.0.clone()).collect();
-    let blocks: Vec<Option<Values>> =
-        blocks.into_iter().map(|(key, buffers)| outcome.check(Values::new(key, &buffers, group))).collect();
+    let blocks: Vec<Option<Values>> = blocks
+        .into_iter()
+        .map(|(key, buffers)| outcome.check(Values::new(key, namespace.next_version(), &buffers, group)))
+        .collect();
     let values = || blocks.iter().flatten().flat_map(|block| block.parts.iter().chain([&block.head]));
     if guard.check(Route::Store).is_ok() && values().map(|it| it.bytes.len()).sum::<usize>() <= EAGER_BYTES_MAX {
         namespace.prepare_puts(values());
@@ -75,9 +79,9 @@ pub(super) async fn store(
         match (block, need) {
             (None, _) => {}
             (Some(_), Need::Complete(manifest)) => (outcome.ok[index], known[index]) = (true, Some(manifest)),
-            (Some(Values { head, manifest, parts: own }), Need::Vacant { mode, old }) => {
-                plans.push(Plan { index, head: PutItem { mode, ..head }, manifest, parts: own.len(), old });
-                parts.extend(own);
+            (Some(Values { head, version, manifest, parts: own }), Need::Vacant { mode, old }) => {
+                plans.push(Plan { index, head: PutItem { mode, ..head }, version, manifest, parts: own.len(), old });
+                parts.extend(own.into_iter().map(|part| (part, namespace.next_version())));
             }
         }
     }
@@ -88,7 +92,8 @@ pub(super) async fn store(
         .into_iter()
         .partition(|plan| results.by_ref().take(plan.parts).filter(|it| *it != Written::Yes).count() == 0);
     let mut unused: Vec<Manifest> = incomplete.into_iter().filter_map(|plan| plan.manifest).collect();
-    let results = write(guard, namespace, complete.iter().map(|plan| plan.head.clone()).collect(), &mut outcome).await;
+    let heads = complete.iter().map(|plan| (plan.head.clone(), plan.version)).collect();
+    let results = write(guard, namespace, heads, &mut outcome).await;
     for (plan, written) in complete.into_iter().zip(results) {
         outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
         known[plan.index] = (written == Written::Yes).then_some(plan.manifest);
@@ -111,7 +116,7 @@ pub(super) async fn store(
 /// Finds the blocks that need to be written, and counts the others as used. A block is unusable if it has lost a part or
 /// needs a silent node, or if its group was cleared.
 async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group>) -> Result<Vec<Need>, BlockError> {
-    let values = index.find(keys, Access::Lease).await.map_err(|error| guard.report(keys, error))?.values;
+    let values = index.find(keys, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
     let (mut needs, mut found, mut manifests) = (Vec::with_capacity(keys.len()), Vec::new(), Vec::new());
     for (key, head) in keys.iter().zip(heads) {
@@ -132,7 +137,7 @@ async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group
     }
     let accepted = accepts(&index.namespace, group, &manifests).await.map_err(|error| guard.report(keys, error))?;
     let parts: Vec<Key> = manifests.iter().copied().flatten().flat_map(Manifest::part_keys).collect();
-    let parts = index.find(&parts, Access::Lease).await.map_err(|error| guard.report(keys, error))?.values;
+    let parts = index.find(&parts, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let mut parts = parts.iter();
     let is_missing = |part: &&Resolved| !matches!(part, Ok(Some(it)) if guard.is_reachable(it));
     for (((at, version), manifest), is_accepted) in found.into_iter().zip(manifests).zip(accepted) {
@@ -150,11 +155,16 @@ const fn vacant(version: Version, old: Option<Manifest>) -> Need {
 }
 
 /// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
-async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outcome: &mut Outcome) -> Vec<Written> {
+async fn write(
+    guard: &Guard,
+    namespace: &Namespace,
+    values: Vec<(PutItem, Version)>,
+    outcome: &mut Outcome,
+) -> Vec<Written> {
     let count = values.len();
     let mut written = Vec::new();
-    let put = |slice: Vec<PutItem>| async { (Instant::now(), namespace.put_many(slice).await) };
-    let slices = slices(values, |item| item.bytes.len());
+    let put = |slice| async { (Instant::now(), namespace.put_versions(slice).await) };
+    let slices = slices(values, |(item, _)| item.bytes.len());
     let mut lengths = Vec::from_iter(slices.iter().map(|(_, slice)| slice.len())).into_iter();
     let record = |result: Result<(Instant, Vec<Result<Version, PutError>>), BlockError>| {
         let length = lengths.next().expect("each slice has one result");

@@ -8,10 +8,10 @@ use super::{
     guard::{Guard, Route},
     heads::{self, Head},
     index::{Access, Index},
-    layout::Manifest,
 };
 use crate::Key;
 use parking_lot::Mutex;
+use quarry_wire::manifest::Manifest;
 use std::{collections::HashMap, iter, mem, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::sleep};
 
@@ -104,7 +104,7 @@ impl Uses {
     pub(super) fn touch(&self, heads: Vec<Key>) {
         let (guard, index) = (Arc::clone(&self.guard), Arc::clone(&self.index));
         self.spawn(async move {
-            let values = index.find(&heads, Access::Lease).await?.values;
+            let values = index.find(&heads, Access::Inspect).await?.values;
             let found = heads::read(&index.namespace, &heads, values, |it| guard.is_readable(it)).await;
             let with_parts = |(head, found)| match found {
                 Head::Block(_, manifest @ Some(_)) => Some(Known { head, manifest }),

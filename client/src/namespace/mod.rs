@@ -103,9 +103,19 @@ impl Namespace {
 
     /// Writes many values. Returns one result per item, in order. Items fail independently.
     pub async fn put_many(&self, items: Vec<PutItem>) -> Vec<Result<Version, PutError>> {
+        self.put_versions(items.into_iter().map(|item| (item, self.next_version())).collect()).await
+    }
+
+    /// A version that this client has not used yet.
+    pub(crate) fn next_version(&self) -> Version {
+        self.shared.writer.next_version()
+    }
+
+    /// Like [`Self::put_many`], with the version that each value gets unless its key has a later one.
+    pub(crate) async fn put_versions(&self, items: Vec<(PutItem, Version)>) -> Vec<Result<Version, PutError>> {
         let session = &self.shared.session;
         let began = Instant::now();
-        let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
+        let lengths: Vec<usize> = items.iter().map(|(item, _)| item.bytes.len()).collect();
         calls::call(session, "put", async {
             let results = match self.put_options.check(self.info.class) {
                 Ok(terms) => self.shared.writer.put_many(self.info.id, terms, items).await,

@@ -9,7 +9,10 @@ use crate::{
     endpoints::buffers::Buffer,
     error::{CallError, GetError, PinError},
     read,
-    read::resolve::cache::{Resolved, ValueLocation},
+    read::resolve::{
+        cache::{Resolved, ValueLocation},
+        signatures::Checks,
+    },
     session::{
         Session, calls,
         paths::{Direction, Traffic},
@@ -76,7 +79,7 @@ struct VerifiedReply {
     values: Arc<[Resolved]>,
 }
 
-/// The values that one `Lookup` has pinned for `ms`.
+/// The values that one `Lookup` has pinned or leased for `ms`.
 pub(crate) struct Described {
     pub(crate) shard: ShardId,
     /// When the request was sent, on the boot clock.
@@ -348,13 +351,25 @@ impl Pin {
         &self.shared.session
     }
 
+    /// When the first part expires, on the boot clock. `None` without any part.
+    pub(crate) fn end(&self) -> Option<Duration> {
+        self.parts.iter().map(|part| *part.end.lock()).min()
+    }
+
+    /// Whether a shard has answered for `key`, even if it has no value.
+    pub(crate) fn describes(&self, key: &Key) -> bool {
+        self.positions.contains_key(key)
+    }
+
     /// The pinned location of `key`.
     pub(crate) fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
-        let (part, position) = *self.positions.get(key)?;
-        match self.parts[part].verified.lock().as_ref()?.values.get(position)? {
-            Ok(found) => found.clone(),
-            Err(_) => None,
-        }
+        self.resolved(key).ok()?
+    }
+
+    /// Like [`Self::location`], but says why a descriptor is invalid.
+    pub(crate) fn resolved(&self, key: &Key) -> Resolved {
+        let Some(&(part, position)) = self.positions.get(key) else { return Ok(None) };
+        self.parts[part].verified.lock().as_ref().map_or(Ok(None), |verified| verified.values[position].clone())
     }
 
     /// The locations of `keys`, each leased until its part of the pin expires.
@@ -419,9 +434,16 @@ impl ShardPin {
             return Ok(Arc::clone(&verified.values));
         }
         let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
-        let values =
-            read::resolve::verify_reply(&session.control, namespace, &keys, &self.reply, (self.sent, end), deadline)
-                .await?;
+        let values = read::resolve::verify_reply(
+            session,
+            namespace,
+            &keys,
+            &self.reply,
+            (self.sent, end),
+            Checks::OneCopy,
+            deadline,
+        )
+        .await?;
         let values: Arc<[Resolved]> = values.into();
         *self.verified.lock() = Some(VerifiedReply { revocations, values: Arc::clone(&values) });
         Ok(values)

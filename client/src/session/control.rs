@@ -133,6 +133,11 @@ impl Control {
         self.view.read().shards()
     }
 
+    /// The address at which the next call to the leader of `group` begins.
+    pub(crate) fn known_leader(&self, group: u32) -> Option<String> {
+        self.leaders.get(group)
+    }
+
     /// Calls the leader of `group` and retries transient failures until `deadline`.
     pub(crate) async fn call_leader<R: Reply>(
         &self,

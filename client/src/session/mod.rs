@@ -35,6 +35,8 @@ pub(crate) struct Session {
     pub(crate) writer: WriterId,
     /// `writer`, encoded once for all requests.
     pub(crate) writer_bytes: Bytes,
+    /// Makes different clients prefer different holders.
+    pub(crate) holder_salt: u64,
     /// Background tasks that [`Self::close`] waits for.
     pub(crate) tasks: TaskTracker,
     closing: CancellationToken,
@@ -47,6 +49,7 @@ impl Session {
         let writer = control.trust().writer(options.entropy.bits().to_le_bytes());
         Self {
             call_id: AtomicU64::new(options.entropy.bits()),
+            holder_salt: options.entropy.bits(),
             options,
             locality,
             control,

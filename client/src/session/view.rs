@@ -7,7 +7,7 @@ use crate::{
     config::locality::{Distance, Locality},
     error::CallError,
 };
-use bytes::Bytes;
+use parking_lot::Mutex;
 use quarry_cluster::{ClusterView, MetaMembers};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_trust::Trust;
@@ -77,8 +77,8 @@ pub(crate) struct View {
     localities: BTreeMap<NodeId, Locality>,
     /// The newest record of each region, by incarnation and then epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
-    /// Encoded batches that the current keyring has verified.
-    batches: HashSet<Bytes>,
+    /// Encoded batches that the current keyring has verified. With a lock of their own, threads verify side by side.
+    batches: Mutex<HashSet<Vec<u8>>>,
 }
 
 impl View {
@@ -95,7 +95,7 @@ impl View {
             liveness: BTreeMap::new(),
             localities: BTreeMap::new(),
             records: HashMap::new(),
-            batches: HashSet::new(),
+            batches: Mutex::default(),
         }
     }
 
@@ -294,7 +294,7 @@ impl View {
         let order = self.cluster.see_generation(generation);
         if order.is_gt() {
             self.records.clear();
-            self.batches.clear();
+            self.batches.get_mut().clear();
             // The backup may be older than a delete.
             self.deleted.clear();
         }
@@ -303,7 +303,7 @@ impl View {
 
     /// Drops every cached statement that a revoked key may have signed.
     fn drop_revoked(&mut self) {
-        self.batches.clear();
+        self.batches.get_mut().clear();
         self.records.retain(|_, record| self.cluster.keyring().verify(record.signed().clone()).is_ok());
     }
 
@@ -323,19 +323,30 @@ impl View {
         Ok(self.cluster.keyring().verify(signed)?.into_inner())
     }
 
-    /// Decodes and verifies an attestation batch. Successful verifications are cached.
-    pub(crate) fn batch(&mut self, bytes: &Bytes) -> Result<Signed<AttestationBatch>, VerifyError> {
+    /// Decodes an attestation batch, and checks everything but its signature.
+    pub(crate) fn unverified_batch(&self, bytes: &[u8]) -> Result<Signed<AttestationBatch>, VerifyError> {
         let signed = decode::<AttestationBatch>(bytes).map_err(VerifyError::Invalid)?;
-        if self.batches.contains(bytes) {
-            return Ok(signed);
-        }
-        let signed = self.cluster.keyring().verify(signed)?.signed().clone();
-        if self.batches.len() >= BATCHES_MAX {
-            self.batches.clear();
-        }
-        // Copy the bytes: the slice would keep the whole reply alive.
-        self.batches.insert(Bytes::copy_from_slice(bytes));
+        self.cluster.keyring().check_signer(&signed)?;
         Ok(signed)
+    }
+
+    /// Whether this encoded batch has passed [`Self::verify_batches`] lately.
+    pub(crate) fn has_verified(&self, batch: &[u8]) -> bool {
+        self.batches.lock().contains(batch)
+    }
+
+    pub(crate) fn verify_batches(&self, batches: &[&Signed<AttestationBatch>]) -> Vec<Result<(), TrustError>> {
+        let verdicts = self.cluster.keyring().verify_all(batches);
+        let mut verified = self.batches.lock();
+        if verified.len() + batches.len() > BATCHES_MAX {
+            verified.clear();
+        }
+        for (batch, verdict) in batches.iter().zip(&verdicts) {
+            if verdict.is_ok() {
+                verified.insert(batch.encode());
+            }
+        }
+        verdicts
     }
 }
 
@@ -364,6 +375,7 @@ fn decode<S: Statement>(bytes: &[u8]) -> Result<Signed<S>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use quarry_wire::{
         certificate::{Certificate, Revocations, Role},
         ids::{CertificateSerial, ClusterUuid, RegionEpoch, RegionIndex},

@@ -104,7 +104,7 @@ impl Writer {
         self: &Arc<Self>,
         namespace: NamespaceId,
         terms: Terms,
-        items: Vec<PutItem>,
+        items: Vec<(PutItem, Version)>,
     ) -> BoxFuture<'_, Vec<Result<Version, PutError>>> {
         Box::pin(self.put_given(namespace, terms, items))
     }
@@ -113,7 +113,7 @@ impl Writer {
         self: &Arc<Self>,
         namespace: NamespaceId,
         terms: Terms,
-        items: Vec<PutItem>,
+        items: Vec<(PutItem, Version)>,
     ) -> Vec<Result<Version, PutError>> {
         let count = items.len();
         let deadline = match self.session.deadline() {
@@ -122,16 +122,16 @@ impl Writer {
         };
         let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
         let shards = self.session.control.shards();
-        let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
+        let keys: Vec<Key> = items.iter().map(|(item, _)| item.key.clone()).collect();
         let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
-        for (index, PutItem { key, bytes, mode }) in items.into_iter().enumerate() {
+        for (index, (PutItem { key, bytes, mode }, version)) in items.into_iter().enumerate() {
             let found = bytes.len() as u64;
             match SlabPoolKey::of(namespace, terms, &key, found, shards) {
                 Ok(pool) => {
                     let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
                     let is_lent = bytes.len() >= frames::LENT_BYTES_MIN && self.endpoints.is_cheap_source(&bytes);
                     let payload = if is_lent { Payload::Lent(bytes) } else { Payload::Given(bytes) };
-                    values.push(PendingPut::new(self.versions.next(), index, key, payload, found, mode));
+                    values.push(PendingPut::new(version, index, key, payload, found, mode));
                 }
                 Err(error) => results[index] = Some(Err(error)),
             }

@@ -72,6 +72,18 @@ impl Repeats {
     }
 }
 
+/// How a call has waited for values on disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskWait {
+    None,
+    /// The values that are still on disk miss.
+    Over,
+    /// The caller will ask again.
+    Continues {
+        loading: usize,
+    },
+}
+
 /// Where the values of some keys are.
 #[derive(Default)]
 struct Located {
@@ -82,7 +94,6 @@ struct Located {
 
 impl HostedShard {
     /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `patience`.
-    /// Returns the number that are late if the caller will ask again, and else 0.
     pub(crate) async fn load_from_disk(
         &self,
         namespace: NamespaceId,
@@ -90,7 +101,7 @@ impl HostedShard {
         is_wanted: impl Fn(u64) -> bool,
         patience: Duration,
         repeats: Repeats,
-    ) -> usize {
+    ) -> DiskWait {
         let locate = |state: &Shard, keys: &[Key]| {
             let is_on_disk = |key: &&Key| state.loadable(namespace, key).is_some_and(|(_, bytes, _)| is_wanted(bytes));
             let places = keys.iter().filter_map(|key| state.place_of(namespace, key));
@@ -100,7 +111,7 @@ impl HostedShard {
             }
         };
         if self.hosted.read(|state| state.values_on_disk() == 0 || state.is_durable(namespace)) {
-            return 0;
+            return DiskWait::None;
         }
         let before = self.hosted.read(|state| locate(state, keys));
         let resident = before.slabs.len();
@@ -116,7 +127,13 @@ impl HostedShard {
         let (loaded, late) = (after.slabs.len(), after.on_disk.len());
         let [memory, disk, missed] = repeats.count(resident, loaded, late);
         self.meters(namespace).inspect(|meters| meters.found_by_tier(memory, disk, missed));
-        late - missed
+        if late > missed {
+            DiskWait::Continues { loading: late }
+        } else if before.on_disk.is_empty() && repeats.were_late == 0 {
+            DiskWait::None
+        } else {
+            DiskWait::Over
+        }
     }
 }
 

@@ -52,3 +52,5 @@ class BlockStats:
     """Jobs that were cut short because too much of the cache was locked."""
     connection: Stats | None
     """`None` while the client is not connected."""
+    lapsed: int = 0
+    """Loads that lost a leased hit: it could not be pinned, and its lease ended first."""

@@ -21,6 +21,7 @@ use crate::{
         },
         payload_target::PayloadTarget,
         pending::{PendingGet, State},
+        resolve::signatures::{self, BatchSignature},
     },
 };
 use bytes::Bytes;
@@ -119,6 +120,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     pub(crate) async fn run(&self) {
+        self.check_signatures();
         if let [run] = &self.plan.runs[..]
             && !self.is_hedge
         {
@@ -134,6 +136,13 @@ impl<'e, 'a> Execution<'e, 'a> {
         let first_turns = from_fn(|| schedule.lock().start());
         let mut workers: FuturesUnordered<_> = first_turns.map(|turn| self.work(&schedule, turn)).collect();
         while workers.next().await.is_some() {}
+    }
+
+    /// Checks the signatures that a lookup has left until their copies are read.
+    fn check_signatures(&self) {
+        let gets = self.batch.gets.lock();
+        let view = self.batch.fetcher.session.control.view().read();
+        signatures::check(&view, signatures_of(&self.plan.frames, &gets));
     }
 
     /// The nodes whose reads have lost to a hedge.
@@ -184,6 +193,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         }
         let now = self.batch.fetcher.session.options.clock.boot();
         let gets = self.batch.gets.lock();
+        if !signatures_of(self.frames(run), &gets).all(BatchSignature::is_valid) {
+            return Some(self.unreachable(run, &"the signature of a copy on this node is invalid"));
+        }
         if self.frames(run).iter().all(|frame| gets[frame.get].needs_new_lease(now, latency)) {
             return Some(CopyError::LeaseExpired);
         }
@@ -443,6 +455,13 @@ impl<'e, 'a> Execution<'e, 'a> {
     fn unreachable(&self, run: &Run, last: &impl ToString) -> CopyError {
         CopyError::Unreachable { node: self.node(run), last: last.to_string() }
     }
+}
+
+fn signatures_of<'a>(frames: &'a [Frame], gets: &'a [PendingGet]) -> impl Iterator<Item = &'a BatchSignature> {
+    frames.iter().filter_map(|frame| match &gets[frame.get].state {
+        State::Found { found, .. } => Some(&found.copies[frame.copy].signature),
+        State::Unresolved { .. } | State::Done(_) => None,
+    })
 }
 
 /// The contents of a worker's span. Its operation must have completed.

@@ -43,8 +43,6 @@ pub(crate) struct Fetcher {
     pub(crate) stripes: Arc<Stripes>,
     pub(crate) damage: DamageReporter,
     pub(crate) hedging: Mutex<HedgePolicy>,
-    /// Makes different clients prefer different holders.
-    salt: u64,
 }
 
 impl Fetcher {
@@ -55,15 +53,14 @@ impl Fetcher {
         values: Arc<Pool>,
         damage: DamageReporter,
     ) -> Self {
-        let salt = session.options.entropy.bits();
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
         let stripes = Stripes::new(Arc::clone(&session));
         let hedging = Mutex::new(HedgePolicy::new());
-        Self { session, endpoints, window, values, stripes, damage, hedging, salt }
+        Self { session, endpoints, window, values, stripes, damage, hedging }
     }
 
     pub(crate) fn preference(&self) -> Preference<'_> {
-        Preference { locality: &self.session.locality, salt: self.salt }
+        Preference { locality: &self.session.locality, salt: self.session.holder_salt }
     }
 
     /// The nodes whose copies are read last.

@@ -118,7 +118,7 @@ pub(crate) fn plan(
         let (copy, location, length, has_fallback) = match chosen {
             Ok((copy, length, has_fallback)) => {
                 *tried |= 1 << copy;
-                (copy, found.copies[copy], length, has_fallback || is_journaled)
+                (copy, found.copies[copy].clone(), length, has_fallback || is_journaled)
             }
             Err(error) => {
                 get.exhaust_copies(error);
@@ -166,12 +166,12 @@ pub(crate) fn plan_hedge(
     for frame in frames {
         let State::Found { found, tried } = &gets[frame.get].state else { continue };
         let (copy, length, _) = plan.choose(found, *tried, view, avoided, preference).ok()?;
-        let location = found.copies[copy];
+        let location = &found.copies[copy];
         let is_inside = location.offset.checked_add(frame.header + frame.payload).is_some_and(|end| end <= length);
         if !is_inside || avoided.get(&location.region.node) == Some(&Trouble::Failed) {
             return None;
         }
-        let region = plan.region(&location);
+        let region = plan.region(location);
         plan.frames.push(Frame { copy, region, offset: location.offset, has_fallback: true, direct: false, ..*frame });
     }
     plan.join();

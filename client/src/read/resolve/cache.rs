@@ -3,6 +3,7 @@
 //! An entry is usable only within its lease, only if it was resolved after this client's last write to the key, and
 //! only if no revocation has arrived since. Callers pass in the time from the boot clock.
 
+use super::signatures::BatchSignature;
 use crate::error::GetError;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionId},
@@ -14,7 +15,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 /// The result of resolving a key: its location, or `None` if the key has no value.
 pub(crate) type Resolved = Result<Option<Arc<ValueLocation>>, GetError>;
 
-/// The location of a value, verified against its holders' signatures.
+/// The location of a value, verified against the signature of at least one holder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ValueLocation {
     pub(crate) version: Version,
@@ -30,14 +31,25 @@ pub(crate) struct ValueLocation {
     pub(crate) revocations: u64,
 }
 
+impl ValueLocation {
+    /// Whether both name the same frame in the memory of some holder.
+    pub(crate) fn shares_a_copy(&self, other: &Self) -> bool {
+        let place = |copy: &CopyLocation| (copy.region, copy.incarnation, copy.offset);
+        let is_shared = |copy| other.copies.iter().any(|theirs| place(theirs) == place(copy));
+        self.version == other.version && self.copies.iter().any(is_shared)
+    }
+}
+
 /// A resident copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CopyLocation {
     pub(crate) region: RegionId,
     pub(crate) incarnation: Incarnation,
     pub(crate) offset: u64,
     /// Selects the preferred holder. Adjacent slots share the value, so that one operation can read them.
     pub(crate) spread: u64,
+    /// The copy may be read only once this is valid.
+    pub(crate) signature: BatchSignature,
 }
 
 #[derive(Debug)]

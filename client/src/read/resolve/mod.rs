@@ -5,6 +5,7 @@
 pub(crate) mod batcher;
 pub(crate) mod cache;
 pub(crate) mod proof;
+pub(crate) mod signatures;
 
 use crate::{
     error::{CallError, GetError, untrusted},
@@ -22,6 +23,7 @@ use quarry_wire::{
     units::millis,
     version::Version,
 };
+use signatures::Checks;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
@@ -171,26 +173,39 @@ pub(crate) async fn call(
     let sent = session.options.clock.boot();
     let reply = send_resolve(&session.control, namespace, shard, keys, options, deadline).await?;
     let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(options.lease);
-    verify_reply(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
+    verify_reply(session, namespace, keys, &reply, (sent, sent + lease - lease / 100), Checks::AllCopies, deadline)
+        .await
 }
 
 /// Verifies a resolve reply. Returns one result per key, in order, valid from `sent` until `lease_end`.
 pub(crate) async fn verify_reply(
-    control: &Control,
+    session: &Session,
     namespace: NamespaceId,
     keys: &[&Key],
     reply: &v1::ResolveReply,
     (sent, lease_end): (Duration, Duration),
+    checks: Checks,
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
     if reply.items.len() != keys.len() {
         return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
     }
+    let control = &session.control;
     control.ensure_revocations(reply.revocations, deadline).await?;
     let revocations = control.view().read().revocation_epoch();
-    let batches = batches(control, &reply.batches, deadline).await?;
     let is_durable = control.view().read().is_durable(namespace);
-    let mut proof =
-        Proof { namespace, is_durable, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
-    Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.verify_item(key, item)).collect())
+    let prove = |batches| {
+        let hashes = reply.hashes.as_chunks().0;
+        let mut proof = Proof { namespace, is_durable, batches, hashes, sent, lease_end, revocations };
+        Vec::from_iter(keys.iter().zip(&reply.items).map(|(key, item)| proof.verify_item(key, item)))
+    };
+    if checks == Checks::OneCopy {
+        let values = prove(batches(control, &reply.batches, deadline).await?);
+        if signatures::check_one_copy(session, &values) {
+            return Ok(values);
+        }
+    }
+    let mut batches = batches(control, &reply.batches, deadline).await?;
+    proof::check_signatures(&control.view().read(), &mut batches);
+    Ok(prove(batches))
 }

@@ -1,12 +1,18 @@
 //! Verifies the descriptors in a resolve reply (*Nothing unsigned*).
 //!
-//! The keyring verifies each batch once, and a Merkle path ties each copy to the root of its batch. Tree nodes that
+//! A Merkle path ties each copy to the root of its batch, whose signature `signatures.rs` checks. Tree nodes that
 //! several copies share are hashed once.
 
 use crate::{
     error::{CallError, GetError, untrusted},
-    read::resolve::cache::{CopyLocation, Resolved, ValueLocation},
-    session::{control::Control, view::VerifyError},
+    read::resolve::{
+        cache::{CopyLocation, Resolved, ValueLocation},
+        signatures::{self, BatchSignature},
+    },
+    session::{
+        control::Control,
+        view::{VerifyError, View},
+    },
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
@@ -14,9 +20,9 @@ use quarry_wire::{
     frame::FrameKind,
     ids::{GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionId, SlotIndex},
     key::Key,
+    keyring::TrustError,
     limits::EXTENT_BYTES,
     merkle::{self, Hash},
-    signed::Signed,
     units::Offset,
     version::Version,
 };
@@ -28,10 +34,11 @@ const COPIES_MAX: usize = 32;
 /// Number of adjacent slots that prefer the same holder.
 const NEIGHBOURS: u64 = 16;
 
-/// A verified batch, or the reason why it failed verification.
-pub(crate) type Batch = Result<VerifiedBatch, String>;
+/// A batch of a trusted signer, or the reason why it is refused.
+pub(crate) type Batch = Result<TrustedBatch, String>;
 
-pub(crate) struct VerifiedBatch {
+pub(crate) struct TrustedBatch {
+    signature: BatchSignature,
     /// The tree nodes verified so far, starting from the signed root.
     proven: merkle::Proven,
     node: NodeId,
@@ -43,29 +50,53 @@ pub(crate) struct VerifiedBatch {
     slot_size: u64,
 }
 
-/// Verifies the batch signatures. If a stale view could explain a failure, refreshes the view and verifies all again. A
-/// batch that still fails invalidates only its own copies.
+/// Decodes the batches and checks their signers. Refreshes the view first if its age could explain a failure. A batch that
+/// still fails invalidates only its own copies.
 pub(crate) async fn batches(
     control: &Control,
     messages: &[v1::ResolvedBatch],
     deadline: Instant,
 ) -> Result<Vec<Batch>, CallError> {
-    let mut first = true;
-    let check = |view: &mut crate::session::view::View| {
-        let strict = std::mem::replace(&mut first, false);
-        let checked = messages.iter().map(|message| match view.batch(&message.signed) {
-            Err(error) if strict && error.may_need_refresh() => Err(error),
-            Err(error) => Ok(Err(error.to_string())),
-            Ok(signed) => Ok(verified_batch(message, signed).map_err(|error| error.to_string())),
-        });
-        checked.collect::<Result<Vec<Batch>, VerifyError>>()
+    let decode_all = || {
+        let view = control.view().read();
+        Vec::from_iter(messages.iter().map(|message| decode(&view, message)))
     };
-    control.with_refreshed_view(deadline, check).await
+    let mut batches = decode_all();
+    if batches.iter().any(|batch| batch.as_ref().is_err_and(VerifyError::may_need_refresh)) {
+        control.view().write().forget_seen();
+        control.describe(deadline).await?;
+        batches = decode_all();
+    }
+    Ok(batches.into_iter().map(|batch| batch.map_err(|error| error.to_string())).collect())
 }
 
-fn verified_batch(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>) -> Result<VerifiedBatch, Refusal> {
-    let AttestationBatch { node, leaves, root } = signed.statement;
-    Ok(VerifiedBatch {
+/// Checks the signatures of all `batches`, and refuses those that fail.
+pub(crate) fn check_signatures(view: &View, batches: &mut [Batch]) {
+    signatures::check(view, batches.iter().flatten().map(|batch| &batch.signature));
+    for batch in batches {
+        match batch {
+            Ok(trusted) if trusted.signature.is_valid() => trusted.signature = BatchSignature::Known,
+            Ok(_) => *batch = Err(TrustError::BadSignature.to_string()),
+            Err(_) => {}
+        }
+    }
+}
+
+fn decode(view: &View, message: &v1::ResolvedBatch) -> Result<TrustedBatch, VerifyError> {
+    let signed = view.unverified_batch(&message.signed)?;
+    let statement = signed.statement;
+    let signature =
+        if view.has_verified(&message.signed) { BatchSignature::Known } else { BatchSignature::new(signed) };
+    trusted_batch(message, statement, signature).map_err(|error| VerifyError::Invalid(error.to_string()))
+}
+
+fn trusted_batch(
+    message: &v1::ResolvedBatch,
+    AttestationBatch { node, leaves, root }: AttestationBatch,
+    signature: BatchSignature,
+) -> Result<TrustedBatch, Refusal> {
+    Ok(TrustedBatch {
+        signature,
         proven: merkle::Proven::of(root, leaves as usize),
         node,
         grant: convert::grant_id(message.grant)?,
@@ -167,7 +198,13 @@ impl Proof<'_> {
             return Err(format!("{} did not attest to this version at this location", batch.region.node));
         }
         let spread = batch.grant.sequence.number.wrapping_mul(31).wrapping_add(u64::from(copy.slot) / NEIGHBOURS);
-        Ok(CopyLocation { region: batch.region, incarnation: batch.incarnation, offset, spread })
+        Ok(CopyLocation {
+            region: batch.region,
+            incarnation: batch.incarnation,
+            offset,
+            spread,
+            signature: batch.signature.clone(),
+        })
     }
 }
 
@@ -209,7 +246,8 @@ mod tests {
         let statement = AttestationBatch::of(NodeId(5), &leaves);
         let it = attestation(3);
         let AttestationBatch { node, leaves: count, root } = statement;
-        let batch = VerifiedBatch {
+        let batch = TrustedBatch {
+            signature: BatchSignature::Known,
             proven: merkle::Proven::of(root, count as usize),
             node,
             grant: it.grant,
@@ -260,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_copy_with_any_altered_field_is_rejected() {
-        type Change = fn(&mut v1::Resolved, &mut VerifiedBatch);
+        type Change = fn(&mut v1::Resolved, &mut TrustedBatch);
         let changes: [Change; 14] = [
             |item, _| item.version.as_mut().unwrap().clock += 1,
             |item, _| item.payload_bytes += 1,

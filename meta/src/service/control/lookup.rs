@@ -3,19 +3,28 @@
 //! The leader first finds the slots in its own state, and confirms afterwards that it led in that term: by the entry that
 //! pins them, or else as `Resolve` does. A miss thus writes no entry. Slots that were superseded before the entry are
 //! found and pinned again. Values on disk get a quarter of the time to return; the late ones miss, and keep loading.
+//!
+//! If the client allows it, the leader leases the hits instead, and so writes no entry (`tests/models/src/late_pin.rs`).
 
-use super::resolve::{add_directory_changes, build_reply, readable};
+use super::{
+    parts,
+    resolve::{add_directory_changes, build_reply, readable},
+};
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},
+    config::SHARDS_MAX,
     groups::Groups,
     replica::grants::REPLANS_MAX,
     service::{
         messages::millis_u32,
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
-    shard::{HostedShard, read_leases, tier::Repeats},
+    shard::{
+        HostedShard, read_leases,
+        tier::{DiskWait, Repeats},
+    },
 };
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
     Shard,
     shard::{KeepPins, PinRuns, PinnedRuns, Resolved, ShardCommand, ShardOutcome, SlotRef, SlotRun},
@@ -25,7 +34,9 @@ use quarry_raft::Term;
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, PinId, ShardId, WriterId},
     key::Key,
-    limits::{COMMAND_BYTES_MAX, LEASE_MAX, PINS_PER_CALL_MAX},
+    limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX, LEASE_MAX, PINS_PER_CALL_MAX},
+    manifest::GroupTag,
+    units::LogTime,
 };
 use std::{mem, time::Duration};
 use tokio::time::Instant;
@@ -49,6 +60,14 @@ struct Lookup<'a> {
     deadline: Instant,
 }
 
+/// How to find the parts of the manifests that a lookup leases.
+#[derive(Clone, Copy)]
+struct PartSearch {
+    group: Option<GroupTag>,
+    /// The time at which the last part counts as used.
+    used: LogTime,
+}
+
 /// What the entries of one lookup have done.
 #[derive(Default)]
 struct Pinned {
@@ -58,6 +77,35 @@ struct Pinned {
     values: Vec<Option<Resolved>>,
     /// The first key beyond the limits.
     refused_from: Option<usize>,
+}
+
+/// Runs the lookups of several shards side by side. The client searches for the leader of the first.
+pub(crate) async fn lookup_shards(
+    groups: &Groups,
+    requests: Vec<v1::LookupRequest>,
+    confirmation: Confirmation,
+    deadline: Instant,
+) -> Result<v1::LookupShardsReply, Refusal> {
+    if requests.len() > SHARDS_MAX as usize {
+        return Err(refusals::too_large("items", SHARDS_MAX as usize, requests.len()));
+    }
+    let keys = requests.iter().map(|request| request.keys.len()).sum();
+    if keys > KEYS_PER_CALL_MAX {
+        return Err(refusals::too_large("keys", KEYS_PER_CALL_MAX, keys));
+    }
+    if !requests.is_sorted_by(|one, next| one.shard < next.shard) {
+        return Err(Refusal::malformed("items", "ascending shards", "another order"));
+    }
+    if let Some(first) = requests.first() {
+        // A later refusal would leave the pins of the other shards to expire.
+        groups.shard(ShardId(first.shard))?.hosted.leads()?;
+    }
+    let replies = join_all(requests.into_iter().map(|request| lookup(groups, request, confirmation, deadline))).await;
+    if let Some(Err(refusal)) = replies.first() {
+        return Err(refusal.clone());
+    }
+    let items = replies.into_iter().map(|reply| v1::lookup_shards_reply::Item { reply: reply.ok() }).collect();
+    Ok(v1::LookupShardsReply { items })
 }
 
 pub(crate) async fn lookup(
@@ -73,15 +121,17 @@ pub(crate) async fn lookup(
     let owner = convert::writer_id(&request.owner)?;
     let release = pin_ids("release", &request.release)?;
     let duration = (request.pin_ms > 0).then(|| pin_duration("pin_ms", request.pin_ms)).transpose()?;
+    let group = group_tag(&request.group_tag)?;
     shard.catch_up(request.seen, deadline).await?;
     check_cache(groups, shard, namespace)?;
+    let mut disk_wait = DiskWait::None;
     if duration.is_some() || request.lease_ms > 0 {
         // A caller without a pin is about to store, and reads only manifests.
         let is_wanted = |bytes| duration.is_some() || request.manifest_bytes == Some(bytes);
         let patience = deadline.saturating_duration_since(Instant::now()) / 4;
         let repeats = Repeats { below: request.repeats_below as usize, were_late: request.were_loading as usize };
-        let loading = shard.load_from_disk(namespace, &keys, is_wanted, patience, repeats).await;
-        if loading > 0 {
+        disk_wait = shard.load_from_disk(namespace, &keys, is_wanted, patience, repeats).await;
+        if let DiskWait::Continues { loading } = disk_wait {
             return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
         }
     }
@@ -94,17 +144,23 @@ pub(crate) async fn lookup(
     // A manifest is tiny, and its loss would waste all its parts.
     shard.leases.touch_in_order(&slabs(&manifests), used.after(LEASE_MAX));
 
-    let (to_lease, pinned) = match duration.filter(|_| !others.is_empty()) {
-        Some(duration) => (manifests, Box::pin(lookup.pin(others, duration, release)).await?),
-        None => ([manifests, others].concat(), Pinned::default()),
+    // A pin ends with its load, so it frees memory sooner than a lease. Writers and loads from disk wait for that.
+    let hits_leased = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
+    let has_parts = hits_leased && !manifests.is_empty() && groups.shards.len() == 1;
+    let search = if has_parts { Some(PartSearch { group, used }) } else { None };
+    let (to_lease, pinned) = match duration {
+        Some(duration) if !hits_leased && !others.is_empty() => {
+            (manifests, Box::pin(lookup.pin(others, duration, release)).await?)
+        }
+        _ => ([manifests, others].concat(), Pinned::default()),
     };
     let lease = Duration::from_millis(if to_lease.is_empty() { 0 } else { request.lease_ms.into() });
     let mut leased = v1::ResolveReply::default();
     if !(pinned.has_entry && lease.is_zero()) {
-        leased = lookup.lease(&to_lease, lease, confirmation).await?;
+        leased = lookup.lease(&to_lease, search, lease, confirmation).await?;
     }
     add_directory_changes(groups, &mut leased, request.seen);
-    let mut reply = lookup.reply(pinned, leased);
+    let mut reply = v1::LookupReply { hits_leased, ..lookup.reply(pinned, leased) };
     if let Some(pinned) = &mut reply.pinned {
         pinned.lease_ms = request.pin_ms;
     }
@@ -129,20 +185,36 @@ impl Lookup<'_> {
     async fn lease(
         &self,
         places: &[Place],
+        search: Option<PartSearch>,
         wanted: Duration,
         confirmation: Confirmation,
     ) -> Result<v1::ResolveReply, Refusal> {
         let Self { shard, namespace, ref keys, .. } = *self;
         let read = |state: &Shard, now| {
-            let mut values = vec![None; if wanted.is_zero() { 0 } else { keys.len() }];
-            for (index, _) in places.iter().filter(|_| !wanted.is_zero()) {
-                values[*index] = readable(state, namespace, &keys[*index]);
+            let mut values = Vec::new();
+            if !wanted.is_zero() {
+                values.resize(keys.len(), None);
+                for (index, _) in places {
+                    values[*index] = readable(state, namespace, &keys[*index]);
+                }
+            }
+            if let Some(PartSearch { group, used }) = search {
+                let parts = parts::of_heads(state, namespace, &values, group);
+                let copies = parts.iter().flatten().filter_map(|part| part.copies.first());
+                shard.leases.touch_in_order(&Vec::from_iter(copies.map(|copy| copy.grant.sequence)), used);
+                values.extend(parts);
             }
             build_reply(state, &shard.trees, values, Some((&shard.eviction.leased_values, now)))
         };
         let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, self.deadline, read).await?;
         if shard.hosted.leads()? != self.term {
             return Err(refusals::not_ready("the leader's term has ended", Duration::ZERO));
+        }
+        if search.is_some()
+            && shard.hosted.read(Shard::values_on_disk) > 0
+            && let Some(meters) = shard.meters(namespace)
+        {
+            meters.found_by_tier(reply.items.iter().skip(keys.len()).filter(|part| part.found).count(), 0, 0);
         }
         Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
     }
@@ -226,7 +298,7 @@ impl Lookup<'_> {
             leased: Some(leased),
             refused_from: refused_from.map(|index| u32::try_from(index).expect("a call has few keys")),
             released: has_entry,
-            loading: 0,
+            ..Default::default()
         }
     }
 }
@@ -261,6 +333,13 @@ fn pin_ids(field: &str, ids: &[v1::Ordinal]) -> Result<Vec<PinId>, Refusal> {
         return Err(refusals::too_large(field, PINS_PER_CALL_MAX, ids.len()));
     }
     Ok(ids.iter().map(|id| (*id).into()).collect())
+}
+
+fn group_tag(bytes: &[u8]) -> Result<Option<GroupTag>, Refusal> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    bytes.try_into().map(Some).map_err(|_| Refusal::malformed("group_tag", "0 or 6 bytes", bytes.len()))
 }
 
 fn check_version(shard: &HostedShard) -> Result<(), Refusal> {

@@ -3,6 +3,7 @@
 pub(crate) mod grant;
 mod lookup;
 pub(crate) mod namespaces;
+mod parts;
 mod paths;
 pub(crate) mod pins;
 pub(crate) mod probe;
@@ -179,6 +180,23 @@ impl Control for ControlService {
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "Lookup")?;
                 lookup::lookup(&self.groups, request.into_inner(), confirmation, deadline).await
+            })
+            .await
+    }
+
+    async fn lookup_shards(
+        &self,
+        request: Request<v1::LookupShardsRequest>,
+    ) -> Result<Response<v1::LookupShardsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
+        self.gate
+            .call(async {
+                for item in &request.get_ref().items {
+                    caller.is_writer(convert::writer_id(&item.owner)?, "LookupShards")?;
+                }
+                lookup::lookup_shards(&self.groups, request.into_inner().items, confirmation, deadline).await
             })
             .await
     }

@@ -75,6 +75,7 @@ services! {
         RenewPin renew_pin, false;
         ReleasePin release_pin, false;
         Lookup lookup, true;
+        LookupShards lookup_shards, true;
         KeepPins keep_pins, false;
         Exists exists, false;
         Delete delete, false;

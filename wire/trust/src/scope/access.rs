@@ -29,6 +29,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Control/RenewPin", Owned),
     ("/quarry.v1.Control/ReleasePin", Owned),
     ("/quarry.v1.Control/Lookup", Named),
+    ("/quarry.v1.Control/LookupShards", Named),
     ("/quarry.v1.Control/KeepPins", Named),
     ("/quarry.v1.Control/Exists", Named),
     ("/quarry.v1.Control/List", Named),

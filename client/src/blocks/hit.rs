@@ -1,0 +1,59 @@
+//! A complete block that a lookup has found, and the pin or lease that keeps its parts.
+
+use super::keeper::Kept;
+use crate::{Key, read::resolve::cache::ValueLocation};
+use parking_lot::Mutex;
+use quarry_wire::manifest::Manifest;
+use std::sync::{Arc, atomic::AtomicBool};
+
+/// Locks and loads share a hit, so all of them see its late pin.
+pub(super) struct Hit {
+    pub(super) manifest: Option<Manifest>,
+    pub(super) parts: Vec<Key>,
+    /// Invariant: it always has the versions that the lookup found.
+    kept: Mutex<Arc<Kept>>,
+    /// Whether the hit is in the queue of [`LatePins`](super::late_pins::LatePins).
+    pub(super) is_queued: AtomicBool,
+}
+
+impl Hit {
+    pub(super) fn new(manifest: Option<Manifest>, parts: Vec<Key>, kept: &Arc<Kept>) -> Arc<Self> {
+        Arc::new(Self { manifest, parts, kept: Mutex::new(Arc::clone(kept)), is_queued: AtomicBool::new(false) })
+    }
+
+    pub(super) fn kept(&self) -> Arc<Kept> {
+        Arc::clone(&self.kept.lock())
+    }
+
+    pub(super) fn is_leased(&self) -> bool {
+        self.kept.lock().is_leased()
+    }
+
+    /// Takes the descriptors of `pin`, if it has all parts in the same versions.
+    ///
+    /// The old descriptors are never extended: they may name a copy that was dropped before the pin.
+    pub(super) fn adopt(&self, pin: &Arc<Kept>) {
+        let mut kept = self.kept.lock();
+        if self.all_parts(&kept, pin, |old, new| old.version == new.version) {
+            *kept = Arc::clone(pin);
+        }
+    }
+
+    /// Lets this hit stand for the leased hit of a `later` lookup, if that has found the same copies. A pin then stays.
+    pub(super) fn absorb(&self, later: &Self) -> bool {
+        let lease = later.kept();
+        let mut kept = self.kept.lock();
+        let is_same = self.parts == later.parts && self.all_parts(&kept, &lease, ValueLocation::shares_a_copy);
+        if is_same && (kept.is_leased() || kept.end() < lease.end()) {
+            *kept = lease;
+        }
+        is_same
+    }
+
+    fn all_parts(&self, old: &Kept, new: &Kept, agree: impl Fn(&ValueLocation, &ValueLocation) -> bool) -> bool {
+        self.parts.iter().all(|part| match (old.location(part), new.location(part)) {
+            (Some(old), Some(new)) => agree(&old, &new),
+            _ => false,
+        })
+    }
+}

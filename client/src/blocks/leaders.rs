@@ -1,0 +1,145 @@
+//! Sends the requests of one lookup to the leaders of their shards, in one call for each meta node.
+//!
+//! A request that gets no reply in such a shared call is sent alone, and so finds its leader or learns of its refusal.
+
+use crate::{CallError, Refusal, session::Session};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quarry_proto::{confirmation::Confirmation, rpc, v1};
+use quarry_wire::limits::KEYS_PER_CALL_MAX;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a client assumes that the cluster still lacks a call.
+const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
+
+/// Remembers that the cluster has refused a call which older releases lack.
+#[derive(Default)]
+pub(super) struct Support {
+    refused_at: Mutex<Option<Instant>>,
+}
+
+impl Support {
+    pub(super) fn is_lacking(&self) -> bool {
+        self.refused_at.lock().is_some_and(|at| at.elapsed() < UNSUPPORTED_FOR)
+    }
+
+    pub(super) fn record_refusal(&self) {
+        *self.refused_at.lock() = Some(Instant::now());
+    }
+}
+
+pub(super) struct Answer {
+    /// A time on the boot clock that precedes whichever attempt has executed.
+    pub(super) sent: Duration,
+    pub(super) reply: v1::LookupReply,
+}
+
+/// The requests of one call.
+struct Bundle {
+    leader: Option<String>,
+    keys: usize,
+    /// The index of each request in its lookup.
+    indices: Vec<usize>,
+    requests: Vec<v1::LookupRequest>,
+}
+
+/// Returns one result per request. `sharing` says whether the cluster has `LookupShards`.
+pub(super) async fn send(
+    session: &Session,
+    sharing: &Support,
+    requests: Vec<v1::LookupRequest>,
+    deadline: Instant,
+) -> Vec<Result<Answer, CallError>> {
+    let may_share = requests.len() > 1 && !sharing.is_lacking();
+    let bundles = bundle(requests, |shard| if may_share { session.control.known_leader(shard) } else { None });
+    let calls = bundles.into_iter().map(|Bundle { indices, requests, .. }| async move {
+        indices.into_iter().zip(send_together(session, sharing, requests, deadline).await)
+    });
+    let mut results: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+fn bundle(requests: Vec<v1::LookupRequest>, leader_of: impl Fn(u32) -> Option<String>) -> Vec<Bundle> {
+    let mut bundles: Vec<Bundle> = Vec::new();
+    for (index, request) in requests.into_iter().enumerate() {
+        let leader = leader_of(request.shard);
+        let keys = request.keys.len();
+        let has_room =
+            |it: &&mut Bundle| leader.is_some() && it.leader == leader && it.keys + keys <= KEYS_PER_CALL_MAX;
+        if let Some(bundle) = bundles.iter_mut().find(has_room) {
+            bundle.keys += keys;
+            bundle.indices.push(index);
+            bundle.requests.push(request);
+        } else {
+            bundles.push(Bundle { leader, keys, indices: vec![index], requests: vec![request] });
+        }
+    }
+    bundles
+}
+
+async fn send_together(
+    session: &Session,
+    sharing: &Support,
+    items: Vec<v1::LookupRequest>,
+    deadline: Instant,
+) -> Vec<Result<Answer, CallError>> {
+    let request = v1::LookupShardsRequest { items };
+    let sent = session.options.clock.boot();
+    let mut replies = Vec::new();
+    if let [first, _, ..] = &request.items[..] {
+        let call = rpc::lookup_shards(&request).accepting(Confirmation::LeaderLease);
+        match session.control.call_leader(first.shard, call.if_unknown(Refusal::upgrade_unfinished), deadline).await {
+            Ok(reply) => replies = reply.items,
+            Err(CallError::Refused(_)) => sharing.record_refusal(),
+            Err(error) => return request.items.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+    replies.resize_with(request.items.len(), Default::default);
+    let answers = replies.into_iter().map(|item| item.reply.map(|reply| Answer { sent, reply }));
+    join_all(request.items.into_iter().zip(answers).map(|(item, answer)| finish(session, item, answer, deadline))).await
+}
+
+/// Sends `request` alone until it has its final answer.
+///
+/// One call waits only briefly for values on disk. A long budget waits for as long as their number falls.
+async fn finish(
+    session: &Session,
+    mut request: v1::LookupRequest,
+    mut last: Option<Answer>,
+    deadline: Instant,
+) -> Result<Answer, CallError> {
+    loop {
+        if let Some(answer) = last {
+            let loading = answer.reply.loading;
+            if !(1..request.repeats_below).contains(&loading) {
+                return Ok(answer);
+            }
+            request.repeats_below = if may_repeat(session, deadline) { loading } else { 0 };
+            request.were_loading = loading;
+        }
+        let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease).if_unknown(Refusal::upgrade_unfinished);
+        let sent = session.options.clock.boot();
+        last = Some(Answer { sent, reply: session.control.call_leader(request.shard, call, deadline).await? });
+    }
+}
+
+/// Whether there is time for another call after the next.
+pub(super) fn may_repeat(session: &Session, deadline: Instant) -> bool {
+    Instant::now() + session.options.attempt_timeout <= deadline
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shards_of_a_known_leader_share_a_call_up_to_its_limit_of_keys() {
+        let request = |(shard, keys)| v1::LookupRequest { shard, keys: vec!["key".into(); keys], ..Default::default() };
+        let requests = [(1, 4_096), (1, 5), (2, 5), (3, 4_091), (4, 5), (5, 5), (6, 5)].map(request);
+        let bundles = bundle(requests.into(), |shard| (shard < 5).then(|| (shard % 2).to_string()));
+        let indices = Vec::from_iter(bundles.iter().map(|bundle| &bundle.indices[..]));
+        assert_eq!(indices, [&[0][..], &[1, 3], &[2, 4], &[5], &[6]]);
+    }
+}

@@ -1,0 +1,132 @@
+//! The calls of one lookup: from head keys to complete blocks. A block that needs a silent node counts as missing.
+//!
+//! The first call finds whole blocks and manifests. A manifest is derived from its descriptor if possible, and else read.
+//! A second call finds the parts, unless the leader of a single shard has already leased them in the first.
+
+use super::{
+    BlockError, Outcome,
+    clear::accepts,
+    guard::Guard,
+    heads::{self, Head},
+    hit::Hit,
+    index::{Access, Found, Index},
+    keeper::Kept,
+    layout::Group,
+};
+use crate::Key;
+use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
+use std::sync::Arc;
+
+pub(super) struct Search<'a> {
+    pub(super) index: &'a Index,
+    pub(super) guard: &'a Guard,
+    pub(super) heads: &'a [Key],
+    pub(super) group: Option<Group>,
+    pub(super) leases_hits: bool,
+    /// One per head. Those beyond the limits of pins are cut off.
+    pub(super) hits: &'a mut Vec<Option<Arc<Hit>>>,
+    pub(super) outcome: &'a mut Outcome,
+}
+
+/// A block whose head exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Candidate {
+    /// Its position among the heads.
+    position: usize,
+    /// `None` for a block that is the value of its head.
+    manifest: Option<Manifest>,
+}
+
+impl Search<'_> {
+    /// Enters each complete block into `hits`.
+    pub(super) async fn run(mut self) -> Result<(), BlockError> {
+        let access = if self.leases_hits { Access::LeaseHeads(self.group) } else { Access::PinHeads };
+        let first = self.index.find(self.heads, access).await?;
+        if let Some(refused) = first.refused_from {
+            self.hits.truncate(refused);
+        }
+        let mut derived = Vec::new();
+        let mut others = Vec::new();
+        for position in 0..self.hits.len() {
+            match self.derive(&first, position) {
+                None => others.push(position),
+                manifest => derived.push(Candidate { position, manifest }),
+            }
+        }
+        let mut candidates = self.read_heads(&first, &others).await?;
+        candidates.extend(&derived);
+        candidates.sort_by_key(|candidate| candidate.position);
+        self.find_parts(&first, candidates).await?;
+
+        // A derived manifest whose parts are missing may have matched by chance.
+        derived.retain(|candidate| matches!(self.hits.get(candidate.position), Some(None)));
+        let doubtful: Vec<usize> = derived.iter().map(|candidate| candidate.position).collect();
+        let mut corrected = self.read_heads(&first, &doubtful).await?;
+        corrected.retain(|read| doubtful.binary_search(&read.position).is_ok_and(|at| derived[at] != *read));
+        self.find_parts(&first, corrected).await
+    }
+
+    fn derive(&self, first: &Found, position: usize) -> Option<Manifest> {
+        let Ok(Some(head)) = &first.values[position] else { return None };
+        if head.payload_bytes != MANIFEST_BYTES {
+            return None;
+        }
+        Manifest::derive(&self.heads[position], head.version, self.group.map(Group::tag), head.payload_crc)
+    }
+
+    /// The blocks at `positions` that the group accepts. Reads their manifests.
+    async fn read_heads(&mut self, first: &Found, positions: &[usize]) -> Result<Vec<Candidate>, BlockError> {
+        let namespace = &self.index.namespace;
+        let keys: Vec<Key> = positions.iter().map(|position| self.heads[*position].clone()).collect();
+        let values = positions.iter().map(|position| first.values[*position].clone()).collect();
+        let read = heads::read(namespace, &keys, values, |it| self.guard.is_readable(it)).await;
+        let mut candidates = Vec::new();
+        for (&position, head) in positions.iter().zip(read) {
+            match head {
+                Head::Block(_, manifest) => candidates.push(Candidate { position, manifest }),
+                Head::Failed(_, error) => self.outcome.fail(self.guard.report_manifest(&self.heads[position], error)),
+                Head::Absent | Head::Unusable(_) => {}
+            }
+        }
+        let manifests = Vec::from_iter(candidates.iter().map(|candidate| candidate.manifest));
+        let accepted = accepts(namespace, self.group, &manifests).await?;
+        Ok(candidates.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted).map(|(it, _)| it).collect())
+    }
+
+    async fn find_parts(&mut self, first: &Found, candidates: Vec<Candidate>) -> Result<(), BlockError> {
+        let mut unknown = Vec::new();
+        let mut keys = Vec::new();
+        for candidate in candidates {
+            let parts: Vec<Key> = match candidate.manifest {
+                Some(manifest) => manifest.part_keys().collect(),
+                None => vec![self.heads[candidate.position].clone()],
+            };
+            if candidate.manifest.is_none() || first.kept.describes(&parts[0]) {
+                self.enter(candidate, parts, &first.kept);
+            } else {
+                unknown.push((candidate, keys.len()..keys.len() + parts.len()));
+                keys.extend(parts);
+            }
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let second =
+            self.index.find(&keys, if self.leases_hits { Access::LeaseParts } else { Access::PinParts }).await?;
+        for (candidate, range) in unknown {
+            if second.refused_from.is_some_and(|refused| refused < range.end) {
+                self.hits.truncate(candidate.position);
+                break;
+            }
+            self.enter(candidate, keys[range].to_vec(), &second.kept);
+        }
+        Ok(())
+    }
+
+    /// Enters a hit if `kept` has all its parts. A pin lacks a whole block that has just replaced a manifest.
+    fn enter(&mut self, candidate: Candidate, parts: Vec<Key>, kept: &Arc<Kept>) {
+        if parts.iter().all(|part| kept.is_reachable(part)) {
+            self.hits[candidate.position] = Some(Hit::new(candidate.manifest, parts, kept));
+        }
+    }
+}
