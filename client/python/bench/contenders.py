@@ -66,7 +66,11 @@ class Quarry:
 class Mooncake:
     """Uses Mooncake's zero-copy calls on registered memory, without its optional checksum."""
 
-    def __init__(self, master: str, source: Any, target: Any) -> None:
+    def __init__(self, master: str, source: Any, target: Any, copies: int = 1) -> None:
+        from mooncake.store import ReplicateConfig
+
+        self.replicas = ReplicateConfig()
+        self.replicas.replica_num = copies
         self.store = join_mooncake(master, lent_bytes=0, buffer_bytes=2 * target.nbytes)
         for pool in (source, target):
             assert self.store.register_buffer(pool.ctypes.data, pool.nbytes) == 0
@@ -78,9 +82,9 @@ class Mooncake:
 
     def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
         if len(keys) == 1:
-            assert self.store.put_from(keys[0], buffers[0], size) == 0
+            assert self.store.put_from(keys[0], buffers[0], size, self.replicas) == 0
         else:
-            assert not any(self.store.batch_put_from(keys, buffers, [size] * len(keys)))
+            assert not any(self.store.batch_put_from(keys, buffers, [size] * len(keys), self.replicas))
 
     def get(self, keys: list[str]) -> Sequence[Any]:
         return [self.store.get(keys[0])] if len(keys) == 1 else list(self.store.get_batch(keys))
@@ -91,7 +95,7 @@ class Mooncake:
         return [it == size for it in self.store.batch_get_into(keys, buffers, [size] * len(keys))]
 
     def offer(self, keys: list[str], buffers: list[Any], size: int) -> int:
-        return sum(it == 0 for it in self.store.batch_put_from(keys, buffers, [size] * len(keys)))
+        return sum(it == 0 for it in self.store.batch_put_from(keys, buffers, [size] * len(keys), self.replicas))
 
     def count(self, keys: list[str]) -> int:
         return sum(self.exist(keys[at : at + 1000]) for at in range(0, len(keys), 1000))

@@ -48,7 +48,8 @@ Calls = tuple[Callable[[], int], Callable[[], int], Callable[[], int]]
 
 class Quarry:
     def __init__(self, cleanup: ExitStack, file: Path, source: Any, target: Any) -> None:
-        self.writer, self.reader = (cleanup.enter_context(BlockClient(file, "bench", budget=10)) for _ in range(2))
+        clients = (BlockClient(file, "bench", budget=10, lease_hits=True) for _ in range(2))
+        self.writer, self.reader = map(cleanup.enter_context, clients)
         self.writer.register(source)
         self.reader.register(target)
 

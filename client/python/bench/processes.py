@@ -27,11 +27,14 @@ class Process:
         cleanup.callback(self.child.kill)
 
     def request(self, *case: int) -> list[float]:
-        assert self.child.stdout
         print(*case, file=self.child.stdin, flush=True)
+        return list(json.loads(self.read_line()))
+
+    def read_line(self) -> str:
+        assert self.child.stdout
         if not select.select([self.child.stdout], [], [], TIMEOUT)[0] or not (line := self.child.stdout.readline()):
             raise SystemExit(f"no reply from {self.child.args!r}")
-        return list(json.loads(line))
+        return str(line)
 
     def wait_for_port(self, port: int) -> None:
         deadline = time.monotonic() + TIMEOUT
@@ -55,8 +58,8 @@ def start_redis(cleanup: ExitStack, *more: str) -> int:
     return port
 
 
-def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
-    """Starts a master and one store node, and returns the master's address."""
+def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30, nodes: int = 1) -> str:
+    """Starts a master and its store nodes, and returns the master's address."""
     package = find_spec("mooncake")
     assert package
     assert package.origin
@@ -67,7 +70,8 @@ def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
     rpc = [f"--rpc_port={port}", f"--rpc_address={LOOPBACK}"]
     master = Path(package.origin).with_name("mooncake_master")
     Process(cleanup, master, *rpc, f"--metrics_port={metrics}", f"--metrics_host={LOOPBACK}").wait_for_port(port)
-    Process(cleanup, *CONTENDERS, "mooncake-node", f"{LOOPBACK}:{port}", str(memory_bytes)).request()
+    for _ in range(nodes):
+        Process(cleanup, *CONTENDERS, "mooncake-node", f"{LOOPBACK}:{port}", str(memory_bytes)).request()
     return f"{LOOPBACK}:{port}"
 
 

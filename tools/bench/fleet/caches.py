@@ -30,7 +30,8 @@ class Quarry:
     def __init__(self, target: Any, parts: int, budget: float = BUDGET_SECONDS) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.client, self.parts = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=budget), parts
+        self.client = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=budget, lease_hits=True)
+        self.parts = parts
         self.client.register(target)
 
     def lookup(self, keys: list[str]) -> list[bool]:

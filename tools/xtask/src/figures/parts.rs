@@ -89,6 +89,7 @@ pub(super) fn all(scale: Scale<'_>) -> Vec<Part> {
         });
     let mut parts = Vec::from_iter(benches.next());
     parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/prefix.py --rounds {prefix}")));
+    parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/conversation.py --rounds {prefix}")));
     parts.extend(Store::ALL.map(|it| part(Kind::PythonFull(it), format!("{SCRIPTS}/full.py {} {full}", it.id()))));
     parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/compare.py --no-rust {calls}")));
     parts.extend(benches);
@@ -103,7 +104,7 @@ pub(super) fn matching(scale: Scale<'_>, text: &str) -> Option<Vec<Part>> {
     parts.iter().any(is_match).then_some(parts)
 }
 
-/// The output of `quarry bench`, `compare.py` and `prefix.py`.
+/// The output of `quarry bench`, `compare.py`, `prefix.py` and `conversation.py`.
 #[derive(Deserialize)]
 struct Report {
     machine: Option<Machine>,

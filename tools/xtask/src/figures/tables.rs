@@ -14,6 +14,7 @@ pub(super) fn performance(results: &Results) -> Vec<Block> {
     vec![
         ("run", run(results)),
         ("prompts", prompts(results)),
+        ("conversation", conversation(results)),
         ("full-stores", full_stores(results)),
         ("full-shapes", full_shapes(results)),
         ("full-traces", full_traces(results)),
@@ -113,6 +114,20 @@ fn prompts(results: &Results) -> String {
         }
     }
     table("µs per prompt | Quarry | Mooncake | Redis | Quarry ÷ Mooncake", rows)
+}
+
+fn conversation(results: &Results) -> String {
+    let figures = [
+        ("lookup", "µs for the lookup"),
+        ("hit", "µs for lookup and load"),
+        ("rate", "lookups per second, from eight engines"),
+        ("cpu", "µs of the index's CPU for each of those"),
+    ];
+    let row = |(figure, what)| {
+        let value = |store| results.value(&format!("conversation/{store}/{figure}"));
+        line(what, ["quarry1", "quarry8", "mooncake"].map(value).map(whole))
+    };
+    table("a prefix of ten turns | Quarry | with eight shards | Mooncake", figures.map(row))
 }
 
 const FULL_HEADER: &str = "empty, GiB/s | full, GiB/s | hit rate | slowest call, ms | memory with values";
