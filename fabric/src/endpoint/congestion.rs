@@ -46,6 +46,16 @@ impl CongestionControl {
         name.map(|name| Self::named(&name.to_string_lossy())).transpose()
     }
 
+    /// What loopback sockets use in place of the host's default, if they do not keep that.
+    pub(crate) fn for_loopback() -> Option<Self> {
+        Self::replacing(&fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").ok()?)
+    }
+
+    /// On loopback, the pacing of BBR now and then holds a transfer back for 100 ms or more. There is no link to share.
+    fn replacing(default: &str) -> Option<Self> {
+        if default.starts_with("bbr") { Self::named("reno").ok() } else { None }
+    }
+
     /// The kernel's name of the algorithm.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -119,6 +129,12 @@ pub(crate) fn in_use(queue: RawFd) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loopback_replaces_only_bbr() {
+        let reno = CongestionControl::named("reno").ok();
+        assert_eq!(["bbr\n", "bbr3\n", "cubic\n"].map(CongestionControl::replacing), [reno.clone(), reno, None]);
+    }
 
     #[test]
     fn an_unusable_algorithm_is_refused_with_its_cause_and_the_alternatives() {

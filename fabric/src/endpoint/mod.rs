@@ -182,9 +182,16 @@ impl Endpoint {
         let source = BindAddress { ip: bind, port };
         let (raw_endpoint, domain) = RawEndpoint::open(&provider, &source, shared)?;
         let descriptor = raw_endpoint.descriptor();
-        let congestion_control = provider.congestion_control().cloned();
+        let mut congestion_control = provider.congestion_control().cloned();
         if congestion_control.as_ref().is_some_and(|algorithm| algorithm.apply(descriptor) == 0) {
             tracing::warn!("an endpoint keeps the host's congestion control: /proc does not show its sockets");
+        }
+        if congestion_control.is_none()
+            && bind.is_loopback()
+            && let Some(algorithm) = CongestionControl::for_loopback()
+            && algorithm.apply(descriptor) > 0
+        {
+            congestion_control = Some(algorithm);
         }
         let echo = || {
             let memory = Memory::allocate(ECHO_BYTES)?;

@@ -44,7 +44,7 @@ fn congestion(control: Option<&str>) -> Finding {
     match control {
         Some(paced @ ("bbr" | "bbr2" | "bbr3")) => Finding::warn(
             CHECK,
-            format!("{paced} for this process: pacing slows transfers on loopback and fast networks"),
+            format!("{paced} for this process: its pacing slows transfers on fast networks"),
             "export QUARRY_CONGESTION_CONTROL=reno for clients, and set fabric.congestion_control on data nodes",
         ),
         Some(other) => Finding::ok(CHECK, format!("{other} for this process")),
