@@ -4,8 +4,7 @@
 adapters for inference engines, and `dcp` and `huggingface` those for trainers.
 """
 
-from importlib import metadata as _metadata
-
+from . import _native
 from ._cluster.client import AsyncClient, Client, connect, connect_async
 from ._cluster.local import LocalCluster, LocalGateway, up
 from ._core.stats import Stats
@@ -44,7 +43,7 @@ from .errors import (
     UploadTimeoutError,
 )
 
-__version__ = _metadata.version("quarry-store")
+__version__ = _native.VERSION
 
 __all__ = [
     "AlreadyExistsError",

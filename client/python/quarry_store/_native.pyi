@@ -9,6 +9,7 @@ from .errors import QuarryError
 
 __all__ = [
     "PAGE_BYTES",
+    "VERSION",
     "Blocks",
     "Call",
     "Client",
@@ -37,6 +38,7 @@ _Batch: TypeAlias = Call[list[_T | QuarryError]]
 _Fields: TypeAlias = dict[str, Any]
 
 PAGE_BYTES: Final[int]
+VERSION: Final[str]
 
 @final
 class Value:

@@ -47,4 +47,7 @@ mod _native {
 
     #[pymodule_export]
     const PAGE_BYTES: u64 = quarry_client::PAGE_PAYLOAD_BYTES;
+
+    #[pymodule_export]
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
 }
