@@ -162,6 +162,7 @@ def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespac
     BlockClient.from_config(config | {"congestion_control": "reno", "host": " h1 ", "zone": 2}).close()
     for wrong, cause in [
         ({"budget": "1s"}, "budget"),
+        ({"lease_hits": "maybe"}, "true or false"),
         ({"budgit": 1}, "budgit"),
         ({"namespace": "nope"}, "nope"),
         ({"zone": "z" * 65}, "zone must be a label of at most 64 bytes"),
@@ -169,6 +170,24 @@ def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespac
     ]:
         with pytest.raises(qs.QuarryError, match=cause):
             BlockClient.from_config(config | wrong)
+
+
+@pytest.mark.parametrize(("setting", "calls"), [(None, 1), ("True", 1), (False, 2), ("false", 2)])
+def test_an_adapter_leases_its_hits_unless_its_settings_say_otherwise(
+    cluster: LocalCluster, namespace: Namespace, setting: object, calls: int
+) -> None:
+    config = {"cluster": cluster.file, "namespace": namespace.name, "budget": 30, "lease_hits": setting}
+    with BlockClient.from_config(config, lease_hits=True) as blocks:
+        assert blocks.store(["key"], [[b"k", b"v"]]).wait().ok == [True]
+
+        def calls_of_a_hit() -> int:
+            before = blocks.stats().connection.calls["Lookup"]
+            assert blocks.lookup(["key"]).wait().ok == [True]
+            blocks.unlock(["key"])
+            return blocks.stats().connection.calls["Lookup"] - before
+
+        # A stall adds calls.
+        assert min(calls_of_a_hit() for _ in range(5)) == calls
 
 
 def test_a_store_in_trouble_never_stops_or_slows_a_request(

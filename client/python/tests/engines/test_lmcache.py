@@ -228,7 +228,8 @@ def test_hits_that_are_never_loaded_are_unlocked(start: Start) -> None:
 
 def test_a_hit_survives_a_delete_between_lookup_and_load(start: Start, namespace: Namespace) -> None:
     assert start().store(row(2, QWEN))
-    reader = start()
+    # With a lease, the outcome would depend on the speed of this machine.
+    reader = start(lease_hits=False)
     reader.before_load(lambda: namespace.delete_many(list(namespace.list())))
     assert reader.fetch(row(2, QWEN)) == [2]
     assert not list(namespace.list())

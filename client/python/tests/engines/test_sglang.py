@@ -61,7 +61,8 @@ def test_a_hit_of_several_batches_is_not_shortened(start: Start) -> None:
 
 
 def test_a_hit_survives_the_deletion_of_all_keys(start: Start, namespace: Namespace) -> None:
-    pages, reader = start().store(), start()
+    # With a lease, the outcome would depend on the speed of this machine.
+    pages, reader = start().store(), start(settings={"lease_hits": False})
     assert reader.lookup() == 6
     assert any(namespace.delete_many(namespace.list()))
     assert reader.load() == pages

@@ -31,7 +31,8 @@ def test_the_requests_of_a_step_share_one_lookup_and_load_a_common_prefix_once(s
 
 def test_a_hit_survives_a_delete_and_the_abort_of_another_request(start: Start, namespace: Namespace) -> None:
     start().run()
-    engine = start()
+    # With a lease, the outcome would depend on the speed of this machine.
+    engine = start(lease_hits=False)
     aborted, request = engine.add(), engine.add()
     engine.step_and_wait()
     assert engine.tier.client.locked == 4
