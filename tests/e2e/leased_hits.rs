@@ -151,6 +151,22 @@ async fn a_hit_survives_a_clear_and_the_death_of_its_leader_within_its_lease_and
 }
 
 #[tokio::test]
+async fn a_pinned_hit_stays_pinned_if_its_block_is_stored_and_found_again() {
+    let cluster = TestCluster::start_small(1, 64 << 20).await;
+    let (writer, name) = engine(&cluster).await;
+    store(&writer, 0..1, PARTS, Some(group())).await;
+    let reader = Engine::start(&cluster, &name).await;
+    reader.lease(0..1, 1).await;
+    wait_for_pins(&cluster, 1.0).await;
+    writer.clear(group()).await.unwrap();
+    store(&writer, 0..1, PARTS, Some(group())).await;
+    assert_eq!(reader.blocks.lookup(&keys(0..1), Some(group())).await.ok, [true]);
+    before_the_pin(async || connect(&cluster, &name).await.unwrap().clear(group()).await.unwrap());
+    reader.end_leases();
+    assert_eq!(load(&reader.blocks, 0..1, PARTS, Some(group())).await.ok, [true]);
+}
+
+#[tokio::test]
 async fn an_unlocked_hit_is_pinned_for_its_waiting_load_and_survives_eviction() {
     let cluster = cache(1, 64 << 20).await;
     let (writer, name) = engine(&cluster).await;

@@ -198,6 +198,7 @@ class BlockClient:
         """Finds and locks blocks. A locked block can be loaded despite eviction and deletes.
 
         If too much of the cache is locked, only the leading hits are reported, with a `NoSpaceError`.
+        With `lease_hits`, a block that vanishes within half a second can be loaded for only 2 s.
         """
         return Job(self._native.lookup(key_list(keys), group), self._errors)
 
@@ -218,7 +219,7 @@ class BlockClient:
         return Job(self._native.store(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
     def clear(self, group: Key) -> None:
-        """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable until they are unlocked.
+        """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable, as `lookup` describes.
 
         Afterwards, jobs that name the group also miss the blocks that were stored without it.
         """

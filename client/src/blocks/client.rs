@@ -105,7 +105,7 @@ impl BlockClient {
         }
     }
 
-    /// Deletes the blocks of `group`. Locked blocks stay loadable until they are unlocked. Afterwards, jobs that name the
+    /// Deletes the blocks of `group`. Locked blocks [stay loadable](Self::lookup). Afterwards, jobs that name the
     /// group also miss the blocks that were stored without it.
     ///
     /// # Errors

@@ -39,15 +39,18 @@ impl Hit {
         }
     }
 
-    /// Lets this hit stand for the leased hit of a `later` lookup, if that has found the same copies. A pin then stays.
-    pub(super) fn absorb(&self, later: &Self) -> bool {
+    /// Whether a `later` lookup has found the same block in the same memory.
+    pub(super) fn is_same(&self, later: &Self) -> bool {
+        self.parts == later.parts && self.all_parts(&self.kept(), &later.kept(), ValueLocation::shares_a_copy)
+    }
+
+    /// Lets this hit stand for the [same](Self::is_same) one that a `later` lookup has leased. A pin then stays.
+    pub(super) fn absorb(&self, later: &Self) {
         let lease = later.kept();
         let mut kept = self.kept.lock();
-        let is_same = self.parts == later.parts && self.all_parts(&kept, &lease, ValueLocation::shares_a_copy);
-        if is_same && (kept.is_leased() || kept.end() < lease.end()) {
+        if kept.is_leased() || kept.end() < lease.end() {
             *kept = lease;
         }
-        is_same
     }
 
     fn all_parts(&self, old: &Kept, new: &Kept, agree: impl Fn(&ValueLocation, &ValueLocation) -> bool) -> bool {

@@ -19,7 +19,7 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 const PIN_AFTER: Duration = Duration::from_millis(500);
 /// The hits that are due within this time share a pin.
@@ -29,6 +29,7 @@ const _: () = assert!(PIN_AFTER.as_millis() * 4 <= HIT_LEASE.as_millis());
 
 pub(super) struct LatePins {
     queue: mpsc::UnboundedSender<Waiting>,
+    running: TaskTracker,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -54,7 +55,15 @@ impl Waiting {
 impl LatePins {
     pub(super) fn start(index: Arc<Index>) -> Self {
         let (queue, arrivals) = mpsc::unbounded_channel();
-        Self { queue, _task: AbortOnDropHandle::new(tokio::spawn(run(index, arrivals))) }
+        let running = TaskTracker::new();
+        let task = tokio::spawn(run(index, arrivals, running.clone()));
+        Self { queue, running, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Waits for the running calls. A client that closed before their replies could not release their pins.
+    pub(super) async fn finish(&self) {
+        self.running.close();
+        self.running.wait().await;
     }
 
     /// Pins `hits` later, unless they are dropped first.
@@ -66,7 +75,7 @@ impl LatePins {
     }
 }
 
-async fn run(index: Arc<Index>, mut arrivals: mpsc::UnboundedReceiver<Waiting>) {
+async fn run(index: Arc<Index>, mut arrivals: mpsc::UnboundedReceiver<Waiting>, running: TaskTracker) {
     let mut queue: VecDeque<Waiting> = VecDeque::new();
     let mut calls = FuturesUnordered::new();
     loop {
@@ -85,7 +94,7 @@ async fn run(index: Arc<Index>, mut arrivals: mpsc::UnboundedReceiver<Waiting>) 
         queue.extend(Waiting::of(&unpinned));
         let hits = take_due(&mut queue, Instant::now() + BATCH_WINDOW);
         if !hits.is_empty() {
-            calls.push(try_pin(&index, hits));
+            calls.push(running.track_future(try_pin(&index, hits)));
         }
     }
 }

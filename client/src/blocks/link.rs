@@ -4,7 +4,7 @@ use super::{BlockError, BlockOptions, guard::Guard, index::Index, lookup::Finder
 use crate::{CallError, Class, Client, CloseError, Cluster, Locality, with_deadline};
 use parking_lot::Mutex;
 use std::{mem, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, error::Elapsed, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Slabs and pins that the client cannot release in this time expire in the cluster.
@@ -48,9 +48,10 @@ impl Link {
     pub(super) async fn close(&self, jobs_ended: impl Future) {
         let Ok(connected) = mem::replace(&mut *self.state.lock(), Err(CallError::Closed.into())) else { return };
         jobs_ended.await;
-        drop(mem::take(&mut *connected.finder.locks.lock()));
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        let _: Result<(), Elapsed> = timeout_at(deadline, connected.finder.unlock_all()).await;
         let close = connected.client.clone().close();
-        let _: Result<(), CloseError> = with_deadline(Instant::now() + CLOSE_TIMEOUT, close).await;
+        let _: Result<(), CloseError> = with_deadline(deadline, close).await;
     }
 }
 

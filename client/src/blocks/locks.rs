@@ -17,15 +17,22 @@ struct Lock {
 pub(super) struct Locks(HashMap<Key, Lock>);
 
 impl Locks {
-    /// Returns the hit that the lock holds now. A leased hit does not displace the pin that earlier lookups rely on.
+    /// Returns the hit that the lock holds now. A lease of the same block keeps the pin that earlier lookups rely on.
     pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, expires: Instant) -> &Arc<Hit> {
         let lock = self.0.entry(head).or_insert_with(|| Lock { block: Arc::clone(&hit), count: 0, expires });
-        if lock.count > 0 && !(hit.is_leased() && lock.block.absorb(&hit)) {
+        if lock.count > 0 && hit.is_leased() && lock.block.is_same(&hit) {
+            lock.block.absorb(&hit);
+        } else {
             lock.block = hit;
         }
         lock.count += 1;
         lock.expires = expires;
         &lock.block
+    }
+
+    /// Whether `head` is locked with the pin of another block than `hit`, which has been moved or stored again.
+    pub(super) fn has_other_pin(&self, head: &Key, hit: &Hit) -> bool {
+        self.0.get(head).is_some_and(|lock| !lock.block.is_leased() && !lock.block.is_same(hit))
     }
 
     pub(super) fn unlock(&mut self, head: &Key) {

@@ -147,13 +147,27 @@ impl Finder {
         if self.lease_hits {
             let began = Instant::now();
             Search { index, guard, heads, group, leases_hits: true, hits, outcome }.run().await?;
-            if began.elapsed() < HIT_LEASE / 2 || !hits.iter().flatten().any(|hit| hit.is_leased()) {
+            if !self.needs_pins(heads, hits, began.elapsed()) {
                 return Ok(());
             }
-            // An election or a disk has used up much of the lease.
             *hits = vec![None; heads.len()];
         }
         Search { index, guard, heads, group, leases_hits: false, hits, outcome }.run().await
+    }
+
+    /// A lease is not enough if an election or a disk has used up much of it, or if it would take the place of a pin.
+    fn needs_pins(&self, heads: &[Key], hits: &[Option<Arc<Hit>>], elapsed: Duration) -> bool {
+        let locks = self.locks.lock();
+        heads.iter().zip(hits).any(|(head, hit)| match hit {
+            Some(hit) if hit.is_leased() => elapsed >= HIT_LEASE / 2 || locks.has_other_pin(head, hit),
+            _ => false,
+        })
+    }
+
+    /// Ends all locks, also those whose pins are on their way.
+    pub(super) async fn unlock_all(&self) {
+        *self.locks.lock() = Locks::default();
+        self.late_pins.finish().await;
     }
 
     /// In an older cluster, replaces the sparse pins by one if there are [`SPARSE_PINS_MAX`] or more. Checks only once in
