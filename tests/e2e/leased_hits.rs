@@ -2,7 +2,8 @@
 //!
 //! The engine's clock moves only when a test says so. Its leases thus end at a chosen moment on any machine.
 
-use crate::blocks::{cache, connect, engine, hits, keys, load, metric, store};
+use crate::blocks::{cache, connect, engine, hits, keys, load, store};
+use quarry_admin::scrape::Scrape;
 use quarry_client::{
     Clock, Cluster, Options, PutItem, Version,
     blocks::{BlockClient, BlockError, BlockOptions, Group},
@@ -97,7 +98,11 @@ fn before_the_pin(work: impl AsyncFnOnce() + Send) {
 }
 
 async fn wait_for_pins(cluster: &TestCluster, pins: f64) {
-    soon("the pins", async || (metric(cluster, "quarry_meta_pins", &[]).await == pins).then_some(())).await;
+    soon("the leader has the pins", async || {
+        let leader = cluster.admin_address(cluster.leader(SHARD, TIMEOUT).await.unwrap()).await;
+        (Scrape::of(&leader, TIMEOUT).await.unwrap().sum("quarry_meta_pins", &[]) == pins).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -93,6 +93,7 @@ async fn sigterm_drains_every_process_while_clients_write() {
     let client = cluster.patient_client().await;
     let blocks = create_namespace(&client, 2, None).await;
     // Restart the meta nodes one at a time. Each transfers its leaderships, so writes continue.
+    let (progress, mut acknowledged) = tokio::sync::watch::channel(0);
     let writer = {
         let blocks = blocks.clone();
         tokio::spawn(async move {
@@ -102,6 +103,7 @@ async fn sigterm_drains_every_process_while_clients_write() {
                     Ok(_) => written += 1,
                     Err(error) => return (written, error),
                 }
+                progress.send_replace(written);
             }
         })
     };
@@ -112,14 +114,14 @@ async fn sigterm_drains_every_process_while_clients_write() {
         assert!(!log.contains("failed to send RaftMsg to RaftCore: WithRaftState"), "{log}");
         cluster.restart(meta).unwrap();
         cluster.wait_ready(TIMEOUT).await.unwrap();
+        acknowledged.mark_unchanged();
+        assert!(acknowledged.changed().await.is_ok(), "the writer failed: {:?}", writer.await);
     }
-    assert!(!writer.is_finished(), "the writer failed: {:?}", writer.await);
     writer.abort();
-    let mut count = 0;
-    while blocks.get(format!("key-{count}")).await.unwrap().is_some() {
-        count += 1;
+    let written = *acknowledged.borrow();
+    for number in 0..written {
+        assert!(blocks.get(format!("key-{number}")).await.unwrap().is_some(), "{number} of {written} is missing");
     }
-    assert!(count > 0, "something was written meanwhile");
     client.close().await.unwrap();
     for data in cluster.data_nodes() {
         let status = cluster.kill(data, Signal::TERM).await.unwrap().unwrap();

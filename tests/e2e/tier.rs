@@ -101,7 +101,7 @@ async fn retiring_a_node_asks_about_its_disk_and_can_move_it() {
 
 #[tokio::test]
 async fn an_overloaded_node_serves_a_waiting_caller_and_drops_the_loads_of_those_that_left() {
-    let mut cluster = start(32 << 20).await;
+    let mut cluster = start(64 << 20).await;
     let node = cluster.data_nodes()[0];
     let values = create_namespace(&cluster.patient_client().await, 1, None).await;
     for first in (0..120).step_by(8) {
@@ -122,7 +122,7 @@ async fn an_overloaded_node_serves_a_waiting_caller_and_drops_the_loads_of_those
     assert_return(&values, 110..112, 1_000_000).await;
     let metrics = Scrape::of(&cluster.admin_address(node).await, TIMEOUT).await.unwrap();
     let read = metrics.sum("quarry_datanode_disk_read_bytes_total", &[]);
-    assert!((3e6..40e6).contains(&read), "read {read} bytes, but only the loads that fit into memory had started");
+    assert!((3e6..70e6).contains(&read), "read {read} bytes, but only the loads that fit into memory had started");
 }
 
 #[tokio::test]
