@@ -401,7 +401,7 @@ impl Client {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
         let mutant = self.world.mutant();
-        // Often request the maximum lease, which ends exactly at the lease horizon.
+        // Often request the maximum lease, which ends closest to the lease horizon.
         let wanted = if sim::chance(500) { LEASE_MAX } else { sim::between(Duration::from_millis(100), LEASE_MAX) };
         let accepts_lease = self.world.has_raft() && !sim::chance(250);
         let confirmation = if accepts_lease { Confirmation::LeaderLease } else { Confirmation::Majority };

@@ -74,9 +74,7 @@ impl Mutant {
     #[must_use]
     pub const fn scenario(self) -> Scenario {
         match self {
-            Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::NoQuarantine | Self::UnmarkedVoter => {
-                Scenario::Cache
-            }
+            Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::UnmarkedVoter => Scenario::Cache,
             Self::TrustAny409
             | Self::UnversionedBlocks
             | Self::UnpinAtCommit
@@ -84,7 +82,7 @@ impl Mutant {
             | Self::NoTombstone
             | Self::StaleFill => Scenario::Objects,
             Self::NoWaitOut => Scenario::Overwrites,
-            Self::UnrecordedLeases => Scenario::Eviction,
+            Self::NoQuarantine | Self::UnrecordedLeases => Scenario::Eviction,
             Self::NoPositions => Scenario::Rollback,
             Self::LeaderVotesForAll | Self::DeafLeaderStays => Scenario::Grey,
             Self::LoudLeader => Scenario::Partitions,

@@ -239,7 +239,7 @@ fn a_leader_that_answers_reads_without_a_majority_is_found() {
 
 #[test]
 fn a_skipped_quarantine_is_found() {
-    assert_detected(Mutant::NoQuarantine, [0, 5, 7, 10, 43, 59, 20, 21], "Leases hold");
+    assert_detected(Mutant::NoQuarantine, MUTANT_SEEDS, "Leases hold");
 }
 
 #[test]
