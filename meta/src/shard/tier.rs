@@ -2,7 +2,7 @@
 
 use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, loads};
 use parking_lot::Mutex;
-use quarry_meta_state::Shard;
+use quarry_meta_state::{Shard, shard::tier::WriteGrace};
 use quarry_wire::{
     ids::{NamespaceId, NodeId, Ordinal},
     key::Key,
@@ -20,6 +20,7 @@ const READ_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct TierWork {
     pub(crate) loads: DiskLoads,
     pub(crate) moves: DiskMoves,
+    pub(crate) grace: Mutex<WriteGrace>,
     /// The slabs that a caller will read once its other values have returned, each with the end of that wait.
     awaited: Mutex<BTreeMap<Ordinal, Instant>>,
     /// The stop of each node for which this leader has nothing more to spill.

@@ -211,6 +211,7 @@ impl Evictor {
             }
             victims = select_victims(&incoming);
         }
+        victims.retain(|victim| !shard.tier.grace.lock().postpone_eviction(&state, victim.grant.sequence, pace.now));
         // The victims of a quota say nothing about their nodes.
         let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));

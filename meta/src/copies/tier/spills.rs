@@ -51,6 +51,7 @@ impl TierJobs {
             let term = shard.hosted.leads().ok().filter(|_| shard.hosted.read(has_work));
             if leading.take_if(|(known, _)| Some(*known) != term).is_some() {
                 metrics::tier::record(shard.id, 0, 0);
+                shard.tier.grace.lock().set_disks(SpillTargets::new());
             }
             let Some(term) = term else {
                 sleep(IDLE_PAUSE).await;
@@ -85,12 +86,16 @@ impl TierJobs {
             backlog.follow(state, &targets, log_now, in_use);
             state.room()
         });
+        let memory_of = |node: NodeId| rooms.get(&node).map_or(0, |room| room.lent);
+        let mut keeping_up = targets.clone();
+        keeping_up.retain(|node, _| backlog.keeps_up(*node, memory_of(*node)));
+        shard.tier.grace.lock().set_disks(keeping_up);
+        backlog.set_hurried(shard.tier.grace.lock().is_hurried(log_now));
         for (node, status) in statuses.iter().filter(|(node, _)| !busy.contains(node)).collect::<Vec<_>>() {
             if status.stop != 0 && targets.contains_key(node) && !backlog.is_stopping(*node) {
                 self.queue_hottest(backlog, &targets, *node, status.size_bytes);
             }
-            let memory_bytes = rooms.get(node).map_or(0, |room| room.lent);
-            let job = shard.hosted.read(|state| backlog.take(state, &targets, *node, memory_bytes, log_now));
+            let job = shard.hosted.read(|state| backlog.take(state, &targets, *node, memory_of(*node), log_now));
             if !job.is_empty() {
                 busy.insert(*node);
                 let (this, node) = (Arc::clone(self), *node);

@@ -7,7 +7,7 @@ use quarry_meta_state::{
     shard::{
         ColdCommand, ColdVictim, CommitEntry, CommitRefusal, Committed, Mode, ShardCommand,
         durable::LoadLimits,
-        tier::{Backlog, DiskReport, SpillTarget, SpillTargets, TierCommand, Writing},
+        tier::{Backlog, DiskReport, SpillTarget, SpillTargets, TierCommand, WriteGrace, Writing},
     },
 };
 use quarry_wire::{
@@ -106,6 +106,26 @@ impl Tiered {
         self.incarnation += 1;
         self.bench.apply_feed(vec![region_change(1, self.incarnation, true)]);
     }
+}
+
+#[test]
+fn eviction_spares_an_unwritten_slab_for_a_second_unless_its_disk_has_fallen_behind() {
+    let (mut it, mut grace) = (Tiered::new(), WriteGrace::default());
+    let (written, unwritten) = (it.put("written"), it.put("unwritten"));
+    let spilled = it.spill(&written);
+    it.apply(spilled);
+    let after = |millis| LogTime(it.bench.at + millis);
+    let postpones = |grace: &mut WriteGrace, slab: &Grant, millis| {
+        grace.postpone_eviction(&it.bench.shard, slab.id.sequence, after(millis))
+    };
+    assert!(!postpones(&mut grace, &unwritten, 0), "no disk keeps up");
+
+    grace.set_disks(SpillTargets::from([(NODE, SpillTarget { frame_bytes_max: 1 << 20, ..Default::default() })]));
+    assert!(!postpones(&mut grace, &written, 0));
+    assert!(!grace.is_hurried(after(0)));
+    assert_eq!([3_000, 3_999, 4_000].map(|millis| postpones(&mut grace, &unwritten, millis)), [true, true, false]);
+    assert_eq!([63_999, 64_000].map(|millis| grace.is_hurried(after(millis))), [true, false]);
+    assert!(!postpones(&mut grace, &unwritten, 64_000), "the slab has long been due");
 }
 
 #[test]

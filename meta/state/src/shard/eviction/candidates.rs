@@ -158,7 +158,7 @@ impl Slab {
     }
 
     /// When its grant closed, or else when it was granted.
-    pub(super) fn filled_at(&self) -> LogTime {
+    pub(in crate::shard) fn filled_at(&self) -> LogTime {
         match self.phase {
             Phase::Closed { at } => at,
             Phase::Open | Phase::Sealed | Phase::Expired { .. } | Phase::Forgotten => self.first_use(),

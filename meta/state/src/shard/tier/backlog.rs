@@ -19,7 +19,7 @@ use std::{
 };
 
 /// A slab is due after this time, or once 1/N of its node's memory waits.
-const DELAY: Duration = Duration::from_secs(10);
+pub(super) const DELAY: Duration = Duration::from_secs(10);
 const WAITING_DIVISOR: u64 = 8;
 /// The slots that one round examines among the new slabs, and among the older ones.
 const NEW_SLOTS_MAX: u32 = 16_384;
@@ -48,6 +48,8 @@ pub struct Backlog {
     /// The last slab that was examined as new, and the last that the sweep has examined again.
     seen: Option<Ordinal>,
     swept: Option<Ordinal>,
+    /// Whether slabs are due without the delay, because eviction would reach them first.
+    is_hurried: bool,
 }
 
 #[derive(Debug, Default)]
@@ -160,6 +162,17 @@ impl Backlog {
         self.queues.values().map(|queues| queues.first.bytes).sum()
     }
 
+    /// Whether less than half of the `memory_bytes` of `node` waits for its first write.
+    #[must_use]
+    pub fn keeps_up(&self, node: NodeId, memory_bytes: u64) -> bool {
+        self.queues.get(&node).is_some_and(|queues| queues.first.bytes < memory_bytes / 2)
+    }
+
+    /// Sets whether slabs are due as soon as they are filled.
+    pub const fn set_hurried(&mut self, is_hurried: bool) {
+        self.is_hurried = is_hurried;
+    }
+
     /// Whether no slab waits for its first write at `node`.
     #[must_use]
     pub fn is_empty(&self, node: NodeId) -> bool {
@@ -183,7 +196,7 @@ impl Backlog {
     ) -> SpillJob {
         let Some(queues) = self.queues.get_mut(&node) else { return SpillJob::new() };
         let is_stopping = queues.is_stopping;
-        let is_pressed = queues.first.bytes >= memory_bytes / WAITING_DIVISOR;
+        let is_pressed = self.is_hurried || queues.first.bytes >= memory_bytes / WAITING_DIVISOR;
         let is_due = |waiting: &Waiting| {
             let is_open = state.slabs.get(&waiting.slab.grant.sequence).is_some_and(|slab| slab.phase.is_live());
             is_stopping || !is_open && (is_pressed || waiting.slab.is_urgent || now >= waiting.since.after(DELAY))

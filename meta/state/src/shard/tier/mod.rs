@@ -9,14 +9,16 @@
 //! - A put, a delete and a clear remove it in the same apply, also while its disk is away.
 //! - A load is published only if the entry still names its version and content.
 //!
-//! `backlog`, `spills`, `loads` and `moves` plan the leader's jobs.
+//! `backlog`, `spills`, `loads` and `moves` plan the leader's jobs, and `grace` keeps eviction from overtaking them.
 
 mod backlog;
+mod grace;
 mod loads;
 mod moves;
 mod spills;
 
 pub use backlog::{Backlog, SpillJob};
+pub use grace::WriteGrace;
 pub use loads::PlannedDiskLoad;
 pub use moves::{DiskFrame, DiskMove, DiskMoveBatch};
 pub use spills::{SpillTarget, SpillTargets, SpilledFrame, Unspilled, Writing};

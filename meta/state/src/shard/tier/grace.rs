@@ -1,0 +1,60 @@
+//! Decides which victims of eviction get a moment to be written to disk first. No I/O.
+//!
+//! Eviction prefers slabs without a lease. When nearly all other memory was just read, those are the slabs that were just
+//! stored, so it reaches them long before their regular write. They then become due at once, and stay for up to [`GRACE`].
+
+use super::{SpillTargets, Writing, backlog::DELAY};
+use crate::shard::Shard;
+use quarry_wire::{ids::Ordinal, units::LogTime};
+use std::time::Duration;
+
+/// Eviction spares a slab for this long after it has become due. A disk that hangs thus delays no put for longer.
+const GRACE: Duration = Duration::from_secs(1);
+/// New slabs are due at once for this long after eviction has last reached an unwritten one.
+const HURRY_FOR: Duration = Duration::from_secs(60);
+
+/// What a leader's eviction and its writes to disk know about each other.
+#[derive(Debug, Default)]
+pub struct WriteGrace {
+    /// The disks that keep up with the new values. Waiting for any other would slow puts to its rate.
+    disks: SpillTargets,
+    hurry: Option<Hurry>,
+}
+
+/// A period in which slabs are due as soon as they are filled.
+#[derive(Clone, Copy, Debug)]
+struct Hurry {
+    since: LogTime,
+    until: LogTime,
+}
+
+impl WriteGrace {
+    /// Sets the disks that are worth waiting for.
+    pub fn set_disks(&mut self, disks: SpillTargets) {
+        self.disks = disks;
+    }
+
+    /// Whether slabs should be written without the usual delay.
+    #[must_use]
+    pub fn is_hurried(&self, now: LogTime) -> bool {
+        self.hurry.is_some_and(|hurry| now < hurry.until)
+    }
+
+    /// Records that eviction has chosen the slab `id`. Returns whether the slab must stay for now.
+    pub fn postpone_eviction(&mut self, state: &Shard, id: Ordinal, now: LogTime) -> bool {
+        if self.disks.is_empty() {
+            return false;
+        }
+        let Some(filled_at) = state.slabs.get(&id).map(|slab| slab.filled_at()) else { return false };
+        let is_overdue = now >= filled_at.after(DELAY + GRACE);
+        if is_overdue || state.unspilled(id, &self.disks, Writing::First).is_none() {
+            return false;
+        }
+        let since = match self.hurry {
+            Some(hurry) if now < hurry.until => hurry.since,
+            Some(_) | None => now,
+        };
+        self.hurry = Some(Hurry { since, until: now.after(HURRY_FOR) });
+        now < filled_at.max(since).after(GRACE)
+    }
+}
