@@ -128,7 +128,7 @@ class BlockClient:
     `budget` is the time in seconds for a lookup, and for each 32 MiB of a transfer. A lock that is never unlocked ends
     after `lock_ttl` seconds. Wrong settings raise an error; an unreachable cluster is retried in the background.
 
-    With `lease_hits`, a lookup is several times faster, but a block that vanishes in the next half second can be loaded
+    With `lease_hits`, a lookup is about twice as fast, but a block that vanishes in the next half second can be loaded
     for only 2 s. Turn it on for an engine that recomputes after a failed load.
     """
 

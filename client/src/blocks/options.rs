@@ -18,7 +18,7 @@ pub struct BlockOptions {
     pub lock_ttl: Duration,
     /// Whether a hit is leased for 2 s, and pinned only if it still waits after half a second. The default is false.
     ///
-    /// A lookup then writes no log entry, and is several times faster. A block that vanishes before its pin can be loaded
+    /// A lookup then writes no log entry, and is about twice as fast. A block that vanishes before its pin can be loaded
     /// only within the lease, so turn this on for an engine that recomputes after a failed load.
     pub lease_hits: bool,
     /// The options of the connection. Their default [`idle`](Options::idle) is 5 s here, which spans an engine's pauses.
