@@ -190,8 +190,9 @@ fn load_or_default<T: DeserializeOwned + Default>(path: &Path) -> Result<T, Figu
 fn generate(repository: &Path, results: &Results, links: &Links) -> Result<Vec<(String, String)>, FiguresError> {
     let mut files = Vec::new();
     let mut performance = tables::performance(results);
-    performance.push(("links", links.table()));
-    for (page, blocks) in [(PERFORMANCE, performance), (README, tables::readme(results))] {
+    performance.extend(tables::summary(results));
+    performance.extend([("links", links.table()), ("links-sources", links.sources())]);
+    for (page, blocks) in [(PERFORMANCE, performance), (README, tables::summary(results))] {
         let mut text = page::read(&repository.join(page))?;
         for (name, block) in blocks {
             text = page::replace_block(&text, name, &block).ok_or(FiguresError::NoMarkers { page, name })?;

@@ -31,6 +31,8 @@ const CHART_ROWS: [Row; 5] = [
     ("one", "put", "one fast client puts"),
     ("one", "get", "one fast client gets"),
 ];
+/// With a smaller share of idle CPU, the cores may have been the limit instead of the links.
+const CPU_IDLE_MIN: f64 = 0.05;
 
 #[derive(Default, Debug, Deserialize)]
 pub(super) struct Links(Vec<Measured>);
@@ -57,20 +59,30 @@ struct Figures {
 }
 
 impl Links {
-    /// All rows, and the origin of their figures.
+    /// All rows. A dagger marks a figure that the CPU may have limited.
     pub(super) fn table(&self) -> String {
         if self.0.is_empty() {
             return NOT_MEASURED.to_owned();
         }
         let row = |row: &Row| {
             let wire = self.figures(STORES[0].0, row).map(|it| format!("{:.2}", it.client_wire));
-            line(row.2, self.shares(row).into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
+            let mut cells = self.shares(row);
+            for (cell, (store, _)) in cells.iter_mut().zip(STORES) {
+                if self.figures(store, row).is_some_and(|it| it.cpu_idle < CPU_IDLE_MIN) {
+                    cell.insert_str(0, "† ");
+                }
+            }
+            line(row.2, cells.into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
         };
         let header = format!("{} | Quarry's bytes per payload byte", header());
-        format!("{}\n{}", table(&header, ROWS.iter().map(row)), self.sources())
+        format!(
+            "{}\n† The CPU was less than {:.0} % idle, so the store may do better with more cores.",
+            table(&header, ROWS.iter().map(row)),
+            100.0 * CPU_IDLE_MIN
+        )
     }
 
-    /// The README's chart.
+    /// The chart of the README and of the page's summary.
     pub(super) fn chart(&self) -> Chart {
         let group = |row: &Row| {
             let (_, _, label) = row;
@@ -98,21 +110,16 @@ impl Links {
     }
 
     /// A line for each build, day and machine.
-    fn sources(&self) -> String {
-        let mut sources: Vec<(String, Vec<&Measured>)> = Vec::new();
+    pub(super) fn sources(&self) -> String {
+        let mut sources: Vec<String> = Vec::new();
         for it in &self.0 {
             let runs = if it.runs == 1 { "one run".to_owned() } else { format!("the median of {} runs", it.runs) };
-            let source = format!("{}: {runs} on {}; {}", it.software, it.day, it.machine);
-            match sources.iter_mut().find(|(known, _)| *known == source) {
-                Some((_, cases)) => cases.push(it),
-                None => sources.push((source, vec![it])),
+            let source = format!("- {}: {runs} on {}; {}.\n", it.software, it.day, it.machine);
+            if !sources.contains(&source) {
+                sources.push(source);
             }
         }
-        let describe = |(source, cases): &(String, Vec<&Measured>)| {
-            let idle = cases.iter().flat_map(|it| it.phases.values()).map(|it| it.cpu_idle).fold(1.0, f64::min);
-            format!("- {source}. The CPU was at least {:.0} % idle.\n", 100.0 * idle)
-        };
-        sources.iter().map(describe).collect()
+        sources.concat()
     }
 }
 
@@ -132,18 +139,17 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_failures_gaps_and_the_busiest_cpu_of_each_source() {
+    fn the_table_shows_failures_gaps_and_a_busy_cpu_and_each_source_is_listed_once() {
         let links: Links = serde_json::from_value(json!([
             measured("scale", "quarry", "put", [0.8, 1.0, 0.5]),
-            measured("grow", "quarry", "joined", [0.7, 1.0, 0.25]),
+            measured("grow", "quarry", "joined", [0.7, 1.0, 0.01]),
             measured("scale", "mooncake", "put", [0.6, 0.9, 0.75]),
         ]))
         .unwrap();
         let table = links.table();
         assert!(table.contains("| eight clients put | 0.80 | 0.60 (10.0 % failed) | – | 1.02 |"), "{table}");
-        let sources = "- quarry: one run on 2026-01-02; m. The CPU was at least 25 % idle.\n\
-                       - mooncake: one run on 2026-01-02; m. The CPU was at least 75 % idle.\n";
-        assert!(table.ends_with(sources), "{table}");
+        assert!(table.contains("has joined | † 0.70 | – | – | 1.02 |"), "{table}");
+        assert_eq!(links.sources(), "- quarry: one run on 2026-01-02; m.\n- mooncake: one run on 2026-01-02; m.\n");
         let chart = links.chart().svg();
         assert!(chart.contains(">0.60 (10.0 % failed)<") && !chart.contains("joined"), "{chart}");
     }

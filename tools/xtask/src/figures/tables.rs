@@ -28,8 +28,8 @@ pub(super) fn performance(results: &Results) -> Vec<Block> {
     ]
 }
 
-/// Where Quarry is ahead and where it is behind. The README's chart shows the links.
-pub(super) fn readme(results: &Results) -> Vec<Block> {
+/// Where Quarry is ahead and where it is behind, for the README and the top of the performance page.
+pub(super) fn summary(results: &Results) -> Vec<Block> {
     let prompt = |step, shape| Store::ALL.map(|store| results.prompt_us(store, step, shape));
     let small_put = Call { is_put: true, batch: 1, kib: 4 };
     let figures = [
@@ -321,8 +321,8 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_states_times_in_milliseconds() {
-        let (_, text) = &readme(&Results::of(&[("calls/python/put/4KiB/batch1", 1_500.0, None)]))[0];
+    fn the_summary_states_times_in_milliseconds() {
+        let (_, text) = &summary(&Results::of(&[("calls/python/put/4KiB/batch1", 1_500.0, None)]))[0];
         assert!(text.contains("put of 4 KiB takes **1.50 ms**. Mooncake takes – ms"), "{text}");
     }
 }
