@@ -1,4 +1,4 @@
-"""The statistics of clients as metrics of `prometheus_client`. See docs/use/python-metrics.md."""
+"""The statistics of clients as metrics of `prometheus_client`. See docs/use/python.md."""
 
 import atexit
 import os

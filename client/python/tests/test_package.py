@@ -47,7 +47,6 @@ def test_the_package_has_the_version_of_its_command() -> None:
         "docs/start/tutorial.md",
         "docs/use/objects.md",
         "docs/use/python.md",
-        "docs/use/python-metrics.md",
         "docs/use/tuning.md",
         "docs/use/values.md",
     ],
