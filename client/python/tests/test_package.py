@@ -37,6 +37,14 @@ def test_the_readme_connects_vllm_as_the_guide_does() -> None:
     assert command("README.md") == command("docs/use/engines/vllm.md")
 
 
+def test_the_command_is_found_in_a_target_folder_of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    command = tmp_path / "bin" / "quarry"
+    command.parent.mkdir()
+    command.touch(mode=0o755)
+    monkeypatch.setattr("quarry_store._cluster.local.__file__", str(tmp_path / "quarry_store/_cluster/local.py"))
+    assert find_command() == str(command)
+
+
 def test_the_package_has_the_version_of_its_command() -> None:
     assert subprocess.check_output([find_command(), "--version"], text=True).split()[1] == quarry_store.__version__
 

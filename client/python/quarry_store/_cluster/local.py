@@ -108,6 +108,10 @@ def up(
 
 def find_command() -> str:
     """Returns the `quarry` command of this package, which is on the PATH only in an activated environment."""
+    # `pip install --target` puts the command beside the package, but records a path outside the target.
+    beside = Path(__file__).parents[2] / "bin" / "quarry"
+    if os.access(beside, os.X_OK):
+        return str(beside)
     with suppress(metadata.PackageNotFoundError):
         for file in metadata.files("quarry-store") or ():
             if file.name == "quarry" and os.access(str(file.locate()), os.X_OK):

@@ -102,6 +102,8 @@ fn compile(
     pip.args(["wheel", "--verbose", "--no-deps", "--no-build-isolation", "--config-settings"]);
     pip.arg(format!("profile={profile}")).arg("--wheel-dir").arg(work).arg(repository.join("client/python"));
     let path = [python.as_os_str(), &std::env::var_os("PATH").unwrap_or_default()].join(":".as_ref());
+    // With this, the commands and the module warn if they do not find the bundled library.
+    pip.env("QUARRY_BUNDLES_LIBFABRIC", "1");
     execute("pip wheel", toolchain.for_cargo(pip.env("PATH", path)))?;
     let wheel = work.join(wheel_name("linux"));
     execute("wheel unpack", Command::new(python.join("wheel")).args(["unpack", "--dest"]).arg(work).arg(wheel))?;
