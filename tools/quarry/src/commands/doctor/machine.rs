@@ -1,7 +1,7 @@
 //! Checks resource limits, huge pages, kernel features, TCP settings and ports.
 
 use super::finding::Finding;
-use quarry_fabric::{CongestionControl, Memory, lock_limit};
+use quarry_fabric::{CongestionControl, Memory, bundled_library, lock_limit};
 use quarry_tools_common::machine::size;
 use rustix::process::{Resource, getrlimit};
 use std::{
@@ -18,8 +18,10 @@ const FILES_MIN: u64 = 256;
 const MEMLOCK_WANTED: u64 = 1 << 30;
 /// A client's endpoints for one data node: four stripes in two directions, with 8 descriptors each.
 const FILES_PER_NODE: u64 = 64;
-/// On a card there is one endpoint per direction. The host's libfabric pins this much for both, the bundled one less.
-const MEMLOCK_PER_NODE: u64 = 66 << 20;
+/// On a card there is one endpoint per direction. The host's libfabric needs this much for both.
+const MEMLOCK_PER_NODE: u64 = 68 << 20;
+/// The bundled libfabric has smaller pools of buffers.
+const MEMLOCK_PER_NODE_BUNDLED: u64 = 9 << 20;
 
 const FILES_REMEDY: &str = "ulimit -n 65536 (nofile in /etc/security/limits.conf, LimitNOFILE=65536 in systemd units)";
 const MEMLOCK_REMEDY: &str =
@@ -79,12 +81,14 @@ fn files(limit: Option<u64>) -> Finding {
 
 /// Whether a client on this host can reach `nodes` data nodes at once. It raises its soft limit of open files itself.
 pub(super) fn check_client_limits(nodes: usize, is_card: bool) -> Finding {
-    client_limits(nodes as u64, getrlimit(Resource::Nofile).maximum, lock_limit().filter(|_| is_card))
+    let locked = if is_card { lock_limit() } else { None };
+    let per_node = if bundled_library().is_some() { MEMLOCK_PER_NODE_BUNDLED } else { MEMLOCK_PER_NODE };
+    client_limits(nodes as u64, getrlimit(Resource::Nofile).maximum, locked, per_node)
 }
 
-fn client_limits(nodes: u64, files: Option<u64>, locked: Option<u64>) -> Finding {
+fn client_limits(nodes: u64, files: Option<u64>, locked: Option<u64>, locked_per_node: u64) -> Finding {
     const CHECK: &str = "cluster size";
-    let (files_needed, locked_needed) = (FILES_MIN + nodes * FILES_PER_NODE, MEMLOCK_WANTED + nodes * MEMLOCK_PER_NODE);
+    let (files_needed, locked_needed) = (FILES_MIN + nodes * FILES_PER_NODE, MEMLOCK_WANTED + nodes * locked_per_node);
     if let Some(files) = files.filter(|files| *files < files_needed) {
         let found = format!("a client of {nodes} data nodes may need {files_needed} open files, and gets {files}");
         return Finding::warn(CHECK, found, FILES_REMEDY);
@@ -158,10 +162,13 @@ mod tests {
 
     #[test]
     fn a_large_cluster_needs_higher_limits() {
-        assert_eq!(client_limits(3, Some(4096), Some(2 << 30)).state, State::Ok);
-        assert_eq!(client_limits(128, None, None).state, State::Ok);
-        assert!(client_limits(128, Some(4096), None).found.contains("8448 open files"));
-        assert!(client_limits(128, None, Some(2 << 30)).remedy.unwrap().contains("ulimit -l"));
+        assert_eq!(client_limits(3, Some(4096), Some(2 << 30), MEMLOCK_PER_NODE).state, State::Ok);
+        assert_eq!(client_limits(128, None, None, MEMLOCK_PER_NODE).state, State::Ok);
+        assert!(client_limits(128, Some(4096), None, MEMLOCK_PER_NODE).found.contains("8448 open files"));
+        assert!(client_limits(128, None, Some(2 << 30), MEMLOCK_PER_NODE).remedy.unwrap().contains("ulimit -l"));
+        let states =
+            [MEMLOCK_PER_NODE, MEMLOCK_PER_NODE_BUNDLED].map(|it| client_limits(64, None, Some(2 << 30), it).state);
+        assert_eq!(states, [State::Warn, State::Ok]);
     }
 
     #[test]
