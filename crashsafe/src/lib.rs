@@ -6,6 +6,7 @@
 //! | use case | function |
 //! | --- | --- |
 //! | a path that a user chose | [`replace`], [`create`] |
+//! | a file of another user | [`replace_keeping_owner`] |
 //! | a file with a single writer | [`replace_via`] |
 //! | a large file that the caller writes and syncs | [`rename`] |
 //! | directories | [`create_dir_all`], [`sync_dir`] |
@@ -14,7 +15,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -58,6 +59,21 @@ pub fn replace(path: &Path, mode: u32, bytes: impl AsRef<[u8]>) -> io::Result<()
         }
         Err(_) => write(path, mode, bytes.as_ref(), |temp| fs::rename(temp, path)),
     }
+}
+
+/// Replaces a regular file atomically. The new one has the same owner and group, and `mode` whatever the umask is.
+///
+/// # Errors
+/// Any I/O error, also if this user may not give a file away. The temporary file is removed.
+pub fn replace_keeping_owner(path: &Path, mode: u32, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    let path = fs::canonicalize(path)?;
+    let old = fs::metadata(&path)?;
+    let fill = |file: &mut File| {
+        fchown(&*file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        file.write_all(bytes.as_ref())
+    };
+    write_with(&path, SECRET, fill, |temp| fs::rename(temp, &path))
 }
 
 /// Creates a new file atomically.
@@ -144,6 +160,15 @@ fn step(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StepE
 
 /// Writes and syncs a temporary file beside `path`, has `publish` move it there, and syncs the directory.
 fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    write_with(path, mode, |file| file.write_all(bytes), publish)
+}
+
+fn write_with(
+    path: &Path,
+    mode: u32,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+    publish: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     static WRITES: AtomicU64 = AtomicU64::new(0);
     let number = WRITES.fetch_add(1, Ordering::Relaxed);
     let temp = path.with_added_extension(format!("new-{}-{number}", std::process::id()));
@@ -154,7 +179,7 @@ fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io
     }
     let steps = || {
         let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp)?;
-        file.write_all(bytes)?;
+        fill(&mut file)?;
         file.sync_all()?;
         publish(&temp)?;
         sync_dir(parent_dir(path))
@@ -182,7 +207,6 @@ mod tests {
             }
         });
     }
-    use std::os::unix::fs::PermissionsExt as _;
 
     fn names(dir: &Path) -> Vec<String> {
         fs::read_dir(dir).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap()).collect()

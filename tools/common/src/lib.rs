@@ -11,6 +11,7 @@ pub mod machine;
 pub mod member;
 pub mod named;
 pub mod output;
+pub mod owner;
 pub mod size;
 pub mod span;
 pub mod stderr;

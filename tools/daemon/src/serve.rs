@@ -19,6 +19,7 @@ use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_tools_common::{
     exit::{Code, Failure},
     machine::Memory,
+    owner,
 };
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{
@@ -80,20 +81,26 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
-    let meta =
-        MetaNode::start_with(config, repair.into(), objects.into(), reads.into()).await.map_err(Failure::error)?;
+    let meta = MetaNode::start_with(config, repair.into(), objects.into(), reads.into())
+        .await
+        .map_err(|error| folder_failure(error, &data_dir))?;
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");
     tokio::select! {
         () = shutdown.wait() => {}
         // A failed node neither leads nor acknowledges anything, so it needs no graceful shutdown.
-        fault = meta.fault() => return Err(Failure::error(fault_message(&fault, &data_dir))),
+        fault = meta.fault() => return Err(folder_failure(fault_message(&fault, &data_dir), &data_dir)),
     }
     service_manager.stopping();
     info!("the meta node drains");
     meta.shutdown().await;
     Ok(())
+}
+
+/// A failure of the node, with the remedy if its folder has files of another user.
+fn folder_failure(message: impl ToString, data_dir: &Path) -> Failure {
+    owner::explain_folder(Failure::error(message), data_dir)
 }
 
 /// The exit message of a failed meta node, with a remedy for the cause.
@@ -190,9 +197,14 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
+    let data_dir = config.data_dir.clone();
+    // A data node may start without a part of its files, such as its disk tier.
+    if let Some(remedy) = owner::folder_remedy(&data_dir) {
+        warn!(remedy, "the node cannot use all of its folder");
+    }
     let data_node = DataNode::start_with(config, journal.into(), origin.into(), encryption.source())
         .await
-        .map_err(Failure::error)?;
+        .map_err(|error| folder_failure(error, &data_dir))?;
     admin.running(Probe::Data(data_node.probe()));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %data_node.address(), admin = %admin.address(), "the data node serves");
@@ -239,7 +251,9 @@ fn check_master_key(section: &EncryptionSection, data_dir: &Path) -> Result<(), 
             data_dir.display()
         ))),
         (Some(source), false) => source.read().map(drop).map_err(|why| Failure::error(KeyError::Source(why))),
-        (Some(source), true) => KeyStore::inspect(Box::new(file), source).map(drop).map_err(Failure::error),
+        (Some(source), true) => {
+            KeyStore::inspect(Box::new(file), source).map(drop).map_err(|error| folder_failure(error, data_dir))
+        }
     }
 }
 
@@ -260,7 +274,8 @@ fn overrides(args: &DaemonArgs) -> Result<Overrides, Failure> {
 
 fn load_identity(node: &NodeSection, role: Role) -> Result<(Cluster, Identity), Failure> {
     let cluster = Cluster::from_file(&node.cluster)?;
-    let identity = Identity::read(&node.key, role, cluster.uuid, cluster.root).map_err(Failure::of)?;
+    let identity = Identity::read(&node.key, role, cluster.uuid, cluster.root)
+        .map_err(|error| owner::explain_key_file(Failure::of(error), &node.key))?;
     Ok((cluster, identity))
 }
 
@@ -280,7 +295,7 @@ fn trust(tls: &TlsSection, node: NodeId, role: Role, cluster: &Cluster) -> Resul
         CredentialsError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
             Failure::of(error).hint(make)
         }
-        _ => Failure::of(error),
+        _ => owner::explain_key_file(Failure::of(error), file),
     })
 }
 

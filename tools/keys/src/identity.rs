@@ -12,7 +12,8 @@ use quarry_wire::{
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    io,
+    fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -244,13 +245,25 @@ fn write_secret(path: &Path, text: &str) -> Result<(), IdentityError> {
         .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
-/// Atomically creates or replaces a file that only its owner can read.
+/// Atomically creates or replaces a private file. If root replaces it, the file keeps its owner, so that a node
+/// can still read it.
 ///
 /// # Errors
 /// [`IdentityError::Io`].
 pub fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
-    crashsafe::replace(path, crashsafe::SECRET, text)
-        .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
+    let written = match fs::metadata(path) {
+        Ok(old) if old.is_file() && rustix::process::getuid().is_root() && !is_in_shared_folder(path) => {
+            let is_read_by_group = old.uid() == 0 && old.mode() & 0o077 == 0o040;
+            crashsafe::replace_keeping_owner(path, if is_read_by_group { 0o640 } else { crashsafe::SECRET }, text)
+        }
+        _ => crashsafe::replace(path, crashsafe::SECRET, text),
+    };
+    written.map_err(|source| IdentityError::Io { path: path.to_owned(), source })
+}
+
+/// In a folder such as `/tmp`, any user could have created the file in order to receive the key.
+fn is_in_shared_folder(path: &Path) -> bool {
+    fs::metadata(crashsafe::parent_dir(path)).is_ok_and(|folder| folder.mode() & 0o002 != 0)
 }
 
 fn read_secret<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<T, IdentityError> {
@@ -290,7 +303,7 @@ fn field(path: &Path, field: &'static str, expected: impl ToString, found: impl 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{fs, os::unix::fs::PermissionsExt as _};
+    use std::os::unix::fs::PermissionsExt as _;
 
     fn root() -> (tempfile::TempDir, Root) {
         (tempfile::tempdir().unwrap(), Root::generate().unwrap())

@@ -1,13 +1,13 @@
 //! `raft-admin log`: prints the log entries of a stopped meta node.
 
-use crate::snapshot::{as_source, read_master_keys};
+use crate::snapshot::{as_source, read_master_keys, recovery_failure};
 use clap::Subcommand;
 use quarry_keys::master_key::MasterKeyArgs;
 use quarry_meta::recovery::{self, LogLine, RecoveryError};
 use quarry_raft::LogIndex;
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
-    stderr, stdout,
+    owner, stderr, stdout,
 };
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode};
@@ -37,8 +37,11 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
     let LogCommand::Dump { dir, group, from, to, master_key } = command;
     let masters = read_master_keys(&master_key)?.map(as_source);
     let masters = masters.as_ref();
-    let stored = recovery::groups(&dir, masters).map_err(crate::snapshot::recovery_failure)?;
-    crate::recover::warn_of_damage(&recovery::damage(&dir, masters).map_err(crate::snapshot::recovery_failure)?);
+    // Opening the database writes files.
+    owner::write_as_owner_of(&dir)?;
+    let failed = |error| recovery_failure(error, &dir);
+    let stored = recovery::groups(&dir, masters).map_err(failed)?;
+    crate::recover::warn_of_damage(&recovery::damage(&dir, masters).map_err(failed)?);
     let groups = match group {
         None => stored,
         Some(group) if stored.contains(&group) => vec![group],
@@ -62,7 +65,7 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
             }
             Ok(())
         });
-        if let Some(cut) = purged.map_err(crate::snapshot::recovery_failure)? {
+        if let Some(cut) = purged.map_err(failed)? {
             stderr::line(format_args!("group {group}: the entries up to {cut} are only in the snapshot"));
         }
     }

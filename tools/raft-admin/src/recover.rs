@@ -7,7 +7,7 @@ use quarry_keys::master_key::MasterKeyArgs;
 use quarry_meta::recovery::{FoundGroup, LogPosition, Survivor};
 use quarry_tools_common::{
     exit::{Failure, Format},
-    stderr,
+    owner, stderr,
     stdout::line,
 };
 use quarry_wire::ids::{Generation, NodeId};
@@ -40,9 +40,12 @@ pub(crate) struct Recover {
 
 pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
     let masters = read_master_keys(&args.master_key)?.map(as_source);
-    let survivor = Survivor::open(&args.dir, NodeId(args.keep_node), masters.as_ref()).map_err(recovery_failure)?;
+    // Opening the database writes files, even for --look.
+    owner::write_as_owner_of(&args.dir)?;
+    let failed = |error| recovery_failure(error, &args.dir);
+    let survivor = Survivor::open(&args.dir, NodeId(args.keep_node), masters.as_ref()).map_err(failed)?;
     warn_of_damage(survivor.damage());
-    let groups = survivor.groups().map_err(recovery_failure)?;
+    let groups = survivor.groups().map_err(failed)?;
     let cluster = survivor.cluster().to_string();
     let found = survivor.generation();
     if args.look || format == Format::Text {
@@ -72,7 +75,7 @@ pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
         return Ok(ExitCode::SUCCESS);
     }
     require_confirmation(args, &cluster)?;
-    let report = survivor.recover(args.generation.map(Generation)).map_err(recovery_failure)?;
+    let report = survivor.recover(args.generation.map(Generation)).map_err(failed)?;
     print_report(&report, args.keep_node, &args.dir, format)
 }
 

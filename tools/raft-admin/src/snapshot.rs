@@ -14,7 +14,7 @@ use quarry_meta::{
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::plural,
-    stderr,
+    owner, stderr,
     stdout::line,
 };
 use quarry_wire::ids::{Generation, NodeId};
@@ -177,7 +177,9 @@ fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
         revocations,
     };
     let restore = if args.shards.is_some() { recovery::restore_resharded } else { recovery::restore };
-    let report = restore(&backup, &plan, &args.dir, NodeId(args.node), masters.as_ref()).map_err(recovery_failure)?;
+    owner::write_as_owner_of(&args.dir)?;
+    let report = restore(&backup, &plan, &args.dir, NodeId(args.node), masters.as_ref())
+        .map_err(|error| recovery_failure(error, &args.dir))?;
     print_report(&report, args.node, &args.dir, format)
 }
 
@@ -228,8 +230,8 @@ pub(crate) fn print_report(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Maps a recovery error to an exit code and a hint.
-pub(crate) fn recovery_failure(error: RecoveryError) -> Failure {
+/// Maps an error in the folder `dir` to an exit code and a hint.
+pub(crate) fn recovery_failure(error: RecoveryError, dir: &Path) -> Failure {
     let hint = match &error {
         RecoveryError::OtherCluster { .. } => {
             Some("use the cluster's bootstrap plan and change only its meta nodes; --shards sets the number of shards")
@@ -246,6 +248,6 @@ pub(crate) fn recovery_failure(error: RecoveryError) -> Failure {
     };
     match hint {
         Some(hint) => failure.hint(hint),
-        None => failure,
+        None => owner::explain_folder(failure, dir),
     }
 }

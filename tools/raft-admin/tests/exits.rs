@@ -16,7 +16,10 @@ use quarry_wire::{
 };
 use std::{
     fs,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::{
+        fs::{PermissionsExt as _, chown},
+        process::CommandExt as _,
+    },
     path::Path,
     process::{Command, Output, Stdio},
 };
@@ -148,5 +151,49 @@ fn offline_commands_need_the_master_key_of_an_encrypted_backup_or_folder() {
             check(&format!("{line} --master-key-file later"), 0, text);
         }
         assert!(!reveals("node"));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn offline_commands_of_root_leave_only_files_of_the_folders_owner() {
+    // The owner cannot enter this folder, as with a container's volume.
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
+    let cluster = backup_and_plan(dir.path(), None);
+    let volume = dir.path().join("volume");
+    fs::create_dir(&volume).unwrap();
+    chown(&volume, Some(4001), Some(4002)).unwrap();
+    for line in [
+        "snapshot restore backup --plan plan --node 1",
+        "log dump",
+        "recover --offline --keep-node 1 --look",
+        &format!("recover --offline --keep-node 1 --confirm {cluster}"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-admin"));
+        let output = command.current_dir(&dir).args(line.split(' ')).arg("--dir=volume/node").output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        let others = Command::new("find").arg(&volume).args("! -uid 4001 -o ! -gid 4002".split(' ')).output().unwrap();
+        assert!(others.status.success() && others.stdout.is_empty(), "{line}: {others:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_restore_that_cannot_write_its_folder_names_the_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    backup_and_plan(dir.path(), None);
+    // The other user may have no access to the build folder.
+    assert!(Command::new("cp").arg(env!("CARGO_BIN_EXE_raft-admin")).arg(dir.path()).status().unwrap().success());
+    fs::create_dir(dir.path().join("of-root")).unwrap();
+    for name in [".", "backup", "plan", "raft-admin", "of-root"] {
+        fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    for (folder, remedy) in [("absent", "install -d -m 700 -o 4001 absent"), ("of-root", "chown -R 4001 /")] {
+        let mut command = Command::new(dir.path().join("raft-admin"));
+        command.args("snapshot restore backup --plan plan --node 1 --dir".split(' ')).arg(folder);
+        let output = command.current_dir(&dir).uid(4001).gid(4002).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(remedy), "{output:?}");
     }
 }

@@ -16,6 +16,7 @@ use quarry_keys::{
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::plural,
+    owner,
     stdout::line,
 };
 use quarry_trust::{
@@ -45,6 +46,10 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
             let identity = Identity::node(root.cluster, role, NodeId(id)).map_err(Failure::usage)?;
             // Issue first, so that an invalid address does not cost the signing key.
             let pem = credentials::issue(&root, &identity, &addresses, validity(&lasting)).map_err(Failure::of)?;
+            // The owner of a folder further up need not be the node's user, and must not get its keys.
+            if out.is_dir() {
+                owner::write_as_owner_of(&out)?;
+            }
             ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
             install(&pem, &[&out.join(NODE_KEY), &out.join(NODE_CREDENTIALS)], &lasting, format)
         }

@@ -20,6 +20,7 @@ mod local;
 mod markers;
 mod multipart;
 mod objects;
+mod owners;
 mod overwrites;
 mod page;
 mod service;

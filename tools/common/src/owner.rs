@@ -1,0 +1,120 @@
+//! Keeps a node's files usable for the node's user, and names the remedy if they are not.
+
+use crate::exit::{Code, Failure};
+use rustix::{
+    fs::{Access, Mode, access},
+    io::Errno,
+    process::{Gid, Uid, geteuid},
+    thread::{capabilities, set_capabilities, set_thread_res_gid, set_thread_res_uid},
+};
+use std::{
+    fs::{self, Metadata},
+    os::unix::fs::MetadataExt as _,
+    path::{self, Path, PathBuf},
+};
+
+/// Under root, makes all further files belong to the owner of `folder`, or of the folder in which it will be created.
+///
+/// Unlike a `chown` at the end, this also holds for an interrupted command. It affects only this thread and those that
+/// it starts afterwards, so call it before opening the folder, and after running any other program.
+///
+/// # Errors
+/// If root may not change its user, as in a container without capabilities.
+pub fn write_as_owner_of(folder: &Path) -> Result<(), Failure> {
+    let Some((path, found)) = nearest_existing(folder) else { return Ok(()) };
+    let is_shared = Mode::from_raw_mode(found.mode()).contains(Mode::SVTX);
+    if !geteuid().is_root() || found.uid() == 0 || is_shared {
+        return Ok(());
+    }
+    switch_user(Uid::from_raw(found.uid()), Gid::from_raw(found.gid())).map_err(|error| {
+        let owner = user_name(found.uid());
+        Failure::error(format!("cannot write as the user {owner}, who owns {}: {error}", path.display()))
+            .hint(run_as(&owner))
+    })
+}
+
+/// Keeps root's capabilities, because the owner may have no access to the folders above, as with a container's volume.
+fn switch_user(user: Uid, group: Gid) -> Result<(), Errno> {
+    let held = capabilities(None)?;
+    set_thread_res_gid(None::<Gid>, group, None::<Gid>)?;
+    set_thread_res_uid(None::<Uid>, user, None::<Uid>)?;
+    set_capabilities(None, held)
+}
+
+/// Adds the [`folder_remedy`] to a failure that has no more specific code.
+#[must_use]
+pub fn explain_folder(failure: Failure, folder: &Path) -> Failure {
+    match folder_remedy(folder) {
+        Some(remedy) if failure.code == Code::Error => failure.hint(remedy),
+        _ => failure,
+    }
+}
+
+/// Adds the remedy if this user cannot read `file` because it has another owner.
+#[must_use]
+pub fn explain_key_file(failure: Failure, file: &Path) -> Failure {
+    match fs::metadata(file) {
+        Ok(found) if is_foreign(file, &found, Access::READ_OK) => failure.hint(owner_remedy(file, found.uid(), file)),
+        _ => failure,
+    }
+}
+
+/// The remedy if this user cannot create a node's `folder`, or cannot use a part of it that has another owner.
+#[must_use]
+pub fn folder_remedy(folder: &Path) -> Option<String> {
+    let (path, found) = nearest_existing(folder)?;
+    if folder.exists() {
+        let (file, owner) = find_foreign(&path, &found)?;
+        return Some(owner_remedy(&file, owner, &path));
+    }
+    let user = user_name(geteuid().as_raw());
+    if is_foreign(&path, &found, Access::EXEC_OK) {
+        let owner = user_name(found.uid());
+        return Some(format!("the user {user} cannot enter {}, which belongs to {owner}", path.display()));
+    }
+    if is_foreign(&path, &found, Access::WRITE_OK) {
+        return Some(format!("create the folder as root: install -d -m 700 -o {user} {}", folder.display()));
+    }
+    None
+}
+
+/// The remedy for a `file` of `owner`, which is `top` or lies below it.
+fn owner_remedy(file: &Path, owner: u32, top: &Path) -> String {
+    let (user, name) = (user_name(geteuid().as_raw()), user_name(owner));
+    let (file, top) = (file.display(), top.display());
+    let chown = format!("{file} belongs to {name}; if the node's user is {user}, run as root: chown -R {user} {top}");
+    if owner == 0 { chown } else { format!("{chown}; otherwise {}", run_as(&name)) }
+}
+
+fn run_as(user: &str) -> String {
+    format!("run the command as the owner: runuser -u {user} -- COMMAND")
+}
+
+/// The first file at or below `path` that this user cannot use, and its owner. Follows no link below `path`.
+fn find_foreign(path: &Path, found: &Metadata) -> Option<(PathBuf, u32)> {
+    if is_foreign(path, found, Access::READ_OK | Access::WRITE_OK) {
+        return Some((path.to_owned(), found.uid()));
+    }
+    if !found.is_dir() {
+        return None;
+    }
+    let mut entries = fs::read_dir(path).ok()?.flatten().filter(|entry| entry.file_name() != "lost+found");
+    entries.find_map(|entry| find_foreign(&entry.path(), &entry.metadata().ok()?))
+}
+
+fn is_foreign(path: &Path, found: &Metadata, needed: Access) -> bool {
+    found.uid() != geteuid().as_raw() && access(path, needed) == Err(Errno::ACCESS)
+}
+
+fn nearest_existing(folder: &Path) -> Option<(PathBuf, Metadata)> {
+    let folder = path::absolute(folder).ok()?;
+    folder.ancestors().find_map(|path| Some((path.to_owned(), fs::metadata(path).ok()?)))
+}
+
+/// The name of a local user, or else the number.
+fn user_name(user: u32) -> String {
+    let number = user.to_string();
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let entry = users.lines().find(|line| line.split(':').nth(2) == Some(number.as_str()));
+    entry.and_then(|line| line.split(':').next()).map_or(number, str::to_owned)
+}
