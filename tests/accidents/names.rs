@@ -101,3 +101,21 @@ async fn a_dead_name_server_only_delays_and_a_known_address_outlasts_all() {
     let error = connect(Duration::from_secs(1)).await.unwrap_err().to_string();
     assert!(error.contains("DNS does not resolve meta-1.example"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_advertised_name_that_does_not_resolve_degrades_the_cluster() {
+    if !is_inside().await {
+        return;
+    }
+    let mut cluster = TestCluster::start().await;
+    let node = Member::Data(101);
+    cluster.configure(node, "node.advertise", "data.invalid:7500").unwrap();
+    cluster.restart(node).unwrap();
+    let health = quarry_tests::soon("health names the setting", async || {
+        let output = cluster.raft_admin(&["health"]).await;
+        output.stdout.contains("node.advertise").then_some(output)
+    })
+    .await;
+    let problem = "data node 101 cannot be called: DNS does not resolve data.invalid";
+    assert!(health.code == Some(1) && health.stdout.contains(problem), "{health:?}");
+}

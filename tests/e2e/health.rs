@@ -199,3 +199,13 @@ async fn health_names_the_meta_node_whose_replica_differs() {
     wait_health(&cluster, 1, &["the replicas of group 0 differ", "meta nodes {3}"]).await;
     assert_eq!(cluster.raft_admin(&["hash"]).await.code, Some(1));
 }
+
+#[tokio::test]
+async fn a_drained_data_node_is_listed_and_the_cluster_stays_healthy() {
+    let cluster = TestCluster::start().await;
+    cluster.raft_admin(&["node", "drain", "101"]).await.expect_success();
+    let health = wait_health(&cluster, 0, &["raft-admin node drain --undo 101"]).await;
+    assert_eq!(health["problems"], json!([]));
+    cluster.raft_admin(&["node", "drain", "--undo", "101"]).await.expect_success();
+    wait_health(&cluster, 0, &[r#""warnings":[]"#]).await;
+}

@@ -10,7 +10,7 @@ use crate::{
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_tools_common::output::plural;
-use quarry_trust::Trust;
+use quarry_trust::{Names, Trust};
 use quarry_wire::{ids::NodeId, region::RegionRecord, signed::Signed};
 use serde::Serialize;
 use std::{
@@ -36,7 +36,7 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
+    /// Drained data nodes, journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
     /// loopback address, rails that share an interface, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
@@ -59,6 +59,7 @@ impl Checkup {
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
         checkup.warn("journal", durable::warnings(data_nodes));
+        checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             let entered = metas.iter().map(|(_, reply)| reply.state_version).max().unwrap_or(0);
             checkup.warn("upgrade", [unfinished_upgrade(entered)]);
@@ -89,13 +90,13 @@ impl Checkup {
         for (address, reply) in metas {
             checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());
         }
-        checkup.data_nodes(now_ms, &data_nodes, leader.and_then(|reply| reply.neediest.as_ref()));
+        checkup.data_nodes(now_ms, trust.names(), &data_nodes, leader.and_then(|reply| reply.neediest.as_ref()));
         checkup.credentials(now_ms, "this client", trust.status().as_ref());
         checkup.replicas(&verdicts);
         checkup
     }
 
-    /// The warnings, each after its topic: `disk tier`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `disk tier`, `drain`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`, `origin` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }
@@ -136,7 +137,7 @@ impl Checkup {
         }
     }
 
-    fn data_nodes(&mut self, now_ms: u64, replies: &[DataReply], neediest: Option<&v1::Namespace>) {
+    fn data_nodes(&mut self, now_ms: u64, names: &Names, replies: &[DataReply], neediest: Option<&v1::Namespace>) {
         let mut in_use = 0;
         let mut untrusted = 0;
         for (node, reply) in replies {
@@ -169,6 +170,14 @@ impl Checkup {
                 Err(error) if matches!(error.refusal(), Some(Refusal::Untrusted(_))) => {
                     untrusted += serves;
                     self.health.add(State::Degraded, format!("{name} cannot be called: {error}"));
+                }
+                // Clients may use other name servers, so this does not make the cluster unavailable.
+                Err(_)
+                    if node.alive
+                        && let Some(error) = names.failure(&node.address) =>
+                {
+                    let problem = format!("{name} cannot be called: {error}; correct its node.advertise, or the DNS");
+                    self.health.add(State::Degraded, problem);
                 }
                 // The node still sends heartbeats, so this machine may just have no route to it.
                 Err(error) if node.alive => self.unchecked.push(format!("the credentials of {name}: {error}")),
@@ -228,6 +237,17 @@ async fn call_data_nodes(trust: &Trust, nodes: &[v1::DataNodeStatus], deadline: 
     replies
 }
 
+/// A drain outlasts restarts, so it is easily forgotten after maintenance.
+fn drain_warning(status: &v1::DataNodeStatus) -> Option<String> {
+    if status.standing() != v1::Standing::Draining {
+        return None;
+    }
+    let v1::DataNodeStatus { node, address, .. } = status;
+    Some(format!(
+        "data node {node} at {address} is draining and takes no new values: to return it to service, run raft-admin node drain --undo {node}"
+    ))
+}
+
 /// The warning for a cluster that has `entered` a state version below the newest. Older builds report 0.
 fn unfinished_upgrade(entered: u32) -> String {
     let lack = if entered < 9 {
@@ -267,7 +287,7 @@ mod tests {
         let mut checkup = healthy();
         let node = v1::DataNodeStatus { node: 101, alive: true, ..Default::default() };
         let error = CallError::Unreachable { address: "d:1".into(), why: "no route".into() };
-        checkup.data_nodes(0, &[(node, Err(error))], Some(&v1::Namespace::default()));
+        checkup.data_nodes(0, &Names::default(), &[(node, Err(error))], Some(&v1::Namespace::default()));
         checkup.replicas(&BTreeMap::from([(0, Some(Verdict::Apart { furthest: 7 })), (1, None)]));
         assert_eq!(checkup.health, healthy().health);
         assert!(checkup.unchecked[0].contains("101") && checkup.unchecked[1].contains("[0, 1]"), "{checkup:?}");
