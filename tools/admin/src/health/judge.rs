@@ -149,13 +149,17 @@ impl Health {
             // Older releases do not report the timeout.
             if directory.node_silence_ms > 0 {
                 let timeout_ms = directory.node_silence_ms.max(directory.outage_timeout_ms);
-                problem += &format!(", declared dead after {} s", timeout_ms.div_ceil(1_000));
+                if node.silent_ms > timeout_ms {
+                    problem += ", not yet declared dead";
+                } else {
+                    problem += &format!(", declared dead after {} s", timeout_ms.div_ceil(1_000));
+                }
             }
             health.add(State::Degraded, problem);
             if node.standing() == v1::Standing::Serving {
                 late += 1;
-                // An outage delays the death, but the node is no more usable for that.
-                overdue += usize::from(directory.outage_timeout_ms > 0 && node.silent_ms > directory.node_silence_ms);
+                // An outage or an election delays the death, but the node is no more usable for that.
+                overdue += usize::from(directory.node_silence_ms > 0 && node.silent_ms > directory.node_silence_ms);
             }
         }
         if late > 0
@@ -167,7 +171,7 @@ impl Health {
             if answer < needed as usize {
                 let name = &namespace.name;
                 let problem = format!(
-                    "values for namespace {name} need {}, {answer} responding: puts may fail",
+                    "values for namespace {name} need {}, {answer} responding: puts fail until enough respond",
                     plural(needed, "data node")
                 );
                 let may_return = answer + late - overdue >= needed as usize;

@@ -112,7 +112,7 @@ fn a_data_node_is_late_only_after_several_missed_heartbeats() {
     let late = with([0, 4_200], v1::Standing::Serving);
     let problems = [
         "data node 102 at h:102 does not answer: silent for 4 s, declared dead after 10 s",
-        "values for namespace kv need 2 data nodes, 1 responding: puts may fail",
+        "values for namespace kv need 2 data nodes, 1 responding: puts fail until enough respond",
     ];
     assert_eq!(late, Health { state: State::Degraded, problems: problems.map(str::to_owned).to_vec() });
     let out = with([0, 4_200], v1::Standing::Decommissioned);
@@ -198,4 +198,17 @@ fn a_draining_node_reports_its_remaining_leaderships() {
     let health = Health::judge(&addresses(), &answers);
     assert!(health.problems[0].contains("still leads 2 of 2 groups"), "{health:?}");
     assert!(health.problems[1].contains("leads nothing"), "{health:?}");
+}
+
+#[test]
+fn a_death_that_a_new_leader_has_not_declared_yet_makes_the_cluster_unavailable() {
+    let mut leader = reply(1, "leader", 3, 1);
+    leader.node_silence_ms = 10_000;
+    leader.neediest = Some(v1::Namespace { name: "kv".into(), copies: 1, least: 1, ..Default::default() });
+    leader.data_nodes[0].silent_ms = 15_000;
+    let answers = [Ok(leader), Ok(reply(2, "follower", 3, 1)), Ok(reply(3, "follower", 3, 1))];
+    let health = Health::judge(&addresses(), &answers);
+    assert_eq!(health.state, State::Unavailable);
+    assert!(health.problems[0].ends_with("silent for 15 s, not yet declared dead"), "{health:?}");
+    assert!(health.problems[1].ends_with("puts fail until enough respond"), "{health:?}");
 }
