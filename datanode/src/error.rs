@@ -29,7 +29,7 @@ pub enum DataNodeError {
     #[error(transparent)]
     Fabric(#[from] FabricError),
     /// Binding the listen address failed.
-    #[error("cannot listen on {address}: {source}; choose another address or stop the process that uses it")]
+    #[error("cannot listen on {address}: {source}; set node.listen to an address of this host with a free port")]
     Listen {
         /// The address.
         address: SocketAddr,

@@ -83,6 +83,11 @@ pub enum FabricError {
     /// The port is in use.
     #[error("{ip} port {port} is in use by another endpoint or process; choose another port or none")]
     AddressInUse { ip: IpAddr, port: u16 },
+    /// The address to bind to belongs to no interface of this host.
+    #[error(
+        "this host does not have the address {ip}: use one that ip address lists, on a data node in fabric.bind or fabric.rails"
+    )]
+    AddressNotAvailable { ip: IpAddr },
     /// None of the ports that an endpoint may use is free.
     #[error("{ip} has no free port for an endpoint: {why}")]
     NoFreePort { ip: IpAddr, why: String },
@@ -142,6 +147,7 @@ impl FabricError {
             | Self::CongestionControl { .. }
             | Self::LockLimit { .. }
             | Self::NotACardAddress { .. }
+            | Self::AddressNotAvailable { .. }
             | Self::BindUnspecified { .. }
             | Self::System { .. } => true,
             _ => false,

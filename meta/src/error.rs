@@ -91,7 +91,7 @@ pub enum MetaError {
     #[error(transparent)]
     Keys(#[from] KeyError),
     /// Binding the listen address failed.
-    #[error("cannot listen on {address}: {source}")]
+    #[error("cannot listen on {address}: {source}; set node.listen to an address of this host with a free port")]
     Listen {
         /// The address.
         address: String,

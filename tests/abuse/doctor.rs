@@ -67,3 +67,25 @@ async fn doctor_names_each_node_that_moves_no_data_and_the_likely_cause() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_binds_to_an_address_of_another_host_names_it_and_the_setting() {
+    if !is_inside().await {
+        return;
+    }
+    let mut cluster = TestCluster::start_with(|spec| small(spec, 2, 16 << 20)).await;
+    for (node, key, address) in [
+        (Member::Data(101), "fabric.bind", "192.0.2.9"),
+        (Member::Data(102), "node.listen", "192.0.2.9:7500"),
+        (Member::Meta(1), "node.listen", "192.0.2.9:7400"),
+    ] {
+        cluster.configure(node, key, address).unwrap();
+        cluster.restart(node).unwrap();
+        soon(format!("{node} logs {key} and {address}"), async || {
+            let log = fs::read_to_string(cluster.log_file(node)).unwrap();
+            let is_error = |line: &str| line.contains("cannot listen") || line.contains("does not have the address");
+            log.lines().any(|line| is_error(line) && line.contains(key) && line.contains(address)).then_some(())
+        })
+        .await;
+    }
+}

@@ -477,9 +477,12 @@ impl RawEndpoint {
             // SAFETY: the domain is open, the attributes live across the call.
             unsafe { ffi::fi_cq_open(domain.domain.raw(), &raw mut attributes, out, ptr::null_mut()) }
         })?;
-        let in_use = |error: FabricError| match error {
+        let name_address = |error: FabricError| match error {
             FabricError::Library { errno: libc::EADDRINUSE, .. } => {
                 FabricError::AddressInUse { ip: source.ip, port: source.port.unwrap_or(0) }
+            }
+            FabricError::Library { errno: libc::EADDRNOTAVAIL, .. } => {
+                FabricError::AddressNotAvailable { ip: source.ip }
             }
             other => other,
         };
@@ -487,7 +490,7 @@ impl RawEndpoint {
             // SAFETY: the domain is open and `info` is valid.
             unsafe { ffi::fi_endpoint(domain.domain.raw(), info.raw(), out, ptr::null_mut()) }
         })
-        .map_err(in_use)?;
+        .map_err(name_address)?;
         // From here on an early return must close the endpoint before the rest, as dropping `RawEndpoint` does.
         let resources = Queue { queue, addresses, descriptor: -1, domain };
         let mut raw_endpoint = Self { endpoint, resources };
@@ -506,7 +509,7 @@ impl RawEndpoint {
             if raw_endpoint.resources.domain.is_card && rc != -libc::EINVAL {
                 std::mem::forget(raw_endpoint);
             }
-            return Err(in_use(error));
+            return Err(name_address(error));
         }
         if wait == WaitObject::None {
             return Ok(raw_endpoint);

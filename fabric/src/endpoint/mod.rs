@@ -154,7 +154,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// [`FabricError::AddressInUse`], [`FabricError::BindUnspecified`], [`FabricError::NoProvider`],
-    /// [`FabricError::Library`].
+    /// [`FabricError::AddressNotAvailable`], [`FabricError::Library`].
     pub fn open(config: EndpointConfig) -> Result<Self, FabricError> {
         Self::open_stripe(config, 0)
     }
