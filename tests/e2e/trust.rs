@@ -501,7 +501,7 @@ async fn node_without_credentials_fails_to_start_with_a_hint() {
     let put = quarry(&["put", "-n", &name, "more", "/dev/null"], &environment).await;
     let stderr = String::from_utf8_lossy(&put.stderr).into_owned();
     assert!(
-        !put.status.success() && stderr.contains("only be called by writer,") && stderr.contains("reader/bob"),
+        !put.status.success() && stderr.contains("needs the role writer,") && stderr.contains("reader/bob"),
         "{stderr}"
     );
 }

@@ -5,6 +5,7 @@ use crate::v1::{
     refusal::{Cause, Kind},
 };
 use prost::Message as _;
+use quarry_wire::certificate::Role;
 use std::fmt;
 use tonic::{Code, Status};
 
@@ -235,19 +236,27 @@ impl fmt::Display for Kind {
                 }
                 write!(f, "; try again in {} ms", it.retry_after_ms)
             }
-            Self::Forbidden(it) => {
-                write!(
-                    f,
-                    "{} may only be called by {}, the caller is {}",
-                    it.method,
-                    it.expected.join(" or "),
-                    it.found
-                )
-            }
+            Self::Forbidden(it) => write_forbidden(f, it),
             Self::NodeRefused(it) => f.write_str(&it.why),
             Self::WrongShard(it) => {
                 write!(f, "the request is for shard {}, its key belongs to shard {}", it.found, it.expected)
             }
+        }
+    }
+}
+
+/// Names the request without its gRPC service, and says how to get a role that a client can have.
+fn write_forbidden(f: &mut fmt::Formatter<'_>, forbidden: &v1::Forbidden) -> fmt::Result {
+    let v1::Forbidden { method, found, expected } = forbidden;
+    let request = method.rsplit('/').next().unwrap_or_default();
+    let client_roles = [Role::Reader, Role::Writer, Role::Admin];
+    match client_roles.iter().find(|role| expected.contains(&role.to_string())) {
+        Some(role) => write!(
+            f,
+            "this request ({request}) needs the role {role}, but the caller is {found}: use credentials made with quarry keys client --role {role}"
+        ),
+        None => {
+            write!(f, "this request ({request}) must come from {}, but the caller is {found}", expected.join(" or "))
         }
     }
 }
@@ -287,5 +296,19 @@ mod tests {
         assert_eq!(message, "too many requests: calls is limited to 7, found 8; try again in 50 ms");
         (it.found, it.retry_after_ms) = (0, 0);
         assert_eq!(Kind::TooManyRequests(it).to_string(), "too many requests: calls is limited to 7");
+    }
+
+    #[test]
+    fn a_refused_role_has_a_remedy_and_no_grpc_path() {
+        let message = |roles: &[&str]| {
+            let method = "/quarry.v1.Admin/Status".to_owned();
+            let expected = roles.iter().map(ToString::to_string).collect();
+            Kind::Forbidden(v1::Forbidden { method, found: "bob".into(), expected }).to_string()
+        };
+        assert_eq!(
+            message(&["admin", "meta"]),
+            "this request (Status) needs the role admin, but the caller is bob: use credentials made with quarry keys client --role admin"
+        );
+        assert_eq!(message(&["meta"]), "this request (Status) must come from meta, but the caller is bob");
     }
 }
