@@ -1,7 +1,7 @@
-//! Tables and counts for text output.
+//! Tables, counts and quoting for text output.
 
 use comfy_table::{Table, presets};
-use std::fmt::Display;
+use std::{fmt::Display, path::Path};
 
 /// A table with a header, without lines between rows.
 pub fn table(header: &[&str]) -> Table {
@@ -20,6 +20,16 @@ pub fn plural<T: Display + PartialEq + From<u8>>(count: T, noun: &str) -> String
     }
 }
 
+/// Formats a path for a command that the user pastes into a shell, with quotes if it needs them.
+#[must_use]
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it)) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -28,5 +38,11 @@ mod tests {
     fn only_a_count_of_one_is_singular() {
         assert_eq!([0, 1, 2].map(|count| plural(count, "day")), ["0 days", "1 day", "2 days"]);
         assert_eq!(["copy", "batch"].map(|noun| plural(2, noun)), ["2 copies", "2 batches"]);
+    }
+
+    #[test]
+    fn a_path_is_quoted_if_a_shell_would_change_it() {
+        let words = ["/tmp/q-1/cluster.toml", "a b", "$HOME", "it's", ""].map(|it| shell_word(Path::new(it)));
+        assert_eq!(words, ["/tmp/q-1/cluster.toml", "'a b'", "'$HOME'", r"'it'\''s'", "''"]);
     }
 }

@@ -20,6 +20,7 @@ use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options, PutItem}
 use quarry_tools_common::{
     exit::{Failure, Format},
     fabric_args::FabricArgs,
+    output::shell_word,
     size, stderr,
     stdout::line,
 };
@@ -301,10 +302,10 @@ async fn keep(mut cluster: Box<dyn ClusterHandle>, folder: Folder) -> Result<(),
     cluster.wait_ready(READY_TIMEOUT).await?;
     let dir = folder.dir.display();
     progress(format!("the cluster in {dir} is still running; use it:"));
-    progress(format!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE={NAMESPACE}", cluster.cluster_file().display()));
+    progress(format!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE={NAMESPACE}", shell_word(&cluster.cluster_file())));
     progress(format!("  quarry get {} | sha256sum", content::key(2, 0)));
     progress("and stop it:");
-    progress(format!("  kill $(cat {dir}/*/pid)"));
+    progress(format!("  kill $(cat {}/*/pid)", shell_word(&folder.dir)));
     cluster.leave_running();
     Ok(())
 }

@@ -15,7 +15,7 @@ use quarry_keys::{
 };
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
-    output::plural,
+    output::{plural, shell_word},
     owner,
     stdout::line,
 };
@@ -155,7 +155,8 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
         }
         Format::Text => {
             let text = format!(
-                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {path}{note}"
+                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {}{note}",
+                shell_word(&args.list)
             );
             named.iter().fold(text, |text, (serial, what)| format!("{text}\nserial {} revokes {what}", serial.0))
         }

@@ -5,7 +5,7 @@ use quarry_client::{Client, Cluster, Options};
 use quarry_daemon::descriptors;
 use quarry_gateway::{Gateway, Rights, Role, Settings, SocketSettings};
 use quarry_local::LocalCluster;
-use quarry_tools_common::exit::Failure;
+use quarry_tools_common::{exit::Failure, output::shell_word};
 use serde_json::{Value, json};
 use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 use tokio::{sync::oneshot, task::JoinHandle};
@@ -60,7 +60,7 @@ impl LocalGateway {
             "For S3 clients:\n\n  export AWS_ENDPOINT_URL={endpoint} AWS_DEFAULT_REGION=us-east-1\n  \
              export AWS_ACCESS_KEY_ID={access_key} AWS_SECRET_ACCESS_KEY={secret_key}\n  \
              export QUARRY_GATEWAY_SOCKET={}\n",
-            socket.display()
+            shell_word(socket)
         )
     }
 
