@@ -66,13 +66,15 @@ pub(crate) fn ensure_owner(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Re
 }
 
 /// Raises the storage version of a claimed folder to at least `version`, which closes it to older builds.
-pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId, version: u32) -> io::Result<()> {
+/// Returns whether the version was lower.
+pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId, version: u32) -> io::Result<bool> {
     let file = dir.join("node");
     let found = fs::read(&file)?;
     if (version..=*STORAGE_VERSIONS.end()).any(|version| encode(version, cluster, node) == found) {
-        return Ok(());
+        return Ok(false);
     }
-    write_node_file(dir, &file, &encode(version, cluster, node))
+    write_node_file(dir, &file, &encode(version, cluster, node))?;
+    Ok(true)
 }
 
 /// The cluster and node that own the folder.
@@ -180,8 +182,8 @@ mod tests {
         let version = || fs::read(dir.path().join("node")).unwrap()[8];
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
         assert_eq!(version(), 1);
-        for (requested, expected) in [(2, 2), (3, 3), (2, 3)] {
-            upgrade(dir.path(), CLUSTER, NodeId(1), requested).unwrap();
+        for (requested, expected, is_raised) in [(2, 2, true), (3, 3, true), (3, 3, false), (2, 3, false)] {
+            assert_eq!(upgrade(dir.path(), CLUSTER, NodeId(1), requested).unwrap(), is_raised);
             claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
             assert_eq!(version(), expected);
         }

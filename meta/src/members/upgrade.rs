@@ -307,7 +307,8 @@ impl Upgrader {
         let config = Arc::clone(&self.config);
         let upgrade = move || disk::upgrade(&config.data_dir, config.cluster, config.node, feature.storage_version());
         match tokio::task::spawn_blocking(upgrade).await.map_err(io::Error::from).flatten() {
-            Ok(()) => tracing::info!(version, "state version raised: older builds are refused"),
+            Ok(true) => tracing::info!(version, "state version raised: older builds are refused"),
+            Ok(false) => {}
             // The next start tries again. Until then, an older build stops at the first entry that it cannot read.
             Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
         }
