@@ -209,3 +209,16 @@ async fn a_drained_data_node_is_listed_and_the_cluster_stays_healthy() {
     cluster.raft_admin(&["node", "drain", "--undo", "101"]).await.expect_success();
     wait_health(&cluster, 0, &[r#""warnings":[]"#]).await;
 }
+
+#[tokio::test]
+async fn tables_call_freed_memory_quarantined_and_json_keeps_its_key() {
+    let cluster = TestCluster::start().await;
+    put_as_new_client(&cluster).await;
+    let file = cluster.cluster_file();
+    for mut words in [vec!["status"], vec!["node", "list"]] {
+        words.extend(["--cluster", text(&file)]);
+        let shown = tools::run("raft-admin", &words).await.stdout;
+        assert!(shown.contains("quarantined") && !shown.contains("resting"), "{shown}");
+    }
+    assert!(cluster.raft_admin(&["node", "list"]).await.json()["data_nodes"][0]["resting_bytes"].is_u64());
+}

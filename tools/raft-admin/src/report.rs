@@ -192,7 +192,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         "granted",
         "committed",
         "pinned",
-        "resting",
+        "quarantined",
         "grants",
         "pins",
         "keys",

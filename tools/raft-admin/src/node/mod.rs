@@ -392,7 +392,7 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                 "free",
                 "granted",
                 "committed",
-                "resting",
+                "quarantined",
                 "journal",
                 "disk tier",
             ];
