@@ -1,6 +1,6 @@
 //! Tables, counts and quoting for text output.
 
-use comfy_table::{Table, presets};
+use comfy_table::{ContentArrangement, Table, presets};
 use std::{fmt::Display, path::Path};
 
 /// A table with a header, without lines between rows.
@@ -8,6 +8,20 @@ pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header.to_vec());
     table
+}
+
+/// Renders a table without borders in at most `width` columns. The widest cells wrap.
+pub fn compact_table(width: u16, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(header.to_vec());
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+    for row in rows {
+        table.add_row(row);
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.trim_fmt()
 }
 
 /// Formats a count with a regular noun: "1 day", "2 days", "2 copies", "2 batches".

@@ -3,8 +3,8 @@
 //! The meta nodes' status replies name the data nodes, and each node reports the admin port to scrape. Rates are
 //! computed from consecutive readings. A process that cannot be scraped gets a row with the error.
 
-mod disks;
 mod namespaces;
+mod screen;
 
 use crate::cli::TopArgs;
 use quarry_admin as admin;
@@ -18,7 +18,6 @@ use quarry_tools_common::{
     exit::{Code, Failure, Format},
     machine::size,
     named::cluster,
-    output::table,
     stdout::line,
 };
 use quarry_trust::Trust;
@@ -51,18 +50,16 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
                 line(json!({ "namespaces": namespaces, "processes": rows, "durable": durable, "objects": objects }))?;
             }
             Format::Text => {
-                let above = if namespaces.is_empty() { String::new() } else { namespaces::text(&namespaces) + "\n\n" };
-                line(format_args!("{}{above}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
-                if !now.disks.is_empty() {
-                    line(format_args!("\n{}", disks::text(&rows)))?;
-                }
+                line(format_args!("{}{}", if args.once { "" } else { CLEAR }, screen::tables(&namespaces, &rows)))?;
                 if !now.durable.is_empty() {
-                    line(durable_text(&now.durable))?;
+                    line(screen::paragraph(&durable_text(&now.durable)))?;
                 }
                 match now.objects.as_ref().map(ObjectCounts::text) {
-                    Ok(Some(text)) => line(format_args!("{text}, rate: {}/s", size(upload_rate(&rows))))?,
+                    Ok(Some(text)) => {
+                        line(screen::paragraph(&format!("{text}, rate: {}/s", size(upload_rate(&rows)))))?
+                    }
                     Ok(None) => {}
-                    Err(error) => line(format_args!("objects: {error}"))?,
+                    Err(error) => line(screen::paragraph(&format!("objects: {error}")))?,
                 }
             }
         }
@@ -241,81 +238,6 @@ fn durable_text(shards: &[v1::DurableStatus]) -> String {
     )
 }
 
-fn text(rows: &[Value]) -> String {
-    let mut table = table(&[
-        "process",
-        "leads",
-        "terms",
-        "prop/s",
-        "commit/s",
-        "p99 ms",
-        "rpc/s",
-        "conns",
-        "calls",
-        // All refused calls.
-        "ref/s",
-        // Granted, committed and pinned.
-        "slots g/c/p",
-        "pins",
-        // Free, granted, committed, pinned and quarantined.
-        "MiB f/g/c/p/q",
-        "MiB evicted/s",
-        "lanes",
-        // Registered memory.
-        "MiB mr",
-        "MiB rss",
-        "journal",
-        // The calls refused for lack of space or under load, by resource.
-        "refused/s",
-    ]);
-    for row in rows {
-        let name = format!("{}-{}", row["role"].as_str().unwrap_or_default(), row["node"]);
-        if let Some(why) = row["error"].as_str() {
-            table.add_row(vec![name, why.to_owned()]);
-            continue;
-        }
-        let meta = row["role"] == "meta";
-        let whole = |key: &str| row[key].as_f64().map_or_else(|| "-".to_owned(), |value| format!("{value:.0}"));
-        let mib = |key: &str| format!("{:.0}", row[key].as_f64().unwrap_or_default() / f64::from(1 << 20));
-        let only = |fits: bool, text: String| if fits { text } else { String::new() };
-        let leads: Vec<&str> = row["leads"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        let terms: Vec<String> = row["terms"]
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(|(_, term)| format!("{:.0}", term.as_f64().unwrap_or_default()))
-            .collect();
-        let p99 = row["commit_p99_seconds"].as_f64().map_or_else(|| "-".to_owned(), |p99| format!("{:.2}", p99 * 1e3));
-        let refused = row["refusals_per_second"].as_object().into_iter().flatten();
-        let refused: Vec<String> =
-            refused.map(|(resource, rate)| format!("{:.0} {resource}", rate.as_f64().unwrap_or_default())).collect();
-        let space = ["free_bytes", "granted_bytes", "committed_bytes", "pinned_bytes", "quarantined_bytes"];
-        let slots = ["granted_slots", "committed_slots", "pinned_slots"].map(whole).join("/");
-        table.add_row(vec![
-            name,
-            leads.join(","),
-            terms.join(","),
-            only(meta, whole("proposals_per_second")),
-            whole("commits_per_second"),
-            p99,
-            whole("rpcs_per_second"),
-            whole("connections"),
-            whole("calls_in_flight"),
-            whole("rpc_refusals_per_second"),
-            only(meta, slots),
-            only(meta, whole("pins")),
-            only(meta, space.map(mib).join("/")),
-            only(meta, mib("evicted_bytes_per_second")),
-            only(!meta, whole("lanes")),
-            only(!meta, mib("registered_bytes")),
-            mib("resident_bytes"),
-            row["journal"]["summary"].as_str().unwrap_or_default().to_owned(),
-            refused.join(", "),
-        ]);
-    }
-    table.to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -356,7 +278,7 @@ mod tests {
         assert_eq!(shown["evicted_bytes_per_second"].as_f64(), Some(f64::from(2 << 20)));
         assert_eq!(shown["refusals_per_second"], json!({ "memory of data nodes": 3.0 }));
         assert_eq!(shown["rpc_refusals_per_second"].as_f64(), Some(6.0));
-        let text = text(&[shown]);
+        let text = screen::tables(&[], &[shown]);
         assert!(text.contains("3 memory of data nodes"), "{text}");
     }
 
@@ -374,6 +296,7 @@ mod tests {
         };
         let before = reading(("meta", 1, Ok(scraped(1, 1))));
         let rows = rows(&before, &reading(("meta", 1, Err("it does not answer".to_owned()))));
-        assert!(text(&rows).contains("it does not answer"), "{}", text(&rows));
+        let text = screen::tables(&[], &rows);
+        assert!(text.contains("it does not answer"), "{text}");
     }
 }

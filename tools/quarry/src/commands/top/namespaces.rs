@@ -1,7 +1,6 @@
 //! The namespaces in `quarry top`: who uses the memory, and whether the cache helps.
 
 use quarry_proto::v1;
-use quarry_tools_common::{machine::size, output::table};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -11,18 +10,18 @@ pub(super) type Counts = BTreeMap<u64, Vec<v1::NamespaceUse>>;
 /// One namespace, summed over the meta nodes.
 #[derive(PartialEq, Debug, Serialize)]
 pub(super) struct Row {
-    name: String,
-    used_bytes: u64,
-    lookups_per_second: f64,
+    pub(super) name: String,
+    pub(super) used_bytes: u64,
+    pub(super) lookups_per_second: f64,
     /// Between the two readings; `None` without lookups.
-    hit_rate: Option<f64>,
+    pub(super) hit_rate: Option<f64>,
     /// Since the meta nodes started.
-    total_hit_rate: Option<f64>,
-    limited_lookups_per_second: f64,
-    stored_bytes_per_second: f64,
-    evicted_bytes_per_second: f64,
+    pub(super) total_hit_rate: Option<f64>,
+    pub(super) limited_lookups_per_second: f64,
+    pub(super) stored_bytes_per_second: f64,
+    pub(super) evicted_bytes_per_second: f64,
     /// The mean time since the victims' last use; `None` without victims.
-    victim_age_seconds: Option<f64>,
+    pub(super) victim_age_seconds: Option<f64>,
 }
 
 /// The largest namespace first. A meta node counts for rates only if it is in both readings.
@@ -54,36 +53,6 @@ pub(super) fn rows(before: &Counts, now: &Counts, seconds: f64) -> Vec<Row> {
     let mut rows: Vec<Row> = by_name.into_iter().map(row).collect();
     rows.sort_by_key(|row| Reverse(row.used_bytes));
     rows
-}
-
-pub(super) fn text(rows: &[Row]) -> String {
-    let mut table = table(&[
-        "namespace",
-        "memory",
-        "lookups/s",
-        "hits",
-        "hits since start",
-        "limited/s",
-        "MiB stored/s",
-        "MiB evicted/s",
-        "victims' age",
-    ]);
-    let percent = |rate: Option<f64>| rate.map_or_else(|| "-".to_owned(), |rate| format!("{:.1}%", rate * 100.0));
-    let mib = |bytes: f64| format!("{:.0}", bytes / f64::from(1 << 20));
-    for row in rows {
-        table.add_row(vec![
-            row.name.clone(),
-            size(row.used_bytes),
-            format!("{:.0}", row.lookups_per_second),
-            percent(row.hit_rate),
-            percent(row.total_hit_rate),
-            format!("{:.0}", row.limited_lookups_per_second),
-            mib(row.stored_bytes_per_second),
-            mib(row.evicted_bytes_per_second),
-            row.victim_age_seconds.map_or_else(|| "-".to_owned(), |age| format!("{age:.0} s")),
-        ]);
-    }
-    table.to_string()
 }
 
 #[cfg(test)]
