@@ -132,7 +132,7 @@ pub(crate) enum Command {
     /// Examine the files of a stopped node.
     #[command(subcommand)]
     Inspect(InspectCommand),
-    /// Show all processes of a cluster in one table, refreshed every second.
+    /// Show the namespaces and processes of a cluster, refreshed every second.
     Top(TopArgs),
     /// Benchmark a local cluster against the raw speed of this machine.
     Bench(BenchArgs),
