@@ -1,6 +1,9 @@
 //! Keeps a node's files usable for the node's user, and names the remedy if they are not.
 
-use crate::exit::{Code, Failure};
+use crate::{
+    exit::{Code, Failure},
+    output::shell_word,
+};
 use rustix::{
     fs::{Access, Mode, access},
     io::Errno,
@@ -73,7 +76,7 @@ pub fn folder_remedy(folder: &Path) -> Option<String> {
         return Some(format!("the user {user} cannot enter {}, which belongs to {owner}", path.display()));
     }
     if is_foreign(&path, &found, Access::WRITE_OK) {
-        return Some(format!("create the folder as root: install -d -m 700 -o {user} {}", folder.display()));
+        return Some(format!("create the folder as root: install -d -m 700 -o {user} {}", shell_word(folder)));
     }
     None
 }
@@ -81,7 +84,7 @@ pub fn folder_remedy(folder: &Path) -> Option<String> {
 /// The remedy for a `file` of `owner`, which is `top` or lies below it.
 fn owner_remedy(file: &Path, owner: u32, top: &Path) -> String {
     let (user, name) = (user_name(geteuid().as_raw()), user_name(owner));
-    let (file, top) = (file.display(), top.display());
+    let (file, top) = (file.display(), shell_word(top));
     let chown = format!("{file} belongs to {name}; if the node's user is {user}, run as root: chown -R {user} {top}");
     if owner == 0 { chown } else { format!("{chown}; otherwise {}", run_as(&name)) }
 }

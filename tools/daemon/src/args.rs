@@ -17,7 +17,7 @@ pub struct DaemonArgs {
     /// Configuration file.
     #[arg(long, short, value_name = "FILE")]
     pub config: PathBuf,
-    /// Check the configuration and the key file, then exit.
+    /// Check the configuration and the key file, warn of what this host cannot do, then exit.
     #[arg(long)]
     pub check_config: bool,
     /// Address to listen on: node.listen.

@@ -3,6 +3,7 @@
 pub mod args;
 pub mod config;
 pub mod descriptors;
+pub mod host_check;
 pub mod http;
 pub mod http_limits;
 pub mod local;

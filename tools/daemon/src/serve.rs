@@ -4,7 +4,7 @@
 use crate::{
     args::{DaemonArgs, LogFormat},
     config::{DataNodeFile, EncryptionSection, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms},
-    descriptors,
+    descriptors, host_check,
     http::{AdminPort, META, Probe},
     local::{die_with_parent, origin_folder_of},
     logs,
@@ -41,6 +41,9 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     die_with_parent().map_err(Failure::error)?;
     let flags = overrides(args)?;
     let file: MetaFile = load(&args.config, &flags).map_err(Failure::of)?;
+    if args.check_config {
+        print_warnings(&host_check::of_meta(&file));
+    }
     let MetaFile { repair, objects, reads, encryption, .. } = file.clone();
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
@@ -127,6 +130,9 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     die_with_parent().map_err(Failure::error)?;
     let flags = overrides(args)?;
     let file: DataNodeFile = load(&args.config, &flags).map_err(Failure::of)?;
+    if args.check_config {
+        print_warnings(&host_check::of_data_node(&file));
+    }
     let DataNodeFile { journal, encryption, mut origin, .. } = file.clone();
     origin.folder = origin.folder.or_else(|| origin_folder_of(&file.node.cluster));
     let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
@@ -176,11 +182,6 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         for why in warnings {
             quarry_tools_common::stderr::line(format_args!("warning: {why}"));
         }
-        // Only a warning, because a node must start without this drive.
-        if let Some(tier) = config.disk_tier.as_ref().filter(|tier| !tier.creates_folder && !tier.folder.is_dir()) {
-            let folder = tier.folder.display();
-            quarry_tools_common::stderr::line(format_args!("warning: cache.folder {folder} is no existing folder"));
-        }
         check_master_key(&encryption, &config.data_dir)?;
         if encryption.source().is_some() && !KeyStoreFile::in_folder(&config.data_dir).0.exists() {
             check_room_for_encryption(&config.data_dir, &journal.into()).map_err(Failure::error)?;
@@ -223,6 +224,13 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     // The systemd unit does not restart on this exit code, because the node would be refused again.
     let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes keys for a new node number";
     Err(Failure::new(Code::Conflict, format!("the data node stops: {why}")).hint(hint))
+}
+
+/// These are no errors, because a configuration may be checked on another host than its own.
+fn print_warnings(problems: &[host_check::Problem]) {
+    for problem in problems {
+        quarry_tools_common::stderr::line(format_args!("warning: {}", problem.text));
+    }
 }
 
 /// Reloads a data node's signing key from its file.
@@ -286,10 +294,11 @@ fn trust(tls: &TlsSection, node: NodeId, role: Role, cluster: &Cluster) -> Resul
         (TlsMode::Mutual, Some(file)) => file,
         (TlsMode::Mutual, None) => return Err(Failure::error("tls.credentials is not set")),
     };
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     let make = format!(
         "quarry keys node --root ROOT.KEY --role {role} --id {} --out {} makes them; tls.mode = \"off\" disables authentication",
         node.0,
-        file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")).display()
+        quarry_tools_common::output::shell_word(folder)
     );
     Trust::mutual(file, cluster.uuid, cluster.root).map_err(|error| match &error {
         CredentialsError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {

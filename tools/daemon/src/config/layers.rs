@@ -194,6 +194,20 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
     Ok(config)
 }
 
+/// Checks the `text` of a configuration for another process, to which this one's environment does not apply. Errors name
+/// `path`, and relative paths stay as they are.
+///
+/// # Errors
+/// [`ConfigError`], with the key.
+pub fn parse<T: ConfigFile>(text: &str, path: &Path) -> Result<T, ConfigError> {
+    let file = Figment::new().merge(Toml::string(text));
+    let config: T = file.extract().map_err(|error| explain(path, &file, error))?;
+    if let Some((key, expected, found)) = config.first_invalid() {
+        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() });
+    }
+    Ok(config)
+}
+
 /// Whether the file or the environment names a source of master keys. The other settings are not checked.
 ///
 /// # Errors

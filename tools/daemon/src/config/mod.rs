@@ -22,7 +22,7 @@ mod validate;
 pub use cache::CacheSection;
 pub use durable::{JournalSection, RepairSection};
 pub use encryption::EncryptionSection;
-pub use layers::{ConfigError, Overrides, is_encrypted, load};
+pub use layers::{ConfigError, Overrides, is_encrypted, load, parse};
 pub use objects::{ObjectsSection, OriginSection};
 pub use reads::ReadsSection;
 pub use schema::{

@@ -244,7 +244,8 @@ impl Default for DataMembershipSection {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemorySection {
-    /// Size of each of its regions, in bytes.
+    /// Size of each of its regions, such as `["16GiB", "8GiB"]`.
+    #[serde(deserialize_with = "super::units::sizes")]
     pub region_bytes: Vec<u64>,
     /// Prefaults all memory at startup, which avoids later page faults and exposes a shortage immediately.
     #[serde(default = "yes")]

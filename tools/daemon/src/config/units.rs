@@ -12,6 +12,14 @@ pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
     from.deserialize_any(Bytes { suffix: "", expected: "a size such as \"512MiB\", \"64GiB\" or \"2TiB\"" }).map(Some)
 }
 
+/// Reads `[4096, "16GiB"]`.
+pub(super) fn sizes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u64>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(transparent)]
+    struct Size(#[serde(deserialize_with = "size")] Option<u64>);
+    Ok(Vec::<Size>::deserialize(from)?.into_iter().filter_map(|size| size.0).collect())
+}
+
 /// Reads a size per second. The suffix `/s` is optional.
 pub(super) fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     from.deserialize_any(Bytes { suffix: "/s", expected: "a rate such as \"100MiB/s\", or 0" }).map(Some)

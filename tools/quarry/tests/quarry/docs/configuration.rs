@@ -13,14 +13,14 @@ const INTRODUCTION: &str = "\
 
 `quarry meta` and `quarry datanode` read the TOML file that `--config` names. It begins with `version = 2`.
 Releases before 0.3.0 read only `version = 1`, which differs in the default of `raft.shards`.
-[Deploy](../operate/deploy.md#configure-a-node) has an example, and `--check-config` validates a file.
+The [list of hosts](hosts.md) takes the same settings. `deploy/systemd` has two examples, and `--check-config` validates a file.
 
 - The variable `QUARRY_SECTION__KEY` overrides the file, and `--set section.key=VALUE` overrides both. The value is parsed
   as the setting's type, without surrounding spaces or double quotes.
 - Unknown keys are refused in every source.
 - Relative paths in the file, the environment and `--set` start at the file's folder, and those in other flags at the working directory.
-- In `[cache]`, `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
-- `memory.region_bytes` is a list, such as `[17179869184]`. `tls.mode` is `mutual` or `off`.
+- In `[memory]`, `[cache]`, `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
+- `tls.mode` is `mutual` or `off`.
 - The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be
   below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
 
