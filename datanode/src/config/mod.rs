@@ -65,6 +65,12 @@ impl PortRange {
         (1024..=last).contains(&first).then_some(Self { first, last })
     }
 
+    /// All its ports.
+    #[must_use]
+    pub const fn ports(self) -> std::ops::RangeInclusive<u16> {
+        self.first..=self.last
+    }
+
     /// The number of ports.
     #[must_use]
     pub fn count(self) -> usize {

@@ -96,6 +96,13 @@ impl BootstrapPlan {
     /// # Errors
     /// [`PlanError::Io`].
     pub fn write(&self, path: &Path) -> Result<(), PlanError> {
+        crashsafe::replace(path, crashsafe::PUBLIC, self.text())
+            .map_err(|source| PlanError::Io { path: path.to_owned(), source })
+    }
+
+    /// The contents of the plan's file.
+    #[must_use]
+    pub fn text(&self) -> String {
         let meta = |meta: &PlannedMeta| PlanFileMeta {
             node: meta.node,
             address: meta.address.clone(),
@@ -108,9 +115,7 @@ impl BootstrapPlan {
             shards: self.shards,
             metas: self.metas.iter().map(meta).collect(),
         };
-        let text = toml::to_string(&file).expect("strings and numbers always serialize to TOML");
-        crashsafe::replace(path, crashsafe::PUBLIC, text)
-            .map_err(|source| PlanError::Io { path: path.to_owned(), source })
+        toml::to_string(&file).expect("strings and numbers always serialize to TOML")
     }
 
     /// Reads a plan.

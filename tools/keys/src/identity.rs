@@ -137,13 +137,19 @@ impl Root {
     /// # Errors
     /// [`IdentityError::Io`].
     pub fn write(&self, path: &Path) -> Result<(), IdentityError> {
+        write_secret(path, &self.text())
+    }
+
+    /// The contents of the root key's file, which are secret.
+    #[must_use]
+    pub fn text(&self) -> String {
         let file = RootFile {
             version: KEY_FILE_VERSION,
             kind: ROOT_KIND.to_owned(),
             cluster: self.cluster.to_string(),
             seed: hex::encode(self.key.seed()),
         };
-        write_secret(path, &toml::to_string(&file).expect("strings and numbers always serialize to TOML"))
+        toml::to_string(&file).expect("strings and numbers always serialize to TOML")
     }
 
     /// Reads the root's file.
@@ -181,7 +187,9 @@ impl Identity {
         write_secret_over(path, &self.text())
     }
 
-    fn text(&self) -> String {
+    /// The contents of the key file, which are secret.
+    #[must_use]
+    pub fn text(&self) -> String {
         let file = NodeFile {
             version: KEY_FILE_VERSION,
             kind: NODE_KIND.to_owned(),

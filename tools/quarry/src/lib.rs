@@ -114,6 +114,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Gateway(args) => Box::pin(commands::gateway::run(&args, log_format, format)).await,
         Command::AccessKey(command) => commands::access_keys::run(command, format),
         Command::Up(args) => commands::up::up(&args, format).await,
+        Command::Cluster(command) => Box::pin(commands::cluster::run(command, format)).await,
         Command::Keys(command) => commands::keys::run(command, format),
         Command::Namespace(command) => commands::values::namespace(command, format).await,
         Command::Put(args) => commands::values::put(args, format).await,

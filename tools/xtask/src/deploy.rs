@@ -1,7 +1,7 @@
 //! `cargo xtask deploy`: tests the files in deploy/, and reports the parts skipped for lack of a tool.
 //!
 //! The task renders the Kubernetes manifests with kubectl, validates them against the API schemas, and runs their pods
-//! as local processes. It runs the systemd units in a container (`deploy/systemd/rehearse`) and the compose file under
+//! as local processes. It runs the systemd units in a container (`deploy/systemd/rehearse*`) and the compose file under
 //! podman (`deploy/compose/rehearse`). Tests of the `quarry` crate check the alert rules and the dashboard.
 
 use crate::{
@@ -87,7 +87,7 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
             execute("mmdebstrap", &mut make)?;
             fs::rename(&temporary, &archive).map_err(io(&archive))?;
         }
-        for rehearsal in ["deploy/systemd/rehearse", "deploy/compose/rehearse"] {
+        for rehearsal in ["deploy/systemd/rehearse", "deploy/systemd/rehearse-manual", "deploy/compose/rehearse"] {
             let mut rehearse = Command::new(root.join(rehearsal));
             rehearse.env("COMPOSE", tools.join("bin/podman-compose"));
             execute(rehearsal, rehearse.env("BASE_ARCHIVE", &archive).env("BINARIES", &binaries))?;

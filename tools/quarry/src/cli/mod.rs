@@ -1,6 +1,7 @@
 //! Subcommands, flags and their defaults.
 
 mod checkpoints;
+mod cluster;
 mod gateway;
 mod keys;
 mod multipart;
@@ -10,6 +11,7 @@ mod urls;
 mod values;
 
 pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
+pub(crate) use cluster::{ClusterCommand, ClusterKeysArgs, FilesArgs, InstallArgs};
 pub(crate) use gateway::{AccessKeyCommand, GatewayArgs};
 pub(crate) use keys::{KeysCommand, RevokeArgs, ValidityArgs};
 pub(crate) use multipart::MultipartCommand;
@@ -88,6 +90,9 @@ pub(crate) enum Command {
     AccessKey(AccessKeyCommand),
     /// Run a cluster on this host, in one folder, until Ctrl-C.
     Up(UpArgs),
+    /// Deploy a cluster from a list of hosts.
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Create the root key of a cluster, master keys, and keys and credentials for nodes and clients.
     #[command(subcommand)]
     Keys(KeysCommand),

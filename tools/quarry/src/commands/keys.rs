@@ -31,7 +31,7 @@ use serde_json::json;
 use std::{fs, io, path::Path, time::Duration};
 
 /// File of a node's signing key, in its folder.
-const NODE_KEY: &str = "node.key";
+pub(super) const NODE_KEY: &str = "node.key";
 const LOCK_ATTEMPTS: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -111,21 +111,31 @@ fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool
     let key = out.join(NODE_KEY);
     let exists = key.exists();
     if exists {
-        let existing = Signer::read(&key, role, root.cluster, root.public()).map_err(Failure::of)?;
-        if existing.node() != id {
-            let what = format!("{} is the key of {}, not of {id}", key.display(), existing.node());
-            return Err(Failure::new(Code::Conflict, what));
-        }
+        read_signing_key(root, role, id, &key)?;
         // Keep the existing key by default, so that its signatures stay valid.
         if !new {
             return Ok(());
         }
     }
+    let made = new_signing_key(root, role, id)?;
+    if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
+}
+
+/// Refuses the key of another node or cluster.
+pub(super) fn read_signing_key(root: &Root, role: Role, id: NodeId, path: &Path) -> Result<Signer, Failure> {
+    let existing = Signer::read(path, role, root.cluster, root.public()).map_err(Failure::of)?;
+    if existing.node() != id {
+        let what = format!("{} is the key of {}, not of {id}", path.display(), existing.node());
+        return Err(Failure::new(Code::Conflict, what));
+    }
+    Ok(existing)
+}
+
+pub(super) fn new_signing_key(root: &Root, role: Role, id: NodeId) -> Result<Signer, Failure> {
     // The serial is random, so that the operator need not track the serials already issued. Its highest bit keeps
     // it apart from those of TLS credentials.
     let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?) | 1 << 63);
-    let made = root.certify(serial, id, role).map_err(Failure::error)?;
-    if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
+    root.certify(serial, id, role).map_err(Failure::error)
 }
 
 /// Adds serials to the revocation list file and advances its number.
@@ -219,12 +229,12 @@ fn read(root: &Path) -> Result<Root, Failure> {
     })
 }
 
-fn validity(lasting: &ValidityArgs) -> Validity {
+pub(super) fn validity(lasting: &ValidityArgs) -> Validity {
     Validity::lasting(SystemClock.wall_ms(), DAY * lasting.days)
 }
 
 /// Refuses to overwrite anything but credentials: the wrong file could be the root key or a master key.
-fn check_replaceable(path: &Path) -> Result<(), Failure> {
+pub(super) fn check_replaceable(path: &Path) -> Result<(), Failure> {
     if !path.is_file() {
         return Ok(());
     }

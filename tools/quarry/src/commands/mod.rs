@@ -1,6 +1,7 @@
 //! The subcommands other than the daemons.
 
 pub(crate) mod access_keys;
+pub(crate) mod cluster;
 pub(crate) mod doctor;
 pub(crate) mod gateway;
 pub(crate) mod inspect;

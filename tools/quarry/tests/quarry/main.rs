@@ -3,6 +3,7 @@
 
 mod bench;
 mod browser;
+mod cluster;
 mod commands;
 mod completions;
 mod demo;
@@ -20,8 +21,8 @@ mod local;
 mod markers;
 mod multipart;
 mod objects;
-mod owners;
 mod overwrites;
+mod owners;
 mod page;
 mod service;
 mod values;

@@ -1,0 +1,70 @@
+//! The arguments of `quarry cluster`.
+
+use super::ValidityArgs;
+use clap::{Args, Subcommand};
+use quarry_meta::SHARDS_MAX;
+use std::path::PathBuf;
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum ClusterCommand {
+    /// Turn a list of hosts into a folder per node, with its keys and configuration. Existing files stay as they are.
+    Files(FilesArgs),
+    /// Install a node's folder on this host, and start the node under systemd. Run it as root.
+    Install(InstallArgs),
+    /// Make the keys of a new cluster, without configurations. This is what deploy/cluster-files runs.
+    #[command(hide = true)]
+    Keys(ClusterKeysArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct FilesArgs {
+    /// The list of hosts: a TOML file with a table of nodes, such as meta-1 = "192.0.2.1".
+    #[arg(value_name = "LIST")]
+    pub(crate) list: PathBuf,
+    /// The folder of the cluster's files; by default, cluster beside the list.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) out: Option<PathBuf>,
+    /// The root key, if it is not root.key in that folder.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) root: Option<PathBuf>,
+    /// Replace the credentials of all listed nodes, admin.pem and client.pem. Signing keys stay.
+    #[arg(long)]
+    pub(crate) renew: bool,
+    /// Replace the configurations, the cluster file and the plan where the list has changed.
+    #[arg(long)]
+    pub(crate) update: bool,
+    /// Show what would change, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) lasting: ValidityArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct InstallArgs {
+    /// The node's folder, as quarry cluster files has made it.
+    #[arg(value_name = "DIR")]
+    pub(crate) folder: PathBuf,
+    /// Replace an installed configuration or cluster file that differs. The node reads them at its next start.
+    #[arg(long)]
+    pub(crate) update: bool,
+    /// Do not enable or start the node, for example because a restore or a master key must come first.
+    #[arg(long)]
+    pub(crate) no_start: bool,
+    /// Show what would change, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ClusterKeysArgs {
+    pub(crate) out: PathBuf,
+    #[arg(value_name = "META=HOST:PORT", required = true)]
+    pub(crate) metas: Vec<String>,
+    #[arg(value_name = "DATA", last = true)]
+    pub(crate) data_nodes: Vec<String>,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    pub(crate) shards: u32,
+    #[command(flatten)]
+    pub(crate) lasting: ValidityArgs,
+}

@@ -1,0 +1,23 @@
+//! `quarry cluster`: from a list of hosts to running nodes (decision 0082).
+//!
+//! `list` reads the list into `node`s and checks them. `files` makes a folder for each, and `install` puts one on its
+//! host with the help of `systemd`. Both first collect all their `changes`, so a mistake or a dry run writes nothing.
+
+mod address;
+mod changes;
+mod files;
+mod install;
+mod list;
+mod node;
+mod systemd;
+
+use crate::cli::ClusterCommand;
+use quarry_tools_common::exit::{Failure, Format};
+
+pub(crate) async fn run(command: ClusterCommand, format: Format) -> Result<(), Failure> {
+    match command {
+        ClusterCommand::Files(args) => files::from_list(&args, format).await,
+        ClusterCommand::Keys(args) => files::keys_only(&args).await,
+        ClusterCommand::Install(args) => install::run(&args, format).await,
+    }
+}
