@@ -71,7 +71,13 @@ impl DataProbe {
         if registration.serves(regions) {
             return Ok(());
         }
-        Err(format!("{recorded} of {regions} regions are registered; last status: {:?}", registration.last))
+        let progress = format!("{recorded} of {regions} regions are registered");
+        if registration.last.is_empty() {
+            return Err(format!(
+                "{progress}; no leader has answered yet, and a new cluster needs raft-admin bootstrap"
+            ));
+        }
+        Err(format!("{progress}; last status: {:?}", registration.last))
     }
 
     /// Builds the reply to `NodeStatus`.

@@ -62,7 +62,8 @@ pub fn of_data_node(file: &DataNodeFile) -> Vec<Problem> {
         if tier.creates_folder || tier.folder.is_dir() {
             claims.push(Claim { setting: "cache.size", folder: &tier.folder, bytes: tier.size_bytes });
         } else {
-            let text = format!("cache.folder {} is no existing folder", tier.folder.display());
+            let text =
+                format!("cache.folder {} is no existing folder: mount its drive and create it", tier.folder.display());
             problems.push(Problem { text, prevents_start: false });
         }
     }

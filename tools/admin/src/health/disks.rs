@@ -45,7 +45,10 @@ pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
         State::Slow => "does not answer in time, so its values miss: check the drive and its load".to_owned(),
         State::Failed => format!("has failed, so its values miss: {}; check the drive and cache.folder", disk.problem),
         State::Foreign => {
-            format!("is not used: {}; mount the right disk, or delete the files ring and segment-* there", disk.problem)
+            format!(
+                "is not used: {}; mount the right disk, or delete the files ring and segment-* there if no other node uses them",
+                disk.problem
+            )
         }
     };
     Some(format!("the disk tier of data node {} {fault}", node.node))

@@ -3,7 +3,7 @@
 use quarry_tools_common::size;
 use serde::{
     Deserialize,
-    de::{Deserializer, Error, Unexpected, Visitor},
+    de::{Deserializer, Error, SeqAccess, Unexpected, Visitor},
 };
 use std::fmt;
 
@@ -14,10 +14,7 @@ pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
 
 /// Reads `[4096, "16GiB"]`.
 pub(super) fn sizes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u64>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(transparent)]
-    struct Size(#[serde(deserialize_with = "size")] Option<u64>);
-    Ok(Vec::<Size>::deserialize(from)?.into_iter().filter_map(|size| size.0).collect())
+    from.deserialize_seq(Sizes)
 }
 
 /// Reads a size per second. The suffix `/s` is optional.
@@ -67,5 +64,26 @@ impl Visitor<'_> for Bytes {
     fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
         let size = text.strip_suffix(self.suffix).unwrap_or(text);
         size::parse(size).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+    }
+}
+
+struct Sizes;
+
+impl<'de> Visitor<'de> for Sizes {
+    type Value = Vec<u64>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a list of sizes such as [\"16GiB\", \"8GiB\"]")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<u64>, A::Error> {
+        #[derive(Deserialize)]
+        #[serde(transparent)]
+        struct Size(#[serde(deserialize_with = "size")] Option<u64>);
+        let mut sizes = Vec::new();
+        while let Some(Size(bytes)) = items.next_element()? {
+            sizes.extend(bytes);
+        }
+        Ok(sizes)
     }
 }

@@ -13,6 +13,7 @@ const LIST: &str = r#"
 [data]
 memory.region_bytes = ["64MiB", 67108864]
 fabric.ports = "7600-7999"
+cache = { size = "1GiB", folder = "/mnt/quarry" }
 
 [nodes]
 meta-1 = "192.0.2.1"
@@ -100,6 +101,8 @@ fn a_mistake_in_the_list_is_named_before_anything_is_written() {
         ("meta-4 = '192.0.2.1:7401'", "both use port 7401"),
         ("data-102 = '192.0.2.1:7502'", "both use port 7600"),
         ("meta-4 = '192.0.2.9:80'", "a port from 1024 on"),
+        ("data-102 = { address = '192.0.2.1:7502', fabric.ports = '8000-8400' }", "a cache.folder of its own"),
+        ("data-102 = { address = '192.0.2.9', memory.region_bytes = '1GiB' }", "a list of sizes"),
         ("meta-4 = 'localhost'", "loopback"),
         ("data-102 = 'b.example'", "fabric.bind"),
         ("data-0 = '192.0.2.9'", "1 or more"),

@@ -142,7 +142,7 @@ impl Changes {
             line(json!({ "changes": lines, "warnings": self.warnings, "dry_run": dry_run, "result": result }))?;
             return Ok(());
         }
-        if lines.is_empty() {
+        if lines.is_empty() && self.warnings.is_empty() {
             lines.push("nothing to change".to_owned());
         }
         lines.push(result.unwrap_or("dry run: nothing was changed").to_owned());

@@ -146,7 +146,11 @@ impl<'a> ClusterFolder<'a> {
             }
         }
         if metas.len().is_multiple_of(2) {
-            self.changes.warn(format!("{} meta nodes tolerate no more failures than one fewer", metas.len()));
+            let count = metas.len();
+            self.changes.warn(format!("{count} meta nodes tolerate no more failures than {}: use 3 or 5", count - 1));
+        }
+        if metas.len() == list.nodes.len() {
+            self.changes.warn("the cluster has no data node, so it cannot store values yet".to_owned());
         }
         let addresses = metas.iter().map(|meta| meta.address.clone()).collect();
         let cluster_file = Cluster::new(self.root.cluster, self.root.public(), addresses)?.to_toml();

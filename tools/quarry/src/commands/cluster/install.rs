@@ -38,11 +38,12 @@ pub(super) async fn run(args: &InstallArgs, format: Format) -> Result<(), Failur
     let unit = Unit::of(source.member);
     check_host(&source, &unit, args.dry_run)?;
 
-    let mut installation = Installation { args, source, unit, changes: Changes::default(), changes_units: false };
+    let mut installation =
+        Installation { args, source, unit, changes: Changes::default(), changes_units: false, needs_restart: false };
     installation.add_user().await?;
     installation.add_keys()?;
-    let has_new_config = installation.add_configuration().await?;
-    installation.add_unit(has_new_config).await?;
+    installation.add_configuration().await?;
+    installation.add_unit().await?;
 
     let Installation { changes, unit, .. } = installation;
     changes.print_warnings();
@@ -53,7 +54,7 @@ pub(super) async fn run(args: &InstallArgs, format: Format) -> Result<(), Failur
     let result = if args.no_start {
         format!("{} is installed; to start it, repeat the command without --no-start", unit.name)
     } else {
-        format!("{} runs: {}", unit.name, unit.wait_until_started().await?)
+        format!("{} {}", unit.name, unit.wait_until_started().await?)
     };
     changes.print(Some(&result), format)
 }
@@ -140,6 +141,8 @@ struct Installation<'a> {
     changes: Changes,
     /// Whether systemd must read its units again.
     changes_units: bool,
+    /// Whether a running node would not notice some of the changes.
+    needs_restart: bool,
 }
 
 impl Installation<'_> {
@@ -159,12 +162,14 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// Gives the node a folder that root has prepared for it, such as a mount point.
-    fn adopt_if_empty(&mut self, folder: &Path) {
+    /// Gives the node a folder that root has prepared for it, such as a mount point. Returns whether it is one.
+    fn adopt_if_empty(&mut self, folder: &Path) -> bool {
         let is_roots = fs::symlink_metadata(folder).is_ok_and(|found| found.is_dir() && found.uid() == 0);
-        if is_roots && !host_check::has_files(folder) {
-            self.changes.give_to_node(folder);
+        if !is_roots || host_check::has_files(folder) {
+            return false;
         }
+        self.changes.give_to_node(folder);
+        true
     }
 
     fn add_keys(&mut self) -> Result<(), Failure> {
@@ -186,8 +191,8 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// Adds the cluster file and the configuration. Returns whether the latter is written.
-    async fn add_configuration(&mut self) -> Result<bool, Failure> {
+    /// Adds the cluster file and the configuration.
+    async fn add_configuration(&mut self) -> Result<(), Failure> {
         let rule = IfDifferent::of_update(self.args.update);
         let cluster_file = Path::new(CONFIG_ROOT).join(CLUSTER_FILE);
         self.changes.file(&cluster_file, Access::Everyone, &self.source.text(CLUSTER_FILE)?, rule)?;
@@ -197,7 +202,7 @@ impl Installation<'_> {
         let is_installed = fs::read_to_string(&path).is_ok_and(|installed| installed == text);
         if !is_written && !is_installed {
             // The operator has changed the installed configuration, so the folder's says nothing about this host.
-            return Ok(false);
+            return Ok(());
         }
 
         let (problems, node) = match self.source.member {
@@ -224,13 +229,15 @@ impl Installation<'_> {
         {
             self.changes.warn(format!("others reach {} at {address}, which {why}", self.source.member));
         }
-        Ok(is_written)
+        self.needs_restart |= is_written;
+        Ok(())
     }
 
     /// Lets a data node write to the folders that its configuration names.
     fn add_data_folders(&mut self, file: &DataNodeFile) -> Result<(), Failure> {
         if let Some(cache) = &file.cache.folder {
-            self.adopt_if_empty(cache);
+            // The unit's sandbox opens only the folders that exist when the node starts.
+            self.needs_restart |= self.adopt_if_empty(cache);
         }
         let folder = Path::new(UNIT_FOLDER).join(format!("{}.service.d", self.unit.name));
         let path = folder.join("folders.conf");
@@ -243,7 +250,7 @@ impl Installation<'_> {
         Ok(())
     }
 
-    async fn add_unit(&mut self, has_new_config: bool) -> Result<(), Failure> {
+    async fn add_unit(&mut self) -> Result<(), Failure> {
         let Self { unit, changes, .. } = self;
         let path = Path::new(UNIT_FOLDER).join(&unit.template_name);
         let rule = IfDifferent::Keep("remove it first if you want the unit of this release");
@@ -253,8 +260,8 @@ impl Installation<'_> {
         }
         let state = unit.property("SubState").await?;
         let is_running = ["start-pre", "start", "running"].contains(&state.as_str());
-        if is_running && has_new_config {
-            changes.warn(format!("the node keeps its old configuration until: systemctl restart {}", unit.name));
+        if is_running && self.needs_restart {
+            changes.warn(format!("the changes take effect after: systemctl restart {}", unit.name));
         }
         if self.args.no_start {
             return Ok(());

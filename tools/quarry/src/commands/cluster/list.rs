@@ -47,22 +47,26 @@ impl List {
         let file: ListFile = toml::from_str(text)
             .map_err(|error| format!("{}: {}", path.display(), without_keys(error.to_string().trim_end())))?;
         let mut list = Self { nodes: Vec::new(), shards: default_shards };
+        let mut entries = Vec::new();
         let mut ports = Vec::new();
         for (name, value) in &file.nodes {
             let entry = Entry::parse(name, value, &file).map_err(|why| format!("{name}: {why}"))?;
-            ports.extend(list.add(entry, path).map_err(|why| format!("{name}: {why}"))?);
+            ports.extend(list.add(&entry, path).map_err(|why| format!("{name}: {why}"))?);
+            entries.push(entry);
         }
         list.nodes.sort_by_key(|node| node.member);
         check_together(&list.nodes)?;
         check_loopback(&list.nodes)?;
         check_ports(&ports)?;
+        check_cache_folders(&entries)?;
         Ok(list)
     }
 
     /// Checks the configuration of a node, and adds the node. Returns the ports on which it will listen.
-    fn add(&mut self, entry: Entry, path: &Path) -> Result<Vec<Ports>, String> {
+    fn add(&mut self, entry: &Entry, path: &Path) -> Result<Vec<Ports>, String> {
         let text = entry.config(self.shards).to_string();
-        let Entry { member, address, .. } = entry;
+        let member = entry.member;
+        let address = entry.address.clone();
         let ports_of = |setting, range| Ports { member, host: address.host.clone(), setting, range };
         let mut ports = Vec::new();
         let (node, admin) = match member {
@@ -109,7 +113,11 @@ impl Entry {
         let (member, default_port, shared) = match name.split_once('-') {
             Some(("meta", number)) => (Member::Meta(parse_number(number)?), META_PORT, &file.meta),
             Some(("data", number)) => (Member::Data(parse_number(number)?), DATA_PORT, &file.data),
-            _ => return Err("a node's name must be meta-NUMBER or data-NUMBER".to_owned()),
+            _ => {
+                return Err(
+                    "a node's name must be meta-NUMBER or data-NUMBER; settings go under [meta] or [data]".to_owned()
+                );
+            }
         };
         let mut own = value.as_table().cloned().unwrap_or_default();
         let Value::String(address) = own.remove("address").unwrap_or_else(|| value.clone()) else {
@@ -187,6 +195,17 @@ fn check_loopback(nodes: &[Node]) -> Result<(), String> {
         && let Some(remote) = nodes.iter().find(|node| !is_local(node))
     {
         return Err(format!("{} has a loopback address, which {} cannot reach", local.member, remote.member));
+    }
+    Ok(())
+}
+
+fn check_cache_folders(entries: &[Entry]) -> Result<(), String> {
+    let mut owners = BTreeMap::new();
+    for Entry { member, address, settings } in entries {
+        let Some(folder) = settings.get("cache").and_then(|cache| cache.get("folder")?.as_str()) else { continue };
+        if let Some(other) = owners.insert((&address.host, Path::new(folder)), member) {
+            return Err(format!("{other} and {member} share a host, so each needs a cache.folder of its own"));
+        }
     }
     Ok(())
 }

@@ -89,11 +89,7 @@ fn of_trust(trust: &Trust, cluster_file: &Path) -> Finding {
     }
     if cluster_file.with_file_name("root.key").is_file() {
         let found = format!("{identity}, of a development cluster: its root key is stored beside the cluster file");
-        return Finding::warn(
-            CREDENTIALS,
-            found,
-            "for production, create keys with quarry keys, and keep the root key offline",
-        );
+        return Finding::warn(CREDENTIALS, found, "for production, move the root key to a safe place, offline");
     }
     Finding::ok(CREDENTIALS, identity)
 }
