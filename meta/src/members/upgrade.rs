@@ -1,9 +1,9 @@
 //! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, 9 frees evicted cold slabs at
 //! once, 10 keeps the digests of objects, and 11 lets due markers suspend TTLs.
 //!
-//! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
+//! A cluster keeps its version, and can be rolled back, until it needs an [`Upgrade`]. It *uses* the upgrade once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
-//! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
+//! member has reported that it reads the upgrade's version, so the cluster never queries its members for it again.
 //!
 //! No namespace triggers version 9 or later. A new cluster enters the newest at bootstrap, and an existing one on an
 //! administrator's command.
@@ -22,7 +22,7 @@ use crate::{
 use futures::future::join_all;
 use quarry_meta_state::{
     Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS, SNAPSHOT_OBJECTS,
-    SNAPSHOT_VERSION, Shard,
+    SNAPSHOT_VERSION, Shard, StateVersion,
     directory::{DirectoryCommand, MemberChange},
     shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
@@ -51,9 +51,9 @@ pub(crate) const INITIAL_VERSIONS: StateVersions = StateVersions {
 /// Retry delay while a member does not reply. Each attempt makes all other members collect their status.
 const SILENT_RETRY: Duration = Duration::from_secs(1);
 
-/// The features that state versions add, oldest first.
+/// The steps from one state version to the next, oldest first. Each has the name of one feature that it adds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Feature {
+pub(crate) enum Upgrade {
     DurableValues,
     Objects,
     ColdEviction,
@@ -61,7 +61,7 @@ pub(crate) enum Feature {
     Keeps,
 }
 
-impl Feature {
+impl Upgrade {
     const fn state_version(self) -> u32 {
         match self {
             Self::DurableValues => SNAPSHOT_DURABLE as u32,
@@ -95,32 +95,20 @@ impl Feature {
 
 /// A state version that the directory enters first, and then each shard on a command of its leader.
 struct Step {
-    feature: Feature,
-    in_directory: fn(&Directory) -> bool,
-    in_shard: fn(&Shard) -> bool,
+    upgrade: Upgrade,
+    version: StateVersion,
     enable: fn() -> ShardCommand,
 }
 
 /// Oldest first. An earlier build may have raised the directory to version 9, and stopped before the shards followed.
 const STEPS: [Step; 3] = [
     Step {
-        feature: Feature::ColdEviction,
-        in_directory: Directory::has_version_9,
-        in_shard: Shard::has_version_9,
+        upgrade: Upgrade::ColdEviction,
+        version: StateVersion::V9,
         enable: || ShardCommand::Cold(ColdCommand::Enable),
     },
-    Step {
-        feature: Feature::Digests,
-        in_directory: Directory::has_version_10,
-        in_shard: Shard::has_version_10,
-        enable: || ShardCommand::EnableVersion10,
-    },
-    Step {
-        feature: Feature::Keeps,
-        in_directory: Directory::has_version_11,
-        in_shard: Shard::has_version_11,
-        enable: || ShardCommand::EnableVersion11,
-    },
+    Step { upgrade: Upgrade::Digests, version: StateVersion::V10, enable: || ShardCommand::EnableVersion10 },
+    Step { upgrade: Upgrade::Keeps, version: StateVersion::V11, enable: || ShardCommand::EnableVersion11 },
 ];
 
 /// Decides when the groups may enter a newer state version.
@@ -128,8 +116,8 @@ pub(crate) struct Upgrader {
     config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
-    /// The newest feature for which this process has upgraded the folder.
-    folder: Mutex<Option<Feature>>,
+    /// The newest upgrade for which this process has marked the folder.
+    folder: Mutex<Option<Upgrade>>,
 }
 
 impl Upgrader {
@@ -140,8 +128,8 @@ impl Upgrader {
         groups: Arc<Groups>,
         tasks: &mut JoinSet<()>,
     ) -> Arc<Self> {
-        if let Some(feature) = in_use(&groups) {
-            host.raise_proposed_version(feature.state_version());
+        if let Some(upgrade) = in_use(&groups) {
+            host.raise_proposed_version(upgrade.state_version());
         }
         let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
@@ -154,9 +142,9 @@ impl Upgrader {
         upgrader
     }
 
-    /// Checks that every voter, learner and joining node supports `feature`. Sends nothing once it is in use.
-    pub(crate) async fn check_members(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
-        if in_use(&self.groups) >= Some(feature) {
+    /// Checks that every voter, learner and joining node supports `upgrade`. Sends nothing once it is in use.
+    pub(crate) async fn check_members(&self, upgrade: Upgrade, deadline: Instant) -> Result<(), Refusal> {
+        if in_use(&self.groups) >= Some(upgrade) {
             return Ok(());
         }
         let deadline = peer_deadline(deadline);
@@ -165,21 +153,21 @@ impl Upgrader {
             let status = fetch_status(&self.config.trust, node, &address, deadline).await;
             Member { node, address, reads: status.ok().map(|status| status.state_version_read) }
         });
-        check_builds(feature, &join_all(queries).await)
+        check_builds(upgrade, &join_all(queries).await)
     }
 
-    /// Prepares this node to propose the commands of `feature`.
-    pub(crate) async fn enter(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
-        self.check_members(feature, deadline).await?;
-        self.exclude_older_builds(feature).await;
+    /// Prepares this node to propose the commands of `upgrade`.
+    pub(crate) async fn enter(&self, upgrade: Upgrade, deadline: Instant) -> Result<(), Refusal> {
+        self.check_members(upgrade, deadline).await?;
+        self.exclude_older_builds(upgrade).await;
         Ok(())
     }
 
     /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
-        if !self.groups.directory.read(Directory::has_version_11) {
-            self.enter(Feature::Keeps, deadline).await?;
+        if !self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
+            self.enter(Upgrade::Keeps, deadline).await?;
             self.groups.directory.propose(DirectoryCommand::EnableVersion11, deadline).await?;
         }
         Ok(())
@@ -188,7 +176,7 @@ impl Upgrader {
     /// Waits until the local replicas of all shards have the newest state version.
     pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
         for shard in self.groups.shards.iter() {
-            if !shard.hosted.wait_for(deadline, Shard::has_version_11).await {
+            if !shard.hosted.wait_for(deadline, |state| state.has_entered(StateVersion::NEWEST)).await {
                 let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
                 return Err(refusals::not_ready(why, refusals::RETRY));
             }
@@ -201,14 +189,14 @@ impl Upgrader {
     async fn follow_step(self: Arc<Self>, index: usize, step: Step) {
         let shard = &self.groups.shards[index];
         let mut status = self.groups.directory.watch();
-        while !self.groups.directory.read(step.in_directory) {
+        while !self.groups.directory.read(|state| state.has_entered(step.version)) {
             if status.changed().await.is_err() {
                 return;
             }
         }
-        self.exclude_older_builds(step.feature).await;
+        self.exclude_older_builds(step.upgrade).await;
         let mut status = shard.hosted.watch();
-        while !shard.hosted.read(step.in_shard) {
+        while !shard.hosted.read(|state| state.has_entered(step.version)) {
             if shard.hosted.leads().is_err() {
                 if status.changed().await.is_err() {
                     return;
@@ -233,7 +221,7 @@ impl Upgrader {
     }
 
     async fn enable_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
-        self.enter(Feature::DurableValues, deadline).await?;
+        self.enter(Upgrade::DurableValues, deadline).await?;
         let command = ShardCommand::Durable(DurableCommand::Enable);
         shard.hosted.propose(command, deadline).await.map(drop).map_err(refusals::not_proposed)
     }
@@ -250,7 +238,7 @@ impl Upgrader {
         }
         let enable = async {
             shard.catch_up(Some(self.groups.directory.read(Directory::feed_position).into()), deadline).await?;
-            self.enter(Feature::Objects, deadline).await?;
+            self.enter(Upgrade::Objects, deadline).await?;
             let done = shard.propose_object(ObjectCommand::Enable { namespace }, deadline).await;
             let outcome = done.map_err(refusals::not_proposed)?.outcome;
             outcome.map(drop).map_err(|refusal| refusals::not_ready(refusal.to_string(), refusals::RETRY))
@@ -266,7 +254,7 @@ impl Upgrader {
                 return;
             }
         }
-        self.exclude_older_builds(Feature::Objects).await;
+        self.exclude_older_builds(Upgrade::Objects).await;
     }
 
     /// Waits for a durable namespace and then enables one shard, if this node leads it. Returns when the shard is
@@ -277,7 +265,7 @@ impl Upgrader {
         let mut shard_status = shard.hosted.watch();
         while !is_durable_enabled(shard) {
             if self.groups.directory.read(has_durable_namespace) {
-                self.exclude_older_builds(Feature::DurableValues).await;
+                self.exclude_older_builds(Upgrade::DurableValues).await;
                 if let Err(refusal) = self.ensure_durable(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
                     sleep(refusals::RETRY).await;
@@ -294,61 +282,62 @@ impl Upgrader {
                 changed = shard_changed => if changed.is_err() { return },
             }
         }
-        self.exclude_older_builds(Feature::DurableValues).await;
+        self.exclude_older_builds(Upgrade::DurableValues).await;
     }
 
-    async fn exclude_older_builds(&self, feature: Feature) {
-        let version = feature.state_version();
+    async fn exclude_older_builds(&self, upgrade: Upgrade) {
+        let version = upgrade.state_version();
         self.host.raise_proposed_version(version);
         let mut folder = self.folder.lock().await;
-        if *folder >= Some(feature) {
+        if *folder >= Some(upgrade) {
             return;
         }
         let config = Arc::clone(&self.config);
-        let upgrade = move || disk::upgrade(&config.data_dir, config.cluster, config.node, feature.storage_version());
-        match tokio::task::spawn_blocking(upgrade).await.map_err(io::Error::from).flatten() {
+        let record = move || disk::upgrade(&config.data_dir, config.cluster, config.node, upgrade.storage_version());
+        match tokio::task::spawn_blocking(record).await.map_err(io::Error::from).flatten() {
             Ok(true) => tracing::info!(version, "state version raised: older builds are refused"),
             Ok(false) => {}
             // The next start tries again. Until then, an older build stops at the first entry that it cannot read.
             Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
         }
-        *folder = Some(feature);
+        *folder = Some(upgrade);
     }
 }
 
 /// Refuses a joining node that cannot read the cluster's states.
 pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusReply) -> Result<(), Refusal> {
-    let Some(feature) = in_use(groups) else { return Ok(()) };
+    let Some(upgrade) = in_use(groups) else { return Ok(()) };
     let node = NodeId(status.node);
     let reads = Some(status.state_version_read);
-    check_builds(feature, &[Member { node, address: address.to_owned(), reads }])
+    check_builds(upgrade, &[Member { node, address: address.to_owned(), reads }])
 }
 
-/// The newest feature that the cluster uses.
-fn in_use(groups: &Groups) -> Option<Feature> {
+/// The newest upgrade that the cluster uses.
+fn in_use(groups: &Groups) -> Option<Upgrade> {
     let is_taken = |step: &&Step| {
-        groups.directory.read(step.in_directory) || groups.shards.iter().any(|shard| shard.hosted.read(step.in_shard))
+        groups.directory.read(|state| state.has_entered(step.version))
+            || groups.shards.iter().any(|shard| shard.hosted.read(|state| state.has_entered(step.version)))
     };
     if let Some(step) = STEPS.iter().rfind(is_taken) {
-        return Some(step.feature);
+        return Some(step.upgrade);
     }
     let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
-        return Some(Feature::Objects);
+        return Some(Upgrade::Objects);
     }
     let has_durable = groups.shards.iter().any(is_durable_enabled) || groups.directory.read(has_durable_namespace);
-    has_durable.then_some(Feature::DurableValues)
+    has_durable.then_some(Upgrade::DurableValues)
 }
 
 /// The newest state version that a local replica has.
 pub(crate) fn entered_version(groups: &Groups) -> u32 {
-    in_use(groups).map_or(INITIAL_VERSIONS.proposes, Feature::state_version)
+    in_use(groups).map_or(INITIAL_VERSIONS.proposes, Upgrade::state_version)
 }
 
 /// Whether every local replica has the newest state version.
 pub(crate) fn is_finished(groups: &Groups) -> bool {
-    groups.directory.read(Directory::has_version_11)
-        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::has_version_11))
+    groups.directory.read(|state| state.has_entered(StateVersion::NEWEST))
+        && groups.shards.iter().all(|shard| shard.hosted.read(|state| state.has_entered(StateVersion::NEWEST)))
 }
 
 fn is_durable_enabled(shard: &HostedShard) -> bool {
@@ -380,8 +369,8 @@ struct Member {
 }
 
 /// An older build needs an operator, so its refusal is final. A silent member may only be restarting.
-fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
-    let version = feature.state_version();
+fn check_builds(upgrade: Upgrade, members: &[Member]) -> Result<(), Refusal> {
+    let version = upgrade.state_version();
     let advice: Vec<String> = (members.iter())
         .filter_map(|Member { node, address, reads }| match reads {
             Some(reads) if *reads >= version => None,
@@ -392,7 +381,7 @@ fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
     if advice.is_empty() {
         return Ok(());
     }
-    let why = format!("{} need state version {version} on every meta node: {}", feature.name(), advice.join("; "));
+    let why = format!("{} need state version {version} on every meta node: {}", upgrade.name(), advice.join("; "));
     Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
         // No `Reason` that released builds know fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
@@ -405,21 +394,21 @@ mod tests {
     use super::*;
 
     /// Checks nodes 1, 2, .. that report these versions, or do not reply.
-    fn check_for(feature: Feature, versions: &[Option<u32>]) -> Result<(), Refusal> {
+    fn check_for(upgrade: Upgrade, versions: &[Option<u32>]) -> Result<(), Refusal> {
         let member = |(node, &reads)| Member { node: NodeId(node), address: format!("host-{node}:7001"), reads };
-        check_builds(feature, &(1..).zip(versions).map(member).collect::<Vec<_>>())
+        check_builds(upgrade, &(1..).zip(versions).map(member).collect::<Vec<_>>())
     }
 
     fn check(versions: &[Option<u32>]) -> Result<(), Refusal> {
-        check_for(Feature::DurableValues, versions)
+        check_for(Upgrade::DurableValues, versions)
     }
 
     #[test]
     fn durable_values_need_version_7_and_objects_version_8() {
         assert_eq!(check(&[]), Ok(()));
         assert_eq!(check(&[Some(7), Some(8)]), Ok(()));
-        assert_eq!(check_for(Feature::Objects, &[Some(8), Some(9)]), Ok(()));
-        let refusal = check_for(Feature::Objects, &[Some(8), Some(7)]).unwrap_err().to_string();
+        assert_eq!(check_for(Upgrade::Objects, &[Some(8), Some(9)]), Ok(()));
+        let refusal = check_for(Upgrade::Objects, &[Some(8), Some(7)]).unwrap_err().to_string();
         assert!(refusal.contains("objects need state version 8 on every meta node: update node-2"), "{refusal}");
     }
 

@@ -13,7 +13,7 @@ use crate::{
     shard::{HostedShard, objects::Progress},
 };
 use quarry_meta_state::{
-    Shard,
+    Feature,
     shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult},
 };
 use quarry_proto::{
@@ -191,7 +191,7 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     fn allows_single(&self) -> bool {
-        self.shard.hosted.read(Shard::has_version_9)
+        self.shard.supports(Feature::SingleRequestUploads)
     }
 
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)> {

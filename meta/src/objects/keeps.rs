@@ -7,7 +7,7 @@ use super::leaders::Leaders;
 use crate::{calls::refusals, groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{Keeper, ObjectCommand},
 };
 use quarry_proto::{refusal::Refusal, rpc, v1};
@@ -148,9 +148,9 @@ pub(super) async fn add_keeper(
     names: &[Named],
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let read = |state: &Shard, _| (state.unkept(keeper, names), state.has_version_11());
-    let (unkept, has_version_11) = shard.hosted.read_linearized(deadline, read).await?;
-    if !unkept.is_empty() && !has_version_11 {
+    let read = |state: &Shard, _| (state.unkept(keeper, names), state.supports(Feature::Keeps));
+    let (unkept, supports_keeps) = shard.hosted.read_linearized(deadline, read).await?;
+    if !unkept.is_empty() && !supports_keeps {
         return Err(refusals::not_ready("the shard has not entered state version 11 yet", refusals::RETRY));
     }
     let mut proposals = Vec::new();

@@ -15,7 +15,7 @@ use super::{
 use crate::{groups::Groups, metrics, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{Detail, Keeper, NamedStatus, ObjectCommand, ObjectRecord, UploadEnd},
 };
 use quarry_proto::{
@@ -70,7 +70,7 @@ impl Markers {
         if let Some(page) = shard.hosted.read(|state| state.lost_page(&record.id)) {
             status = status.and(NamedStatus::Hopeless(Detail::new(format!("page {page} is lost"))));
         }
-        let is_hopeless = matches!(status, NamedStatus::Hopeless(_)) && shard.hosted.read(Shard::has_version_11);
+        let is_hopeless = matches!(status, NamedStatus::Hopeless(_)) && shard.supports(Feature::Keeps);
         let (end, outcome) = match status {
             NamedStatus::Uploaded => {
                 return match attempt.run(start).await {

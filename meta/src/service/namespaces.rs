@@ -12,7 +12,7 @@ use crate::{
     space::purger::{leftovers, total_leftovers},
 };
 use quarry_meta_state::{
-    Directory, RequestRefusal, Shard,
+    Directory, Feature, RequestRefusal, Shard,
     directory::{
         DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, Removal, SettingsChange,
         namespaces::NamespaceRefusal,
@@ -153,7 +153,7 @@ impl NamespacesService {
 
     fn check_clearable(&self, namespace: NamespaceId) -> Result<(), Refusal> {
         // The local directory replica may lag behind a shard.
-        if !self.groups.shards.iter().any(|shard| shard.hosted.read(Shard::has_version_9)) {
+        if !self.groups.shards.iter().any(|shard| shard.supports(Feature::NamespaceChanges)) {
             self.groups.directory.read(check_version)?;
         }
         self.groups.directory.read(|directory| check_namespace(directory, namespace))
@@ -161,7 +161,7 @@ impl NamespacesService {
 }
 
 fn check_version(directory: &Directory) -> Result<(), Refusal> {
-    if directory.has_version_9() { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
+    if directory.supports(Feature::NamespaceChanges) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
 fn settings_change(request: &v1::SetNamespaceRequest) -> Result<SettingsChange, Refusal> {

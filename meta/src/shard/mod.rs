@@ -37,7 +37,7 @@ use moves::MoveState;
 use objects::ObjectWork;
 use page_moves::PageMoves;
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::{
         ColdCommand, ShardCommand, ShardOutcome,
         objects::{ObjectCommand, ObjectResult},
@@ -99,6 +99,11 @@ impl HostedShard {
             slab_queue: Mutex::default(),
             namespaces,
         }
+    }
+
+    /// Whether the local replica's state version has `feature`.
+    pub(crate) fn supports(&self, feature: Feature) -> bool {
+        self.hosted.read(|state| state.supports(feature))
     }
 
     /// The meters of a namespace that exists.
@@ -195,7 +200,7 @@ impl HostedShard {
         victims: &[GrantId],
         deadline: Instant,
     ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
-        if !self.hosted.read(Shard::has_version_9) {
+        if !self.supports(Feature::ColdEviction) {
             return self.hosted.propose(ShardCommand::Evict { victims: victims.to_vec() }, deadline).await;
         }
         let term = self.hosted.leads()?;

@@ -26,7 +26,7 @@ use crate::{
     shard::{HostedShard, VICTIMS_MAX, eviction::Shortages, recent::RecentLeases},
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     lending::IncomingExtent,
     shard::{Ages, Need, Pace, REACTION, Shortage, SlabUse, SlotRef, Victim},
 };
@@ -197,7 +197,7 @@ impl Evictor {
         let mut expected = lending::expected_extents(&self.groups, shard);
         if state.is_evicting() {
             expected.clear();
-        } else if shortages.is_empty() && wanted.is_none() && !state.has_version_9() {
+        } else if shortages.is_empty() && wanted.is_none() && !state.supports(Feature::ColdEviction) {
             // From version 9 on, a shard can be below its watermark before it counts as short, and still waits for
             // donors.
             let own = state.memory();
@@ -252,7 +252,7 @@ impl Evictor {
 /// The recently leased values of each victim, if they are at most half of its values. Moving a slab that is read as a
 /// whole gains nothing, and neither does moving out of a cold one: the old slots would wait for the horizon.
 fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now: LogTime) -> Vec<SlotRef> {
-    let is_cold = |victim: &Victim| state.has_version_9() && victim.wait <= REACTION;
+    let is_cold = |victim: &Victim| state.supports(Feature::ColdEviction) && victim.wait <= REACTION;
     let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now && !is_cold(victim));
     let leased = recent.map(|victim| {
         let all = state.places_in(victim.grant);
@@ -268,7 +268,7 @@ fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages:
     let awaited = shard.tier.awaited_slabs(Instant::now());
     if need.watermarks.low == 0 {
         Vec::new()
-    } else if state.has_version_9() {
+    } else if state.supports(Feature::ColdEviction) {
         state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), ages, |slab| {
             if awaited.contains(&slab) {
                 // This only ranks the slab. Its quarantine counts from its real leases.

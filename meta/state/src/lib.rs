@@ -19,6 +19,7 @@ mod costs;
 mod cow_arc;
 pub mod directory;
 pub mod entry;
+mod features;
 mod ids;
 mod invariant;
 pub mod lending;
@@ -30,6 +31,7 @@ mod snapshot;
 
 pub use directory::Directory;
 pub use entry::{Entry, EntryError};
+pub use features::{Feature, StateVersion};
 pub use invariant::{Invariant, Violation};
 pub use requests::{RequestId, RequestRefusal};
 pub use shard::Shard;

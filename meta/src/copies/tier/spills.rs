@@ -7,7 +7,7 @@ use crate::{
     replica::hosted::PROPOSAL_TIMEOUT,
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::{
         ShardCommand,
         tier::{Backlog, SpillJob, SpillTargets, SpilledFrame, TierCommand},
@@ -46,7 +46,7 @@ impl TierJobs {
         loop {
             let statuses = self.liveness.cache_disks.all();
             let has_work = |state: &Shard| {
-                state.has_version_10() && (!statuses.is_empty() || state.nodes_with_disks().next().is_some())
+                state.supports(Feature::DiskTier) && (!statuses.is_empty() || state.nodes_with_disks().next().is_some())
             };
             let term = shard.hosted.leads().ok().filter(|_| shard.hosted.read(has_work));
             if leading.take_if(|(known, _)| Some(*known) != term).is_some() {

@@ -15,7 +15,7 @@ use crate::{
 };
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Directory,
+    StateVersion,
     directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal},
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -143,7 +143,7 @@ pub(crate) async fn bootstrap(
     for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
     }
-    if groups.directory.read(Directory::has_version_11) {
+    if groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
         upgrader.wait_until_finished(deadline).await?;
     }
     leaderships.balance_new_cluster(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;

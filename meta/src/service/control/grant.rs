@@ -22,7 +22,7 @@ use crate::{
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
-    Directory, Shard,
+    Directory, Feature, Shard,
     directory::{Policy, Standing},
     shard::{
         Advance, GrantRequest, ShardOutcome, Shortage,
@@ -242,7 +242,7 @@ impl Allocator {
 
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
     fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
-        self.config.eviction.low > 0 && shard.hosted.read(Shard::has_version_9)
+        self.config.eviction.low > 0 && shard.supports(Feature::ColdEviction)
     }
 
     /// How far a `cache` writer may run ahead. One that does not state its need gets what it requests.

@@ -26,7 +26,7 @@ use crate::{
 };
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::{KeepPins, PinRuns, PinnedRuns, Resolved, ShardCommand, ShardOutcome, SlotRef, SlotRun},
 };
 use quarry_proto::{confirmation::Confirmation, convert, refusal::Refusal, v1};
@@ -343,7 +343,7 @@ fn group_tag(bytes: &[u8]) -> Result<Option<GroupTag>, Refusal> {
 }
 
 fn check_version(shard: &HostedShard) -> Result<(), Refusal> {
-    if shard.hosted.read(Shard::has_version_10) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
+    if shard.supports(Feature::Lookup) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
 fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> Result<(), Refusal> {

@@ -24,7 +24,7 @@ use crate::{
 use futures::future::join_all;
 use grant::{Allocator, Contents};
 use quarry_meta_state::{
-    Shard,
+    Feature,
     shard::{ColdCommand, DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms},
 };
 use quarry_proto::{
@@ -263,7 +263,7 @@ async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> R
     }
     let fill = SlotCount(request.fill);
     // Before state version 9, abandoned slots wait for the grant's expiry.
-    let command = if request.abandoned.is_empty() || !shard.hosted.read(Shard::has_version_9) {
+    let command = if request.abandoned.is_empty() || !shard.supports(Feature::AbandonedSlots) {
         ShardCommand::Seal { grant, fill }
     } else {
         let abandoned = request.abandoned.into_iter().map(SlotIndex).collect();

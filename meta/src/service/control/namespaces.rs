@@ -7,7 +7,7 @@ use crate::{
         refusals::{not_bootstrapped, unexpected_outcome},
     },
     groups::Groups,
-    members::upgrade::{Feature, Upgrader},
+    members::upgrade::{Upgrade, Upgrader},
     replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use quarry_meta_state::{
-    Directory, RequestRefusal,
+    Directory, Feature, RequestRefusal,
     directory::{DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, namespaces::NamespaceRefusal},
 };
 use quarry_proto::{
@@ -39,7 +39,7 @@ pub(crate) async fn create(
     let policy = policy(groups, &request)?;
     if policy.class == Class::Durable {
         groups.directory.leads()?;
-        upgrader.check_members(Feature::DurableValues, deadline).await?;
+        upgrader.check_members(Upgrade::DurableValues, deadline).await?;
     }
     let command = DirectoryCommand::CreateNamespace { request: request_id, name: request.name.clone(), policy };
     reply(groups, request.name, groups.directory.propose(command, deadline).await?)
@@ -62,7 +62,7 @@ pub(crate) async fn create_objects(
     }
     groups.directory.leads()?;
     let command = if overwrite {
-        if !groups.directory.read_linearized(deadline, |directory, _| directory.has_version_9()).await? {
+        if !groups.directory.read_linearized(deadline, |directory, _| directory.supports(Feature::Overwrites)).await? {
             return Err(Refusal::upgrade_unfinished());
         }
         let create = NamespaceCommand::CreateOverwriting { request: request_id, name: name.clone(), policy, objects };
@@ -78,7 +78,7 @@ pub(crate) async fn create_objects(
         if !matches!(outcome, DirectoryOutcome::Namespace(Ok(_))) {
             return reply(groups, name, AppliedCommand { at, outcome });
         }
-        upgrader.enter(Feature::Objects, deadline).await?;
+        upgrader.enter(Upgrade::Objects, deadline).await?;
     }
     reply(groups, name, groups.directory.propose(command, deadline).await?)
 }

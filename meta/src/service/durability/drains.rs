@@ -4,7 +4,7 @@ use crate::{
     calls::refusals, datanodes::liveness::NodeLiveness, groups::Groups, service::control::probe::at_one_index,
     shard::disk_moves::Obstacle,
 };
-use quarry_meta_state::{Directory, Shard, shard::tier::DiskUsage};
+use quarry_meta_state::{Directory, Feature, Shard, shard::tier::DiskUsage};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NodeId, RegionId, RegionIndex, ShardId},
@@ -31,7 +31,7 @@ pub(super) async fn progress(
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
     let mut disk_move = None;
-    if request.move_disk && state.has_version_11() {
+    if request.move_disk && state.supports(Feature::DiskMoves) {
         disk_move = Some(describe_move(state.disk_usage(node), shard.tier.moves.request(node)));
     }
     let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;

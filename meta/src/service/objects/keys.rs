@@ -2,14 +2,14 @@
 //! meet them in a listing.
 
 use crate::shard::HostedShard;
-use quarry_meta_state::{Shard, shard::objects::ObjectTerms};
+use quarry_meta_state::{Feature, shard::objects::ObjectTerms};
 use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadMode};
 
 /// Refuses a key for a command that the replicas of older builds could not decode. Clients rely on the field `key`,
 /// with which those builds refuse it too.
 pub(super) fn check_version(shard: &HostedShard, key: &ObjectKey) -> Result<(), Refusal> {
-    if key.is_portable() || shard.hosted.read(Shard::has_version_10) {
+    if key.is_portable() || shard.supports(Feature::AnyObjectKey) {
         return Ok(());
     }
     Err(Cause::Key.refusal("one that every origin can hold, before raft-admin finish-upgrade", key))

@@ -7,7 +7,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{Keeper, NameList, ObjectCommand, ObjectId, ObjectRefusal},
 };
 use quarry_proto::{convert::required, objects, refusal::Refusal, v1};
@@ -52,7 +52,7 @@ impl ObjectsService {
         names: &[Named],
         deadline: Instant,
     ) -> Result<v1::NameObjectsReply, Refusal> {
-        if !shard.hosted.read(Shard::has_version_11) {
+        if !shard.supports(Feature::Keeps) {
             return Ok(v1::NameObjectsReply::default());
         }
         let keeper = shard.hosted.read(|state| state.keeper_of(&marker));

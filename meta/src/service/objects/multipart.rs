@@ -3,7 +3,7 @@
 use super::{
     ObjectsService,
     keys::{self, is_listed},
-    records::has_version_10,
+    records::supports,
     refused,
     sessions::publish_reply,
 };
@@ -14,7 +14,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{
         Comparison, Completion, Condition, MultipartStep, NamedPart, ObjectCommand, ObjectId, ObjectOutcome,
         ObjectRefusal, ObjectResult, OpenUpload, RecordedPart,
@@ -75,7 +75,7 @@ impl ObjectsService {
         let (shard, id) = self.parse_upload(required("session", session)?, deadline).await?;
         let (number, step) = match part {
             None => (0, MultipartStep::DropPart(first_page)),
-            Some((number, part, digests)) if has_version_10(shard, deadline).await? => {
+            Some((number, part, digests)) if supports(shard, Feature::PartAttempts, deadline).await? => {
                 (number, MultipartStep::RecordLaterPart(number, part, digests, comparison))
             }
             Some((number, part, _)) => (number, MultipartStep::RecordPart(number, part)),
@@ -118,7 +118,7 @@ impl ObjectsService {
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
         super::overwrite::yield_to_upload(shard, &id, deadline).await;
         // An older shard has reported no attempt, so a completion that names one there matches no part.
-        let step = if has_version_10(shard, deadline).await? {
+        let step = if supports(shard, Feature::PartAttempts, deadline).await? {
             MultipartStep::CompleteWith(completion, terms)
         } else {
             MultipartStep::Complete(completion)
@@ -241,8 +241,8 @@ async fn propose(
     step: MultipartStep,
     deadline: Instant,
 ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
-    if !shard.hosted.read(Shard::has_version_9) {
-        let read = |state: &Shard, _| (!state.has_version_9()).then(|| state.log_time());
+    if !shard.supports(Feature::Multipart) {
+        let read = |state: &Shard, _| (!state.supports(Feature::Multipart)).then(|| state.log_time());
         if let Some(at) = shard.hosted.read_linearized(deadline, read).await? {
             return Ok(AppliedCommand { at, outcome: Err(ObjectRefusal::Ended) });
         }
@@ -268,7 +268,7 @@ fn named_parts(request: &v1::CompleteMultipartRequest) -> Result<Vec<NamedPart>,
 fn recorded_parts(state: &Shard, id: &ObjectId) -> Option<Vec<v1::PartInfo>> {
     let info = |(number, part)| {
         let extras = state.part_extras(id, number);
-        let attempt = if state.has_version_10() { extras.attempt(&part) } else { 0 };
+        let attempt = if state.supports(Feature::PartAttempts) { extras.attempt(&part) } else { 0 };
         v1::PartInfo { digests: objects::named_digests(&extras.digests), ..part_info(number, part, attempt) }
     };
     Some(state.recorded_parts(id)?.map(info).collect())

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{datanodes::holders::reply_deadline, shard::HostedShard};
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{Condition, ObjectCommand, ObjectId, ObjectRecord, Overwrite},
 };
 use quarry_proto::{
@@ -100,7 +100,9 @@ pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, dead
         is_small && record.wants_upload() && record.failures == 0
     };
     let may_publish = |state: &Shard| {
-        let needs_pause = |record: &ObjectRecord| may_finish(record) && (record.is_marker() || !state.has_version_10());
+        let needs_pause = |record: &ObjectRecord| {
+            may_finish(record) && (record.is_marker() || !state.supports(Feature::ReplacedUploads))
+        };
         state.session_overwrite(object).is_none()
             || !state.object(object.namespace, &object.key).is_some_and(|record| needs_pause(record))
     };

@@ -16,7 +16,7 @@ use crate::{
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard, StateVersion,
     shard::objects::{
         ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
     },
@@ -217,17 +217,16 @@ impl ObjectsService {
 
 /// Refuses what needs state version 9 while the cluster can still roll back.
 pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), Refusal> {
-    if shard.hosted.read(Shard::has_version_9) {
+    if shard.supports(Feature::ObjectExtras) {
         return Ok(());
     }
     let expected = format_args!("9 to {purpose} (raft-admin finish-upgrade)");
     Err(Cause::StateVersion.refusal(expected, "an older one"))
 }
 
-/// Whether the shard has state version 10. A new leader may not have applied that entry yet, so "no" needs a read.
-pub(super) async fn has_version_10(shard: &HostedShard, deadline: Instant) -> Result<bool, Refusal> {
-    Ok(shard.hosted.read(Shard::has_version_10)
-        || shard.hosted.read_linearized(deadline, |state, _| state.has_version_10()).await?)
+/// Whether the shard supports `feature`. A new leader may not have applied the entry that adds it, so "no" needs a read.
+pub(super) async fn supports(shard: &HostedShard, feature: Feature, deadline: Instant) -> Result<bool, Refusal> {
+    Ok(shard.supports(feature) || shard.hosted.read_linearized(deadline, |state, _| state.supports(feature)).await?)
 }
 
 /// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.

@@ -4,7 +4,7 @@ use super::{
     ObjectsService, keys,
     markers::announced,
     overwrite,
-    records::{check_version_9, has_version_10, info},
+    records::{check_version_9, info, supports},
     refused,
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     shard::objects::{
         Condition, ExtraTerms, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
         Overwrite,
@@ -221,7 +221,7 @@ impl ObjectsService {
         let digests = objects::digests(&digests)?;
         overwrite::yield_to_upload(shard, &object, deadline).await;
         let namespace = object.namespace;
-        let command = if !digests.is_empty() && has_version_10(shard, deadline).await? {
+        let command = if !digests.is_empty() && supports(shard, Feature::Digests, deadline).await? {
             ObjectCommand::PublishWith { object, length, checksum, digests }
         } else {
             ObjectCommand::Publish { object, length, checksum }

@@ -6,7 +6,7 @@ use crate::{
     objects::{OriginError, origin_rules},
     shard::HostedShard,
 };
-use quarry_meta_state::{Shard, shard::objects::ObjectRecord};
+use quarry_meta_state::{Feature, shard::objects::ObjectRecord};
 use quarry_proto::refusal::Refusal;
 use quarry_wire::object::UploadState;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ impl ObjectsService {
     ) -> Result<Option<OriginError>, Refusal> {
         let id = &record.id;
         let rules = self.groups.directory.read(|it| origin_rules(&self.settings, it.object_policy(id.namespace)?));
-        let applies = record.state() == Some(UploadState::Uploaded) && shard.hosted.read(Shard::has_version_9);
+        let applies = record.state() == Some(UploadState::Uploaded) && shard.supports(Feature::VanishedObjects);
         let Some(rules) = rules.filter(|_| applies) else { return Ok(None) };
         let sent_at = shard.hosted.log_now()?;
         let reply = match self.origins.head(id, false, reply_deadline(deadline)).await {

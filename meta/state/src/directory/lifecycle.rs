@@ -14,7 +14,7 @@
 //! drop it. Only the name becomes free.
 
 use super::{Directory, Namespace, Policy, feed::Topic, namespaces::NamespaceRefusal};
-use crate::requests::RequestId;
+use crate::{Feature, requests::RequestId};
 use quarry_wire::{
     ids::{FeedNumber, NamespaceId},
     object::{ObjectPolicy, UploadMode},
@@ -146,7 +146,7 @@ pub(crate) struct Removals {
 impl Directory {
     pub(super) fn apply_namespace(&mut self, command: NamespaceCommand) -> Result<NamespaceId, NamespaceRefusal> {
         // A snapshot of an older version would lose the change.
-        if !self.has_version_9 {
+        if !self.supports(Feature::NamespaceChanges) {
             return Err(NamespaceRefusal::OldVersion);
         }
         match command {

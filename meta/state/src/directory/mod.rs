@@ -19,6 +19,7 @@ mod objects;
 pub mod regions;
 
 use crate::{
+    Feature, StateVersion,
     invariant::Violation,
     ordered::Map,
     requests::{RequestId, Requests},
@@ -457,22 +458,20 @@ impl Directory {
         }
     }
 
-    /// Whether the cluster has entered state version 9.
+    /// Whether the cluster has entered `version`. To ask for a behaviour, use [`Self::supports`].
     #[must_use]
-    pub const fn has_version_9(&self) -> bool {
-        self.has_version_9
+    pub const fn has_entered(&self, version: StateVersion) -> bool {
+        match version {
+            StateVersion::V9 => self.has_version_9,
+            StateVersion::V10 => self.has_version_10,
+            StateVersion::V11 => self.has_version_11,
+        }
     }
 
-    /// Whether the cluster has entered state version 10.
+    /// Whether the cluster's state version has `feature`.
     #[must_use]
-    pub const fn has_version_10(&self) -> bool {
-        self.has_version_10
-    }
-
-    /// Whether the cluster has entered state version 11.
-    #[must_use]
-    pub const fn has_version_11(&self) -> bool {
-        self.has_version_11
+    pub const fn supports(&self, feature: Feature) -> bool {
+        self.has_entered(feature.since())
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {

@@ -4,7 +4,7 @@
 //! A deleted namespace keeps its policy until it is gone, because its tombstones need the origin.
 
 use super::{Directory, Policy, namespaces::NamespaceRefusal};
-use crate::requests::RequestId;
+use crate::{Feature, requests::RequestId};
 use quarry_wire::{grant::Class, ids::NamespaceId, object::ObjectPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ pub(crate) struct OriginRecords {
 impl Directory {
     pub(super) fn identify_folder(&mut self, name: String, identity: String) {
         // Snapshots before state version 9 omit `origins`, so they would lose the identity.
-        if self.has_version_9 {
+        if self.supports(Feature::FolderIdentities) {
             self.origins.folders.entry(name).or_insert(identity);
         }
     }

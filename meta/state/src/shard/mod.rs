@@ -43,6 +43,7 @@ mod value_index;
 mod writes;
 
 use crate::{
+    Feature, StateVersion,
     cow_arc::CowArc,
     directory::{Labels, Namespace, RegionState},
     ordered::{Map, Set},
@@ -280,7 +281,7 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.has_version_9().then(|| {
+        self.has_entered(StateVersion::V9).then(|| {
             (&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras())
         })
     }
@@ -422,12 +423,6 @@ impl Shard {
         self.has_version_10 = true;
     }
 
-    /// Whether the shard has entered state version 10.
-    #[must_use]
-    pub const fn has_version_10(&self) -> bool {
-        self.has_version_10
-    }
-
     /// Every command of state version 11 calls this first.
     fn enter_version_11(&mut self) {
         self.enter_version_10();
@@ -437,10 +432,20 @@ impl Shard {
         }
     }
 
-    /// Whether the shard has entered state version 11.
+    /// Whether the shard has entered `version`. To ask for a behaviour, use [`Self::supports`].
     #[must_use]
-    pub const fn has_version_11(&self) -> bool {
-        self.has_version_11
+    pub const fn has_entered(&self, version: StateVersion) -> bool {
+        match version {
+            StateVersion::V9 => self.cold.since.is_some(),
+            StateVersion::V10 => self.has_version_10,
+            StateVersion::V11 => self.has_version_11,
+        }
+    }
+
+    /// Whether the shard's state version has `feature`.
+    #[must_use]
+    pub const fn supports(&self, feature: Feature) -> bool {
+        self.has_entered(feature.since())
     }
 
     /// The shard's ID.

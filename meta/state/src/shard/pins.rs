@@ -14,6 +14,7 @@ use super::{
     writes::grants::{Slab, Slot, SlotRelease},
 };
 use crate::{
+    Feature,
     cow_arc::CowArc,
     ordered::Map,
     requests::{RequestId, RequestRefusal},
@@ -108,7 +109,7 @@ impl Shard {
 
     /// The most pins of one owner, and of the shard.
     pub(super) const fn pin_limits(&self) -> (usize, usize) {
-        if self.has_version_10 {
+        if self.supports(Feature::Lookup) {
             (PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX)
         } else {
             (OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX)

@@ -8,7 +8,7 @@
 
 use super::{Shard, ShardOutcome, objects::ObjectId};
 use crate::{
-    Invariant, Violation,
+    Feature, Invariant, Violation,
     directory::{Remains, Removal},
     ordered::Map,
     requests::{RequestId, RequestRefusal, Requests},
@@ -193,7 +193,7 @@ impl Shard {
     /// *Nothing leaks*: a deleted namespace has no grant, and holds data only until its pass has ended.
     pub(super) fn check_purges(&self) -> Result<(), Violation> {
         let Purges { phases, cursors, .. } = &self.purges;
-        let is_versioned = self.has_version_9() || self.purges == Purges::default();
+        let is_versioned = self.supports(Feature::NamespaceChanges) || self.purges == Purges::default();
         let is_valid = is_versioned && cursors.keys().all(|namespace| self.is_deleted(*namespace));
         Violation::unless(is_valid, Invariant::IndexAgrees, || format!("invalid purges: {cursors:?}"))?;
         for namespace in phases.keys().copied().filter(|namespace| self.is_deleted(*namespace)) {

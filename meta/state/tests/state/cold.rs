@@ -2,7 +2,7 @@
 
 use crate::bench::{Bench, GEN, META, SLOT, SPACE, attested, entry};
 use quarry_meta_state::{
-    Directory, SNAPSHOT_COLD, Shard,
+    Directory, SNAPSHOT_COLD, Shard, StateVersion,
     directory::DirectoryCommand,
     shard::{
         Advance, Ages, ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need,
@@ -320,7 +320,7 @@ fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
     let mut directory = Directory::new();
     directory.apply(LogTime(0), DirectoryCommand::EnableCold);
     let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(decoded.has_version_9() && !decoded.is_objects_enabled());
+    assert!(decoded.has_entered(StateVersion::V9) && !decoded.is_objects_enabled());
     assert_eq!(version(&decoded.encode()), SNAPSHOT_COLD);
 
     let grant = bench.grant(1).id;

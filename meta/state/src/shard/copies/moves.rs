@@ -11,6 +11,7 @@
 //! The leader plans moves outside apply, with [`Shard::plan_move`] and [`Shard::sparse_extent`].
 
 use crate::{
+    Feature,
     ids::extents_of,
     shard::{
         CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
@@ -139,7 +140,7 @@ impl Shard {
     /// pins on a hot value overlap, and would never let it leave.
     pub(in crate::shard) fn is_immovable(&self, slab: &Slab, value: ValueRef) -> bool {
         let is_draining = || slab.grant.holders.iter().any(|holder| self.is_drained(holder.region.node));
-        self.is_pinned(value) && !(self.has_version_10 && is_draining())
+        self.is_pinned(value) && !(self.supports(Feature::PinnedMoves) && is_draining())
     }
 
     /// The slab of the key's current value, if that value is stored at `from`.

@@ -11,7 +11,10 @@ use super::{
     PlannedRepair, Report,
     catalog::{Spread, key_of, record_bytes},
 };
-use crate::shard::{ColdCommand, Shard, ShardCommand};
+use crate::{
+    Feature,
+    shard::{ColdCommand, Shard, ShardCommand},
+};
 use quarry_wire::{
     ids::{Incarnation, NodeId},
     page::{Page, PageName},
@@ -106,7 +109,7 @@ impl Shard {
     pub fn plan_page_moves(&self, limits: &BalanceLimits) -> Vec<PlannedRepair> {
         let mut journals = limits.journals.clone();
         journals.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node));
-        if !self.has_version_9() || !is_uneven(&journals) {
+        if !self.supports(Feature::PageMoves) || !is_uneven(&journals) {
             return Vec::new();
         }
         let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);

@@ -10,7 +10,7 @@
 use super::{holders::Inventory, names::FormerNames};
 use crate::ids::regions_of;
 use crate::{
-    Invariant, Violation,
+    Feature, Invariant, Violation,
     ordered::Map,
     shard::{Shard, ShardOutcome},
 };
@@ -149,7 +149,7 @@ impl Shard {
     /// Whether the shard has durable values enabled and state version 9.
     #[must_use]
     pub const fn keeps_history(&self) -> bool {
-        self.durable.enabled && self.has_version_9()
+        self.durable.enabled && self.supports(Feature::History)
     }
 
     /// The command that begins the branch `id`, unless the shard has applied it or keeps no history.

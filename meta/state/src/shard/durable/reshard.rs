@@ -1,6 +1,9 @@
 //! Distributes the durable values of a backup over another number of shards.
 
-use crate::shard::{Settings, Shard};
+use crate::{
+    StateVersion,
+    shard::{Settings, Shard},
+};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
@@ -23,10 +26,10 @@ impl Shard {
         for shard in &mut new {
             shard.now = now;
             shard.durable.enabled = old.iter().any(|old| old.durable.enabled);
-            if old.iter().any(Self::has_version_10) {
+            if old.iter().any(|state| state.has_entered(StateVersion::V10)) {
                 shard.enter_version_10();
             }
-            if old.iter().any(Self::has_version_11) {
+            if old.iter().any(|state| state.has_entered(StateVersion::V11)) {
                 shard.enter_version_11();
             }
         }

@@ -5,6 +5,7 @@
 //! when they ended and apply enforces their quarantine itself (*Leases hold*).
 
 use crate::{
+    Feature,
     invariant::{Invariant, Violation},
     ordered::Map,
     shard::{
@@ -84,12 +85,6 @@ impl Shard {
         }
     }
 
-    /// Whether the shard has applied a [`ColdCommand`], which builds of state version 8 cannot read.
-    #[must_use]
-    pub const fn has_version_9(&self) -> bool {
-        self.cold.since.is_some()
-    }
-
     /// Whether the shard has just evicted values.
     #[must_use]
     pub fn is_evicting(&self) -> bool {
@@ -119,7 +114,7 @@ impl Shard {
 
     /// Records that a pin on `slab` ends now.
     pub(in crate::shard) fn record_unpinned(&mut self, slab: Ordinal) {
-        if self.has_version_9() && self.slabs.contains_key(&slab) {
+        if self.supports(Feature::ColdEviction) && self.slabs.contains_key(&slab) {
             self.cold.unpinned.insert(slab, self.now);
         }
     }

@@ -15,7 +15,10 @@ use super::{
     clearing::Clearing,
     victims::{HEADROOM_SLOTS, part, victims_among},
 };
-use crate::shard::{Need, Shard, Victim, Watermarks, memory::space::AFTER_QUARANTINE};
+use crate::{
+    Feature,
+    shard::{Need, Shard, Victim, Watermarks, memory::space::AFTER_QUARANTINE},
+};
 use quarry_wire::{
     ids::{ExtentId, NamespaceId, NodeId, Ordinal},
     units::{LogTime, millis},
@@ -245,7 +248,7 @@ impl Shard {
     }
 
     fn watermarks_of(&self, memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
-        if !self.has_version_9() || configured != Watermarks::default() {
+        if !self.supports(Feature::ColdEviction) || configured != Watermarks::default() {
             return configured;
         }
         let low = pace.share_in(LEAD, memory).clamp(configured.low / FALL_DIVISOR, configured.low);

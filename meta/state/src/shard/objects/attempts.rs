@@ -7,7 +7,7 @@
 //! Keeps *The later attempt stays*.
 
 use super::{ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, RecordedPart, sessions::Session};
-use crate::{Invariant, Violation, shard::Shard};
+use crate::{Feature, Invariant, Violation, shard::Shard};
 use quarry_wire::object::Digests;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +81,7 @@ impl Shard {
 
     /// *The later attempt stays*: from state version 10 on, the first page of a part never decreases.
     pub(super) fn check_attempts_step(&self, before: &Self) -> Result<(), Violation> {
-        for old in before.objects.sessions.by_put().values().filter(|_| before.has_version_10()) {
+        for old in before.objects.sessions.by_put().values().filter(|_| before.supports(Feature::PartAttempts)) {
             let Some(new) = self.objects.sessions.get(&old.id) else { continue };
             let stays = |(number, old): (u32, RecordedPart)| {
                 new.attempts.recorded(number).is_none_or(|new| new.pages.first_page >= old.pages.first_page)

@@ -1,7 +1,7 @@
 //! Invariant checks for objects.
 
 use super::{Manifest, ObjectRecord, Objects, StoredDigests, StoredExtras, sessions::Sessions, table::Table};
-use crate::{Invariant, Violation, shard::Shard};
+use crate::{Feature, Invariant, Violation, shard::Shard};
 use quarry_wire::object::{Layout, UploadState};
 
 impl Shard {
@@ -9,9 +9,9 @@ impl Shard {
         let objects = &self.objects;
         let is_versioned = if objects.enabled { self.durable.enabled } else { *objects == Objects::default() };
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has objects".to_owned())?;
-        let is_versioned = self.has_version_9() || objects.stored_extras() == StoredExtras::default();
+        let is_versioned = self.supports(Feature::ObjectExtras) || objects.stored_extras() == StoredExtras::default();
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has extras".to_owned())?;
-        let is_versioned = self.has_version_10() || objects.stored_digests() == StoredDigests::default();
+        let is_versioned = self.supports(Feature::Digests) || objects.stored_digests() == StoredDigests::default();
         Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has digests".to_owned())?;
         let is_indexed = Table::from(Vec::from(objects.table.clone())) == objects.table
             && Sessions::from(Vec::from(objects.sessions.clone())) == objects.sessions
@@ -94,7 +94,9 @@ impl Shard {
                     let may_lose_pages = is_uploaded || is_purged || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
                         && self.object_version(&record.id).is_some_and(|new| new.digests() == record.digests())
-                        && (is_uploaded || old.state != UploadState::Uploaded || old.has_pages && self.has_version_9())
+                        && (is_uploaded
+                            || old.state != UploadState::Uploaded
+                            || old.has_pages && self.supports(Feature::VanishedObjects))
                         && (new.has_pages == old.has_pages || old.has_pages && may_lose_pages)
                 }
             };

@@ -6,7 +6,7 @@
 //! Keeps *A due marker keeps its parts*.
 
 use super::{ObjectId, ObjectRecord, Objects};
-use crate::shard::Shard;
+use crate::{Feature, shard::Shard};
 use quarry_wire::{
     ids::NamespaceId,
     object::{Named, ObjectKey, UploadMode, UploadState},
@@ -93,7 +93,7 @@ impl Shard {
         if let Some(record) = self.object_version(marker) {
             return record.keeper();
         }
-        let is_due = self.has_version_11() && self.session_terms(marker)?.upload == UploadMode::Auto;
+        let is_due = self.supports(Feature::Keeps) && self.session_terms(marker)?.upload == UploadMode::Auto;
         is_due.then(|| Keeper { marker: marker.clone(), revision: PUBLISHED })
     }
 
@@ -158,7 +158,7 @@ impl Shard {
 
     /// Gives a marker that is about to be stored a keeper, unless it has one.
     pub(super) fn resume_keeping(&self, record: &mut ObjectRecord) {
-        if self.has_version_11() && record.is_marker() {
+        if self.supports(Feature::Keeps) && record.is_marker() {
             record.keeps.own.get_or_insert(record.revision + 1);
         }
     }
@@ -178,7 +178,7 @@ impl Shard {
 
     /// Whether exactly the due markers have a keeper, and only objects with a hold list any.
     pub(super) fn are_keeps_valid(&self, record: &ObjectRecord) -> bool {
-        if !self.has_version_11() {
+        if !self.supports(Feature::Keeps) {
             return !record.is_kept();
         }
         let is_due = record.is_marker() && record.wants_upload();

@@ -5,7 +5,7 @@
 //! attempt, the leader asks the shards of all named objects for their [`NamedStatus`].
 
 use super::{Detail, ObjectId, ObjectRecord, ObjectRefusal, sessions::Session};
-use crate::{ordered::Map, shard::Shard};
+use crate::{Feature, ordered::Map, shard::Shard};
 use quarry_wire::{
     ids::NamespaceId,
     object::{NAMED_BYTES_PER_SHARD_MAX, Named, UploadState, named_bytes},
@@ -141,7 +141,7 @@ impl Shard {
 
     /// Whether a retry may upload a failed object.
     fn may_recover(&self, record: &ObjectRecord) -> bool {
-        let is_hopeless = self.has_version_11() && record.is_marker() && record.keeper().is_none();
+        let is_hopeless = self.supports(Feature::Keeps) && record.is_marker() && record.keeper().is_none();
         !is_hopeless && self.lost_page(&record.id).is_none()
     }
 

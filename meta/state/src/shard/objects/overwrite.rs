@@ -6,7 +6,7 @@
 //! Keeps *Overwritten stays overwritten*: no request of an earlier version can take effect after a later commit.
 
 use super::{Detail, LeaseId, Leases, ObjectId, ObjectRecord, ObjectRefusal, OriginRules, Seen, sessions::Session};
-use crate::shard::Shard;
+use crate::{Feature, shard::Shard};
 use quarry_wire::{
     object::{UploadMode, UploadState},
     version::{HybridClock, Version},
@@ -132,7 +132,7 @@ impl Shard {
         new.extras.inherited = inherited.map(Box::new);
         new.exposed |= new.has_unsettled();
         if let Some(old) = old {
-            if self.has_version_10() && old.wants_upload() && new.wants_upload() {
+            if self.supports(Feature::ReplacedUploads) && old.wants_upload() && new.wants_upload() {
                 // An overwrite does not bring the origin closer.
                 new.since = old.since;
             }

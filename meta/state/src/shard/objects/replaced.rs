@@ -8,7 +8,7 @@
 //! Invariant: a key has at most one replaced version, and its successor is pending and has sent no request.
 
 use super::{Detail, Extras, ObjectId, ObjectRecord, overwrite::Inherited, table::Table};
-use crate::shard::Shard;
+use crate::{Feature, shard::Shard};
 use quarry_wire::{object::UploadState, units::LogTime};
 use std::{sync::Arc, time::Duration};
 
@@ -65,7 +65,7 @@ impl Shard {
     /// Decides whether `new`, which is being published, waits for the upload of a replaced version, and prepares both.
     /// It takes that version's place in the queue.
     pub(super) fn wait_for_replaced(&mut self, new: &mut ObjectRecord) {
-        if !self.has_version_10() || !new.may_finish(self.now) {
+        if !self.supports(Feature::ReplacedUploads) || !new.may_finish(self.now) {
             return self.end_replaced(&new.id);
         }
         let Some(first) = self.first_record(&new.id).cloned() else { return };
@@ -129,7 +129,7 @@ impl Shard {
                     && (next.due_at, next.exposed, next.is_marker()) == (replaced.due_at, false, false)
                     && next.inherits(replaced.id.version)
             };
-            self.has_version_10()
+            self.supports(Feature::ReplacedUploads)
                 && replaced.may_finish(self.now)
                 && self.object(replaced.id.namespace, &replaced.id.key).is_some_and(waits)
         };

@@ -2,7 +2,7 @@
 //! object and taken leases that the restored shard lacks.
 
 use super::{ExtraTerms, Extras, ObjectId, ObjectRecord, sessions::Session};
-use crate::shard::Shard;
+use crate::{Feature, shard::Shard};
 use quarry_wire::{object::UploadState, units::LogTime};
 use std::sync::Arc;
 
@@ -53,7 +53,11 @@ impl Shard {
             }
             let to = &mut new[home(&record.id)];
             // The backup may have caught this shard before it followed the others into state version 11.
-            if to.has_version_11() && !self.has_version_11() && record.is_marker() && record.wants_upload() {
+            if to.supports(Feature::Keeps)
+                && !self.supports(Feature::Keeps)
+                && record.is_marker()
+                && record.wants_upload()
+            {
                 to.resume_keeping(&mut record);
                 record.revision += 1;
             }

@@ -9,6 +9,7 @@ use super::{
     multipart::{Attempts, MULTIPARTS_MAX},
 };
 use crate::{
+    Feature,
     ordered::{Map, Set},
     requests::{RequestId, RequestRefusal},
     shard::{
@@ -192,7 +193,7 @@ impl Shard {
             return Ok(());
         }
         let page = PageKey::parse(&entry.key).ok_or(CommitRefusal::Purpose)?;
-        let is_of_part = page.number >= PART_PAGES_START && self.has_version_9();
+        let is_of_part = page.number >= PART_PAGES_START && self.supports(Feature::Multipart);
         let room = LARGEST.page(if is_of_part { 0 } else { page.number });
         let is_unheld = self.write_terms(grant.id.sequence).is_some_and(|terms| terms.hold.is_none());
         if !is_unheld || !(1..=room.end - room.start).contains(&entry.payload_bytes) {

@@ -27,7 +27,7 @@ use super::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, MoveRequest, Proposed, Shard, ShardOutcome,
     durable::ValueKey, writes::grants::Slot,
 };
-use crate::{Invariant, Violation, ordered::Map};
+use crate::{Feature, Invariant, Violation, ordered::Map};
 use quarry_wire::{
     grant::{Class, Purpose},
     ids::{GrantId, NamespaceId, NodeId, Ordinal, RegionId, RegionIndex, SlotIndex},
@@ -258,7 +258,7 @@ impl Shard {
     /// Drops the copy at `place`. If the value is still in memory, it does not count as new a second time.
     fn overwrite(&mut self, place: Place) {
         let key = self.tier.lose(place);
-        if self.has_version_11
+        if self.supports(Feature::RewriteCredit)
             && let Some(value) = key.and_then(|key| self.values.get(&key))
         {
             self.mark_overwritten(value.grant());
@@ -401,7 +401,7 @@ impl Shard {
     /// *Deleted stays deleted*: a key has the same version on disk as in memory.
     pub(super) fn check_tier(&self) -> Result<(), Violation> {
         let Tier { disks, entries, places, usage } = &self.tier;
-        let is_versioned = self.has_version_10 || self.tier == Tier::default();
+        let is_versioned = self.supports(Feature::DiskTier) || self.tier == Tier::default();
         let is_counted = places.len() == entries.values().filter(|entry| entry.place.is_some()).count()
             && *usage == self.tier.count_usage();
         Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;

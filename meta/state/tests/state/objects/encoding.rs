@@ -6,7 +6,7 @@ use crate::{
     directory::Bench as DirectoryBench,
 };
 use quarry_meta_state::{
-    Directory, Entry, RequestId, Shard,
+    Directory, Entry, RequestId, Shard, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
     shard::{
         ColdCommand, ShardCommand,
@@ -123,7 +123,7 @@ fn version_10_only_appends_and_keeps_digests_until_the_delete_also_through_resha
     store.apply(ShardCommand::EnableVersion10);
     let after = store.shard.encode();
     assert_eq!((before[4], after[4]), (9, 10));
-    assert!(after[6..].starts_with(&before[6..]) && !Shard::decode(&before).unwrap().has_version_10());
+    assert!(after[6..].starts_with(&before[6..]) && !Shard::decode(&before).unwrap().has_entered(StateVersion::V10));
 
     store.open(&stated, terms(Manual, None)).unwrap();
     store.write(&stated, 0, LENGTH).unwrap();
@@ -132,7 +132,10 @@ fn version_10_only_appends_and_keeps_digests_until_the_delete_also_through_resha
     }
     assert_eq!((store.record(&stated).digests(), &store.record(&plain).stated), (Some(&digests(1)), &None));
     let resharded = Shard::reshard(std::slice::from_ref(&store.shard), 1).remove(0);
-    assert!(resharded.has_version_10() && resharded.object_version(&stated).unwrap().digests() == Some(&digests(1)));
+    assert!(
+        resharded.has_entered(StateVersion::V10)
+            && resharded.object_version(&stated).unwrap().digests() == Some(&digests(1))
+    );
     store.persist(&stated);
     store.begin(&stated, "u1").unwrap();
     store.remove(&stated);
@@ -141,5 +144,7 @@ fn version_10_only_appends_and_keeps_digests_until_the_delete_also_through_resha
     let mut directory = Directory::new();
     directory.apply(LogTime(0), DirectoryCommand::EnableVersion10);
     let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(decoded.has_version_9() && decoded.has_version_10() && decoded.encode()[4] == 10);
+    assert!(
+        decoded.has_entered(StateVersion::V9) && decoded.has_entered(StateVersion::V10) && decoded.encode()[4] == 10
+    );
 }

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::bench::SPACE;
 use quarry_meta_state::{
-    Directory, Entry, Shard,
+    Directory, Entry, Shard, StateVersion,
     directory::DirectoryCommand,
     shard::{
         ShardCommand,
@@ -131,7 +131,11 @@ fn a_due_marker_expires_as_on_older_replicas_until_version_11() {
     let mut directory = Directory::new();
     directory.apply(LogTime(0), DirectoryCommand::EnableVersion11);
     let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(decoded.has_version_9() && decoded.has_version_10() && decoded.has_version_11());
+    assert!(
+        decoded.has_entered(StateVersion::V9)
+            && decoded.has_entered(StateVersion::V10)
+            && decoded.has_entered(StateVersion::V11)
+    );
 }
 
 #[test]

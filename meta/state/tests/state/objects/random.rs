@@ -12,7 +12,7 @@ use proptest::{
     test_runner::{RngAlgorithm, TestRng},
 };
 use quarry_meta_state::{
-    Shard,
+    Feature, Shard,
     directory::Removal,
     shard::ShardCommand,
     shard::objects::{
@@ -87,7 +87,7 @@ impl History {
 
     fn step(&mut self) {
         let id = self.target();
-        if self.store.shard.has_version_11() && self.roll(5) == 0 {
+        if self.store.shard.supports(Feature::Keeps) && self.roll(5) == 0 {
             self.change_keeps(&id);
         }
         match self.roll(30) {

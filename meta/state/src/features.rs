@@ -1,0 +1,96 @@
+//! The table from each feature to the state version that it needs.
+//!
+//! During a rolling update, a group keeps its old state version, so that older builds can still read its log. Code asks
+//! [`Shard::supports`](crate::Shard::supports) or [`Directory::supports`](crate::Directory::supports) before it uses a
+//! feature. Durable values (version 7) and objects (version 8) are not listed, because a namespace turns those on.
+
+/// A state version that a cluster enters at its bootstrap, or at the end of an upgrade. Each includes the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StateVersion {
+    /// The version of release 798b3f3d.
+    V9,
+    /// The version of release 0.2.0.
+    V10,
+    /// The version of release 0.3.0.
+    V11,
+}
+
+impl StateVersion {
+    /// The version of a new cluster.
+    pub const NEWEST: Self = Self::V11;
+}
+
+/// A behaviour that older builds lack.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Feature {
+    /// An evicted slab's quarantine counts from its own last lease, and the watermarks follow the rate of puts.
+    ColdEviction,
+    /// A writer can give up slots when it seals a grant.
+    AbandonedSlots,
+    /// Namespaces can be changed, cleared and deleted.
+    NamespaceChanges,
+    /// The directory records the identity of each folder origin.
+    FolderIdentities,
+    /// A small object goes to its origin in one request.
+    SingleRequestUploads,
+    /// A namespace can let puts replace objects.
+    Overwrites,
+    /// Objects can be put in parts.
+    Multipart,
+    /// The records of objects have fields that version 8 does not store.
+    ObjectExtras,
+    /// An object that has vanished from its origin is uploaded again.
+    VanishedObjects,
+    /// Pages move between journals to even them out.
+    PageMoves,
+    /// A shard notices when the meta nodes' folders were rolled back.
+    History,
+    /// One call finds and pins the blocks of a prompt, within higher limits on pins.
+    Lookup,
+    /// Shards index the `cache` values on the data nodes' disks.
+    DiskTier,
+    /// A drain also moves pinned values.
+    PinnedMoves,
+    /// Objects and parts keep the digests that their writers state.
+    Digests,
+    /// Of two attempts at one part, the later one stays.
+    PartAttempts,
+    /// An object's key need not be portable between kinds of origin.
+    AnyObjectKey,
+    /// The upload of a replaced object may finish, and its successor takes its place in the queue.
+    ReplacedUploads,
+    /// A marker whose upload is due keeps its objects beyond their holds.
+    Keeps,
+    /// A retiring node's values move from disk to disk.
+    DiskMoves,
+    /// A shard marks the slabs whose copies a disk has overwritten, so that they do not count as new.
+    RewriteCredit,
+}
+
+impl Feature {
+    /// The first state version with this feature.
+    #[must_use]
+    pub const fn since(self) -> StateVersion {
+        match self {
+            Self::ColdEviction
+            | Self::AbandonedSlots
+            | Self::NamespaceChanges
+            | Self::FolderIdentities
+            | Self::SingleRequestUploads
+            | Self::Overwrites
+            | Self::Multipart
+            | Self::ObjectExtras
+            | Self::VanishedObjects
+            | Self::PageMoves
+            | Self::History => StateVersion::V9,
+            Self::Lookup
+            | Self::DiskTier
+            | Self::PinnedMoves
+            | Self::Digests
+            | Self::PartAttempts
+            | Self::AnyObjectKey
+            | Self::ReplacedUploads => StateVersion::V10,
+            Self::Keeps | Self::DiskMoves | Self::RewriteCredit => StateVersion::V11,
+        }
+    }
+}
