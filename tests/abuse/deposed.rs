@@ -81,7 +81,7 @@ async fn deposed_leader_serves_no_stale_read_and_its_leases_hold() {
             let next = raw.grant(&params).await.ok()?;
             let found = next.grant.holders[0].base.0 == base;
             others.push(next);
-            found.then(Instant::now)
+            if found { Some(Instant::now()) } else { None }
         })
         .await;
         assert!(again >= sent + lease + QUARANTINE, "granted again {:?} after a lease of {lease:?}", again - sent);

@@ -159,7 +159,7 @@ async fn hash_and_perf_checks_work_under_load() {
     // Exit code 6 asks for another try: the replicas were not seen at one index.
     let hashed = soon("the replicas are compared", async || {
         let output = cluster.raft_admin(&["hash"]).await;
-        (output.code != Some(6)).then(|| output.expect_success())
+        if output.code != Some(6) { Some(output.expect_success()) } else { None }
     })
     .await;
     let groups = hashed["groups"].as_array().unwrap();

@@ -105,7 +105,9 @@ async fn a_put_is_whole_or_absent_when_a_holder_is_killed_at_any_system_call() {
         let put = start_put(cluster.client().await, number);
         soon("the put ends or the holder dies", async || {
             let has_died = !cluster.ended().unwrap().is_empty();
-            kills.extend(has_died.then(|| (call.clone(), nth)));
+            if has_died {
+                kills.push((call.clone(), nth));
+            }
             (has_died || put.is_finished()).then_some(())
         })
         .await;

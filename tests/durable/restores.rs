@@ -55,11 +55,13 @@ pub(crate) async fn restore(cluster: &mut TestCluster, args: &[&str]) {
 pub(crate) async fn wait_for_orphans(cluster: &TestCluster, count: usize) -> Vec<String> {
     soon(format!("{count} orphans are listed"), async || {
         let listed = cluster.raft_admin(&["orphan", "list"]).await;
-        let rows: Vec<Value> =
-            listed.succeeded().then(|| listed.stdout.lines().map(|row| row.parse().unwrap()))?.collect();
+        if !listed.succeeded() {
+            return None;
+        }
+        let rows: Vec<Value> = listed.stdout.lines().map(|row| row.parse().unwrap()).collect();
         let is_complete = rows.len() == count && rows.iter().all(|row| row["nodes"].as_array().unwrap().len() == 2);
         let keys: BTreeSet<String> = rows.iter().map(|row| row["key"].as_str().unwrap().to_owned()).collect();
-        is_complete.then(|| keys.into_iter().collect())
+        if is_complete { Some(keys.into_iter().collect()) } else { None }
     })
     .await
 }

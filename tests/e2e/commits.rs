@@ -212,7 +212,7 @@ async fn write_two_and_commit_one(raw: &mut RawWriter, params: &GrantParams) -> 
         raw.write(slab, 4096, &frames[1].bytes).await.ok()?;
     }
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frames[0].entry.clone()]).await.unwrap();
-    (outcomes[0].code() == Code::Committed).then(|| (grant, armed[&ONE].clone(), frames))
+    if outcomes[0].code() == Code::Committed { Some((grant, armed[&ONE].clone(), frames)) } else { None }
 }
 
 #[tokio::test]

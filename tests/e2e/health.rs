@@ -73,7 +73,11 @@ async fn wait_health(cluster: &TestCluster, code: i32, words: &[&str]) -> Value 
     soon(format!("health exits with {code} and prints {words:?}"), async || {
         let output = cluster.raft_admin(&["health"]).await;
         eprint!("{}", output.stdout);
-        (output.code == Some(code) && words.iter().all(|word| output.stdout.contains(word))).then(|| output.json())
+        if output.code == Some(code) && words.iter().all(|word| output.stdout.contains(word)) {
+            Some(output.json())
+        } else {
+            None
+        }
     })
     .await
 }

@@ -177,7 +177,8 @@ async fn evicted_values_return_from_disk_also_after_a_crash_unless_they_were_del
     }
     let found = async |number| {
         let value = values.get(&key(number)).await.unwrap();
-        value.inspect(|value| assert!(value.bytes == pattern(number, 1_000_000))).is_some()
+        assert!(value.as_ref().is_none_or(|value| value.bytes == pattern(number, 1_000_000)));
+        value.is_some()
     };
     // A load that is late on a busy machine is a miss, and continues.
     let returns = async |number| soon("the value returns", async || found(number).await.then_some(())).await;

@@ -161,7 +161,7 @@ async fn a_large_key_that_is_overwritten_during_each_of_its_uploads_reaches_the_
             site.assert_reads("key", ONE_PART + round).await;
             part.release().await;
             part = next.sprung().await;
-            let expected = (round > 1).then(|| content("key", ONE_PART + round - 1));
+            let expected = if round > 1 { Some(content("key", ONE_PART + round - 1)) } else { None };
             assert!(site.store.get("key").await == expected, "{backend:?} in round {round}");
         }
         part.release().await;

@@ -91,7 +91,7 @@ impl TestCluster {
         soon(format!("the nodes that {args:?} needs answer"), async || {
             let output = self.raft_admin(args).await;
             let is_silent = ["does not answer", "silent: "].iter().any(|why| output.stderr.contains(why));
-            (output.succeeded() || !is_silent).then(|| output.expect_success())
+            if output.succeeded() || !is_silent { Some(output.expect_success()) } else { None }
         })
         .await
     }

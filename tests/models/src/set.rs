@@ -34,7 +34,11 @@ impl Set {
 
     /// Removes `member`; `None` if it was absent.
     pub(crate) fn take(&mut self, member: usize) -> Option<()> {
-        self.contains(member).then(|| *self -= Self::of(member))
+        if !self.contains(member) {
+            return None;
+        }
+        *self -= Self::of(member);
+        Some(())
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = usize> {

@@ -135,7 +135,7 @@ async fn depose(world: &World) {
 
 /// Briefly cuts power to all machines, or to all but one.
 async fn power(world: &Rc<World>) {
-    let spared = sim::chance(500).then(|| world.any_node());
+    let spared = if sim::chance(500) { Some(world.any_node()) } else { None };
     world.ids().filter(|node| Some(*node) != spared).for_each(|node| world.crash(node));
     sleep(sim::between(Duration::from_millis(10), Duration::from_secs(1))).await;
     start_all(world, false).await;

@@ -27,7 +27,8 @@ pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
         let key = key(sim::roll(KEYS));
         let shard = key.shard(NAMESPACE, SHARDS);
         // A short deadline leaves the entry in doubt.
-        let patience = sim::chance(200).then(|| sim::between(Duration::ZERO, Duration::from_millis(5)));
+        let wait_max =
+            if sim::chance(200) { Some(sim::between(Duration::ZERO, Duration::from_millis(5))) } else { None };
         let key = &key;
         let world = &world;
         let call = client.call_with_retry(shard, |meta, deadline| async move {
@@ -35,7 +36,7 @@ pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
             let quarantined = || meta.read_shard(shard, |state| state.space().total.resting_bytes);
             let victims = Vec::from_iter(meta.read_shard(shard, |state| Some(state.place_of(NAMESPACE, key)?.grant)));
             let before = quarantined();
-            let done = meta.evict(shard, &victims, patience.map_or(deadline, |it| Instant::now() + it)).await;
+            let done = meta.evict(shard, &victims, wait_max.map_or(deadline, |it| Instant::now() + it)).await;
             match done.as_ref().map(|done| &done.outcome) {
                 Ok(ShardOutcome::Evict(outcomes)) if outcomes.iter().any(Result::is_ok) => {
                     world.checks.count(if quarantined() > before { "leased victim" } else { "cold victim" });
@@ -44,7 +45,7 @@ pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
                 Ok(_) | Err(_) => {}
             }
             // The next round draws another victim.
-            done.map(drop).or_else(|refusal| if patience.is_some() { Ok(()) } else { Err(refusal) })
+            done.map(drop).or_else(|refusal| if wait_max.is_some() { Ok(()) } else { Err(refusal) })
         });
         call.await;
     }

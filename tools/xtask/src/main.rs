@@ -26,7 +26,7 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Check the dependencies between crates and between folders, and the location of unsafe code.
+    /// Check the dependencies between crates and between folders, the location of unsafe code, and two rules of style.
     Arrows,
     /// Run setup, tests and demo from a clean clone on a minimal Debian 12. Needs root, mmdebstrap and a Debian mirror.
     Bare(bare::BareArgs),

@@ -212,7 +212,8 @@ impl Cluster {
                     self.attested[at] |= Set::of(name);
                 }
             }
-            NodeAction::Sync => self.attested[at] |= scenario.syncs_apart.then(|| node.sync())?,
+            NodeAction::Sync if scenario.syncs_apart => self.attested[at] |= node.sync(),
+            NodeAction::Sync => return None,
             NodeAction::Forget(name) => {
                 require(shard.holders[at].orders.contains(name) && !node.unregistered)?;
                 let by_version = scenario.has(Mutant::OrdersNameVersions);

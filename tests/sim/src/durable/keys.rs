@@ -16,7 +16,7 @@ pub(super) fn open(disk: &SimDisk, capacity_bytes: u64) -> Option<Arc<KeyStore>>
         return Some(open().expect("the file of keys survives every fault"));
     }
     let enables = sim::chance(500) && check_room_for_encryption(Arc::new(disk.clone()), capacity_bytes, None).is_ok();
-    enables.then(open)?.ok()
+    if enables { open().ok() } else { None }
 }
 
 /// Does what a data node and its operator do with the keys. Returns the event, if there was one.

@@ -79,7 +79,7 @@ impl Store {
         self.kill();
         let encrypts = self.encrypts;
         let open = |disk: &SimDisk| {
-            let keys = encrypts.then(|| keys::open(disk, CAPACITY_BYTES)).flatten();
+            let keys = if encrypts { keys::open(disk, CAPACITY_BYTES) } else { None };
             Log::open_with(Arc::new(disk.clone()), CAPACITY_BYTES, sim::draw(), keys.clone()).map(|log| (log, keys))
         };
         if sim::chance(100) {

@@ -178,7 +178,7 @@ impl AttemptIo for SimIo {
         let is_stale = self.link.injects("stale list", 100);
         let is_staged = self.link.read(|origin| origin.is_staged(&upload, is_stale)).await?;
         let is_staged = is_staged.ok_or_else(|| failure(Kind::PartsMissing))?;
-        let staged = is_staged.then(v1::StagedPart::default).into_iter().collect();
+        let staged = if is_staged { vec![v1::StagedPart::default()] } else { Vec::new() };
         Ok(v1::BeginUploadReply { failure: None, upload_id: upload.id, staged })
     }
 

@@ -111,7 +111,7 @@ impl ObjectClient {
             1 => UploadMode::Manual,
             _ => UploadMode::Auto,
         };
-        let hold = sim::chance(300).then(|| Duration::from_millis(50 + sim::roll(1_500)));
+        let hold = if sim::chance(300) { Some(Duration::from_millis(50 + sim::roll(1_500))) } else { None };
         let terms = ObjectTerms { upload, hold, copies: None, content_type: String::new() };
         let open = if self.overwrites {
             let extra = ExtraTerms { overwrite: Some(self.draw_overwrite(&object).await?), ..ExtraTerms::default() };

@@ -61,9 +61,12 @@ async fn inject(cluster: &Cluster, node: &DataNode, kind: u64) {
             node.flip_bits(sim::chance(200));
         }
         10..=12 => node.save_image(),
-        13 | 14 => {
-            node.swap_disk(|disk, image| image.inspect(|_| node.event("old image")).unwrap_or(disk).after_power_cut())
-        }
+        13 | 14 => node.swap_disk(|disk, image| {
+            if image.is_some() {
+                node.event("old image");
+            }
+            image.unwrap_or(disk).after_power_cut()
+        }),
         _ => {
             node.event("new disk");
             node.swap_disk(|_, _| SimDisk::new(sim::draw()));

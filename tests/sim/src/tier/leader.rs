@@ -72,11 +72,10 @@ async fn follow_disk(cluster: &Cluster, client: &mut Client, shard: ShardId, nod
     }
     let stale_before = head.saturating_sub(cluster.fresh_bytes);
     let is_known = |state: &Shard| state.is_disk_usable(node.id) && state.disk_of(node.id) == report.id;
-    (report.is_online && cluster.world.read_leader(shard, is_known)?).then(|| SpillTarget {
-        stale_before,
-        frame_bytes_max: RING_BYTES,
-        ..SpillTarget::default()
-    })
+    if !report.is_online || !cluster.world.read_leader(shard, is_known)? {
+        return None;
+    }
+    Some(SpillTarget { stale_before, frame_bytes_max: RING_BYTES, ..SpillTarget::default() })
 }
 
 #[derive(Default)]

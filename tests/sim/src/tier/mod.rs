@@ -83,7 +83,7 @@ async fn start(world: &Rc<World>, log: &Rc<ClientLog>, encrypts: bool) -> Result
         let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion11).await;
         enabled.ok_or("a shard does not enter state version 11")?;
     }
-    let key = encrypts.then(|| Arc::new(DataKey::generate()));
+    let key = if encrypts { Some(Arc::new(DataKey::generate())) } else { None };
     let nodes = DATA_NODES.map(|id| DataNode::new(NodeId(id), world, key.clone()));
     for node in &nodes {
         node.start().await;

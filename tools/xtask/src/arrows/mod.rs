@@ -1,7 +1,9 @@
 //! `cargo xtask arrows`: checks that the dependencies between crates, and between the folders of a crate, point one way.
+//! It also checks the rules of `style`.
 
 mod crates;
 mod folders;
+mod style;
 
 use std::{
     fs, io,
@@ -21,7 +23,7 @@ pub(crate) enum CheckError {
 
 /// Checks the workspace at `root`.
 pub(crate) fn check(root: &Path) -> Result<String, CheckError> {
-    let problems = [crates::check(root)?, folders::check(root)?].concat();
+    let problems = [crates::check(root)?, folders::check(root)?, style::check(root)?].concat();
     if problems.is_empty() {
         Ok("no forbidden dependency between crates or folders, no misplaced unsafe code".to_owned())
     } else {
