@@ -395,7 +395,7 @@ impl From<CallError> for PutError {
             CallError::Refused(refusal) => match *refusal {
                 Refusal::NoSpace(it) => Self::NoSpace {
                     resource: it.resource,
-                    retry_after: (!it.terminal).then(|| Duration::from_millis(it.retry_after_ms)),
+                    retry_after: if it.terminal { None } else { Some(Duration::from_millis(it.retry_after_ms)) },
                 },
                 Refusal::TooLarge(it) => Self::TooLarge { limit: it.limit, found: it.found },
                 Refusal::VersionAhead(it) => {

@@ -51,7 +51,8 @@ impl<T> Watched<T> {
             match (self.load)() {
                 Ok(value) => {
                     info!(files = ?self.paths, "reloaded");
-                    (loaded.value, loaded.is_current) = (Arc::new(value), true);
+                    loaded.value = Arc::new(value);
+                    loaded.is_current = true;
                 }
                 Err(why) => {
                     if has_changed {

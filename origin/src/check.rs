@@ -47,8 +47,11 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
     if let Some(receipt) = steps.run("upload", upload).await {
         let create = async { done(commit(origin, &first, receipt).await?, "an object has the probe's name") };
         let create_again = async {
-            let replaced = || refused("the origin replaced an object: it does not support conditional writes");
-            is_refused(origin, &mut second).await?.then_some(()).ok_or_else(replaced)
+            if is_refused(origin, &mut second).await? {
+                Ok(())
+            } else {
+                Err(refused("the origin replaced an object: it does not support conditional writes"))
+            }
         };
         if steps.run("commit", create).await.is_some() && steps.run("create-once", create_again).await.is_some() {
             steps.run("read", read(origin, &first)).await;

@@ -87,7 +87,8 @@ impl Blocks {
     }
 
     fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<GroupName>) -> PyResult<Call> {
-        let (client, keys) = (self.0.get()?.client.clone(), block_keys(&keys)?);
+        let client = self.0.get()?.client.clone();
+        let keys = block_keys(&keys)?;
         Call::new(None, async move { Ok(Outcome::from(client.lookup(&keys, group.map(|it| it.0)).await)) })
     }
 

@@ -106,7 +106,8 @@ impl Call {
         let runtime = runtime(py)?;
         let mut finished = self.finished()?;
         // A task takes over a long call, because this thread may have to wait for the GIL.
-        let mut task = py.detach(|| (!finishes_soon(runtime, &mut finished)).then(|| runtime.spawn(finished)));
+        let mut task =
+            py.detach(|| if finishes_soon(runtime, &mut finished) { None } else { Some(runtime.spawn(finished)) });
         while let Some(task) = &mut task
             && !py.detach(|| finishes_soon(runtime, task))
         {

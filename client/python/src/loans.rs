@@ -78,7 +78,10 @@ impl Registry {
     pub(crate) async fn try_pin_once(&self, client: &Client) {
         self.register(client);
         let untried = |region: &Region| {
-            Some((region.registration.clone().filter(|_| !region.tried.initialized())?, Arc::clone(&region.tried)))
+            if region.tried.initialized() {
+                return None;
+            }
+            Some((region.registration.clone()?, Arc::clone(&region.tried)))
         };
         let regions: Vec<_> = self.0.lock().iter().filter_map(untried).collect();
         for (buffers, tried) in regions {

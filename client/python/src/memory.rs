@@ -67,8 +67,11 @@ impl Exported {
 
     /// The bytes as a target of copies; empty if they are read-only.
     pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
+        if !self.is_writable {
+            return &mut [];
+        }
         // SAFETY: `self` keeps the writable export alive, and the Python caller leaves lent bytes alone.
-        self.bytes().filter(|_| self.is_writable).map_or(&mut [], |mut bytes| unsafe { bytes.as_mut() })
+        self.bytes().map_or(&mut [], |mut bytes| unsafe { bytes.as_mut() })
     }
 
     pub(crate) fn addresses(&self) -> Range<usize> {
@@ -87,14 +90,17 @@ impl Exported {
 
     /// The bytes as a target of reads; `None` if they are empty or read-only.
     pub(crate) fn into_pool(self) -> Option<Arc<Pool>> {
-        let bytes = self.bytes().filter(|_| self.is_writable)?;
+        if !self.is_writable {
+            return None;
+        }
+        let bytes = self.bytes()?;
         // SAFETY: `self` keeps the writable export alive, and the Python caller leaves lent bytes alone.
         Some(unsafe { Pool::borrow(bytes, self) })
     }
 
     fn bytes(&self) -> Option<NonNull<[u8]>> {
         let start = NonNull::new(ptr::with_exposed_provenance_mut(self.addresses.start))?;
-        (self.len() > 0).then(|| NonNull::slice_from_raw_parts(start, self.len()))
+        if self.len() > 0 { Some(NonNull::slice_from_raw_parts(start, self.len())) } else { None }
     }
 }
 

@@ -121,7 +121,8 @@ impl Namespace {
     }
 
     fn pin(&self, keys: Vec<Bound<'_, PyAny>>, ttl: f64, timeout: Option<f64>) -> PyResult<Call> {
-        let ((namespace, connection), keys) = (self.0.get()?.clone(), arguments::keys(&keys)?);
+        let (namespace, connection) = self.0.get()?.clone();
+        let keys = arguments::keys(&keys)?;
         let ttl = arguments::seconds("ttl", ttl)?;
         Call::new(timeout, async move { Ok(Pin::new(RenewedPin::new(&namespace, &keys, ttl).await?, connection)) })
     }

@@ -366,7 +366,8 @@ async fn clear_shard(
         );
         let reply = sent.await.map_err(refused)?;
         session.control.record_reply(shard, reply.applied_ms, None);
-        (dropped, kept) = (dropped + reply.dropped, kept + reply.kept);
+        dropped += reply.dropped;
+        kept += reply.kept;
         if reply.after.is_empty() {
             return Ok((dropped, kept));
         }

@@ -241,7 +241,8 @@ impl Client {
     /// # Errors
     /// [`CallError`] if no meta node lists the data nodes.
     pub async fn probe_rails(&self, limit: Duration) -> Result<Vec<RailProbe>, CallError> {
-        let (session, endpoints) = (self.session(), &self.shared.endpoints);
+        let session = self.session();
+        let endpoints = &self.shared.endpoints;
         let deadline = session.deadline()?;
         session.control.describe(deadline).await?;
         // Each probe reports a fabric that is not ready.

@@ -72,7 +72,10 @@ impl Locality {
 
     fn or_variables(self, read: impl Fn(&'static str) -> Option<OsString>) -> Result<Self, ConnectError> {
         let fill = |stated: String, option: &'static str| {
-            let Some(value) = read(option).filter(|_| stated.is_empty()) else { return Ok(stated) };
+            let Some(value) = read(option) else { return Ok(stated) };
+            if !stated.is_empty() {
+                return Ok(stated);
+            }
             let invalid = || ConnectError::Option { option, expected: "UTF-8".to_owned(), found: format!("{value:?}") };
             label(option, value.to_str().ok_or_else(invalid)?)
         };

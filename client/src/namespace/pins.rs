@@ -433,7 +433,8 @@ impl ShardPin {
         if let Some(verified) = self.verified.lock().as_ref().filter(|verified| verified.revocations >= revocations) {
             return Ok(Arc::clone(&verified.values));
         }
-        let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
+        let keys: Vec<&Key> = self.keys.iter().collect();
+        let end = *self.end.lock();
         let values = read::resolve::verify_reply(
             session,
             namespace,

@@ -20,7 +20,8 @@ impl ObjectOptions {
     /// Makes a delete fail with [`ObjectError::VersionMismatch`] unless the key has the object that only the origin
     /// knows under this ETag. Puts ignore it.
     pub fn if_etag(mut self, etag: impl Into<String>) -> Self {
-        (self.if_version, self.if_etag) = (None, Some(etag.into()));
+        self.if_version = None;
+        self.if_etag = Some(etag.into());
         self
     }
 

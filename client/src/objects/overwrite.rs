@@ -11,7 +11,8 @@ impl ObjectOptions {
     /// Makes a put fail with [`ObjectError::Exists`] if the key has an object, as it does without the namespace's
     /// option overwrite. Replaces [`if_version`](Self::if_version).
     pub const fn if_absent(mut self) -> Self {
-        (self.if_absent, self.if_version) = (true, None);
+        self.if_absent = true;
+        self.if_version = None;
         self
     }
 
@@ -20,7 +21,8 @@ impl ObjectOptions {
     ///
     /// A delete, in any namespace, fails in the same way if the key has another object.
     pub const fn if_version(mut self, version: Version) -> Self {
-        (self.if_absent, self.if_version) = (false, Some(version));
+        self.if_absent = false;
+        self.if_version = Some(version);
         self
     }
 

@@ -233,7 +233,7 @@ impl ObjectStat {
             key,
             length: object.length,
             version,
-            checksum: version.map(|_| object.checksum),
+            checksum: if version.is_some() { Some(object.checksum) } else { None },
             digests,
             parts: None,
             state: None,
@@ -256,7 +256,7 @@ impl ObjectStat {
 /// `None` for 0, and after the year 9999, which date formats cannot show.
 fn wall_time(since_1970_ms: u64) -> Option<SystemTime> {
     let is_valid = (1..253_402_300_800_000).contains(&since_1970_ms);
-    is_valid.then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_1970_ms))
+    if is_valid { Some(SystemTime::UNIX_EPOCH + Duration::from_millis(since_1970_ms)) } else { None }
 }
 
 fn non_empty(text: String) -> Option<String> {

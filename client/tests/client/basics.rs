@@ -108,7 +108,7 @@ async fn delete_many_returns_results_in_order() {
     assert!(put.iter().all(Result::is_ok));
     let deleted = blocks.delete_many(&keys).await;
     for (number, deleted) in deleted.into_iter().enumerate() {
-        assert_eq!(deleted.unwrap(), (number % 2 == 0).then(|| *put[number / 2].as_ref().unwrap()));
+        assert_eq!(deleted.unwrap(), if number % 2 == 0 { Some(*put[number / 2].as_ref().unwrap()) } else { None });
     }
     assert_eq!(fake.keys(), 0);
     let version = blocks.put("key", "x").await.unwrap();

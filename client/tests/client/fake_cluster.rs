@@ -621,7 +621,8 @@ impl ClusterState {
         let signed = key.sign(CLUSTER, self.generation(), serial(META), grant).encode();
         let applied_ms = state.now_ms;
         drop(state);
-        let changes = request.seen.is_some_and(|seen| seen.generation < self.generation().0).then(|| self.changes());
+        let is_behind = request.seen.is_some_and(|seen| seen.generation < self.generation().0);
+        let changes = if is_behind { Some(self.changes()) } else { None };
         Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes, on_demand: false })
     }
 
@@ -731,7 +732,10 @@ impl ClusterState {
                 payload_crc: stored.entry.payload_crc,
                 copies: Vec::new(),
             };
-            for (node, signed, leaf, path) in stored.copies.iter().filter(|_| !self.faults.lock().journals.cold) {
+            for (node, signed, leaf, path) in &stored.copies {
+                if self.faults.lock().journals.cold {
+                    continue;
+                }
                 let first = hashes.len() / 32;
                 hashes.extend(path.iter().flatten());
                 item.copies.push(v1::Copy {
@@ -767,12 +771,14 @@ impl ClusterState {
         let values = self.resolve(&v1::ResolveRequest { shard, namespace, keys, lease_ms, ..Default::default() })?;
         let mut state = self.state.lock();
         let kept = values.items.iter().filter(|item| item.found).count();
-        let pin = (kept > 0).then(|| {
+        let pin = if kept > 0 {
             state.pin_last += 1;
             let number = state.pin_last;
             state.pins.insert(number, kept);
-            v1::Ordinal { generation: GENERATION.0, number }
-        });
+            Some(v1::Ordinal { generation: GENERATION.0, number })
+        } else {
+            None
+        };
         Ok(v1::PinReply { pin, values: Some(values), until_ms: 0 })
     }
 

@@ -67,7 +67,8 @@ impl Journals {
 
 fn located(stored: &Stored, journals: &Journals) -> v1::Located {
     let state = journals.state.unwrap_or(State::Present);
-    let nodes = || stored.copies.iter().map(|copy| copy.0.0).filter(|_| state != State::Lost);
+    let copies: &[_] = if state == State::Lost { &[] } else { &stored.copies };
+    let nodes = || copies.iter().map(|copy| copy.0.0);
     let (grant, slot, available) = (Some(stored.grant.id.into()), stored.entry.slot, state != State::Waiting);
     v1::Located {
         state: state.into(),
@@ -76,7 +77,7 @@ fn located(stored: &Stored, journals: &Journals) -> v1::Located {
         payload_crc: stored.entry.payload_crc,
         copies_wanted: 2,
         journaled: nodes().map(|node| v1::JournaledCopy { node, grant, slot, available }).collect(),
-        resident: nodes().filter(|_| !journals.cold).collect(),
+        resident: if journals.cold { Vec::new() } else { nodes().collect() },
         ..Default::default()
     }
 }

@@ -52,7 +52,7 @@ impl Access {
         match credentials {
             Some(credentials) => Ok(self.key(&credentials.access_key)?.1),
             None => {
-                let local = self.local.clone().filter(|_| is_local);
+                let local = if is_local { self.local.clone() } else { None };
                 local.ok_or_else(|| refuse(403, "AccessDenied", "the request is not signed"))
             }
         }

@@ -153,7 +153,8 @@ impl Pace {
         self.waited += waited;
         self.bytes += bytes;
         if self.bytes >= PACE_BYTES {
-            (self.waited, self.bytes) = (Duration::ZERO, 0);
+            self.waited = Duration::ZERO;
+            self.bytes = 0;
         }
     }
 }

@@ -85,7 +85,7 @@ impl Chunks {
         }
         self.line.extend_from_slice(&bytes[..taken]);
         bytes.advance(taken);
-        Ok(end.map(|_| mem::take(&mut self.line)))
+        if end.is_some() { Ok(Some(mem::take(&mut self.line))) } else { Ok(None) }
     }
 
     fn begin(&mut self, line: Vec<u8>, out: &mut VecDeque<Bytes>) -> S3Result {

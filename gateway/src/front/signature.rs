@@ -72,7 +72,7 @@ fn signed_by_query(query: &Query) -> S3Result<&str> {
     let is_valid = seconds.is_some_and(|seconds| seconds <= PRESIGNED_SECONDS_MAX)
         && query.get("X-Amz-Credential").is_some_and(is_for_s3);
     let expected = "a presigned URL is for the service s3, names its signed headers, and expires within seven days";
-    let signed = query.get("X-Amz-SignedHeaders").filter(|_| is_valid);
+    let signed = if is_valid { query.get("X-Amz-SignedHeaders") } else { None };
     signed.ok_or_else(|| refuse(400, "AuthorizationQueryParametersError", expected))
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn of_state(stat: &ObjectStat) -> HeaderMap {
         ("x-quarry-detail", Some(stat.detail.clone()).filter(|detail| !detail.is_empty())),
         ("x-quarry-version", stat.version.map(|version| version.to_string())),
         ("x-quarry-checksum", stat.checksum.map(|crc| format!("{crc:08x}"))),
-        ("x-quarry-copies", stat.state.map(|_| stat.copies.to_string())),
+        ("x-quarry-copies", if stat.state.is_some() { Some(stat.copies.to_string()) } else { None }),
         ("x-quarry-hold-left-ms", stat.hold_left.map(|left| left.as_millis().to_string())),
     ];
     let mut headers = HeaderMap::new();

@@ -56,7 +56,7 @@ pub(crate) struct Digester {
 
 impl Digester {
     pub(crate) fn new(known: Digests, md5: bool, algorithm: Option<Algorithm>) -> Self {
-        let md5 = md5.then(|| (DigestKind::Md5, Box::new(Md5::new()) as Box<dyn Hasher>));
+        let md5 = if md5 { Some((DigestKind::Md5, Box::new(Md5::new()) as Box<dyn Hasher>)) } else { None };
         let wanted = md5.into_iter().chain(algorithm.map(|it| (it.kind(), it.hasher())));
         Self { running: wanted.filter(|(kind, _)| known.get(*kind).is_none()).collect(), known }
     }
@@ -116,9 +116,12 @@ impl Shown {
 /// The headers of a get or head of a whole object. The CRC-32C joins a stored checksum of the same type.
 pub(crate) fn add_all(stat: &ObjectStat, headers: &mut HeaderMap) {
     let Some(shown) = Shown::of(stat) else { return };
-    for checksum in Shown::own(stat).filter(|_| shown.parts.is_none()).into_iter().chain([shown]) {
-        checksum.add_to(headers);
+    if shown.parts.is_none()
+        && let Some(own) = Shown::own(stat)
+    {
+        own.add_to(headers);
     }
+    shown.add_to(headers);
 }
 
 /// Enters an optional [`Shown`] into a message. Those of `s3s` repeat five fields, and share no trait.

@@ -15,7 +15,7 @@ pub(crate) type Md5 = [u8; 16];
 
 /// The ETag in replies. An expired object shows no MD5, because a tool that finds it equal would not store it again.
 pub(crate) fn of(stat: &ObjectStat) -> ETag {
-    let md5 = stored_md5(stat).filter(|_| stat.state != Some(UploadState::Expired));
+    let md5 = if stat.state == Some(UploadState::Expired) { None } else { stored_md5(stat) };
     ETag::Strong(md5.map_or_else(|| of_version(stat), hex::encode))
 }
 
@@ -36,9 +36,9 @@ pub(crate) fn stated_md5(stat: &ObjectStat) -> Option<Md5> {
 
 fn of_version(stat: &ObjectStat) -> String {
     // A listing of the origin has no versions, and must agree with a head.
-    match stat.version.filter(|_| stat.state.is_some()) {
-        Some(version) => upload_id(version) + SUFFIX,
-        None => {
+    match stat.version {
+        Some(version) if stat.state.is_some() => upload_id(version) + SUFFIX,
+        _ => {
             let origin = stat.etag.as_deref().unwrap_or_default().trim_matches('"');
             hex::encode(&Sha256::checksum(origin.as_bytes())[..16]) + SUFFIX
         }

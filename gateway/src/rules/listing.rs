@@ -84,7 +84,10 @@ impl<T> Listing<T> {
     }
 
     fn folder_of<'a>(&self, name: &'a str) -> Option<&'a str> {
-        let rest = name.strip_prefix(self.prefix.as_str()).filter(|_| !self.delimiter.is_empty())?;
+        if self.delimiter.is_empty() {
+            return None;
+        }
+        let rest = name.strip_prefix(self.prefix.as_str())?;
         Some(&name[..self.prefix.len() + rest.find(self.delimiter.as_str())? + self.delimiter.len()])
     }
 }
@@ -120,7 +123,7 @@ mod tests {
                 let has_more = rest.len() > limit.min(batch);
                 rest.truncate(limit.min(batch));
                 read += rest.len();
-                let next = rest.last().filter(|_| has_more).map(|key| ObjectKey::for_reading(key).unwrap());
+                let next = if has_more { rest.last().map(|key| ObjectKey::for_reading(key).unwrap()) } else { None };
                 page.add(rest, |key| key, next);
             }
             let count = page.entries.len() + page.folders.len();

@@ -116,7 +116,7 @@ impl Domains {
         let host = host.split(':').next()?.trim_end_matches('.').to_ascii_lowercase();
         let mut starts = self.0.iter().filter_map(|domain| host.strip_suffix(domain.as_str()));
         let bucket = starts.find(|start| start.is_empty() || start.ends_with('.'))?.strip_suffix('.')?;
-        is_host_name(bucket).then(|| bucket.to_owned())
+        if is_host_name(bucket) { Some(bucket.to_owned()) } else { None }
     }
 }
 

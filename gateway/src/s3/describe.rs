@@ -51,7 +51,8 @@ async fn parts(
     let mut later = objects.completed_parts(stat).await.map_err(failed)?;
     later.retain(|part| i64::from(part.number) > i64::from(marker));
     let part = |it: &CompletedPart| {
-        let (part_number, size) = (s3_number(it.number.into()), s3_number(it.length));
+        let part_number = s3_number(it.number.into());
+        let size = s3_number(it.length);
         with_checksum!(dto::ObjectPart { part_number, size, ..Default::default() }, Shown::stored(&it.digests, None))
     };
     let parts: Vec<_> = later.iter().take(most).map(part).collect();

@@ -168,10 +168,15 @@ fn select<T>(stat: &ObjectStat, request: &S3Request<T>, part: Option<i32>) -> S3
     set(&mut headers, "accept-ranges", "bytes");
     let is_current = text(sent, "if-range")?.is_none_or(|known| validators.is_current(known));
     // Clients that ask for a part take the object's length from its range.
-    let range = range(sent).or_else(|| part.map(|_| dto::Range::Suffix { length: u64::MAX }));
+    let range = match range(sent) {
+        // The longest possible suffix is the whole object.
+        None if part.is_some() => Some(dto::Range::Suffix { length: u64::MAX }),
+        stated => stated,
+    };
     // The end of an empty object exists, but `Content-Range` cannot describe it.
     let is_empty_end = stat.length == 0 && matches!(range, Some(dto::Range::Suffix { length: 1.. }));
-    let Some(range) = range.filter(|_| is_current && !is_empty_end) else {
+    let range = if is_current && !is_empty_end { range } else { None };
+    let Some(range) = range else {
         if sent.contains_key("x-amz-checksum-mode") {
             checksums::add_all(stat, &mut headers);
         }

@@ -124,8 +124,11 @@ impl Input {
 
     /// The object's digests, once the input has ended.
     pub(super) fn take_digests(&mut self) -> Digests {
-        let verified = self.verified.iter().filter(|_| !self.has_preface);
-        verified.fold(mem::take(&mut self.digester).finish(), |all, (algorithm, it)| all.with(algorithm.kind(), it))
+        let computed = mem::take(&mut self.digester).finish();
+        if self.has_preface {
+            return computed;
+        }
+        self.verified.iter().fold(computed, |all, (algorithm, it)| all.with(algorithm.kind(), it))
     }
 
     /// Adds the announced length to `options`, so that the put can reserve its room.
@@ -135,7 +138,10 @@ impl Input {
 
     pub(super) async fn next(&mut self) -> S3Result<Option<Bytes>> {
         let bytes = if self.unread.is_empty() { self.receive().await? } else { Some(mem::take(&mut self.unread)) };
-        Ok(bytes.inspect(|bytes| self.digester.update(bytes)))
+        if let Some(bytes) = &bytes {
+            self.digester.update(bytes);
+        }
+        Ok(bytes)
     }
 
     async fn receive(&mut self) -> S3Result<Option<Bytes>> {

@@ -32,9 +32,9 @@ pub(super) async fn version_1(
         name: Some(input.bucket.clone()),
         // Unlike in version 2, clients do not decode it.
         prefix: Some(prefix.to_owned()),
-        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        delimiter: if delimiter.is_empty() { None } else { Some(encode(delimiter)) },
         marker: Some(encode(marker)),
-        next_marker: page.is_truncated.then(|| encode(&page.last)),
+        next_marker: if page.is_truncated { Some(encode(&page.last)) } else { None },
         max_keys: s3_number(most as u64),
         is_truncated: Some(page.is_truncated),
         contents: Some(contents(&page, encode, true)),
@@ -61,10 +61,10 @@ pub(super) async fn version_2(
     Ok(S3Response::new(dto::ListObjectsV2Output {
         name: Some(input.bucket.clone()),
         prefix: Some(encode(prefix)),
-        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        delimiter: if delimiter.is_empty() { None } else { Some(encode(delimiter)) },
         start_after: input.start_after.as_deref().map(encode),
         continuation_token: input.continuation_token.clone(),
-        next_continuation_token: page.is_truncated.then(|| hex::encode(&page.last)),
+        next_continuation_token: if page.is_truncated { Some(hex::encode(&page.last)) } else { None },
         max_keys: s3_number(most as u64),
         key_count: s3_number((page.entries.len() + page.folders.len()) as u64),
         is_truncated: Some(page.is_truncated),
@@ -84,7 +84,9 @@ pub(super) async fn versions(
     check_version(input.version_id_marker.as_deref().filter(|id| !id.is_empty()))?;
     let encode = encoding(input.encoding_type.as_ref())?;
     let most = most(input.max_keys)?;
-    let (prefix, delimiter, marker) = (text(&input.prefix), text(&input.delimiter), text(&input.key_marker));
+    let prefix = text(&input.prefix);
+    let delimiter = text(&input.delimiter);
+    let marker = text(&input.key_marker);
     let page =
         fetch(store, &input.bucket, &request.headers, prefix, Listing::new(prefix, delimiter, marker, most)).await?;
     let version = |object: dto::Object| dto::ObjectVersion {
@@ -103,11 +105,11 @@ pub(super) async fn versions(
     Ok(S3Response::new(dto::ListObjectVersionsOutput {
         name: Some(input.bucket.clone()),
         prefix: Some(encode(prefix)),
-        delimiter: (!delimiter.is_empty()).then(|| encode(delimiter)),
+        delimiter: if delimiter.is_empty() { None } else { Some(encode(delimiter)) },
         key_marker: Some(encode(marker)),
         version_id_marker: Some(text(&input.version_id_marker).to_owned()),
-        next_key_marker: page.is_truncated.then(|| encode(&page.last)),
-        next_version_id_marker: page.is_truncated.then(|| ONLY_VERSION.to_owned()),
+        next_key_marker: if page.is_truncated { Some(encode(&page.last)) } else { None },
+        next_version_id_marker: if page.is_truncated { Some(ONLY_VERSION.to_owned()) } else { None },
         max_keys: s3_number(most as u64),
         is_truncated: Some(page.is_truncated),
         versions: Some(contents(&page, encode, true).into_iter().map(version).collect()),
@@ -145,7 +147,8 @@ pub(super) async fn fill(
         hidden += listed - page.entries.len();
         // S3's listing has no place for this.
         if let Some(first) = page.left_out.first() {
-            let (count, name) = (page.left_out.len(), &first.name);
+            let count = page.left_out.len();
+            let name = &first.name;
             warn!(bucket, count, ?name, why = first.why, "listing omits objects of the origin");
         }
         listing.add(page.entries, |stat| stat.key.as_str(), page.after);
@@ -164,7 +167,7 @@ fn contents(page: &Listing<ObjectStat>, encode: Encode, has_owner: bool) -> Vec<
             storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
             checksum_algorithm: shown.as_ref().map(|it| vec![checksums::name(it.algorithm)]),
             checksum_type: shown.as_ref().map(Shown::checksum_type),
-            owner: has_owner.then(owner),
+            owner: if has_owner { Some(owner()) } else { None },
             restore_status: None,
         }
     };
@@ -223,7 +226,8 @@ pub(super) async fn uploads(
         initiated: Some(it.began.into()),
         ..Default::default()
     };
-    let last = page.entries.last().filter(|_| page.more).map(upload).unwrap_or_default();
+    let continues_after = if page.more { page.entries.last() } else { None };
+    let last = continues_after.map(upload).unwrap_or_default();
     Ok(S3Response::new(dto::ListMultipartUploadsOutput {
         bucket: Some(input.bucket.clone()),
         prefix: Some(encode(prefix)),

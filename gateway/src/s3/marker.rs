@@ -38,5 +38,5 @@ async fn version_with(objects: &Objects, stat: &ObjectStat, wanted: Md5) -> S3Re
         None if stat.version.is_some() => md5::compute(objects, stat).await?,
         _ => etag::stored_md5(stat),
     };
-    Ok(stat.version.filter(|_| found == Some(wanted)))
+    Ok(if found == Some(wanted) { stat.version } else { None })
 }

@@ -135,9 +135,9 @@ pub(super) async fn with_condition(
     if !expected.admits(&Validators::of(&stat)) {
         return Err(precondition_failed());
     }
-    match stat.version.filter(|_| objects.overwrites()) {
-        Some(version) => Ok(options.if_version(version)),
-        None => Err(failed(ObjectError::Exists { key: stat.key, version: stat.version })),
+    match stat.version {
+        Some(version) if objects.overwrites() => Ok(options.if_version(version)),
+        _ => Err(failed(ObjectError::Exists { key: stat.key, version: stat.version })),
     }
 }
 
@@ -251,7 +251,7 @@ impl<'a> Put<'a> {
                 compared += common as u64;
             }
         }
-        Ok((compared == stat.length).then(|| stat.clone()))
+        Ok(if compared == stat.length { Some(stat.clone()) } else { None })
     }
 }
 

@@ -49,7 +49,8 @@ pub(crate) fn sign(address: SocketAddr, method: &str, path: &str, query: &str) -
     let time = now.format_iso8601();
     let scope = format!("{}/us-east-1/s3/aws4_request", now.format_date());
     let query = if query.is_empty() || query.contains('=') { query.to_owned() } else { format!("{query}=") };
-    let (names, payload) = ("host;x-amz-content-sha256;x-amz-date", "UNSIGNED-PAYLOAD");
+    let names = "host;x-amz-content-sha256;x-amz-date";
+    let payload = "UNSIGNED-PAYLOAD";
     let values = format!("host:{address}\nx-amz-content-sha256:{payload}\nx-amz-date:{time}\n");
     let request = format!("{method}\n/{path}\n{query}\n{values}\n{names}\n{payload}");
     let hash = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));

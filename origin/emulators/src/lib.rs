@@ -195,7 +195,11 @@ impl Emulator {
     /// Uploads an object as a plain client would: stages `parts` on `at_once` connections, then commits them.
     pub fn put_parts(&self, container: &str, name: &str, parts: &[&[u8]], at_once: usize) {
         let path = path(container, name);
-        let id = (self.kind != Kind::Azurite).then(|| self.send("POST", &path, "uploads", b"").element("UploadId"));
+        let id = if self.kind == Kind::Azurite {
+            None
+        } else {
+            Some(self.send("POST", &path, "uploads", b"").element("UploadId"))
+        };
         let stage = |index: usize| {
             let Some(id) = &id else {
                 // Eight digits are valid Base64.

@@ -42,5 +42,8 @@ fn object(blob: &Element) -> Option<Properties> {
     let flag = |metadata: &Element| ["hdi_isfolder", "Hdi_isfolder"].map(|it| metadata.get(it)).contains(&"true");
     let is_stub = length == 0 && blob.child("Metadata").is_some_and(flag);
     let modified = OriginTime::of_http_date(properties.get("Last-Modified"));
-    (!is_stub).then(|| Properties { etag: unquoted(properties.get("Etag")).to_owned(), length, modified })
+    if is_stub {
+        return None;
+    }
+    Some(Properties { etag: unquoted(properties.get("Etag")).to_owned(), length, modified })
 }

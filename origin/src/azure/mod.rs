@@ -72,10 +72,8 @@ impl Azure {
         object.md5 = stated.filter(|md5| base64_encode(md5) == reply.header("content-md5"));
         let is_stub = object.length == 0 && reply.header("x-ms-meta-hdi_isfolder") == "true";
         let is_directory = is_stub || reply.header("x-ms-resource-type") == "directory";
-        Ok(Lookup {
-            head: HeadReply { object: (!is_directory).then_some(object), at: reply.handled_after()? },
-            is_directory,
-        })
+        let object = if is_directory { None } else { Some(object) };
+        Ok(Lookup { head: HeadReply { object, at: reply.handled_after()? }, is_directory })
     }
 
     async fn put_block_list(
@@ -188,7 +186,7 @@ impl Origin for Azure {
             let ours = |block: &Element| {
                 let id = String::from_utf8(base64_decode(block.get("Name")).ok()?).ok()?;
                 let number = id.strip_prefix(&version)?.strip_prefix('-')?.parse().ok()?;
-                upload.has_part(number, block.get("Size")).then(|| (number, block_id(upload, number)))
+                if upload.has_part(number, block.get("Size")) { Some((number, block_id(upload, number))) } else { None }
             };
             let blocks = blocks.all("UncommittedBlocks").flat_map(|list| list.all("Block"));
             let mut staged: Vec<_> = blocks.filter_map(ours).collect();

@@ -130,7 +130,7 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
             cursors.insert(scope, Cursor { marker, is_behind: greatest.is_none() });
         }
     }
-    let resume = (!cursors.is_empty()).then(|| encode(returned, &cursors));
+    let resume = if cursors.is_empty() { None } else { Some(encode(returned, &cursors)) };
     Ok(listing(entries, resume))
 }
 
@@ -144,7 +144,7 @@ fn entry(root: &str, name: String, properties: Properties) -> Option<(String, Li
 fn directories_before(name: &str, from: usize) -> Vec<String> {
     let ends = (from..=name.len()).filter(|&at| name.as_bytes().get(at).is_none_or(|byte| LOW.contains(byte)));
     let stems = ends.map(|at| &name[..at]).filter(|stem| !stem.is_empty() && !stem.ends_with('/'));
-    let own = name.strip_suffix('/').filter(|_| name.len() > from);
+    let own = if name.len() > from { name.strip_suffix('/') } else { None };
     stems.chain(own).map(|stem| format!("{stem}/")).collect()
 }
 
@@ -191,10 +191,10 @@ fn decode(token: &str, prefix: &str) -> Option<(String, Cursors)> {
     let (cursors @ [_, ..], []) = cursors.as_chunks() else { return None };
     let cursor = |[scope, marker, behind]: &[String; 3]| {
         let cursor = Cursor { marker: marker.clone(), is_behind: !behind.is_empty() };
-        scope.starts_with(prefix).then(|| (scope.clone(), cursor))
+        if scope.starts_with(prefix) { Some((scope.clone(), cursor)) } else { None }
     };
     let cursors = cursors.iter().map(cursor).collect::<Option<_>>()?;
-    (tag == TOKEN_TAG).then(|| (returned.clone(), cursors))
+    if tag == TOKEN_TAG { Some((returned.clone(), cursors)) } else { None }
 }
 
 #[cfg(test)]
@@ -222,13 +222,13 @@ mod tests {
         fn keys(&self, prefix: &str, after: &str, limit: u32, keeps_tokens: bool) -> Vec<String> {
             let (mut keys, mut resume) = (Vec::<String>::new(), None);
             for _ in 0..1_000 {
-                let after = keys.last().filter(|_| !keeps_tokens).map_or(after, String::as_str);
+                let after = if keeps_tokens { after } else { keys.last().map_or(after, String::as_str) };
                 let request = ListRequest { prefix, after, resume: resume.as_deref(), limit };
                 let page = list(self, "p/", request).now_or_never().unwrap().unwrap();
                 assert!(page.entries.len() <= limit as usize);
                 keys.extend(page.entries.iter().map(|entry| entry.key.to_string()));
                 let Some(token) = page.resume else { return keys };
-                resume = Some(token).filter(|_| keeps_tokens || page.entries.is_empty());
+                resume = if keeps_tokens || page.entries.is_empty() { Some(token) } else { None };
             }
             panic!("the listing does not end");
         }
@@ -250,7 +250,7 @@ mod tests {
             };
             let mut names: Vec<_> = names.map(cut).collect();
             names.dedup();
-            let next = (names.len() > size as usize).then(|| names[size as usize - 1].to_owned());
+            let next = if names.len() > size as usize { Some(names[size as usize - 1].to_owned()) } else { None };
             let empty = || Properties { etag: String::new(), length: 0, modified: None };
             let names = names.iter().take(size as usize).map(|&name| (name.to_owned(), Some(empty())));
             Box::pin(std::future::ready(Ok(Page { names: names.collect(), next, is_in_byte_order: false })))

@@ -47,7 +47,8 @@ pub(crate) fn put_reply(sent: Result<Response, NoReply>, origin: &str, not_after
         Ok(reply) if reply.is_missing_object() => Change::ConditionFailed.into(),
         Ok(reply) => {
             let change = reply.change(origin, not_after);
-            PutReply { etag: reply.etag().ok().filter(|_| change == Change::Done), change }
+            let etag = if change == Change::Done { reply.etag().ok() } else { None };
+            PutReply { etag, change }
         }
         Err(no_reply) => Change::from(no_reply).into(),
     }
@@ -56,7 +57,10 @@ pub(crate) fn put_reply(sent: Result<Response, NoReply>, origin: &str, not_after
 /// Reads an empty range, which HTTP cannot express.
 pub(crate) async fn read_nothing(origin: &dyn Origin, key: &ObjectKey, etag: &str) -> Result<Bytes, OriginError> {
     let found = origin.head(key).await?.object.filter(|found| found.etag == etag);
-    found.map(|_| Bytes::new()).ok_or_else(|| FailureKind::Changed.because(format!("{key} has changed or is gone")))
+    if found.is_none() {
+        return Err(FailureKind::Changed.because(format!("{key} has changed or is gone")));
+    }
+    Ok(Bytes::new())
 }
 
 pub(crate) fn malformed(what: &str) -> OriginError {

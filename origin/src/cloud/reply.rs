@@ -51,7 +51,8 @@ impl Response {
             |header, name| [self.header(header), document.get(name)].into_iter().find(is_word).map(str::to_owned);
         let code = word("x-ms-error-code", "Code");
         let region = word("x-amz-bucket-region", "Region");
-        (self.code, self.region) = (code.unwrap_or_default(), region.unwrap_or_default());
+        self.code = code.unwrap_or_default();
+        self.region = region.unwrap_or_default();
     }
 
     pub(crate) const fn status(&self) -> StatusCode {
@@ -65,7 +66,10 @@ impl Response {
 
     pub(crate) fn etag(&self) -> Result<String, OriginError> {
         let etag = unquoted(self.header("etag"));
-        (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&etag.len()).then(|| etag.to_owned()).ok_or_else(|| malformed("ETag"))
+        if !(1..=ORIGIN_TOKEN_BYTES_MAX).contains(&etag.len()) {
+            return Err(malformed("ETag"));
+        }
+        Ok(etag.to_owned())
     }
 
     /// The object that the headers describe. `version` and `checksum` name the headers of Quarry's metadata.

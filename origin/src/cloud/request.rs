@@ -80,8 +80,8 @@ pub(crate) fn escape_path(prefix: &str, key: &str) -> String {
 
 /// Validates an endpoint and removes its trailing slash. The error does not repeat the text, which may hold a secret.
 pub(crate) fn endpoint(text: &str, source: &str) -> Result<String, OriginError> {
-    let uri = text.parse::<Uri>().ok().filter(|_| !text.contains(['?', '#', '@']));
-    if uri.is_some_and(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+    let is_http = text.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+    if is_http && !text.contains(['?', '#', '@']) {
         return Ok(text.trim_end_matches('/').to_owned());
     }
     Err(FailureKind::Refused.because(format!("{source} must be http[s]://HOST[:PORT][/PATH], without credentials")))

@@ -114,7 +114,10 @@ impl Transport {
         observe: impl FnMut(&[u8]) + Send + 'static,
     ) -> Result<Response, NoReply> {
         let frames = stream::try_unfold((part, observe), |(mut part, mut observe)| async move {
-            let chunk = part.next().await?.inspect(|chunk| observe(chunk));
+            let chunk = part.next().await?;
+            if let Some(chunk) = &chunk {
+                observe(chunk);
+            }
             Ok(chunk.map(|chunk| (Frame::data(chunk), (part, observe))))
         });
         let start = Instant::now();

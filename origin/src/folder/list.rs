@@ -16,7 +16,7 @@ pub(super) fn list(top: &Dir, prefix: &str, after: &str, limit: usize) -> Result
     let mut entries = walk.entries;
     let more = entries.len() > limit;
     entries.truncate(limit);
-    let resume = entries.last().filter(|_| more).map(|last| name_of(last).to_owned());
+    let resume = if more { entries.last().map(|last| name_of(last).to_owned()) } else { None };
     Ok(listing(entries, resume))
 }
 

@@ -127,7 +127,8 @@ impl Tree {
 
     pub(super) fn read(&self, key: &ObjectKey, expected: &str, range: Range<u64>) -> Result<Bytes> {
         let changed = || FailureKind::Changed.because(format!("{key} has changed or is gone"));
-        let (name, (_, parent)) = (file_name(key), self.parent(key)?.ok_or_else(changed)?);
+        let name = file_name(key);
+        let (_, parent) = self.parent(key)?.ok_or_else(changed)?;
         let stat = parent.regular(name)?.filter(|stat| etag(stat) == expected).ok_or_else(changed)?;
         if range.end > stat.st_size.cast_unsigned() {
             return Err(FailureKind::Refused.because(format!("{key} ends before byte {}", range.end)));

@@ -41,5 +41,5 @@ fn first_obstacle(parent: &Dir, name: &str, removes: bool, depth: usize) -> Resu
         }
     }
     let stays = removes && !parent.remove_if_empty(name);
-    Ok(stays.then(|| format!("{name}/")))
+    Ok(if stays { Some(format!("{name}/")) } else { None })
 }

@@ -24,7 +24,8 @@ impl S3 {
         // A store's token is a whole position only in byte order. Elsewhere each call seeks to `after`, so it must not
         // return before it has found a key.
         let is_in_byte_order = self.client.is_amazon().await;
-        let mut cursors = request.resume.filter(|_| is_in_byte_order).map(|marker| cloud::token_at(&prefix, marker));
+        let mut cursors =
+            if is_in_byte_order { request.resume.map(|marker| cloud::token_at(&prefix, marker)) } else { None };
         // The caller's `after` never passes a name that is left out, so such names do not end a call either.
         let mut skipped = Vec::new();
         let mut unreported = 0;
@@ -43,7 +44,9 @@ impl S3 {
                 Some(next) => self.store_token(&next, &prefix).await?,
                 None => None,
             };
-            if let Some(last) = skipped.last_mut().filter(|_| unreported > 0) {
+            if unreported > 0
+                && let Some(last) = skipped.last_mut()
+            {
                 last.why = format!("{}; the next {unreported} names are left out too", last.why);
             }
             skipped.append(&mut left_out);
@@ -90,7 +93,7 @@ fn needs_wide_listing(page: PageRequest<'_>) -> bool {
 }
 
 fn list_request(page: PageRequest<'_>, is_wide: bool) -> Request {
-    let last = page.prefix.char_indices().next_back().filter(|_| is_wide);
+    let last = if is_wide { page.prefix.char_indices().next_back() } else { None };
     let prefix = last.map_or(page.prefix, |(at, _)| &page.prefix[..at]);
     let request = Request::new(Method::GET, "/".to_owned())
         .query("list-type", 2)

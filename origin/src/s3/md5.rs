@@ -11,7 +11,7 @@ const NAME_BYTES: usize = HEADER.len() - "x-amz-meta-".len();
 pub(super) fn header(upload: &Upload) -> Option<(String, String)> {
     let text = upload.md5_text()?;
     let fits = upload.metadata.bytes() + NAME_BYTES + text.len() <= METADATA_BYTES_MAX;
-    fits.then(|| (HEADER.to_owned(), text))
+    if fits { Some((HEADER.to_owned(), text)) } else { None }
 }
 
 /// The MD5 in the header's `text`, if the ETag suits it. Another program may have copied the metadata to other bytes.

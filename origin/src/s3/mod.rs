@@ -103,17 +103,18 @@ impl S3 {
         let is_marked =
             key.as_str().ends_with(FOLDER_SUFFIX) || FOLDER_TYPES.iter().any(|it| object.content_type.starts_with(it));
         let is_directory = is_marked && object.length == 0 && object.uploaded_as.is_none();
-        Ok(Lookup {
-            head: HeadReply { object: (!is_directory).then_some(object), at: reply.handled_after()? },
-            is_directory,
-        })
+        let object = if is_directory { None } else { Some(object) };
+        Ok(Lookup { head: HeadReply { object, at: reply.handled_after()? }, is_directory })
     }
 
     async fn create_upload(&self, request: Request) -> Result<String, OriginError> {
         let request = self.encryption.apply(request).query("uploads", "").header("x-amz-checksum-algorithm", "CRC32C");
         let created = self.call(&request).await?.document("InitiateMultipartUpload").await?;
         let id = created.get("UploadId");
-        (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&id.len()).then(|| id.to_owned()).ok_or_else(|| malformed("upload ID"))
+        if !(1..=ORIGIN_TOKEN_BYTES_MAX).contains(&id.len()) {
+            return Err(malformed("upload ID"));
+        }
+        Ok(id.to_owned())
     }
 
     async fn abort_upload(&self, key: &str, id: &str) -> Result<(), OriginError> {
@@ -318,8 +319,8 @@ fn part_list(receipts: &[String]) -> String {
     let part = |(number, receipt): (u32, &String)| {
         let (crc, etag) = receipt.split_once(' ').unwrap_or(("", receipt));
         // Some stores list parts without their checksums.
-        let crc = Some(escape_xml(crc)).filter(|crc| !crc.is_empty());
-        let crc = crc.map(|crc| format!("<ChecksumCRC32C>{crc}</ChecksumCRC32C>")).unwrap_or_default();
+        let crc = escape_xml(crc);
+        let crc = if crc.is_empty() { String::new() } else { format!("<ChecksumCRC32C>{crc}</ChecksumCRC32C>") };
         format!("<Part>{crc}<ETag>\"{}\"</ETag><PartNumber>{number}</PartNumber></Part>", escape_xml(etag))
     };
     let parts: String = (1..).zip(receipts).map(part).collect();

@@ -63,7 +63,7 @@ async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused
             (reply(307, "location: /other\r\n", ""), "Failed Refused"),
             (reply(404, "", "<html>"), "Failed Refused"),
         ] {
-            let lookup = url.starts_with("s3").then(found);
+            let lookup = if url.starts_with("s3") { Some(found()) } else { None };
             let (origin, server) = scripted(url, &[lookup.as_slice(), std::slice::from_ref(&answer)].concat()).await;
             let deleted = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
             let committed = commit(&*origin, in_a_minute()).await;

@@ -80,7 +80,8 @@ impl Objects {
     }
 
     fn put(&self, key: &Bound<'_, PyAny>, data: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let ((objects, key), loans) = (self.with_key(key)?, Loans::default());
+        let (objects, key) = self.with_key(key)?;
+        let loans = Loans::default();
         let bytes = loans.source(Exported::readable(data)?);
         Call::lending(loans, None, async move { Ok(Stat::from(objects.put(key, bytes).await?)) }.boxed())
     }

@@ -84,7 +84,11 @@ async fn run<Q, R, F: Future<Output = Vec<R>>>(
         items.push(item);
     }
     items.retain(|item| !item.reply.is_closed());
-    let Some(deadline) = items.iter().map(|item| item.deadline).min().filter(|_| items.len() > 1) else { return };
+    let Some(deadline) = items.iter().map(|item| item.deadline).min() else { return };
+    if items.len() == 1 {
+        // A lone caller gets no reply from here, and sends its request itself.
+        return;
+    }
     let (requests, mut callers): (Vec<_>, Vec<_>) = items.into_iter().map(|item| (item.request, item.reply)).unzip();
     let departures: Vec<_> = callers.iter_mut().map(oneshot::Sender::closed).collect();
     let replies = tokio::select! {

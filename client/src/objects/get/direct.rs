@@ -23,7 +23,8 @@ pub(crate) async fn read(
 ) -> Result<usize, ObjectError> {
     let limit = reader.objects.limit()?;
     let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), Access::Fresh, false);
-    let mut tally = (plan.pages == (0..reader.layout.pages())).then(Tally::default);
+    let reads_all_pages = plan.pages == (0..reader.layout.pages());
+    let mut tally = if reads_all_pages { Some(Tally::default()) } else { None };
     let mut unread = buffer.take();
     let mut reads = FuturesUnordered::new();
     let mut result = Ok(());

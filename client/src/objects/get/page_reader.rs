@@ -128,7 +128,7 @@ impl PageReader {
             namespace: self.objects.info().id,
             key: self.page_key(number),
             access: if self.objects.options.read_once { Access::Scan } else { page.access },
-            range: page.is_ranged.then(|| page.wanted.clone()),
+            range: if page.is_ranged { Some(page.wanted.clone()) } else { None },
             located: if is_patient { None } else { Box::pin(self.located(page, deadline)).await },
             is_patient,
         };
@@ -156,7 +156,7 @@ impl PageReader {
     }
 
     async fn read_origin(&self, etag: &str, page: &PageRequest, limit: TimeLimit) -> Result<PageBytes, ObjectError> {
-        let range = page.is_ranged.then_some(&page.wanted);
+        let range = if page.is_ranged { Some(&page.wanted) } else { None };
         let layout = self.layout.layout();
         let result = if self.layout.table().is_some() {
             let bytes = self.layout.page(page.number);
@@ -213,7 +213,9 @@ async fn etag_of(
 ) -> Result<String, ObjectError> {
     let key = &stat.key;
     let state = stat.state.unwrap_or(UploadState::Uploaded);
-    if let Some(etag) = stat.etag.clone().filter(|_| state == UploadState::Uploaded) {
+    if state == UploadState::Uploaded
+        && let Some(etag) = stat.etag.clone()
+    {
         return Ok(etag);
     }
     // The origin may have the object although the shard does not know it, if the reply to a commit was lost.

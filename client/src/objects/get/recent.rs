@@ -37,7 +37,13 @@ impl RecentReads {
         let identity = Identity { version: stat.version?, key: stat.key.clone(), etag: stat.etag.clone()? };
         let mut recent = self.0.lock();
         let index = recent.iter().position(|(known, _)| *known == identity);
-        let pages = index.and_then(|index| recent.remove(index)).map(|(_, pages)| pages).unwrap_or_default();
+        let pages = if let Some(index) = index
+            && let Some((_, pages)) = recent.remove(index)
+        {
+            pages
+        } else {
+            Arc::default()
+        };
         recent.truncate(OBJECTS_MAX - 1);
         recent.push_front((identity, Arc::clone(&pages)));
         Some(pages)

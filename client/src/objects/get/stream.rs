@@ -48,7 +48,8 @@ struct PageTask {
 
 impl ObjectStream {
     pub(crate) fn new(reader: Arc<PageReader>, plan: ReadPlan) -> Self {
-        let tally = (plan.pages == (0..reader.layout.pages())).then(Tally::default);
+        let reads_all_pages = plan.pages == (0..reader.layout.pages());
+        let tally = if reads_all_pages { Some(Tally::default()) } else { None };
         Self { reader, plan, ahead: VecDeque::new(), tally, surplus: Bytes::new() }
     }
 

@@ -21,7 +21,10 @@ pub(super) async fn page_map(
     layout: Layout,
     deadline: Instant,
 ) -> Result<PageMap, ObjectError> {
-    let Some(version) = stat.version.filter(|_| stat.has_part_table) else { return Ok(layout.into()) };
+    if !stat.has_part_table {
+        return Ok(layout.into());
+    }
+    let Some(version) = stat.version else { return Ok(layout.into()) };
     let session = &PutSession { shards: objects.shards(), key: stat.key.clone(), version };
     let call = |shard: ShardId| async move {
         let request = session.message(shard);

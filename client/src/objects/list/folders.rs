@@ -56,7 +56,7 @@ mod tests {
             let rest: Vec<&str> = keys.iter().copied().filter(is_wanted).collect();
             let first = &rest[..limit.min(rest.len())];
             read += first.len();
-            let end = first.last().copied().filter(|_| rest.len() > limit);
+            let end = if rest.len() > limit { first.last().copied() } else { None };
             let folded = fold(page(first, end), prefix.len(), after.as_ref());
             names.extend(folded.entries.iter().map(|stat| stat.key.to_string()).chain(folded.folders));
             after = folded.after;

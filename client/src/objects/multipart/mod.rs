@@ -102,7 +102,10 @@ impl Objects {
     /// # Errors
     /// [`ObjectError::Call`] if the shard does not answer.
     pub async fn completed_parts(&self, object: &ObjectStat) -> Result<Vec<CompletedPart>, ObjectError> {
-        let Some(version) = object.version.filter(|_| object.parts.is_some()) else { return Ok(Vec::new()) };
+        if object.parts.is_none() {
+            return Ok(Vec::new());
+        }
+        let Some(version) = object.version else { return Ok(Vec::new()) };
         let list = async {
             let reply = self.multipart(&object.key, version)?.list_parts().await?;
             let decode = |part: &v1::PartInfo| Ok(CompletedPart::new(part.number, part.length, digests_of(part)?));
@@ -273,8 +276,10 @@ impl fmt::Debug for Multipart {
 }
 
 fn check_number(number: u32) -> Result<(), ObjectError> {
-    let invalid = || ObjectError::InvalidPart { number, why: format!("must have a number from 1 to {PARTS_MAX}") };
-    (1..=PARTS_MAX).contains(&number).then_some(()).ok_or_else(invalid)
+    if !(1..=PARTS_MAX).contains(&number) {
+        return Err(ObjectError::InvalidPart { number, why: format!("must have a number from 1 to {PARTS_MAX}") });
+    }
+    Ok(())
 }
 
 fn digests_of(part: &v1::PartInfo) -> Result<Digests, CallError> {

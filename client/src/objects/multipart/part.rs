@@ -58,7 +58,8 @@ impl Part {
 
     pub(super) fn decode(info: &v1::PartInfo) -> Self {
         let v1::PartInfo { number, length, checksum, recorded_ms, attempt, .. } = *info;
-        Self { number, length, checksum, modified: wall_time(recorded_ms), attempt: (attempt > 0).then_some(attempt) }
+        let attempt = if attempt > 0 { Some(attempt) } else { None };
+        Self { number, length, checksum, modified: wall_time(recorded_ms), attempt }
     }
 }
 

@@ -134,7 +134,8 @@ impl PartWriter {
             let Outcome::Twin(twin) = outcome else { break };
             let is_equal = self.has_bytes_of(twin, length).await?;
             let comparison = if is_equal { Comparison::Equals(twin) } else { Comparison::DiffersFrom(twin) };
-            outcome = self.send_record(&part, (round < COMPARISONS_MAX).then_some(comparison)).await?;
+            let comparison = if round < COMPARISONS_MAX { Some(comparison) } else { None };
+            outcome = self.send_record(&part, comparison).await?;
         }
         match outcome {
             Outcome::Recorded(part) => {

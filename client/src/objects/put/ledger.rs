@@ -46,8 +46,9 @@ impl Ledger {
         let mut length = 0;
         let mut checksum = Checksum::default();
         for (expected, (number, entry)) in (0..).zip(&self.0) {
-            let Some(crc) = entry.crc.filter(|_| *number == expected) else {
-                return Err(invalid(expected, "was not written: an object has no gaps".to_owned()));
+            let crc = match entry.crc {
+                Some(crc) if *number == expected => crc,
+                _ => return Err(invalid(expected, "was not written: an object has no gaps".to_owned())),
             };
             length += entry.bytes;
             checksum = checksum.append(crc, entry.bytes);

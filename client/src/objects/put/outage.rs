@@ -26,7 +26,7 @@ impl Outage {
     }
 
     pub(crate) fn record_open(&self, now: Instant, is_unchecked: bool) {
-        *self.0.lock() = is_unchecked.then_some(now);
+        *self.0.lock() = if is_unchecked { Some(now) } else { None };
     }
 }
 

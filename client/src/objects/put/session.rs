@@ -130,7 +130,10 @@ impl PutSession {
     ) -> Result<v1::OpenObjectReply, CallError> {
         let control = self.shards.control();
         // The namespace's default may have changed since the options were checked.
-        let upload = options.upload.or_else(|| options.wait_for_origin.map(|_| UploadMode::Auto));
+        let upload = match options.upload {
+            None if options.wait_for_origin.is_some() => Some(UploadMode::Auto),
+            stated => stated,
+        };
         let call = |shard: ShardId| async move {
             let make = |request| v1::OpenObjectRequest {
                 session: Some(self.message(shard)),

@@ -52,7 +52,9 @@ impl Source {
         let current = match self {
             Self::Memory(bytes) => bytes.clone(),
             Self::File { file, offset, bytes } => {
-                let (file, offset, mut current) = (Arc::clone(file), *offset, vec![0; *bytes]);
+                let file = Arc::clone(file);
+                let offset = *offset;
+                let mut current = vec![0; *bytes];
                 blocking(deadline, move || read_at(&file, offset, &mut current).map(|()| Bytes::from(current))).await?
             }
         };

@@ -218,7 +218,8 @@ impl Facts {
         let in_origin = is_uploaded && listed.is_none_or(|found| found.is_some_and(|it| it.length == stat.length));
         let fault = match (in_cluster, in_origin) {
             (true, _) => None,
-            (false, true) => listed.is_none().then_some((Unavailable, "is only in the origin")),
+            (false, true) if listed.is_none() => Some((Unavailable, "is only in the origin")),
+            (false, true) => None,
             (false, false) if is_uploaded => Some((Broken, "was removed or replaced in the origin")),
             (false, false) if stat.cached => Some((Broken, "has lost a page")),
             (false, false) => Some((Broken, "has expired")),
@@ -253,19 +254,25 @@ impl Facts {
             in_cluster &= places.in_cluster;
             in_origin &= places.in_origin;
             if let Some((found, why)) = places.fault.filter(|(found, _)| state != Broken && state != *found) {
-                (state, detail) = (found, format!("{} {why}", part.key));
+                state = found;
+                detail = format!("{} {why}", part.key);
             }
         }
         let record = self.records.get(metadata).and_then(Option::as_ref);
         if self.visible(metadata).is_none() && (record.is_some() || self.origin.is_some()) {
             let why = if record.is_some() { "is being deleted" } else { "is missing" };
-            (state, detail) = (Incomplete, format!("{METADATA} {why}"));
+            state = Incomplete;
+            detail = format!("{METADATA} {why}");
         } else if self.is_truncated {
-            (state, detail) = (Broken, format!("{METADATA} is truncated"));
-            (in_cluster, in_origin) = (false, false);
+            state = Broken;
+            detail = format!("{METADATA} is truncated");
+            in_cluster = false;
+            in_origin = false;
         } else if state == Complete && parts.is_empty() {
-            (state, detail) = (Broken, format!("the folder has nothing but {METADATA}"));
-            (in_cluster, in_origin) = (false, false);
+            state = Broken;
+            detail = format!("the folder has nothing but {METADATA}");
+            in_cluster = false;
+            in_origin = false;
         }
         let marker = self.visible(metadata);
         // The files of a checkpoint that is being deleted or written again may look like another layout.

@@ -60,7 +60,8 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
         if reply.ended {
             return Err(session.ended());
         }
-        (names, offset) = (rest, offset + count(batch));
+        names = rest;
+        offset += count(batch);
     }
     Ok(())
 }

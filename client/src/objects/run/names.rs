@@ -26,7 +26,7 @@ pub const SAVED_MS: &str = "saved_ms";
 pub(super) fn step_of(name: &str) -> Option<u64> {
     let name = name.strip_suffix(STAGE_SUFFIX).unwrap_or(name);
     let digits = ["step-", "step_", "checkpoint-", ""].iter().find_map(|start| name.strip_prefix(start))?;
-    digits.parse().ok().filter(|_| !digits.starts_with('+'))
+    if digits.starts_with('+') { None } else { digits.parse().ok() }
 }
 
 /// Splits a path after its last slash.

@@ -74,7 +74,11 @@ impl Retention {
             }
             CheckpointState::Broken if !by_step.has(folder) && !by_time.has(folder) => None,
             CheckpointState::Broken | CheckpointState::Incomplete => {
-                (!folder.files.iter().all(is_quiet)).then_some("it was written recently")
+                if folder.files.iter().all(is_quiet) {
+                    None
+                } else {
+                    Some("it was written recently")
+                }
             }
         };
         let mut reasons: Vec<_> = folders.iter().map(reason).collect();

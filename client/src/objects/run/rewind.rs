@@ -78,7 +78,7 @@ pub(super) async fn rewind(
     refuse_lenders(&folders, is_later)?;
     let warning = loss_warning(&folders, |it| is_later(it) && it.is_ours, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_later).map(|folder| {
-        let reason = (!folder.is_ours).then_some(FOREIGN);
+        let reason = if folder.is_ours { None } else { Some(FOREIGN) };
         (folder, reason)
     });
     let mut results = Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await;

@@ -214,7 +214,9 @@ impl Survey {
         };
         let Some(Some((stat, bytes))) = self.unless_down(read)? else {
             facts.records.insert(metadata.clone(), None);
-            facts.origin = facts.origin.take().filter(|_| self.asks_origin());
+            if !self.asks_origin() {
+                facts.origin = None;
+            }
             if let Some(origin) = &mut facts.origin {
                 origin.remove(metadata);
             }

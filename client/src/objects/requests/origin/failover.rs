@@ -108,7 +108,9 @@ impl Failover<'_> {
         let mut outdated = 0;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
-            if let Some(node) = untried.next().filter(|_| !left.is_zero() || self.last.is_none()) {
+            if let Some(node) = untried.next()
+                && (!left.is_zero() || self.last.is_none())
+            {
                 let attempt = attempt(node);
                 running.push(async move { (node, attempt.await) });
                 unanswered.push(node);
