@@ -1,7 +1,7 @@
-//! The deadlines of a call that consists of many steps. `resources` and `turns` limit what all calls use together.
+//! The deadlines of a call that consists of many steps. `resources` and `queues` limit what all calls use together.
 
+pub(crate) mod queues;
 pub(crate) mod resources;
-pub(crate) mod turns;
 
 use crate::config::options::{Options, scoped_deadline};
 use std::time::Duration;

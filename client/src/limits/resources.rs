@@ -2,7 +2,7 @@
 
 use crate::{
     error::PutError,
-    limits::{TimeLimit, turns::Queues},
+    limits::{TimeLimit, queues::Queues},
     stats::Counters,
 };
 use parking_lot::Mutex;

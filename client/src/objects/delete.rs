@@ -143,9 +143,9 @@ async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> R
     let shards = objects.shards();
     let limit = objects.limit()?;
     let mut deadline = limit.step();
-    let turn = shards.queues.changes.take(limit, &mut deadline).await?;
+    let permit = shards.queues.changes.take(limit, &mut deadline).await?;
     let began = Instant::now();
-    let result = turn.end(shards.delete(&key, target, deadline).await);
+    let result = permit.end(shards.delete(&key, target, deadline).await);
     let deleted = match result {
         Ok(Ok(Some(version))) => version,
         Ok(Ok(None)) => return Ok(Deletion::NotFound),

@@ -44,7 +44,7 @@ pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginChe
 use crate::{
     boxed,
     error::CallError,
-    limits::{TimeLimit, turns::Queues},
+    limits::{TimeLimit, queues::Queues},
     metrics,
     read::Access,
     session::{calls, view::NamespaceInfo},
@@ -420,7 +420,7 @@ impl Objects {
 }
 
 /// The output of a task. A task is cancelled only when its runtime shuts down.
-fn joined<T>(result: Result<T, JoinError>) -> Result<T, ObjectError> {
+fn task_output<T>(result: Result<T, JoinError>) -> Result<T, ObjectError> {
     result.map_err(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => CallError::Closed.into(),

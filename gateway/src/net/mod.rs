@@ -110,8 +110,8 @@ impl Gateway {
 
     async fn accept_until(self, mut stop: BoxFuture<'_, ()>, grace: Duration) {
         let Self { tcp, tls, socket, connections, server, .. } = self;
-        let remote = Slots::new("tcp", connections);
-        let local = Slots::new("unix", connections);
+        let remote = ConnectionLimit::new("tcp", connections);
+        let local = ConnectionLimit::new("unix", connections);
         let graceful = GracefulShutdown::new();
         let mut tasks = JoinSet::new();
         loop {
@@ -123,20 +123,20 @@ impl Gateway {
             };
             match accepted {
                 Ok(Accepted::Tcp(stream)) => match remote.take() {
-                    Some(slot) => {
+                    Some(permit) => {
                         let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.last_valid()));
-                        tasks.spawn(server.clone().serve_tcp(stream, tls, graceful.watcher(), slot));
+                        tasks.spawn(server.clone().serve_tcp(stream, tls, graceful.watcher(), permit));
                     }
-                    None if tls.is_none() => turn_away(stream),
+                    None if tls.is_none() => reply_overloaded(stream),
                     None => {}
                 },
                 Ok(Accepted::Unix(stream)) => match local.take() {
-                    Some(slot) => {
+                    Some(permit) => {
                         let passed = Passed::default();
                         let stream = PassingStream::new(stream, passed.clone());
-                        tasks.spawn(server.clone().serve(stream, Some(passed), graceful.watcher(), slot));
+                        tasks.spawn(server.clone().serve(stream, Some(passed), graceful.watcher(), permit));
                     }
-                    None => turn_away(stream),
+                    None => reply_overloaded(stream),
                 },
                 Err(error) => {
                     warn!(%error, "failed to accept a connection");
@@ -165,38 +165,38 @@ async fn accept_local(socket: Option<&Socket>) -> io::Result<UnixStream> {
 }
 
 /// Replies without waiting: the socket's buffer is empty.
-fn turn_away(stream: impl AsFd) {
+fn reply_overloaded(stream: impl AsFd) {
     let _: rustix::io::Result<usize> = rustix::net::send(stream, OVERLOADED, SendFlags::NOSIGNAL);
 }
 
 /// The connections that one listener may still accept.
-struct Slots {
+struct ConnectionLimit {
     listener: &'static str,
     free: Arc<Semaphore>,
 }
 
-struct Slot {
+struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
     open: Gauge,
 }
 
-impl Slots {
+impl ConnectionLimit {
     fn new(listener: &'static str, count: usize) -> Self {
         Self { listener, free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))) }
     }
 
-    fn take(&self) -> Option<Slot> {
+    fn take(&self) -> Option<ConnectionPermit> {
         let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
             counter!(CONNECTIONS_REFUSED, "listener" => self.listener).increment(1);
             return None;
         };
         let open = gauge!(CONNECTIONS, "listener" => self.listener);
         open.increment(1.0);
-        Some(Slot { _permit: permit, open })
+        Some(ConnectionPermit { _permit: permit, open })
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.open.decrement(1.0);
     }
@@ -210,19 +210,19 @@ struct Server {
 }
 
 impl Server {
-    async fn serve_tcp(self, stream: TcpStream, tls: Option<TlsAcceptor>, watcher: Watcher, slot: Slot) {
+    async fn serve_tcp(self, stream: TcpStream, tls: Option<TlsAcceptor>, watcher: Watcher, permit: ConnectionPermit) {
         // A failure shows in the first read.
         let _: io::Result<()> = stream.set_nodelay(true);
-        let Some(tls) = tls else { return Box::pin(self.serve(stream, None, watcher, slot)).await };
+        let Some(tls) = tls else { return Box::pin(self.serve(stream, None, watcher, permit)).await };
         match timeout(self.timeout, tls.accept(stream)).await {
-            Ok(Ok(stream)) => Box::pin(self.serve(stream, None, watcher, slot)).await,
+            Ok(Ok(stream)) => Box::pin(self.serve(stream, None, watcher, permit)).await,
             Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
             Err(_) => debug!("TLS handshake timed out"),
         }
     }
 
     /// `passed` marks a connection to the Unix socket.
-    async fn serve<S>(self, stream: S, passed: Option<Passed>, watcher: Watcher, _slot: Slot)
+    async fn serve<S>(self, stream: S, passed: Option<Passed>, watcher: Watcher, _permit: ConnectionPermit)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {

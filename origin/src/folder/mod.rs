@@ -47,7 +47,7 @@ pub(crate) struct Folder {
 #[derive(Clone, Copy)]
 enum Sharing {
     Shared,
-    Alone,
+    Exclusive,
 }
 
 impl Folder {
@@ -72,7 +72,7 @@ impl Folder {
         loop {
             let attempt = move |_: &Tree| match sharing {
                 Sharing::Shared => Ok((file.try_lock_shared(), file)),
-                Sharing::Alone => Ok((file.try_lock(), file)),
+                Sharing::Exclusive => Ok((file.try_lock(), file)),
             };
             file = match self.run(attempt).await? {
                 (Ok(()), file) => return Ok(file),
@@ -91,14 +91,16 @@ impl Folder {
         work: impl FnOnce(&Tree) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let acquire = async {
-            let (turn, file) = match sharing {
+            let (queue_guard, file) = match sharing {
                 Sharing::Shared => ((Some(self.queue.read().await), None), self.run(Tree::existing_lock).await?),
-                Sharing::Alone => ((None, Some(self.queue.write().await)), Some(self.run(Tree::writable_lock).await?)),
+                Sharing::Exclusive => {
+                    ((None, Some(self.queue.write().await)), Some(self.run(Tree::writable_lock).await?))
+                }
             };
-            let Some(file) = file else { return Ok((turn, None)) };
-            self.lock(file, sharing).await.map(|file| (turn, Some(file)))
+            let Some(file) = file else { return Ok((queue_guard, None)) };
+            self.lock(file, sharing).await.map(|file| (queue_guard, Some(file)))
         };
-        let (_turn, lock) = timeout(LOCK_TIMEOUT, acquire).await.map_err(|_| {
+        let (_queue_guard, lock) = timeout(LOCK_TIMEOUT, acquire).await.map_err(|_| {
             let path = self.tree.root.join(&self.tree.name);
             FailureKind::Unavailable.because(format!("{} stayed locked for {LOCK_TIMEOUT:?}", path.display()))
         })??;
@@ -120,7 +122,7 @@ impl Folder {
         let mut part = CheckedPart::new(upload, part)?;
         let open = move |tree: &Tree| tree.staging(&id).and_then(|staging| Ok((staging.part_file(number)?, staging)));
         let (file, staging) = self.run(open).await?;
-        let Ok(file) = timeout(LOCK_TIMEOUT, self.lock(file, Sharing::Alone)).await else {
+        let Ok(file) = timeout(LOCK_TIMEOUT, self.lock(file, Sharing::Exclusive)).await else {
             // A stopped writer may continue at any time, so only a new file is safe from it.
             self.abort(upload).await?;
             return Err(FailureKind::PartsMissing.because(format!("another writer of part {number} does not finish")));
@@ -173,7 +175,7 @@ impl Folder {
                     None => tree.commit(&key, &staging, &metadata, not_after),
                     Some(etag) => tree.replace(&key, &etag, &staging, &metadata, not_after),
                 };
-                self.locked(Sharing::Alone, commit).await?
+                self.locked(Sharing::Exclusive, commit).await?
             }
             // The commit that made the object may still have to sync it, and `head` waits for that.
             None => self.head(&key).await.map(|_| Change::ConditionFailed)?,
@@ -270,7 +272,7 @@ impl Origin for Folder {
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
         let key = key.clone();
         let etag = found.etag.to_owned();
-        let delete = self.locked(Sharing::Alone, move |tree| tree.delete(&key, &etag, not_after));
+        let delete = self.locked(Sharing::Exclusive, move |tree| tree.delete(&key, &etag, not_after));
         Box::pin(async move { delete.await.unwrap_or_else(Change::Failed) })
     }
 }

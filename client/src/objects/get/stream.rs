@@ -75,7 +75,7 @@ impl ObjectStream {
         let limit = self.reader.objects.limit()?;
         self.read_ahead(limit);
         let first = self.ahead.front_mut().expect("a page is in flight");
-        let page = crate::objects::joined(ready!(first.task.poll_unpin(context)))??;
+        let page = crate::objects::task_output(ready!(first.task.poll_unpin(context)))??;
         let number = first.number;
         let wanted = page.indices(&first.wanted);
         self.ahead.pop_front();

@@ -138,7 +138,7 @@ impl Query<'_> {
         };
         loop {
             let page = self.objects.origin().list(&request, self.limit.step()).await;
-            let OriginPage { entries, left_out, resume } = page.map_err(blame_origin)?;
+            let OriginPage { entries, left_out, resume } = page.map_err(as_origin_failure)?;
             all_left_out.extend(left_out);
             let more = !resume.is_empty();
             match entries.last() {
@@ -161,7 +161,7 @@ impl Query<'_> {
 }
 
 /// A hanging origin looks like a hanging data node. Either way the shards may still answer, which callers want to know.
-pub(super) fn blame_origin(error: ObjectError) -> ObjectError {
+pub(super) fn as_origin_failure(error: ObjectError) -> ObjectError {
     match error {
         ObjectError::Call(CallError::Unreachable { .. } | CallError::Deadline { .. }) => {
             OriginFailure { kind: OriginFailureKind::Unavailable, why: error.to_string() }.into()

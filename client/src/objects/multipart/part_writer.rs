@@ -56,12 +56,12 @@ impl PartWriter {
         let Multipart { objects, session } = upload;
         let limit = objects.limit()?;
         let mut deadline = limit.step();
-        let turn = session.shards.queues.opens.take(limit, &mut deadline).await?;
+        let permit = session.shards.queues.opens.take(limit, &mut deadline).await?;
         let call = |shard: ShardId| async move {
             let request = v1::BeginPartRequest { session: Some(session.message(shard)), pages };
             session.shards.control().call_leader(shard.0, rpc::begin_part(&request), deadline).await
         };
-        let reply = turn.end(session.shards.routed(&session.key, call).await)?;
+        let reply = permit.end(session.shards.routed(&session.key, call).await)?;
         let first_page = reply.first_page.ok_or_else(|| upload.ended())?;
         first_page.checked_add(pages).ok_or_else(|| untrusted("the part's page numbers are out of range"))?;
         let mut options = (*objects.options).clone();
@@ -155,8 +155,8 @@ impl PartWriter {
         let Multipart { objects, session } = &self.upload;
         let limit = objects.limit()?;
         let mut deadline = limit.step();
-        let turn = session.shards.queues.changes.take(limit, &mut deadline).await?;
-        match turn.end(send_end(session, self.first_page, Some((part, comparison)), deadline).await) {
+        let permit = session.shards.queues.changes.take(limit, &mut deadline).await?;
+        match permit.end(send_end(session, self.first_page, Some((part, comparison)), deadline).await) {
             Err(error) if is_transient(&error) => {
                 Err(ObjectError::Indeterminate { key: session.key.clone(), why: error.to_string() })
             }

@@ -156,7 +156,7 @@ impl PageWriter {
         let mut deadline = limit.step();
         let mut crc = None;
         let mut attempts = 0;
-        let mut may_excuse = true;
+        let mut may_extend_deadline = true;
         let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
             let written = written_bytes.read();
@@ -173,8 +173,8 @@ impl PageWriter {
             // On full links, all pages may still be on their way. Once only, because repeated writes are no progress.
             let is_congested =
                 matches!(error, ObjectError::Put(PutError::TooFewHolders { .. })) && written_bytes.read() > written;
-            if may_excuse && is_congested && Instant::now() + 2 * pause >= deadline {
-                may_excuse = false;
+            if may_extend_deadline && is_congested && Instant::now() + 2 * pause >= deadline {
+                may_extend_deadline = false;
                 deadline = limit.step();
             }
             if !error.is_retryable() || Instant::now() + 2 * pause >= deadline {

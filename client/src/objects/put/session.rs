@@ -75,14 +75,14 @@ impl PutSession {
         let mut last = None;
         loop {
             let attempt = async {
-                let mut turn = self.shards.queues.opens.take(limit, &mut deadline).await?;
+                let mut permit = self.shards.queues.opens.take(limit, &mut deadline).await?;
                 let now = Instant::now();
                 let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline, attempt_timeout));
                 let reply = self.send_open(options, now < wait_end, deadline).await;
                 if reply.as_ref().is_ok_and(has_waited_for_origin) {
-                    turn.excuse();
+                    permit.restart_clock();
                 }
-                self.judge_open(turn.end(reply)?, options, outage)
+                self.judge_open(permit.end(reply)?, options, outage)
             };
             let error = match attempt.await {
                 Ok(Ok(())) => return Ok(()),
@@ -230,8 +230,8 @@ impl PutSession {
         let mut deadline = limit.step();
         let key = self.key.clone();
         loop {
-            let turn = self.shards.queues.changes.take(limit, &mut deadline).await?;
-            let outcome = match turn.end(send(deadline).await) {
+            let permit = self.shards.queues.changes.take(limit, &mut deadline).await?;
+            let outcome = match permit.end(send(deadline).await) {
                 Ok(outcome) => outcome,
                 Err(error) if is_transient(&error) => {
                     return Err(ObjectError::Indeterminate { key, why: error.to_string() });

@@ -162,7 +162,7 @@ impl ObjectWriter {
         }
         let task = self.pages.start(number, source, limit).await?;
         self.has_numbered_pages.store(true, Ordering::Relaxed);
-        crate::objects::joined(task.await)?;
+        crate::objects::task_output(task.await)?;
         self.pages.halt.check()
     }
 

@@ -3,7 +3,7 @@
 use crate::{
     boxed,
     error::{CallError, untrusted},
-    limits::turns::Queues,
+    limits::queues::Queues,
     objects::{
         batch::Batches,
         error::{OriginFailure, unimplemented},

@@ -6,8 +6,8 @@
 //! | `contents` | the files that the bytes of a `.metadata` refer to |
 //! | `parts` | deciding whether an object is the part that a marker requires |
 //! | `layouts` | recognising finished saves that have no `.metadata` |
-//! | `survey` | collecting what the shards and the origin have in a folder |
-//! | `folder` | deciding from a survey whether a checkpoint loads, and from where |
+//! | `scanner` | collecting what the shards and the origin have in a folder |
+//! | `folder` | deciding from those facts whether a checkpoint loads, and from where |
 //! | `durability` | ranking checkpoints by what they survive |
 //! | `resume` | choosing the checkpoint to continue from |
 //! | `retention` | choosing the folders to keep |
@@ -31,8 +31,8 @@ mod prune;
 mod resume;
 mod retention;
 mod rewind;
+mod scanner;
 pub(super) mod successors;
-mod survey;
 pub(super) mod watch;
 
 pub use folder::{Checkpoint, CheckpointState};
@@ -44,8 +44,8 @@ pub use rewind::Removal;
 use super::{Objects, error::ObjectError};
 use crate::error::CallError;
 use quarry_wire::object::ObjectKey;
+use scanner::RunScanner;
 use std::time::Duration;
-use survey::Survey;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The pause between the polls of a wait is a quarter of the wait so far, within these bounds.
@@ -126,9 +126,9 @@ impl Run {
     /// # Errors
     /// [`ObjectError::Call`] if a shard does not answer.
     pub async fn steps(&self) -> Result<Steps, ObjectError> {
-        let survey = Survey::new(self.objects.clone());
-        let checkpoints = survey.all(&self.prefix).await?.into_iter().map(|folder| folder.checkpoint).collect();
-        Ok(Steps { checkpoints, origin_failure: survey.origin_failure() })
+        let scanner = RunScanner::new(self.objects.clone());
+        let checkpoints = scanner.all(&self.prefix).await?.into_iter().map(|folder| folder.checkpoint).collect();
+        Ok(Steps { checkpoints, origin_failure: scanner.origin_failure() })
     }
 
     /// Waits for a complete checkpoint of `step` or a later one, and returns the first of them.
@@ -141,23 +141,23 @@ impl Run {
         let began = Instant::now();
         let end = self.objects.limit()?.after(timeout);
         // An origin that is down must leave time to look at the cluster.
-        let patience = (timeout / 2).max(session.options.attempt_timeout);
-        let patience = patience.min(options.timeout.unwrap_or(session.options.timeout));
-        let objects = self.objects.with_options((**options).clone().timeout(patience));
+        let request_timeout = (timeout / 2).max(session.options.attempt_timeout);
+        let request_timeout = request_timeout.min(options.timeout.unwrap_or(session.options.timeout));
+        let objects = self.objects.with_options((**options).clone().timeout(request_timeout));
         // The error text of the last poll, which may be empty. `None` until the first poll has ended.
         let mut last = None;
         loop {
             let poll_began = Instant::now();
-            let survey = Survey::new(objects.clone());
+            let scanner = RunScanner::new(objects.clone());
             let poll = async {
-                let mut folders = survey.folders(&self.prefix).await?;
+                let mut folders = scanner.folders(&self.prefix).await?;
                 folders.retain(|(found, _)| *found >= step);
-                survey.first_complete(folders).await
+                scanner.first_complete(folders).await
             };
             let polled = if last.is_none() { Ok(poll.await) } else { timeout_at(end, poll).await };
             let cause = match polled {
                 Ok(Ok(Some(checkpoint))) => return Ok(checkpoint),
-                Ok(Ok(None)) => survey.origin_failure(),
+                Ok(Ok(None)) => scanner.origin_failure(),
                 Ok(Err(error)) if error.is_retryable() => Some(error),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => break,

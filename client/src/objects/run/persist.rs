@@ -9,7 +9,7 @@ use super::{
     names::{MILESTONE, SAVED_MS, STAGE_SUFFIX},
     prune::{Pruner, Pruning},
     rewind::{complete, refuse_lenders},
-    survey::Survey,
+    scanner::RunScanner,
 };
 use crate::{
     boxed,
@@ -31,7 +31,7 @@ const COPIES_AT_ONCE: usize = 4;
 
 struct Mover<'a> {
     objects: &'a Objects,
-    survey: &'a Survey,
+    scanner: &'a RunScanner,
     step: u64,
 }
 
@@ -46,16 +46,16 @@ pub(super) async fn persist(
         return Err(ObjectError::invalid("the namespace", "one with an origin to upload to", "none"));
     }
     let objects = &objects.with_options(ObjectOptions { timeout: objects.options.timeout, ..ObjectOptions::new() });
-    let survey = &Survey::new(objects.clone());
-    let folders = survey.all(prefix).await?;
+    let scanner = &RunScanner::new(objects.clone());
+    let folders = scanner.all(prefix).await?;
     // A folder sorts before its stage.
-    let mut folder = complete(&folders, step).map_err(|error| survey.origin_failure().unwrap_or(error))?.clone();
+    let mut folder = complete(&folders, step).map_err(|error| scanner.origin_failure().unwrap_or(error))?.clone();
     let home = folder.checkpoint.key.trim_end_matches(STAGE_SUFFIX).to_owned();
     let stage = format!("{home}{STAGE_SUFFIX}");
-    let mover = Mover { objects, survey, step };
+    let mover = Mover { objects, scanner, step };
     if folder.checkpoint.key == home && folder.is_cluster_only {
         // The way back must be free before the folder is deleted.
-        survey.origin_failure().map_or(Ok(()), Err)?;
+        scanner.origin_failure().map_or(Ok(()), Err)?;
         refuse_lenders(&folders, |it| it.checkpoint.key == home)?;
         if let Some(key) = folder.taken_in_origin.clone() {
             return Err(ObjectError::Exists { key, version: None });
@@ -76,16 +76,16 @@ pub(super) async fn persist(
             result?;
         }
     }
-    Ok(Box::pin(survey.folder(step, home)).await?.checkpoint)
+    Ok(Box::pin(scanner.folder(step, home)).await?.checkpoint)
 }
 
 impl Mover<'_> {
     async fn clear(&self, key: &str) -> Result<(), ObjectError> {
-        let folder = Box::pin(self.survey.folder(self.step, key.to_owned())).await?;
+        let folder = Box::pin(self.scanner.folder(self.step, key.to_owned())).await?;
         if folder.files.is_empty() {
             return Ok(());
         }
-        match Pruner::on_request(self.objects, self.survey, false).delete(&folder).await? {
+        match Pruner::on_request(self.objects, self.scanner, false).delete(&folder).await? {
             Pruning::Deleted => Ok(()),
             other => Err(CallError::Deadline { last: format!("{key} is not deleted: {}", other.why()) }.into()),
         }
@@ -101,7 +101,7 @@ impl Mover<'_> {
             }
             return Err(error);
         }
-        let copy = Box::pin(self.survey.folder(self.step, target.to_owned())).await?;
+        let copy = Box::pin(self.scanner.folder(self.step, target.to_owned())).await?;
         complete(std::slice::from_ref(&copy), self.step).cloned()
     }
 

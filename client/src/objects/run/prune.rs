@@ -6,7 +6,7 @@ use super::{
     names::{DELETING, METADATA, is_marker},
     resume::rollback_warning,
     retention::Retention,
-    survey::Survey,
+    scanner::RunScanner,
 };
 use crate::{
     boxed,
@@ -96,15 +96,15 @@ pub(super) async fn prune(objects: &Objects, prefix: &str, retention: Retention)
     if retention.count == 0 {
         return Err(ObjectError::invalid("the number of checkpoints to keep", "at least 1", 0));
     }
-    let survey = Survey::new(objects.clone());
-    let folders = survey.all(prefix).await?;
+    let scanner = RunScanner::new(objects.clone());
+    let folders = scanner.all(prefix).await?;
     let now = SystemTime::UNIX_EPOCH + Duration::from_millis(objects.shared.session.options.clock.wall_ms());
     let reasons = retention.reasons(&folders, now);
     let complete = || folders.iter().enumerate().filter(|(_, it)| it.is_complete());
     let highest = complete().map(|(_, it)| it.checkpoint.step).max().unwrap_or_default();
     let saved_last = complete().max_by_key(|(_, it)| it.place_in_time()).map(|(index, _)| index);
     let other_layout = folders.iter().enumerate().find_map(|(index, it)| Some((index, it.other_layout.clone()?)));
-    let pruner = Pruner { is_requested: false, ..Pruner::on_request(objects, &survey, retention.dry_run) };
+    let pruner = Pruner { is_requested: false, ..Pruner::on_request(objects, &scanner, retention.dry_run) };
     let mut results = pruner.run(folders.into_iter().zip(reasons).collect()).await;
     if let Some(last) = saved_last.map(|index| &mut results[index]).filter(|it| it.checkpoint.step < highest) {
         last.warn(rollback_warning(last.checkpoint.step, highest));
@@ -117,13 +117,13 @@ pub(super) async fn prune(objects: &Objects, prefix: &str, retention: Retention)
 }
 
 impl<'a> Pruner<'a> {
-    pub(super) fn on_request(objects: &'a Objects, survey: &Survey, dry_run: bool) -> Self {
+    pub(super) fn on_request(objects: &'a Objects, scanner: &RunScanner, dry_run: bool) -> Self {
         Self {
             objects,
             dry_run,
             is_requested: true,
             takes_foreign_files: false,
-            origin_failure: survey.origin_failure(),
+            origin_failure: scanner.origin_failure(),
         }
     }
 
@@ -191,7 +191,7 @@ impl<'a> Pruner<'a> {
         let (own, parts): (Vec<&ObjectStat>, Vec<&ObjectStat>) = files.iter().partition(|it| it.key == metadata);
         let note = Box::pin(self.leave_note(folder)).await?;
         let is_gone = match own[..] {
-            // The step may have been saved again since the survey. A cluster without markers lacks the condition.
+            // The step may have been saved again since the scan. A cluster without markers lacks the condition.
             [marker] if marker.is_marker => {
                 let objects = self.objects.with_options(self.plain_options().if_unchanged(marker));
                 match objects.delete(&metadata).await {

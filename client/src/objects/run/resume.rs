@@ -4,7 +4,7 @@ use super::{
     folder::{Checkpoint, CheckpointState, metadata_key},
     layouts::{is_model_file, is_named_like_a_save},
     names::{is_marker, split},
-    survey::Survey,
+    scanner::RunScanner,
 };
 use crate::{
     boxed,
@@ -90,16 +90,16 @@ pub(super) async fn resume(objects: &Objects, prefix: &str) -> Result<Resume, Ob
 }
 
 async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
-    let survey = Survey::new(objects);
-    let mut folders = survey.folders(prefix).await?;
+    let scanner = RunScanner::new(objects);
+    let mut folders = scanner.folders(prefix).await?;
     let mut found = Resume::default();
     while let Some((step, key)) = folders.pop() {
-        let folder = Box::pin(survey.folder(step, key)).await?;
+        let folder = Box::pin(scanner.folder(step, key)).await?;
         found.other_layout = found.other_layout.or(folder.other_layout);
         match folder.checkpoint.state {
             CheckpointState::Complete => {
                 folders.retain(|(lower, _)| *lower < step);
-                let last = survey.saved_last(&folders).await?;
+                let last = scanner.saved_last(&folders).await?;
                 found.saved_later =
                     last.filter(|(at, _)| folder.saved.is_some_and(|saved| saved < *at)).map(|(_, lower)| lower);
                 found.checkpoint = Some(folder.checkpoint);
@@ -110,14 +110,14 @@ async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
         }
     }
     if found.checkpoint.is_none() && found.other_layout.is_none() {
-        found.other_layout = Box::pin(find_save_outside_steps(&survey, prefix)).await?;
+        found.other_layout = Box::pin(find_save_outside_steps(&scanner, prefix)).await?;
     }
-    Ok(Resume { origin_failure: survey.origin_failure(), ..found })
+    Ok(Resume { origin_failure: scanner.origin_failure(), ..found })
 }
 
 /// A file of a finished save in the run's own folder, or in one whose name a run does not take for a step.
-async fn find_save_outside_steps(survey: &Survey, prefix: &str) -> Result<Option<ObjectKey>, ObjectError> {
-    let children = survey.children(prefix).await?;
+async fn find_save_outside_steps(scanner: &RunScanner, prefix: &str) -> Result<Option<ObjectKey>, ObjectError> {
+    let children = scanner.children(prefix).await?;
     for file in children.entries {
         let name = split(file.key.as_str()).1;
         if is_marker(name) || (is_named_like_a_save(name) && is_model_file(name)) {
@@ -129,7 +129,7 @@ async fn find_save_outside_steps(survey: &Survey, prefix: &str) -> Result<Option
             continue;
         }
         // The step is only a label here.
-        let folder = survey.folder(0, key.to_owned()).await?;
+        let folder = scanner.folder(0, key.to_owned()).await?;
         if folder.is_complete() {
             return Ok(Some(metadata_key(key)?));
         }

@@ -5,7 +5,7 @@ use super::{
     folder::{Checkpoint, Folder},
     names::STAGE_SUFFIX,
     prune::{FOREIGN, Pruned, Pruner, Pruning},
-    survey::Survey,
+    scanner::RunScanner,
     url_of,
 };
 use crate::{
@@ -41,11 +41,11 @@ pub(super) async fn delete(
     step: u64,
     removal: Removal,
 ) -> Result<Vec<Pruned>, ObjectError> {
-    let survey = Survey::new(objects.clone());
-    let folders = survey.all(prefix).await?;
+    let scanner = RunScanner::new(objects.clone());
+    let folders = scanner.all(prefix).await?;
     let is_named = |folder: &Folder| folder.checkpoint.step == step;
     if !folders.iter().any(is_named) {
-        return survey.origin_failure().map_or(Ok(Vec::new()), Err);
+        return scanner.origin_failure().map_or(Ok(Vec::new()), Err);
     }
     let homes: BTreeSet<&str> =
         folders.iter().filter(|it| is_named(it)).map(|it| it.checkpoint.key.trim_end_matches(STAGE_SUFFIX)).collect();
@@ -56,7 +56,7 @@ pub(super) async fn delete(
     refuse_lenders(&folders, is_named)?;
     let warning = loss_warning(&folders, is_named, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_named).map(|folder| (folder, None));
-    let pruner = Pruner::on_request(objects, &survey, removal.dry_run).with_foreign_files();
+    let pruner = Pruner::on_request(objects, &scanner, removal.dry_run).with_foreign_files();
     Ok(with_warning(pruner.run(plan.collect()).await, warning))
 }
 
@@ -69,9 +69,9 @@ pub(super) async fn rewind(
 ) -> Result<Vec<Pruned>, ObjectError> {
     // A later step that only the origin has would be the next one to resume from.
     let objects = &objects.with_options((*objects.options).clone().cluster_only(false));
-    let survey = Survey::new(objects.clone());
-    let folders = survey.all(prefix).await?;
-    survey.origin_failure().map_or(Ok(()), Err)?;
+    let scanner = RunScanner::new(objects.clone());
+    let folders = scanner.all(prefix).await?;
+    scanner.origin_failure().map_or(Ok(()), Err)?;
     // A mistyped step must not cost the run all its checkpoints.
     complete(&folders, step)?;
     let is_later = |folder: &Folder| folder.checkpoint.step > step;
@@ -81,7 +81,7 @@ pub(super) async fn rewind(
         let reason = if folder.is_ours { None } else { Some(FOREIGN) };
         (folder, reason)
     });
-    let mut results = Pruner::on_request(objects, &survey, removal.dry_run).run(plan.collect()).await;
+    let mut results = Pruner::on_request(objects, &scanner, removal.dry_run).run(plan.collect()).await;
     for pruned in &mut results {
         if let Ok(Pruning::Kept(why)) = pruned.result {
             pruned.warn(format!("{} stays: {why}", pruned.checkpoint.key));

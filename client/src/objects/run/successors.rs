@@ -5,7 +5,7 @@ use super::{
     folder::Folder,
     names::{is_marker, split, step_folder_of},
     pause_after,
-    survey::Survey,
+    scanner::RunScanner,
 };
 use crate::objects::{Objects, error::ObjectError};
 use std::{collections::BTreeSet, time::Duration};
@@ -25,14 +25,14 @@ pub async fn await_successors(objects: &Objects, keys: &[String], timeout: Durat
     }
     let removed = removed_steps(keys);
     let runs: BTreeSet<&str> = removed.iter().map(|folder| split(folder).0).collect();
-    let survey = Survey::new(objects.clone());
+    let scanner = RunScanner::new(objects.clone());
     let began = Instant::now();
     for run in runs {
         loop {
-            let steps = Box::pin(newest_steps(&survey, run, &removed)).await?;
+            let steps = Box::pin(newest_steps(&scanner, run, &removed)).await?;
             let Some((needed, successors)) = find_needed(&steps) else { break };
             let left = timeout.saturating_sub(began.elapsed());
-            let may_arrive = successors.iter().any(|it| it.upload == Upload::Due) && survey.origin_failure().is_none();
+            let may_arrive = successors.iter().any(|it| it.upload == Upload::Due) && scanner.origin_failure().is_none();
             if left.is_zero() || !may_arrive {
                 return Err(ObjectError::AwaitsSuccessor { folder: needed.key.clone(), step: successors[0].number });
             }
@@ -76,15 +76,15 @@ impl Upload {
 }
 
 /// The steps after the newest one that stays in the origin, in ascending order.
-async fn newest_steps(survey: &Survey, run: &str, removed: &BTreeSet<&str>) -> Result<Vec<Step>, ObjectError> {
+async fn newest_steps(scanner: &RunScanner, run: &str, removed: &BTreeSet<&str>) -> Result<Vec<Step>, ObjectError> {
     let mut steps = Vec::new();
-    for (number, key) in survey.folders(run).await?.into_iter().rev() {
+    for (number, key) in scanner.folders(run).await?.into_iter().rev() {
         let is_removed = removed.contains(key.as_str());
         // Without a later upload, it has nothing to wait for.
         if is_removed && steps.is_empty() {
             continue;
         }
-        match Upload::of(&survey.folder(number, key.clone()).await?) {
+        match Upload::of(&scanner.folder(number, key.clone()).await?) {
             Some(Upload::Done) if !is_removed => break,
             Some(upload) => steps.push(Step { number, key, upload, is_removed }),
             None => {}

@@ -3,8 +3,8 @@
 use super::{
     durability::Durability,
     names::{METADATA, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split, step_folder_of},
+    scanner::RunScanner,
     successors::removed_steps,
-    survey::Survey,
     url_of,
 };
 use crate::objects::{Objects, error::ObjectError, types::ObjectStat};
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone)]
 #[must_use]
 pub struct RunWatch {
-    survey: Survey,
+    scanner: RunScanner,
     /// The runs that had a lasting checkpoint or could not be read, by their prefixes.
     runs: BTreeMap<String, Result<Before, ObjectError>>,
     /// The runs in which the keys cover whole steps, and not only single files.
@@ -36,15 +36,15 @@ struct Before {
 impl RunWatch {
     /// Examines the runs in which `keys` are about to be replaced or deleted.
     pub async fn begin(objects: &Objects, keys: &[String]) -> Self {
-        let survey = Survey::new(objects.clone());
+        let scanner = RunScanner::new(objects.clone());
         let mut runs = BTreeMap::new();
         for (run, keys) in by_run(keys) {
-            if let Some(before) = Box::pin(examine(&survey, run, &keys)).await.transpose() {
+            if let Some(before) = Box::pin(examine(&scanner, run, &keys)).await.transpose() {
                 runs.insert(run.to_owned(), before);
             }
         }
         let with_whole_steps = removed_steps(keys).into_iter().map(|step| split(step).0.to_owned()).collect();
-        Self { survey, runs, with_whole_steps }
+        Self { scanner, runs, with_whole_steps }
     }
 
     /// Returns the warnings after a copy or a sync.
@@ -60,7 +60,7 @@ impl RunWatch {
     async fn warnings(&self, may_be_emptied: &BTreeSet<String>) -> Vec<String> {
         let mut warnings = Vec::new();
         for (run, before) in &self.runs {
-            let url = url_of(self.survey.objects(), run);
+            let url = url_of(self.scanner.objects(), run);
             let shards = before.as_ref().map_or(&[][..], |before| &before.lone_shards);
             match (before, &Box::pin(self.durability_after(run, shards)).await) {
                 (_, Ok(Durability::Missing)) if may_be_emptied.contains(run) => {}
@@ -75,33 +75,37 @@ impl RunWatch {
 
     async fn durability_after(&self, run: &str, shards: &[ObjectStat]) -> Result<Durability, ObjectError> {
         let versions: BTreeMap<_, _> = shards.iter().map(|shard| (&shard.key, shard.version)).collect();
-        let now = self.survey.existing(versions.keys().map(ToString::to_string).collect()).await?;
+        let now = self.scanner.existing(versions.keys().map(ToString::to_string).collect()).await?;
         let replaced = now.into_iter().filter(|shard| versions.get(&shard.key) != Some(&shard.version));
         let replaced = replaced.map(|shard| shard.key).collect();
-        durability(&self.survey, run, &replaced).await
+        durability(&self.scanner, run, &replaced).await
     }
 }
 
 /// `None` if a change of `keys` cannot cost the run a checkpoint that lasts.
-async fn examine(survey: &Survey, run: &str, keys: &[&str]) -> Result<Option<Before>, ObjectError> {
+async fn examine(scanner: &RunScanner, run: &str, keys: &[&str]) -> Result<Option<Before>, ObjectError> {
     // A save that is written file by file must not list its run for each file.
-    if !keys.iter().any(|key| is_marker(key)) && survey.existing(markers_above(keys)).await?.is_empty() {
+    if !keys.iter().any(|key| is_marker(key)) && scanner.existing(markers_above(keys)).await?.is_empty() {
         return Ok(None);
     }
-    let durability = durability(survey, run, &BTreeSet::new()).await?;
+    let durability = durability(scanner, run, &BTreeSet::new()).await?;
     if durability < Durability::InCluster {
         return Ok(None);
     }
-    Ok(Some(Before { durability, lone_shards: survey.existing(lone_shards(keys)).await? }))
+    Ok(Some(Before { durability, lone_shards: scanner.existing(lone_shards(keys)).await? }))
 }
 
 /// Examines the steps from the highest down, until one is as durable as the namespace allows.
-async fn durability(survey: &Survey, run: &str, replaced: &BTreeSet<ObjectKey>) -> Result<Durability, ObjectError> {
-    let has_origin = survey.objects().policy().origin.is_some();
+async fn durability(
+    scanner: &RunScanner,
+    run: &str,
+    replaced: &BTreeSet<ObjectKey>,
+) -> Result<Durability, ObjectError> {
+    let has_origin = scanner.objects().policy().origin.is_some();
     let highest = if has_origin { Durability::InOrigin } else { Durability::InCluster };
     let mut found = Durability::Missing;
-    for (step, key) in survey.folders(run).await?.into_iter().rev() {
-        let folder = survey.folder(step, key).await?;
+    for (step, key) in scanner.folders(run).await?.into_iter().rev() {
+        let folder = scanner.folder(step, key).await?;
         if !folder.parts.iter().any(|part| replaced.contains(&part.key)) {
             found = found.max(folder.durability());
         }

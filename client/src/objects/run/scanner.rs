@@ -10,7 +10,7 @@ use crate::{
     objects::{
         Objects,
         error::ObjectError,
-        list::blame_origin,
+        list::as_origin_failure,
         requests::shards::{Query, key_bytes},
         run::markers,
         types::{FolderPage, ObjectStat, Record},
@@ -35,15 +35,16 @@ const CALLS_AT_ONCE: usize = 4;
 const MARKERS_CHECKED_MAX: usize = 16;
 const LIST_ENTRIES: u32 = 1000;
 
+/// Lists the steps of a run and gathers the facts of their folders, on behalf of one call.
 #[derive(Clone)]
-pub(super) struct Survey {
+pub(super) struct RunScanner {
     objects: Objects,
     /// The same handle, which ignores the origin.
     cluster: Objects,
     origin_failure: OnceLock<ObjectError>,
 }
 
-impl Survey {
+impl RunScanner {
     pub(super) fn new(objects: Objects) -> Self {
         let cluster = objects.with_options((*objects.options).clone().cluster_only(true));
         Self { objects, cluster, origin_failure: OnceLock::new() }
@@ -158,7 +159,7 @@ impl Survey {
         // After the records, so that the listing has every object that they call uploaded.
         if self.asks_origin() {
             let listed = self.list_origin(&start, &parts, &mut facts.has_left_out).await;
-            facts.origin = self.unless_down(listed.map_err(blame_origin))?;
+            facts.origin = self.unless_down(listed.map_err(as_origin_failure))?;
         }
         let listed: Vec<ObjectKey> = facts.origin.iter().flat_map(BTreeMap::keys).cloned().collect();
         self.look_up(&mut facts, listed).await?;

@@ -2,7 +2,7 @@
 //!
 //! In a shard's queue they would outlast their attempts and be repeated, until no call ends in time. The limit follows
 //! the latency of the replies, like a congestion window, so the clients of an overloaded shard all send less. A call
-//! that waits for its turn does not use up its timeout while earlier calls are answered.
+//! that waits for a permit does not use up its timeout while earlier calls are answered.
 
 use crate::{error::CallError, limits::TimeLimit};
 use parking_lot::Mutex;
@@ -23,30 +23,30 @@ const LIMIT_MAX: usize = 6 * OBJECTS_PER_CALL_MAX;
 #[derive(Debug)]
 pub(crate) struct Queues {
     /// Opens of puts and parts.
-    pub(crate) opens: Turns,
+    pub(crate) opens: CommandQueue,
     /// Publishes, ends of parts, and deletes.
-    pub(crate) changes: Turns,
+    pub(crate) changes: CommandQueue,
 }
 
 impl Queues {
     pub(crate) fn new(attempt_timeout: Duration) -> Self {
-        Self { opens: Turns::new(attempt_timeout), changes: Turns::new(attempt_timeout) }
+        Self { opens: CommandQueue::new(attempt_timeout), changes: CommandQueue::new(attempt_timeout) }
     }
 }
 
 /// A FIFO queue with an adaptive limit.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub(crate) struct CommandQueue {
     permits: Semaphore,
     window: Mutex<Window>,
     attempt_timeout: Duration,
 }
 
-/// Invariant: the free permits and the turns add up to `limit + excess`.
+/// Invariant: the free and the held permits add up to `limit + excess`.
 #[derive(Debug)]
 struct Window {
     limit: usize,
-    /// The permits to withhold as turns end, because the limit has shrunk.
+    /// The permits to withhold as calls end, because the limit has shrunk.
     excess: usize,
     shrunk_at: Instant,
     answered_at: Instant,
@@ -54,21 +54,21 @@ struct Window {
 
 /// The right to have one command in flight.
 #[derive(Debug)]
-pub(crate) struct Turn<'a> {
-    turns: &'a Turns,
+pub(crate) struct Permit<'a> {
+    queue: &'a CommandQueue,
     began: Instant,
     is_answered: bool,
 }
 
-impl Turns {
+impl CommandQueue {
     fn new(attempt_timeout: Duration) -> Self {
         let now = Instant::now();
         let window = Window { limit: LIMIT_FIRST, excess: 0, shrunk_at: now, answered_at: now };
         Self { permits: Semaphore::new(LIMIT_FIRST), window: Mutex::new(window), attempt_timeout }
     }
 
-    /// Waits for a turn. The wait up to the last answer to another call is added to `deadline`.
-    pub(crate) async fn take(&self, limit: TimeLimit, deadline: &mut Instant) -> Result<Turn<'_>, CallError> {
+    /// Waits for a permit. The wait up to the last answer to another call is added to `deadline`.
+    pub(crate) async fn take(&self, limit: TimeLimit, deadline: &mut Instant) -> Result<Permit<'_>, CallError> {
         let began = Instant::now();
         let original = *deadline;
         let mut permit = pin!(self.permits.acquire());
@@ -77,7 +77,7 @@ impl Turns {
             *deadline = limit.extend(original, self.window.lock().answered_at.saturating_duration_since(began));
             if let Ok(permit) = result {
                 permit.expect("the semaphore is never closed").forget();
-                return Ok(Turn { turns: self, began: Instant::now(), is_answered: false });
+                return Ok(Permit { queue: self, began: Instant::now(), is_answered: false });
             }
             if Instant::now() >= *deadline {
                 return Err(CallError::Deadline { last: "waiting for the shard to answer earlier calls".to_owned() });
@@ -86,22 +86,22 @@ impl Turns {
     }
 }
 
-impl Turn<'_> {
-    /// Ends the turn with the result of its call.
+impl Permit<'_> {
+    /// Returns the permit with the result of its call.
     pub(crate) fn end<T>(mut self, result: Result<T, CallError>) -> Result<T, CallError> {
         self.is_answered = result.is_ok();
         result
     }
 
     /// Ignores the time so far, which the shard has spent waiting for an unavailable origin.
-    pub(crate) fn excuse(&mut self) {
+    pub(crate) fn restart_clock(&mut self) {
         self.began = Instant::now();
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        let Turns { permits, window, attempt_timeout } = self.turns;
+        let CommandQueue { permits, window, attempt_timeout } = self.queue;
         let now = Instant::now();
         let mut window = window.lock();
         let took = now - self.began;
@@ -143,9 +143,9 @@ mod tests {
     async fn overload(clients: usize, cost: Duration) -> (usize, usize, usize) {
         let options = Options::default();
         let (limit, shard) = (TimeLimit::new(&options, None), Mutex::new((Instant::now(), 0)));
-        let call = async |turns: &Turns| {
+        let call = async |queue: &CommandQueue| {
             let mut deadline = limit.step();
-            let turn = turns.take(limit, &mut deadline).await?;
+            let permit = queue.take(limit, &mut deadline).await?;
             while Instant::now() < deadline {
                 let served_at = {
                     let mut shard = shard.lock();
@@ -154,15 +154,15 @@ mod tests {
                 };
                 let until = deadline.min(Instant::now() + options.attempt_timeout);
                 if timeout_at(until, sleep_until(served_at)).await.is_ok() {
-                    return turn.end(Ok(()));
+                    return permit.end(Ok(()));
                 }
             }
-            turn.end(Err(CallError::Closed))
+            permit.end(Err(CallError::Closed))
         };
-        let turns: Vec<_> = (0..clients).map(|_| Turns::new(options.attempt_timeout)).collect();
-        let results = join_all((0..1500 * clients).map(|index| call(&turns[index % clients]))).await;
-        let last = turns[0].window.lock().limit;
-        assert_eq!(turns[0].permits.available_permits(), last);
+        let queues: Vec<_> = (0..clients).map(|_| CommandQueue::new(options.attempt_timeout)).collect();
+        let results = join_all((0..1500 * clients).map(|index| call(&queues[index % clients]))).await;
+        let last = queues[0].window.lock().limit;
+        assert_eq!(queues[0].permits.available_permits(), last);
         (results.iter().flatten().count(), shard.into_inner().1, last)
     }
 
