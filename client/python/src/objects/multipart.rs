@@ -40,7 +40,7 @@ impl Multipart {
     /// One page of open uploads, and whether more follow.
     #[staticmethod]
     fn list(objects: &Objects, prefix: &Bound<'_, PyAny>, after: Option<(Bound<'_, PyAny>, String)>) -> PyResult<Call> {
-        let objects = objects.0.get()?.clone();
+        let objects = objects.handle.get()?.clone();
         let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
         let after = match after {
             Some((key, version)) => Some((object_key(&key)?, arguments::version(&version)?)),

@@ -29,7 +29,7 @@ enum End<'py> {
 impl End<'_> {
     fn location(&self) -> ObjectLocation {
         match self {
-            Self::Object(objects, key) => objects.get().0.inherited().location_of_path(key),
+            Self::Object(objects, key) => objects.get().handle.inherited().location_of_path(key),
             Self::File(path) => ObjectLocation::of_file(path),
         }
     }
@@ -122,8 +122,8 @@ impl Rules {
         target_key: String,
         timeout: f64,
     ) -> PyResult<Call> {
-        let source = source.0.get()?.clone();
-        let target = target.0.get()?.clone();
+        let source = source.handle.get()?.clone();
+        let target = target.handle.get()?.clone();
         let timeout = span("timeout", timeout)?;
         let secure = async move {
             let original = source.stat(source_key).await?;
@@ -138,7 +138,7 @@ impl Rules {
     /// Returns the folder that must stay and the reason, if the wait was in vain.
     #[staticmethod]
     fn await_successors(objects: &Objects, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
-        let objects = objects.0.get()?.clone();
+        let objects = objects.handle.get()?.clone();
         let timeout = Duration::try_from_secs_f64(timeout.max(0.0)).unwrap_or(Duration::MAX);
         let wait = async move {
             match rules::await_successors(&objects, &keys, timeout).await {
@@ -160,7 +160,7 @@ pub(crate) struct RunWatch(ProcessLocal<rules::RunWatch>);
 impl RunWatch {
     #[staticmethod]
     fn begin(objects: &Objects, keys: Vec<String>) -> PyResult<Call> {
-        let objects = objects.0.get()?.clone();
+        let objects = objects.handle.get()?.clone();
         let begin = async move { Ok(Self(ProcessLocal::new(rules::RunWatch::begin(&objects, &keys).await))) };
         Call::new(None, begin.boxed())
     }

@@ -19,7 +19,7 @@ pub(crate) struct Run(ProcessLocal<quarry_client::Run>);
 impl Run {
     #[new]
     fn new(objects: &Bound<'_, Objects>, prefix: &str) -> PyResult<Self> {
-        let run = quarry_client::Run::new(objects.get().0.get()?.clone(), prefix).map_err(Exception::from)?;
+        let run = quarry_client::Run::new(objects.get().handle.get()?.clone(), prefix).map_err(Exception::from)?;
         Ok(Self(ProcessLocal::new(run)))
     }
 

@@ -86,7 +86,7 @@ impl PartWriter {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), ObjectError> {
         self.bytes += bytes.len() as u64;
         self.check_room()?;
-        self.writer.write(bytes).await.map_err(|error| self.upload.rename(error))
+        self.writer.write(bytes).await.map_err(|error| self.upload.as_upload_error(error))
     }
 
     /// Waits for all pages and records the part. It replaces an earlier attempt at this part.
@@ -120,13 +120,13 @@ impl PartWriter {
     }
 
     pub(super) async fn put(mut self, bytes: Bytes) -> Result<Part, ObjectError> {
-        self.writer.append_bytes(bytes).await.map_err(|error| self.upload.rename(error))?;
+        self.writer.append_bytes(bytes).await.map_err(|error| self.upload.as_upload_error(error))?;
         self.record(Digests::new()).await
     }
 
     async fn record(mut self, digests: Digests) -> Result<Part, ObjectError> {
         self.check_room()?;
-        let (length, checksum) = self.writer.drain().await.map_err(|error| self.upload.rename(error))?;
+        let (length, checksum) = self.writer.drain().await.map_err(|error| self.upload.as_upload_error(error))?;
         let digests = named_digests(&digests);
         let part = v1::PartInfo { number: self.number, length, checksum: checksum.0, digests, ..Default::default() };
         let mut outcome = self.send_record(&part, Some(Comparison::Compares(true))).await?;
