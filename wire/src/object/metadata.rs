@@ -71,7 +71,7 @@ impl Metadata {
             return Err(MetadataError::Reserved(name));
         }
         // Signatures of requests collapse runs of spaces.
-        if !super::is_header_value(value) || value.contains("  ") {
+        if !super::limits::is_header_value(value) || value.contains("  ") {
             return Err(MetadataError::Value(name));
         }
         if self.0.contains_key(&name) {

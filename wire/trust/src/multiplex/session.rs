@@ -4,7 +4,7 @@
 //! bounds the memory for a caller that stops reading. A call that has to wait therefore runs in its own task: it may
 //! hold a lock, and must not depend on the caller's reading.
 
-use super::{Peer, Reply};
+use super::peer::{Peer, Reply};
 use crate::{limits::STREAM_IDLE, listener::admission::CallPermit};
 use bytes::Bytes;
 use http::HeaderMap;

@@ -1,24 +1,39 @@
-use super::*;
+use super::{Multiplexer, peer::Peer, session::Session};
 use crate::{
     Identity, NamespaceNames,
-    limits::{REPLY_MAX, STREAM_IDLE},
+    guard::Caller,
+    limits::{Limits, REPLY_MAX, STREAM_IDLE},
+    listener::{
+        admission::{Admission, call_timed_out},
+        connections::ConnectionState,
+    },
+    scope::Scope,
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, channel::mpsc};
 use http_body::{Body as _, Frame};
 use prost::Message as _;
 use quarry_proto::{
     call_id::CallId,
+    confirmation::Confirmation,
     deadline,
-    multiplex::{BODY_BYTES_MAX, CALLS_MAX, Inbox},
+    multiplex::{self, BODY_BYTES_MAX, CALLS_MAX, Dispatch, Inbox},
     refusal::Refusal,
+    v1,
 };
 use quarry_wire::{
     certificate::Role,
     ids::{ClusterUuid, NamespaceId},
 };
-use std::{future::poll_fn, pin::Pin};
-use tokio::time::sleep;
-use tonic::Code;
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Request, Status, body::Body};
 
 const RESOLVE: &str = "/quarry.v1.Control/Resolve";
 const LARGE_BYTES: usize = 4 * BODY_BYTES_MAX;
