@@ -1,13 +1,68 @@
-//! The arguments of `namespace set`, `clear` and `delete`.
+//! The arguments of `quarry namespace` and its subcommands.
 
 use super::{
     Connect, hold,
-    objects::{UploadArg, rate},
+    objects::{PolicyArgs, UploadArg, rate},
 };
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use quarry_tools_common::size;
 use quarry_wire::object::UPLOAD_PARTS_MAX;
 use std::time::Duration;
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ClassArg {
+    /// May be evicted; lost if all holders lose their memory.
+    Cache,
+    /// Acknowledged once fsynced in the holders' journals; survives restarts and power loss.
+    Durable,
+    /// Create-once objects of up to 1 TiB, journaled like durable values and uploaded to an origin.
+    Objects,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum NamespaceCommand {
+    /// Create a namespace.
+    Create {
+        /// Name of the namespace.
+        name: String,
+        /// Storage class [default: cache; objects with --origin]
+        #[arg(long, value_enum)]
+        class: Option<ClassArg>,
+        /// Copies of each value.
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
+        copies: u32,
+        /// Minimum number of copies for a put to succeed; defaults to 2, or to 1 with one copy.
+        #[arg(long = "min-copies", alias = "least", value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=3))]
+        least: Option<u32>,
+        /// Memory limit for all copies of all values, such as 16GiB; at the limit a cache evicts the least recently
+        /// read values.
+        #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+        quota: Option<u64>,
+        #[command(flatten)]
+        policy: Box<PolicyArgs>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// List all namespaces.
+    List {
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Change the settings of a namespace.
+    Set(SetArgs),
+    /// Drop all values or objects of a namespace from the cluster. The origin keeps its objects.
+    #[command(mut_arg("timeout", |it| it.default_value("60s").help("Deadline of each step.")))]
+    Clear(PurgeArgs),
+    /// Delete a namespace with all its values or objects. The origin keeps its objects.
+    #[command(mut_arg("timeout", |it| it.default_value("60s").help("The longest wait; the delete goes on.")))]
+    Delete {
+        #[command(flatten)]
+        purge: PurgeArgs,
+        /// Do not wait for the origin, which may then keep deleted objects and the parts of unfinished uploads.
+        #[arg(long)]
+        abandon_origin: bool,
+    },
+}
 
 /// A limit, or `none`.
 #[derive(Clone, Copy, Debug)]

@@ -1,0 +1,234 @@
+//! Orders the copies of one `cp`, `mv`, `sync` or `put`, so that the destination never has a marker without the objects
+//! that it names, its *parts*. A *job* is the copy of one file or object, and is identified by its index. `Transfers`
+//! calls [`Markers`] before and after each job.
+
+use super::{Marker, Naming, Place, Removal, faults::refusal, sequence::Sequence, survey::Survey};
+use crate::commands::objects::{
+    output::prepare,
+    printable,
+    transfer::{Copied, Job, Target},
+};
+use futures::{StreamExt as _, stream};
+use quarry_client::{
+    Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version, rules::marker_ttl,
+};
+use quarry_tools_common::exit::{Code, Failure, Format};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::PathBuf,
+};
+use tokio::time::Instant;
+
+/// A `.metadata` may have hundreds of megabytes.
+const SURVEYS_AT_ONCE: usize = 4;
+
+/// The markers among the jobs of one command.
+#[derive(Default)]
+pub(in crate::commands::objects) struct Markers {
+    by_job: BTreeMap<usize, Marker>,
+    sequence: Sequence<Result<Part, Code>>,
+    /// The names of the jobs; empty without markers.
+    names: Vec<String>,
+    /// The objects that the command deletes afterwards.
+    pub(crate) surplus: BTreeSet<ObjectKey>,
+    pub(crate) format: Format,
+}
+
+/// A part that has been copied.
+struct Part {
+    /// The version that was read.
+    source: Option<Version>,
+    /// The copy, if a marker can name it.
+    copy: Option<(ObjectKey, Version)>,
+    /// When a TTL removes the copy, if that is never uploaded.
+    expires: Option<Instant>,
+}
+
+impl Markers {
+    /// Finds the markers, and fails the jobs of those that are broken.
+    pub(crate) async fn find(jobs: &mut [Job], places: &[Place], format: Format) -> Self {
+        let mut markers = Self { format, ..Self::default() };
+        if matches!((&*jobs, places), ([Job { plan: Ok((_, target)), .. }], [Place { is_named: true, .. }]) if !matches!(target, Target::Object(..)))
+        {
+            return markers;
+        }
+        let survey = Survey::new(jobs, places, format).await;
+        let found = (0..jobs.len()).filter(|index| survey.is_marker(*index));
+        let describe = async |index| Some((index, survey.marker(index).await?));
+        let described = stream::iter(found).map(&describe).buffer_unordered(SURVEYS_AT_ONCE);
+        markers.by_job = described.filter_map(std::future::ready).collect().await;
+        if markers.by_job.is_empty() {
+            return markers;
+        }
+        let needs = markers.by_job.iter().map(|(index, marker)| (*index, marker.parts.keys().copied().collect()));
+        markers.sequence = Sequence::new(needs.collect());
+        markers.names = jobs.iter().map(|job| job.name.clone()).collect();
+        // A marker shares the fault of one that is its part.
+        for index in markers.order(jobs.len()) {
+            let Some(marker) = markers.by_job.get(&index) else { continue };
+            let fault = marker.fault.clone().or_else(|| {
+                let mut parts = marker.parts.keys().map(|part| &jobs[*part]);
+                parts.find_map(|part| Some(after_failure(&part.name, part.plan.as_ref().err()?.code)))
+            });
+            if let Some(fault) = fault {
+                jobs[index].plan = Err(fault.clone());
+                markers.by_job.entry(index).and_modify(|marker| marker.fault = Some(fault));
+            }
+        }
+        markers
+    }
+
+    /// The order in which `count` jobs must start. A marker comes right after its last part, so that a command that
+    /// ends early leaves whole checkpoints.
+    pub(crate) fn order(&self, count: usize) -> Vec<usize> {
+        self.sequence.order(0..count)
+    }
+
+    /// Adds the markers that must wait for `jobs`.
+    pub(crate) fn with_markers(&self, jobs: impl IntoIterator<Item = usize>) -> BTreeSet<usize> {
+        self.sequence.with_waiters(jobs).into_iter().collect()
+    }
+
+    /// The jobs that copy the parts of a job.
+    pub(crate) fn parts(&self, job: usize) -> &[usize] {
+        self.sequence.needs(job)
+    }
+
+    /// The order in which `mv` deletes the sources of `jobs`.
+    pub(crate) fn removal(&self, jobs: &[Job]) -> Removal {
+        Removal { sequence: self.sequence.reversed(), names: jobs.iter().map(|job| job.name.clone()).collect() }
+    }
+
+    /// Waits for the parts of a marker, and fails unless all are copied. `None` for any other job.
+    pub(crate) async fn wait(&self, job: usize) -> Result<Option<Naming>, Failure> {
+        let Some(marker) = self.by_job.get(&job) else { return Ok(None) };
+        self.sequence.wait(job).await;
+        let mut parts: BTreeMap<ObjectKey, Version> = marker.others.iter().cloned().collect();
+        let mut expiries = Vec::new();
+        for (index, version) in &marker.parts {
+            let name = &self.names[*index];
+            let failure = match self.sequence.result(*index) {
+                Some(Ok(part)) if version.is_none() || *version == part.source => {
+                    parts.extend(part.copy.clone());
+                    expiries.extend(part.expires.map(|at| (at, name)));
+                    continue;
+                }
+                Some(Ok(_)) => refusal(name, "was replaced"),
+                Some(Err(code)) => after_failure(name, *code),
+                None => refusal(name, "is a marker that needs this one"),
+            };
+            let note =
+                if matches!(marker.retracted.get(), Some(Ok(true))) { "; the earlier one is removed" } else { "" };
+            return Err(failure.about(|why| format!("{why}{note}")));
+        }
+        // No list is that long. The marker still comes last, and its folder is judged as if it had none.
+        if parts.len() > NAMED_MAX as usize {
+            parts.clear();
+        }
+        let mut ttl = None;
+        if let Some((at, name)) = expiries.into_iter().min() {
+            let left = at.saturating_duration_since(Instant::now());
+            ttl = Some(marker_ttl(left).ok_or_else(|| refusal(name, "has expired"))?);
+        }
+        Ok(Some(Naming { parts, stamp: marker.stamp, saved: marker.saved, ttl }))
+    }
+
+    pub(crate) fn finish(&self, job: usize, result: &Result<Copied, Failure>) {
+        let part = |Copied { stat, source, .. }: &Copied| Part {
+            source: source.as_ref().and_then(|source| source.version),
+            // A marker cannot name an object that only the origin knows, and need not wait for it.
+            copy: stat.state.and(stat.version).map(|version| (stat.key.clone(), version)),
+            expires: match (stat.state, stat.hold_left) {
+                (Some(UploadState::Never), Some(left)) => Some(Instant::now() + left),
+                _ => None,
+            },
+        };
+        self.sequence.finish(job, || result.as_ref().map(part).map_err(|failure| failure.code));
+    }
+
+    /// Removes the destination's markers of a part that is about to be replaced. Old and new parts would otherwise
+    /// look like one whole checkpoint. Fails if the source's marker cannot take the place of the destination's.
+    pub(crate) async fn release(&self, job: usize) -> Result<(), Failure> {
+        let above = self.sequence.with_waiters([job]);
+        let markers = || above[1..].iter().rev().map(|index| (&self.names[*index], &self.by_job[index]));
+        let kept = |name: &str, why: &str| printable(&format!("it is not replaced, because its marker {name} {why}"));
+        for (name, marker) in markers().filter(|(_, marker)| marker.fault.is_some()) {
+            if find_earlier(marker.target.as_ref()).await?.is_some() {
+                return Err(Failure::new(Code::Conflict, kept(name, "cannot be copied")));
+            }
+        }
+        for (name, marker) in markers().filter(|(_, marker)| marker.fault.is_none()) {
+            let retract = async || match find_earlier(marker.target.as_ref()).await? {
+                Some(Earlier::File(path)) => {
+                    fs::remove_file(&path).map(|()| true).map_err(|it| Failure::of_file(&path, &it))
+                }
+                Some(Earlier::Object(objects, stat)) => delete_marker(objects, &stat).await.map(|()| true),
+                None => Ok(false),
+            };
+            let retracted = marker.retracted.get_or_init(retract).await.clone();
+            retracted
+                .map_err(|failure| failure.about(|why| kept(name, &format!("stays in the destination: {why}"))))?;
+        }
+        Ok(())
+    }
+
+    /// Whether the destination's marker `found` names an object that is replaced or gone, or will be.
+    pub(crate) async fn is_outdated(
+        &self,
+        objects: &Objects,
+        found: &ObjectStat,
+        naming: &Naming,
+    ) -> Result<bool, Failure> {
+        if !found.is_marker || naming.parts.is_empty() {
+            return Ok(false);
+        }
+        let mut list = objects.named_by(&found.key).await?.unwrap_or_default();
+        list.retain(|(key, version)| naming.parts.get(key) != Some(version));
+        if list.iter().any(|(key, _)| naming.parts.contains_key(key) || self.surplus.contains(key)) {
+            return Ok(true);
+        }
+        for (stat, (_, version)) in objects.stat_many(list.iter().map(|(key, _)| key)).await.into_iter().zip(&list) {
+            if stat?.is_none_or(|stat| stat.version != Some(*version)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// The failure of a marker whose part has failed. It has the part's code, whichever of them is reported first.
+fn after_failure(part: &str, code: Code) -> Failure {
+    Failure::new(code, format!("it is not copied, because its part {part} is not"))
+}
+
+/// A marker that the destination has before the copy.
+enum Earlier<'a> {
+    File(PathBuf),
+    Object(&'a Objects, Box<ObjectStat>),
+}
+
+/// Ignores another program's object, which no copy replaces.
+async fn find_earlier(target: Option<&Target>) -> Result<Option<Earlier<'_>>, Failure> {
+    let path = match target {
+        Some(Target::Object(objects, key)) => {
+            let stat = objects.stat(key).await?.filter(|stat| stat.version.is_some());
+            return Ok(stat.map(|stat| Earlier::Object(objects, Box::new(stat))));
+        }
+        Some(Target::InFolder(root, relative)) => prepare(root, relative, true)?,
+        Some(Target::File(_) | Target::Stdout) | None => return Ok(None),
+    };
+    Ok(path.is_file().then_some(Earlier::File(path)))
+}
+
+/// Deletes a marker that the command puts again, and fails unless the origin is rid of it too.
+pub(in crate::commands::objects) async fn delete_marker(objects: &Objects, stat: &ObjectStat) -> Result<(), Failure> {
+    let options = ObjectOptions::new().include_origin_only(true).if_unchanged(stat);
+    match objects.with_options(options).delete(&stat.key).await? {
+        Deletion::Done | Deletion::NotFound => Ok(()),
+        Deletion::Pending => {
+            let message = format!("the cluster is still removing the earlier {} from the origin", stat.key);
+            Err(Failure::new(Code::Unavailable, message).hint("repeat the command once the origin answers"))
+        }
+    }
+}

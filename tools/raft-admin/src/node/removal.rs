@@ -1,0 +1,146 @@
+//! `raft-admin node decommission` and `forget`, which remove a data node for good. Both refuse to lose a value's last
+//! copy unless a flag allows it.
+
+use super::{
+    args::DecommissionArgs,
+    disk_move,
+    drain::{self, Until},
+    evacuation,
+    standing::{failure, name, print_standing, set},
+};
+use crate::{ClusterArgs, survey::Survey};
+use quarry_admin::members;
+use quarry_proto::v1;
+use quarry_tools_common::{
+    exit::{Failure, Format},
+    output::plural,
+    stderr,
+    stdout::line,
+};
+use serde_json::json;
+use std::process::ExitCode;
+use tokio::time::Instant;
+
+const UNCHANGED: &str = "nothing was changed";
+
+/// Copies the values of a node that is about to be decommissioned. Returns what has changed, for error messages.
+async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str, Failure> {
+    let &DecommissionArgs { node, yes, move_disk, wait, ref target, .. } = args;
+    evacuation::check_orphans(survey, node).await?;
+    let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+    let disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    if disk_values > 0 && !yes && !move_disk {
+        return Err(disk_move::refusal(node, disk_values, UNCHANGED));
+    }
+    let cache = drain::look(survey, node).await?.unwrap_or_default();
+    // A drain may evict values, so it starts only with consent to that.
+    let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();
+    if last > 0 && !yes && !move_disk {
+        return Err(last_copies(node, last, UNCHANGED));
+    }
+    let has_pages = evacuation::count(survey, node).await?.pages > 0;
+    let has_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
+    if !has_pages && !has_cache && !move_disk {
+        return Ok(UNCHANGED);
+    }
+    let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
+    set(&survey.trust, &survey.metas, drain, target).await?;
+    let began = Instant::now();
+    let effect = "the node stays drained, and no durable value was lost";
+    let with_effect = |failure: Failure| failure.about(|message| format!("{message}; {effect}"));
+    if has_pages {
+        evacuation::empty(survey, node, wait).await.map_err(with_effect)?;
+    }
+    if has_cache {
+        let until = if yes { Until::Moved } else { Until::Unused };
+        match drain::wait(survey, node, until, wait.saturating_sub(began.elapsed())).await {
+            Ok(totals) => stderr::line(format!("node {node}: {totals}")),
+            Err(failure) if yes => stderr::line(failure.to_string()),
+            Err(failure) => return Err(with_effect(failure)),
+        }
+    }
+    if move_disk {
+        match disk_move::wait(survey, node, wait.saturating_sub(began.elapsed())).await {
+            Ok(()) => {}
+            Err(failure) if yes => stderr::line(failure.to_string()),
+            Err(failure) => return Err(with_effect(failure)),
+        }
+    }
+    Ok(effect)
+}
+
+fn last_copies(node: u64, count: u64, effect: &str) -> Failure {
+    let have = if count == 1 { "has its" } else { "have their" };
+    let what = format!("{} {have} last copy on node {node}: {effect}", plural(count, "value"));
+    let hint =
+        format!("move them first with raft-admin node drain {node} --wait 1h; --yes loses those that cannot move");
+    Failure::error(what).hint(hint)
+}
+
+pub(super) async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
+    let &DecommissionArgs { node, yes, force, ref target, .. } = args;
+    let survey = Survey::take(target).await?;
+    let effect = if !force && survey.is_holder(node) { empty(&survey, args).await? } else { UNCHANGED };
+    let Survey { trust, metas, .. } = &survey;
+    let abandon_durable = force;
+    let accepts_loss = force || yes;
+    let request = v1::SetStandingRequest {
+        node,
+        standing: v1::Standing::Decommissioned.into(),
+        look_only: true,
+        force: accepts_loss,
+        abandon_durable,
+    };
+    let held = set(trust, metas, request, target).await?;
+    if held.last_copies > 0 && !accepts_loss {
+        return Err(last_copies(node, held.last_copies, effect));
+    }
+    if held.disk_values > 0 && !accepts_loss && survey.is_holder(node) {
+        return Err(disk_move::refusal(node, held.disk_values, effect));
+    }
+    // The meta node recounts from committed state and enforces the same check.
+    let held = set(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
+    print_standing(format, node, name(v1::Standing::Decommissioned), held)
+}
+
+pub(super) async fn forget(
+    node: u64,
+    yes: bool,
+    force: bool,
+    target: &ClusterArgs,
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    let survey = Survey::take(target).await?;
+    if !force && survey.is_holder(node) {
+        evacuation::check_orphans(&survey, node).await?;
+        let last = evacuation::count(&survey, node).await?.last;
+        if last > 0 {
+            let values = plural(last, "durable value");
+            let what = format!("node {node} holds {values} with no confirmed copy elsewhere: it was not forgotten");
+            let hint = "decommission it while it runs on its own folder; if its disk is gone, --force loses the values permanently";
+            return Err(Failure::error(what).hint(hint));
+        }
+    }
+    let mut disk_values = 0;
+    if survey.is_holder(node) {
+        let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+        disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    }
+    if disk_values > 0 && !yes && !force {
+        let hint = "decommission it with --move-disk while it runs; --yes loses them";
+        return Err(disk_move::refusal(node, disk_values, "it was not forgotten").hint(hint));
+    }
+    let request = v1::ForgetNodeRequest { node, abandon_durable: force };
+    members::forget_with(&survey.trust, &survey.metas, request, target.timeout).await.map_err(failure)?;
+    line(match format {
+        Format::Json => json!({ "node": node, "state": "forgotten", "disk_values": disk_values }).to_string(),
+        Format::Text if disk_values > 0 => {
+            let values = plural(disk_values, "cache value");
+            format!(
+                "node {node} is forgotten, with {values} that only its disk tier had; its number is never used again"
+            )
+        }
+        Format::Text => format!("node {node} is forgotten; its number is never used again"),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
