@@ -38,7 +38,7 @@ impl Span {
     pub fn common(self, other: Self) -> Option<u32> {
         let since = self.since.max(other.since);
         let until = self.until.min(other.until);
-        (since < until).then(|| until - 1)
+        if since < until { Some(until - 1) } else { None }
     }
 }
 

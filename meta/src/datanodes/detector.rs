@@ -52,7 +52,7 @@ impl Detector {
             sleep(self.liveness.timeout() / CHECKS_PER_TIMEOUT).await;
             let now = Instant::now();
             let needs_poll = judge.needs_poll(&self.directory.read(|state| self.liveness.silences(state, now)));
-            let poll = self.poll(needs_poll.then_some(&ask)).await;
+            let poll = self.poll(if needs_poll { Some(&ask) } else { None }).await;
             let leads = self.directory.leads().ok();
             // Read the silences again, with the incarnations: a node may have been heard or restarted during the poll.
             let deaths: Vec<DirectoryCommand> = self.directory.read(|state| {
@@ -91,7 +91,10 @@ impl Detector {
         let voters = status.members.len();
         // A learner or a removed node leads nothing, and may get no heartbeats.
         let is_voter = status.members.remove(&status.node).is_some();
-        let Some(ask) = ask.filter(|_| is_voter) else { return Poll { voters, replies: Vec::new() } };
+        let ask = match ask {
+            Some(ask) if is_voter => ask,
+            _ => return Poll { voters, replies: Vec::new() },
+        };
         let calls: Vec<F> = status.members.into_iter().map(|(peer, member)| ask(NodeId(peer.0), member.addr)).collect();
         let replies = join_all(calls).await;
         let generation = self.directory.read(Directory::generation).0;

@@ -100,7 +100,9 @@ pub(crate) async fn report(
     let mut logged = None;
     loop {
         let waiting = marks::waiting_reason(config.node, host.mark_status());
-        if let Some(reason) = waiting.as_ref().filter(|_| waiting != logged) {
+        if let Some(reason) = &waiting
+            && waiting != logged
+        {
             tracing::warn!(reason, "data folder has no mark, the node waits");
         }
         logged = waiting;

@@ -113,8 +113,10 @@ impl Examiner {
             let (clock, connections) = tokio::join!(self.check_clock(&peers), self.check_connections());
             has_connected |= connections.is_none();
             let wait = self.host.disk_wait();
-            let disk = (wait >= DISK_WAIT_MAX).then_some(Impairment::Disk { wait });
-            let mut found = Vec::from_iter(clock.into_iter().chain(disk));
+            let mut found = Vec::from_iter(clock);
+            if wait >= DISK_WAIT_MAX {
+                found.push(Impairment::Disk { wait });
+            }
             if has_connected {
                 found.extend(connections);
             }
@@ -150,10 +152,14 @@ impl Examiner {
         status.members.remove(&status.node)?;
         wall.retain_peers(|peer| status.members.contains_key(&RaftNodeId(peer.0)));
         let readings = status.members.into_iter().map(|(peer, member)| async move {
-            let (peer, asked) = (NodeId(peer.0), Instant::now());
+            let peer = NodeId(peer.0);
+            let asked = Instant::now();
             let wall_ms = peers.silences(peer, member.addr).await?.wall_ms;
             // This process may have been paused since the reply.
-            (wall_ms > 0 && asked.elapsed() < REPLY_TIMEOUT).then(|| wall.record_peer(peer, wall_ms))
+            if wall_ms == 0 || asked.elapsed() >= REPLY_TIMEOUT {
+                return None;
+            }
+            Some(wall.record_peer(peer, wall_ms))
         });
         judge_clock(join_all(readings).await.into_iter().flatten().collect(), voters)
     }
@@ -164,7 +170,8 @@ impl Examiner {
         if address.ip().is_unspecified() {
             address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
-        let (address, connector) = (address.to_string(), self.config.trust.connector(Expect::ANY));
+        let address = address.to_string();
+        let connector = self.config.trust.connector(Expect::ANY);
         let attempt = async || match timeout(CONNECT_TIMEOUT, connector.connect(&address)).await {
             // `credentials.rs` acts on a bad certificate.
             Ok(Ok(_) | Err(DialError::Untrusted(_))) => None,

@@ -334,8 +334,9 @@ impl Leaderships {
             let eligible =
                 transfer_targets.iter().filter(|(node, _)| !tried.contains(*node) && !draining.contains(*node));
             let target = eligible.max_by_key(|(node, matched)| (**matched, **node)).map(|(node, _)| *node);
-            let Some(to) = target.filter(|_| Instant::now() < deadline) else {
-                return Some(FailedTransfer { group: status.group, why });
+            let to = match target {
+                Some(to) if Instant::now() < deadline => to,
+                _ => return Some(FailedTransfer { group: status.group, why }),
             };
             let result = leadership.transfer_to(to, deadline.min(Instant::now() + timing.election_max)).await;
             record_transfer(&result, LeaderTransfer { group: status.group, to }, Reason::Drain);

@@ -95,8 +95,9 @@ impl Default for Namespaces {
 
 impl Namespaces {
     pub(crate) fn of(&self, name: &str) -> Arc<Meters> {
-        let find = |all: &BTreeMap<String, Arc<Meters>>| {
-            all.get(name).or_else(|| all.get(OTHER).filter(|_| all.len() > NAMED_MAX)).cloned()
+        let find = |all: &BTreeMap<String, Arc<Meters>>| match all.get(name) {
+            None if all.len() > NAMED_MAX => all.get(OTHER).cloned(),
+            named => named.cloned(),
         };
         if let Some(meters) = find(&self.0.read()) {
             return meters;
@@ -117,7 +118,10 @@ impl Namespaces {
             let used_bytes = totals.get(&meters.name).copied().unwrap_or(0);
             meters.used_bytes.set(used_bytes as f64);
             let counts = meters.counts(used_bytes);
-            (counts != v1::NamespaceUse::default()).then(|| v1::NamespaceUse { name: meters.name.clone(), ..counts })
+            if counts == v1::NamespaceUse::default() {
+                return None;
+            }
+            Some(v1::NamespaceUse { name: meters.name.clone(), ..counts })
         };
         self.0.read().values().filter_map(read).collect()
     }

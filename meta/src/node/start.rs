@@ -110,7 +110,8 @@ impl MetaNode {
             config.shards = shards;
             config.check()?;
         }
-        let (mut shards, namespaces) = (Vec::new(), Arc::default());
+        let mut shards = Vec::new();
+        let namespaces = Arc::default();
         for id in (1..=config.shards).map(ShardId) {
             let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
             let hosted = start_group(&host, GroupId(id.0), state, &mut tasks).await?;

@@ -74,10 +74,12 @@ impl Rise {
     fn observe(&mut self, now: Instant, count: u64) -> Option<u64> {
         self.logged = self.logged.min(count);
         let rise = count - self.logged;
-        (rise > 0 && self.log_at <= now).then(|| {
-            (self.logged, self.log_at) = (count, now + INTERVAL);
-            rise
-        })
+        if rise == 0 || now < self.log_at {
+            return None;
+        }
+        self.logged = count;
+        self.log_at = now + INTERVAL;
+        Some(rise)
     }
 }
 

@@ -43,7 +43,10 @@ impl OriginError {
     /// The origin's reply, if it is a refusal that needs an operator.
     pub(super) fn refusal(&self) -> Option<v1::OriginFailure> {
         let Cause::Origin(kind) = self.cause else { return None };
-        self.cause.is_lasting().then(|| v1::OriginFailure { kind: kind.into(), why: format!("{:.512}", self.why) })
+        if !self.cause.is_lasting() {
+            return None;
+        }
+        Some(v1::OriginFailure { kind: kind.into(), why: format!("{:.512}", self.why) })
     }
 
     /// Fails if a reply has a failure.

@@ -185,12 +185,17 @@ pub(crate) async fn evict_for_quota(
     }
     let victims = shard.hosted.read(|state| {
         let (used, limit) = state.quota_usage(namespace).filter(|(_, limit)| bytes <= *limit)?;
-        let victims = state.evictable_objects(namespace).scan(used.saturating_add(bytes), |used, record| {
-            let is_needed = *used > limit;
-            *used = used.saturating_sub(record.manifest.as_ref()?.quota_bytes);
-            is_needed.then(|| record.id.clone())
-        });
-        Some(victims.take(VICTIMS_MAX).collect::<Vec<_>>())
+        let mut needed = used.saturating_add(bytes);
+        let mut victims = Vec::new();
+        for record in state.evictable_objects(namespace).take(VICTIMS_MAX) {
+            if needed <= limit {
+                break;
+            }
+            let Some(manifest) = &record.manifest else { break };
+            needed = needed.saturating_sub(manifest.quota_bytes);
+            victims.push(record.id.clone());
+        }
+        Some(victims)
     });
     evict(shard, &victims.unwrap_or_default(), deadline).await
 }
@@ -219,7 +224,7 @@ impl LostPages {
         };
         let victims = spawn_blocking(scan).await.unwrap_or_default();
         match evict(shard, &victims, Instant::now() + PROPOSAL_TIMEOUT).await {
-            Ok(()) => self.scanned = victims.is_empty().then_some((counts, now)),
+            Ok(()) => self.scanned = if victims.is_empty() { Some((counts, now)) } else { None },
             Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "pages not evicted"),
         }
     }

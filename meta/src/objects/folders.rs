@@ -186,8 +186,9 @@ impl Origins {
         let message = v1::InspectFoldersRequest { folders, create };
         let call = self.holders.call(node, rpc::inspect_folders(&message), Instant::now() + INSPECT_TIMEOUT);
         match call.await {
-            Ok(reply) => (reply.reports.len() == count).then(|| reply.reports.into_iter().map(Into::into).collect()),
-            Err(error) => is_unimplemented(&error).then(|| vec![Report::Unchecked; count]),
+            Ok(reply) if reply.reports.len() == count => Some(reply.reports.into_iter().map(Into::into).collect()),
+            Err(error) if is_unimplemented(&error) => Some(vec![Report::Unchecked; count]),
+            _ => None,
         }
     }
 

@@ -50,7 +50,10 @@ impl Folder {
     /// The nodes, of which one may give the folder an identity.
     pub(super) fn creators(&self) -> Vec<NodeId> {
         let is_new = self.identity.is_none() && self.doubt().is_none();
-        self.found().filter(|_| is_new).map(|(node, ..)| node).collect()
+        if !is_new {
+            return Vec::new();
+        }
+        self.found().map(|(node, ..)| node).collect()
     }
 
     /// What the data nodes must find.
@@ -114,7 +117,11 @@ impl Folder {
             let nodes = |same| names(self.found().filter(|it| (it.1 == one) == same).map(|it| it.0));
             return Some(format!("{} and {} see different folders; mount the same one", nodes(true), nodes(false)));
         }
-        self.has_uploads.then(|| "no data node has found the uploaded objects there; mount the folder".to_owned())
+        if self.has_uploads {
+            Some("no data node has found the uploaded objects there; mount the folder".to_owned())
+        } else {
+            None
+        }
     }
 
     fn found(&self) -> impl Iterator<Item = (NodeId, &str, bool)> {

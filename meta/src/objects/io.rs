@@ -89,7 +89,8 @@ impl From<v1::PutOriginReply> for ChangeResult {
     fn from(v1::PutOriginReply { change, etag }: v1::PutOriginReply) -> Self {
         let change = change.unwrap_or_default();
         let is_created = change.outcome() == change_reply::Outcome::Done && !etag.is_empty();
-        Self { etag: is_created.then_some(etag), ..change.into() }
+        let etag = if is_created { Some(etag) } else { None };
+        Self { etag, ..change.into() }
     }
 }
 
@@ -197,7 +198,10 @@ impl AttemptIo for LeaderIo<'_> {
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)> {
         let namespace = self.id.namespace;
         let origin_ms = |node| self.origins.contacts.origin_ms(Instant::now(), namespace, node);
-        let sources = self.sources(layout).ok().filter(|_| self.origins.has_conditions(namespace))?;
+        let sources = self.sources(layout).ok()?;
+        if !self.origins.has_conditions(namespace) {
+            return None;
+        }
         let mut nodes = sources.first().map_or_else(
             || self.origins.live_nodes(),
             |page| page.holders.iter().map(|holder| NodeId(holder.node)).collect(),

@@ -102,7 +102,13 @@ enum Work {
 }
 
 type QueueId = (NamespaceId, Work);
-type Finished = (QueueId, Start, Outcome);
+
+/// The result of an attempt's task.
+struct Finished {
+    queue_id: QueueId,
+    start: Start,
+    outcome: Outcome,
+}
 
 /// The attempts of one term. Dropping it cancels them.
 #[derive(Default)]
@@ -220,7 +226,7 @@ impl Uploader {
                         attempt.run(&start).await
                     };
                     drop(io);
-                    (queue_id, start, outcome)
+                    Finished { queue_id, start, outcome }
                 });
             }
         }
@@ -268,19 +274,23 @@ impl Attempts {
     }
 
     fn finish(&mut self, shard: &HostedShard, finished: Result<Finished, JoinError>) {
-        let (id @ (namespace, work), start, outcome) = match finished.map_err(JoinError::try_into_panic) {
+        let Finished { queue_id, start, outcome } = match finished.map_err(JoinError::try_into_panic) {
             Ok(finished) => finished,
             Err(Ok(panic)) => resume_unwind(panic),
             // The runtime is shutting down.
             Err(Err(_)) => return,
         };
+        let (namespace, work) = queue_id;
         self.running.remove(&start.id);
         if work == Work::Checks {
-            let refusal = if let Outcome::Failed { failure, .. } = &outcome { failure.refusal() } else { None };
+            let mut refusal = if let Outcome::Failed { failure, .. } = &outcome { failure.refusal() } else { None };
             let is_tombstone = |state: &Shard| state.object_version(&start.id).is_some_and(|it| it.manifest.is_none());
-            shard.objects.refused_deletes.set(&start.id, refusal.filter(|_| shard.hosted.read(is_tombstone)));
+            if refusal.is_some() && !shard.hosted.read(is_tombstone) {
+                refusal = None;
+            }
+            shard.objects.refused_deletes.set(&start.id, refusal);
         }
-        let queue = self.queues.get_mut(&id).expect("a queue with a running attempt is kept");
+        let queue = self.queues.get_mut(&queue_id).expect("a queue with a running attempt is kept");
         if let Some(OriginError { why, .. }) = queue.finish(Instant::now(), start, outcome) {
             tracing::warn!(shard = shard.id.0, %namespace, ?work, why, "origin request failed: retrying with backoff");
         }
@@ -290,13 +300,14 @@ impl Attempts {
 impl Work {
     fn of(record: &ObjectRecord) -> Option<Self> {
         let uploads = if record.is_marker() { Self::Markers } else { Self::Uploads };
-        record.due_at.map(|_| if record.wants_upload() { uploads } else { Self::Checks })
+        record.due_at?;
+        Some(if record.wants_upload() { uploads } else { Self::Checks })
     }
 
     fn listed(self, state: &Shard, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
-        let uploads = (self == Self::Uploads).then(|| state.due_uploads(namespace));
-        let markers = (self == Self::Markers).then(|| state.due_markers(namespace));
-        let checks = (self == Self::Checks).then(|| state.due_checks(namespace));
+        let uploads = if self == Self::Uploads { Some(state.due_uploads(namespace)) } else { None };
+        let markers = if self == Self::Markers { Some(state.due_markers(namespace)) } else { None };
+        let checks = if self == Self::Checks { Some(state.due_checks(namespace)) } else { None };
         uploads.into_iter().flatten().chain(markers.into_iter().flatten()).chain(checks.into_iter().flatten())
     }
 }

@@ -118,7 +118,8 @@ impl Origins {
         deadline: Instant,
     ) -> Result<(), OriginError> {
         let url = self.groups.directory.read(|directory| {
-            directory.object_policy(namespace).filter(|_| directory.requires_create_once(namespace))?.origin.clone()
+            let policy = directory.object_policy(namespace)?;
+            if directory.requires_create_once(namespace) { policy.origin.clone() } else { None }
         });
         match url {
             Some(url) => self.create_once.require(&url, deadline).await,

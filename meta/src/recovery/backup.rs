@@ -502,7 +502,8 @@ impl Backup {
             next += WRAPPED_KEY_BYTES as u64;
             let envelope_at = at.checked_sub(ENVELOPE_BYTES as u64).filter(|at| *at >= next);
             at = envelope_at.ok_or_else(|| damaged("the key", "it does not fit".to_owned()))?;
-            let (mut wrapped, mut manifest_envelope) = ([0; WRAPPED_KEY_BYTES], [0; ENVELOPE_BYTES]);
+            let mut wrapped = [0; WRAPPED_KEY_BYTES];
+            let mut manifest_envelope = [0; ENVELOPE_BYTES];
             file.read_exact_at(&mut wrapped, HEAD_BYTES).map_err(&io)?;
             file.read_exact_at(&mut manifest_envelope, at).map_err(&io)?;
             lock = Some(Lock { wrapped, manifest_text: text, manifest_envelope, key: None });

@@ -21,12 +21,18 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
     loop {
         source.mark_unchanged();
         sink.mark_unchanged();
-        let behind = shard.leads().ok().and_then(|_| {
+        let behind = if shard.leads().is_ok() {
             let position = shard.read(Shard::feed_position);
             directory.read(|directory| {
-                (directory.feed_position() > position).then(|| directory.feed_since(position, FEED_SLICE_ENTRIES_MAX))
+                if directory.feed_position() > position {
+                    Some(directory.feed_since(position, FEED_SLICE_ENTRIES_MAX))
+                } else {
+                    None
+                }
             })
-        });
+        } else {
+            None
+        };
         if let Some(slice) = behind {
             let slice = shard.read(|state| state.first_part(slice));
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;

@@ -173,7 +173,7 @@ impl<S: Replicated> Machine for StateMachine<S> {
         let entry = Entry::<S::Command>::decode(command)
             .unwrap_or_else(|error| panic!("entry {index} of the log cannot be applied: {error}"));
         #[cfg(feature = "sim")]
-        let before = self.hook.is_some().then(|| self.state.clone());
+        let before = if self.hook.is_some() { Some(self.state.clone()) } else { None };
         let outcomes: Vec<S::Outcome> =
             entry.commands.into_iter().map(|command| self.state.apply(entry.at, command)).collect();
         #[cfg(feature = "sim")]

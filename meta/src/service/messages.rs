@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 pub(crate) fn changes_since(groups: &Groups, seen: Option<v1::Ordinal>) -> Option<v1::Changes> {
     let seen = seen.map(FeedNumber::from).unwrap_or_default();
     groups.directory.read(|directory| {
-        (directory.feed_position() > seen).then(|| changes(directory, &directory.changes_since(seen)))
+        if directory.feed_position() > seen { Some(changes(directory, &directory.changes_since(seen))) } else { None }
     })
 }
 
@@ -71,7 +71,10 @@ pub(crate) fn namespace(it: &directory::Namespace) -> v1::Namespace {
 pub(crate) fn data_node(directory: &Directory, node: NodeId) -> Option<v1::DataNodeInfo> {
     let announced = directory.node(node)?;
     let certified = directory.is_certified(node, Role::DataNode);
-    (certified || directory.was_certified(node, Role::DataNode)).then(|| v1::DataNodeInfo {
+    if !certified && !directory.was_certified(node, Role::DataNode) {
+        return None;
+    }
+    Some(v1::DataNodeInfo {
         node: node.0,
         address: announced.address.clone(),
         alive: certified && directory.regions_of(node).any(|region| region.state.up),

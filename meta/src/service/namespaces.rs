@@ -129,7 +129,7 @@ impl NamespacesService {
         shard.hosted.leads()?;
         shard.check_history(namespace)?;
         self.check_clearable(namespace)?;
-        let after = (!request.after.is_empty()).then(|| convert::key(&request.after)).transpose()?;
+        let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
         let drop_unuploaded = request.drop_unuploaded;
         let request = request_id(request.request, 0)?;
         let command = ShardCommand::Purge(PurgeCommand::Clear { request, namespace, after, drop_unuploaded });

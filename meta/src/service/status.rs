@@ -135,9 +135,15 @@ impl StatusReporter {
 
     /// The census of a shard at state version 7.
     fn durable_status(&self, state: &Shard) -> Option<v1::DurableStatus> {
-        let census = state.is_durable_enabled().then(|| state.census())?;
-        let repair =
-            (census.under_replicated > 0).then(|| repair::outlook(self.repair, &self.groups, &self.liveness, state));
+        if !state.is_durable_enabled() {
+            return None;
+        }
+        let census = state.census();
+        let repair = if census.under_replicated > 0 {
+            Some(repair::outlook(self.repair, &self.groups, &self.liveness, state))
+        } else {
+            None
+        };
         Some(v1::DurableStatus {
             shard: state.id().0,
             values: census.values,

@@ -84,7 +84,8 @@ pub(crate) fn terms(
     if hold_ms > millis(HOLD_MAX) {
         return Err(Refusal::malformed("hold_ms", format_args!("at most {}", millis(HOLD_MAX)), hold_ms));
     }
-    Ok(Terms { copies, hold: (hold_ms > 0).then(|| Duration::from_millis(hold_ms)), bulk })
+    let hold = if hold_ms > 0 { Some(Duration::from_millis(hold_ms)) } else { None };
+    Ok(Terms { copies, hold, bulk })
 }
 
 /// Parses a number of copies. Zero stands for the namespace's.

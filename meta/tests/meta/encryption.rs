@@ -33,7 +33,7 @@ impl MasterKeySource for MasterFile {
 /// A node is encrypted if its folder has the file `master`.
 fn tune(config: &mut MetaConfig) {
     let file = config.data_dir.join("master");
-    config.master_keys = file.exists().then(|| Arc::new(MasterFile(file)) as _);
+    config.master_keys = if file.exists() { Some(Arc::new(MasterFile(file))) } else { None };
     config.snapshot_after_entries = 4;
 }
 

@@ -228,7 +228,9 @@ async fn an_updated_cluster_enters_version_11_by_a_command_that_needs_every_meta
         for node in &cluster.nodes {
             let status = node.admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
             let found = (fs::read(node.dir.path().join("node")).unwrap()[8], status.upgrade_unfinished);
-            (found == (folder, is_unfinished)).then_some(())?;
+            if found != (folder, is_unfinished) {
+                return None;
+            }
         }
         Some(())
     };

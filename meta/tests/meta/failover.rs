@@ -176,7 +176,7 @@ async fn a_node_is_healthy_only_while_it_knows_the_leaders_of_its_groups() {
     };
     let names = ["", "quarry.group.0", "quarry.group.1"];
     for name in names {
-        until("a health report", async || Some((check_health(name).await.ok()? == NotServing).then_some(())?)).await;
+        until("a health report", async || (check_health(name).await.ok()? == NotServing).then_some(())).await;
     }
     cluster.bootstrap().await;
     for name in names {

@@ -154,7 +154,7 @@ async fn a_silent_data_node_is_declared_dead_and_rejoins_as_a_new_incarnation() 
         let status = cluster.nodes[0].admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
         status.data_nodes.into_iter().find(|it| it.node == id.0).map(|it| it.alive)
     };
-    until("both to be known", async || Some((alive(node.id).await? && alive(other.id).await?).then_some(())?)).await;
+    until("both to be known", async || (alive(node.id).await? && alive(other.id).await?).then_some(())).await;
     node.stop_heartbeats();
     until("the silent one to be dead", async || (!alive(node.id).await?).then_some(())).await;
     assert_eq!(alive(other.id).await, Some(true), "the other node still sends heartbeats");

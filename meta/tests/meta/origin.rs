@@ -99,7 +99,7 @@ impl Origins for Gateway {
             store.uploads.insert(upload_id.clone(), BTreeSet::new());
         }
         let parts = store.uploads.get(&upload_id);
-        let failure = parts.is_none().then(|| failure(Kind::PartsMissing));
+        let failure = if parts.is_none() { Some(failure(Kind::PartsMissing)) } else { None };
         let staged = parts.into_iter().flatten().copied().map(part).collect();
         Ok(Response::new(v1::BeginUploadReply { failure, upload_id, staged }))
     }

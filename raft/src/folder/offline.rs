@@ -132,7 +132,7 @@ impl Offline {
             expected: "the folder of a node".to_owned(),
             found: "no FORMAT file".to_owned(),
         })?;
-        let keys = keys.filter(|_| record.key_list.is_some()).cloned();
+        let keys = if record.key_list.is_some() { keys.cloned() } else { None };
         let config = HostConfig { keys, ..HostConfig::new(record.node, dir) };
         let intact = Store::open(&config).and_then(|store| {
             let offline = Self { store: Arc::new(store), node: record.node, damage: Vec::new() };
@@ -330,9 +330,10 @@ pub fn create_folder(
     if dir.exists() {
         return Err(RaftError::Settings { why: format!("{} already exists: choose a new path", dir.display()) });
     }
-    let Some((first, _)) = members.first_key_value().filter(|_| members.contains_key(&node)) else {
+    if !members.contains_key(&node) {
         return Err(RaftError::NotAMember { node, members: members.keys().copied().collect() });
-    };
+    }
+    let first = members.keys().next().expect("this node is a member");
     disk::create_dir_all(dir).context(|| format!("make {}", dir.display()))?;
     write_format(dir, node, generation, keys.map(|keys| KeyList::new(keys, false)).as_ref())?;
     let store = Store::open(&HostConfig { keys: keys.cloned(), ..HostConfig::new(node, dir) })?;

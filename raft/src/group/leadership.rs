@@ -22,7 +22,10 @@ impl<M: Machine> Group<M> {
         let metrics = metrics.borrow_watched();
         let is_replaced = self.inner.cell.newest_leader.successor(&metrics).is_some();
         let leads = metrics.state == openraft::ServerState::Leader && metrics.running_state.is_ok() && !is_replaced;
-        leads.then(|| (Term(metrics.current_term), self.inner.cell.term_began(metrics.current_term)))
+        if !leads {
+            return None;
+        }
+        Some((Term(metrics.current_term), self.inner.cell.term_began(metrics.current_term)))
     }
 
     /// Whether this node leads and a majority, itself included, replied during the last `within`. The role alone is not

@@ -110,7 +110,7 @@ impl Cell {
     pub(crate) fn term_began(&self, term: u64) -> Option<LogIndex> {
         // Lock recursively: a reader of the machine may query the status.
         let began = self.state.read_recursive().term_began?;
-        (term_of(&began) == term).then(|| LogIndex(began.index()))
+        if term_of(&began) == term { Some(LogIndex(began.index())) } else { None }
     }
 
     pub(crate) fn freeze(&self) -> FrozenState {

@@ -88,7 +88,7 @@ impl Net {
     fn draw_delay(&self, from: RaftNodeId, to: RaftNodeId) -> Option<Duration> {
         let NetworkFaults { least, most, lost_per_mille } = self.0.lock().network_faults;
         let delay = between(least, most);
-        (self.passes(from, to) && !chance(lost_per_mille)).then_some(delay)
+        if self.passes(from, to) && !chance(lost_per_mille) { Some(delay) } else { None }
     }
 
     fn host(&self, node: RaftNodeId) -> Option<Arc<GroupRegistry>> {
@@ -158,7 +158,8 @@ impl Net {
                 () = due(requests.front().map(|(at, _)| *at)) => {
                     let Some((_, call)) = requests.pop_front() else { continue };
                     // A partition also drops messages in flight.
-                    let host = (self.passes(from, to) && self.is_alive(&own)).then(|| self.callee(&own, to)).flatten();
+                    let arrives = self.passes(from, to) && self.is_alive(&own);
+                    let host = if arrives { self.callee(&own, to) } else { None };
                     note(format_args!("{from}>{to} {call} {}", if host.is_some() { "arrives" } else { "is lost" }, call = describe(&call)));
                     if let Some(host) = host {
                         dispatch(&host, call, &answers);

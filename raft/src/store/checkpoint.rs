@@ -175,10 +175,14 @@ impl Outline {
         for (group, expected) in &self.0 {
             let found = found.0.get(group).unwrap_or(&nothing);
             let group = GroupId(*group);
-            if let Some((term, _)) = expected.vote.filter(|_| found.vote < expected.vote) {
+            if let Some((term, _)) = expected.vote
+                && found.vote < expected.vote
+            {
                 losses.push(Loss::Vote { group, term });
             }
-            if let Some(index) = expected.purged.filter(|_| found.purged < expected.purged) {
+            if let Some(index) = expected.purged
+                && found.purged < expected.purged
+            {
                 losses.push(Loss::Purge { group, index });
             }
             if let Some((first, end)) = expected.runs.iter().find_map(|run| found.lacks(run)).zip(expected.runs.last())

@@ -82,7 +82,8 @@ impl Committer {
         let fault = Arc::new(watch::Sender::new(None));
         let busy_since = Arc::new(BusySince::default());
         let thread = std::thread::Builder::new().name("raft-committer".to_owned()).spawn({
-            let (fault, busy_since) = (Arc::clone(&fault), Arc::clone(&busy_since));
+            let fault = Arc::clone(&fault);
+            let busy_since = Arc::clone(&busy_since);
             move || run(&disk, &queue, &fault, &busy_since)
         })?;
         Ok(Self {

@@ -263,7 +263,8 @@ pub(crate) struct EntryHead {
 
 /// Decodes the head of an entry; `None` unless this key and value are a first part.
 pub(crate) fn entry_head(key: &[u8], value: &[u8]) -> Option<EntryHead> {
-    let ([.., 0], [VALUE_VERSION | ENCRYPTED_VERSION, parts, record @ ..]) = (key, value) else { return None };
+    let [.., 0] = key else { return None };
+    let [VALUE_VERSION | ENCRYPTED_VERSION, parts, record @ ..] = value else { return None };
     // The term is the first field of a `LogRecord`.
     postcard::take_from_bytes(record).ok().map(|(term, _)| EntryHead { parts: *parts, term })
 }
@@ -293,7 +294,10 @@ impl EntryReader {
 
     /// The key of an encrypted entry.
     pub(crate) fn data_key(&self) -> Option<DataKeyId> {
-        let (_, envelope) = postcard::take_from_bytes::<u64>(&self.bytes).ok().filter(|_| self.is_encrypted)?;
+        if !self.is_encrypted {
+            return None;
+        }
+        let (_, envelope) = postcard::take_from_bytes::<u64>(&self.bytes).ok()?;
         DataKeyId::of_envelope(envelope)
     }
 

@@ -181,7 +181,9 @@ impl Store {
         self.stop_rewriting();
         self.committer.stop();
         let open = self.files.open.write().take();
-        if let Some(open) = open.filter(|_| !self.committer.has_failed()) {
+        if let Some(open) = open
+            && !self.committer.has_failed()
+        {
             open.backend.flush();
         }
     }

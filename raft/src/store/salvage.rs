@@ -86,9 +86,13 @@ fn copy_database(config: &HostConfig) -> io::Result<[Tree; 2]> {
     let path = config.dir.join("log");
     // sled would replace a missing file by an empty database.
     let exists = path.join("db").metadata().is_ok_and(|found| found.len() > 0);
-    let db = match exists.then(|| open_database(&path, config.log_cache_bytes)) {
-        Some(Err(error)) if unfinished::finding(&error).is_some() => None,
-        opened => opened.transpose()?,
+    let db = if exists {
+        match open_database(&path, config.log_cache_bytes) {
+            Err(error) if unfinished::finding(&error).is_some() => None,
+            opened => Some(opened?),
+        }
+    } else {
+        None
     };
     Ok(["log", "meta"].map(|name| {
         let mut found: BTreeMap<IVec, IVec> = BTreeMap::new();

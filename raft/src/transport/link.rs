@@ -401,9 +401,8 @@ impl Driver {
             }
             let mut calls = Vec::new();
             let mut bytes = 0;
-            while bytes < MESSAGE_BYTES_TARGET
-                && let Some(call) = (!batch.is_empty()).then(|| batch.remove(0))
-            {
+            while bytes < MESSAGE_BYTES_TARGET && !batch.is_empty() {
+                let call = batch.remove(0);
                 // The caller's deadline may have passed in the queue.
                 if call.answer.is_closed() {
                     continue;

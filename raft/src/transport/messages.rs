@@ -77,7 +77,7 @@ impl VoteCall {
     /// leader's, and a term has one leader, so a voter can tell whether it is its own.
     pub(crate) fn into_request(self, own: Vote) -> VoteRequest<Types> {
         let precedes = own.is_committed() && own.leader_id.term.checked_add(1) == Some(self.vote.leader_id.term);
-        let leadership_transfer_from = (self.is_transfer && precedes).then_some(own);
+        let leadership_transfer_from = if self.is_transfer && precedes { Some(own) } else { None };
         VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
     }
 }

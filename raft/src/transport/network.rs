@@ -69,7 +69,8 @@ impl PeerNetwork {
         request: &AppendEntriesRequest<Types>,
         limit: Duration,
     ) -> impl Future<Output = Result<AppendResult<Types>, RPCError<Types>>> + Send + use<> {
-        let (prev, last) = (request.prev_log_id, appends::last_of(request));
+        let prev = request.prev_log_id;
+        let last = appends::last_of(request);
         let reply = self.call::<_, AppendReply>(pb::Kind::Append, request, limit);
         async move { reply.await?.into_result(prev, last).map_err(|error| RPCError::Network(NetworkError::new(&error))) }
     }

@@ -169,11 +169,13 @@ async fn a_group_whose_snapshots_are_damaged_does_not_start_on_the_rest_of_its_l
 
 /// Each odd node is encrypted under a master key of its own.
 fn odd_nodes_encrypted(config: HostConfig) -> HostConfig {
-    let keys = (config.node.0 % 2 == 1).then(|| {
+    let keys = if config.node.0 % 2 == 1 {
         let masters = MasterKeys::parse(format!("{:064}", config.node.0).as_bytes()).unwrap();
         let file = KeyStoreFile(config.dir.with_extension("keys"));
-        Arc::new(KeyStore::open(Box::new(file), Arc::new(masters)).unwrap())
-    });
+        Some(Arc::new(KeyStore::open(Box::new(file), Arc::new(masters)).unwrap()))
+    } else {
+        None
+    };
     HostConfig { keys, ..small_snapshots(config) }
 }
 

@@ -27,7 +27,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let manifest = record.manifest.as_ref().filter(|it| it.length <= SINGLE_REQUEST_BYTES_MAX)?;
         let has_no_parts = record.upload_id.is_empty() || record.upload_id == self.single_id();
         let may_try = record.wants_upload() && record.failures < FAILURES_MAX;
-        (may_try && has_no_parts && self.io.allows_single()).then(|| manifest.layout())
+        if may_try && has_no_parts && self.io.allows_single() { Some(manifest.layout()) } else { None }
     }
 
     /// Starts the first attempt for a small object of a free key without a HEAD, if another upload has just sent one.
@@ -35,7 +35,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let record = self.record()?;
         let is_first =
             record.state() == Some(UploadState::Pending) && record.failures == 0 && !record.has_inheritance();
-        if let Some(layout) = self.single_layout(&record).filter(|_| is_first)
+        if let Some(layout) = self.single_layout(&record)
+            && is_first
             && let Some((node, origin_ms)) = self.io.recent_contact(layout)
         {
             return self.put(target(&record), layout, node, origin_ms).await;

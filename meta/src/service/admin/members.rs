@@ -31,7 +31,7 @@ use quarry_wire::{
     ids::{NodeId, Ordinal},
     signed::Signed,
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, num::NonZeroU64};
 use tokio::time::Instant;
 
 /// Starts or cancels a membership change. Requires the directory's leadership.
@@ -85,7 +85,7 @@ pub(crate) async fn change(
 }
 
 fn parse_change(kind: Kind, request: &v1::ChangeMembersRequest) -> Result<MemberChange, Refusal> {
-    let node = NodeId(required("node", (request.node != 0).then_some(request.node))?);
+    let node = NodeId(required("node", NonZeroU64::new(request.node))?.get());
     let address = || {
         let empty = request.address.is_empty();
         if empty { Err(Refusal::malformed("address", "host:port", "nothing")) } else { Ok(request.address.clone()) }
@@ -95,7 +95,7 @@ fn parse_change(kind: Kind, request: &v1::ChangeMembersRequest) -> Result<Member
         Kind::Promote => MemberChange::Promote { node },
         Kind::Remove => MemberChange::Remove { node },
         Kind::Replace => {
-            let old = NodeId(required("old", (request.old != 0).then_some(request.old))?);
+            let old = NodeId(required("old", NonZeroU64::new(request.old))?.get());
             MemberChange::Replace { old, new: node, address: address()? }
         }
         Kind::Unspecified | Kind::Cancel => return Err(Refusal::malformed("kind", "a change", "none")),

@@ -23,7 +23,7 @@ use quarry_proto::{
     v1,
 };
 use quarry_raft::{Host, RaftNodeId};
-use std::sync::Arc;
+use std::{num::NonZeroU64, sync::Arc};
 use tokio::{sync::Semaphore, time::Instant};
 use tonic::{Request, Response, Status};
 
@@ -175,7 +175,7 @@ async fn transfer(
     request: v1::TransferLeaderRequest,
     deadline: Instant,
 ) -> Result<v1::TransferLeaderReply, Refusal> {
-    let to = RaftNodeId(required("to", (request.to != 0).then_some(request.to))?);
+    let to = RaftNodeId(required("to", NonZeroU64::new(request.to))?.get());
     if request.group == 0 {
         leaderships.transfer(&groups.directory, to, deadline).await?;
     } else {

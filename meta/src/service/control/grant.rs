@@ -531,8 +531,9 @@ fn policy_under(state: &Shard, namespace: NamespaceId, terms: Terms) -> Result<O
 
 /// Evicts uploaded objects until the quota has room for one slot.
 async fn free_quota(shard: &HostedShard, slot: Shortage, terms: Terms, deadline: Instant) -> Result<(), Refusal> {
-    let policy =
-        |state: &Shard| grants::durable_policy(state, slot.namespace).filter(|_| state.holds_objects(slot.namespace));
+    let policy = |state: &Shard| {
+        if state.holds_objects(slot.namespace) { grants::durable_policy(state, slot.namespace) } else { None }
+    };
     let Some(policy) = shard.hosted.read(policy) else { return Ok(()) };
     let bytes = u64::from(slot.slot_size.0) * u64::from(terms.applied_to(policy).copies);
     evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(refusals::not_proposed)

@@ -71,7 +71,8 @@ impl ControlService {
         allocator: Arc<Allocator>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
-        let suspend = SuspendWatch::new(reads.leader_lease.then(|| config.timing.leader_lease()));
+        let leader_lease = if reads.leader_lease { Some(config.timing.leader_lease()) } else { None };
+        let suspend = SuspendWatch::new(leader_lease);
         Self { gate, config, groups, liveness, allocator, upgrader, suspend }
     }
 }
@@ -292,12 +293,12 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
     }
     groups.directory.read(|directory| check_values(directory, namespace))?;
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
-    let mut bytes = usize::MAX;
+    let mut bytes = 0;
     for item in request.items {
         let key = key_of_shard(groups, shard, namespace, &item.key)?;
         let expected = item.expected.map(Version::try_from).transpose()?;
         let size = key.as_bytes().len() + DELETE_KEY_OVERHEAD;
-        if bytes.saturating_add(size) > DELETE_PART_BYTES {
+        if parts.is_empty() || bytes + size > DELETE_PART_BYTES {
             parts.push(Vec::new());
             bytes = 0;
         }

@@ -89,7 +89,7 @@ fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Polic
     if request.least != 0 {
         policy.least = parse_u8("least", request.least)?;
     }
-    policy.quota_bytes = (request.quota_bytes > 0).then_some(request.quota_bytes);
+    policy.quota_bytes = if request.quota_bytes > 0 { Some(request.quota_bytes) } else { None };
     check_quota(policy, groups.directory.read(Directory::shards))?;
     groups.directory.read(|directory| check_name_is_released(directory, &request.name))?;
     Ok(policy)

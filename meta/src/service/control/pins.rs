@@ -121,9 +121,12 @@ async fn confirm_miss(
         return Ok(None);
     }
     let missed = |state: &Shard, now: LogTime| {
+        if !is_miss(state) {
+            return None;
+        }
         let term = PinTerm { duration, until: now.after(duration) };
         let pinned = Pinned { pin: None, term, keys: vec![Err(PinMiss::NotFound); keys.len()] };
-        is_miss(state).then(|| AppliedCommand { at: state.log_time(), outcome: ShardOutcome::Pin(Ok(pinned)) })
+        Some(AppliedCommand { at: state.log_time(), outcome: ShardOutcome::Pin(Ok(pinned)) })
     };
     shard.hosted.read_linearized(deadline, missed).await
 }
@@ -171,11 +174,16 @@ fn in_order(
         .map(|value| ((value.key.clone(), value.version), value))
         .collect();
     let value = |(name, outcome): (&Key, &Result<Version, PinMiss>)| {
-        outcome.ok().and_then(|version| kept.get(&(name.clone(), version)).cloned()).or_else(|| {
-            let existed = state.is_durable(namespace) && *outcome != Err(PinMiss::NotFound);
-            // Any copy that the value has gained since is not pinned.
-            Some(Resolved { copies: Vec::new(), ..existed.then(|| state.resolve(namespace, name))?? })
-        })
+        if let Ok(version) = outcome
+            && let Some(value) = kept.get(&(name.clone(), *version))
+        {
+            return Some(value.clone());
+        }
+        if !state.is_durable(namespace) || *outcome == Err(PinMiss::NotFound) {
+            return None;
+        }
+        // This durable value had no copy in memory. Any copy that it has gained since is not pinned.
+        Some(Resolved { copies: Vec::new(), ..state.resolve(namespace, name)? })
     };
     keys.iter().zip(&pinned.keys).map(value).collect()
 }
@@ -187,7 +195,8 @@ pub(crate) async fn renew(
 ) -> Result<v1::RenewPinReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, pin): (_, PinId) = (convert::writer_id(&request.owner)?, required("pin", request.pin)?.into());
+    let owner = convert::writer_id(&request.owner)?;
+    let pin: PinId = required("pin", request.pin)?.into();
     let duration = Duration::from_millis(request.duration_ms.into());
     let command = ShardCommand::Renew { request: request_id(request.request, 0)?, owner, pin, duration };
     let done = shard.hosted.propose(command, deadline).await?;

@@ -161,7 +161,9 @@ impl<'a> Batch<'a> {
             }
             publish.attested.push(attestations::attested(Covers::All, &statement));
         }
-        let (count, grant, copies) = (publish.entries.len(), publish.grant, publish.attested.len());
+        let count = publish.entries.len();
+        let grant = publish.grant;
+        let copies = publish.attested.len();
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
         match done.outcome {
             ShardOutcome::Publish(outcomes) if outcomes.len() == count => {

@@ -95,7 +95,7 @@ async fn resolve_leased(
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
     let read = |state: &Shard, now: LogTime| {
-        let usage = (!wanted.is_zero()).then_some((&shard.eviction.leased_values, now));
+        let usage = if wanted.is_zero() { None } else { Some((&shard.eviction.leased_values, now)) };
         resolve_keys(state, &shard.trees, namespace, keys, usage)
     };
     let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, deadline, read).await?;

@@ -55,14 +55,13 @@ pub(crate) async fn decide(
     if count > ORPHANS_PER_CALL_MAX {
         return Err(refusals::too_large("orphans", ORPHANS_PER_CALL_MAX, count));
     }
-    let mut versions: Vec<_> =
-        request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;
+    let versions: Vec<_> = request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;
     versions.iter().try_for_each(|id| shard.check_history(id.namespace))?;
-    let doubt = |state: &Shard, id| (decision == OrphanDecision::Adopt).then(|| foreign_refusal(state, id)).flatten();
+    let doubt = |state: &Shard, id| if decision == OrphanDecision::Adopt { foreign_refusal(state, id) } else { None };
     let read = |state: &Shard| (state.is_durable_enabled(), versions.iter().map(|id| doubt(state, id)).collect());
     let (is_enabled, doubts): (bool, Vec<Option<String>>) = at_one_index(groups, shard, None, deadline, read).await?;
-    let mut is_doubted = doubts.iter().map(Option::is_some);
-    versions.retain(|_| is_doubted.next() == Some(false));
+    let undoubted = versions.into_iter().zip(&doubts).filter(|(_, doubt)| doubt.is_none());
+    let versions: Vec<_> = undoubted.map(|(id, _)| id).collect();
     let outcomes = if is_enabled {
         let command = ShardCommand::Durable(DurableCommand::DecideOrphans { decision, versions });
         match shard.hosted.propose(command, deadline).await?.outcome {

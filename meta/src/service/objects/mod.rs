@@ -136,7 +136,9 @@ impl ObjectsService {
     ) -> Result<v1::CreateNamespaceReply, Refusal> {
         let halfway = || Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         let policy = ObjectPolicy::try_from(required("policy", request.policy.clone())?)?;
-        if let Some(url) = policy.origin.filter(|_| policy.upload != UploadMode::Never) {
+        if let Some(url) = policy.origin
+            && policy.upload != UploadMode::Never
+        {
             self.groups.directory.leads()?;
             let checked = self.origins.check_new_store(&url, halfway()).await;
             checked
@@ -164,7 +166,7 @@ impl ObjectsService {
         let grant = required("grant", request.grant)?;
         caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
         let (_, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
-        let unuploaded_percent = policy.origin.map(|_| self.settings.unuploaded_percent);
+        let unuploaded_percent = if policy.origin.is_some() { Some(self.settings.unuploaded_percent) } else { None };
         self.allocator.grant(grant, terms, Contents::Pages { unuploaded_percent }, deadline).await
     }
 }

@@ -242,7 +242,7 @@ async fn propose(
     deadline: Instant,
 ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
     if !shard.supports(Feature::Multipart) {
-        let read = |state: &Shard, _| (!state.supports(Feature::Multipart)).then(|| state.log_time());
+        let read = |state: &Shard, _| if state.supports(Feature::Multipart) { None } else { Some(state.log_time()) };
         if let Some(at) = shard.hosted.read_linearized(deadline, read).await? {
             return Ok(AppliedCommand { at, outcome: Err(ObjectRefusal::Ended) });
         }

@@ -278,7 +278,7 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
 pub(crate) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
     let (totals, applied_at, applied) = shard.hosted.group.with(|machine, applied| {
         let state = machine.state();
-        state.is_objects_enabled().then(|| (state.object_totals(), state.log_time(), applied.0))
+        if state.is_objects_enabled() { Some((state.object_totals(), state.log_time(), applied.0)) } else { None }
     })?;
     let now = shard.hosted.log_now().unwrap_or(applied_at);
     let age = |since: Option<LogTime>| since.map_or(0, |since| millis(now.since(since)));

@@ -55,7 +55,7 @@ impl ObjectsService {
         let unknown = || refusals::not_ready("the session has ended, or has not reached this replica", refusals::RETRY);
         let (policy, awaits_upload, name) = shard.hosted.read(read).ok_or_else(unknown)?;
         let put = Put { shard: shard.id, copies: policy.copies, awaits_upload, length, stored_bytes, phase };
-        let percent = awaits_upload.then_some(self.settings.unuploaded_percent);
+        let percent = if awaits_upload { Some(self.settings.unuploaded_percent) } else { None };
         let outlook = || self.journals.outlook(shard, id.namespace, policy, percent);
         let outcome =
             match self.arbitrate(shard, (&id, put), &name, outlook, deadline).await? {

@@ -98,7 +98,9 @@ impl ObjectsService {
                 }
             };
         // The outage or a conflict may outlast any hold, and the journals have the only copy until the upload.
-        terms.hold = terms.hold.filter(|_| !unchecked);
+        if unchecked {
+            terms.hold = None;
+        }
         let opened = object.clone();
         let command = if is_plain {
             ObjectCommand::Open { request: request_id, object, terms }
@@ -300,7 +302,7 @@ pub(super) async fn propose_for_session(
     deadline: Instant,
 ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
     if !shard.hosted.read(|state| state.holds_objects(namespace)) {
-        let read = |state: &Shard, _| (!state.holds_objects(namespace)).then(|| state.log_time());
+        let read = |state: &Shard, _| if state.holds_objects(namespace) { None } else { Some(state.log_time()) };
         if let Some(at) = shard.hosted.read_linearized(deadline, read).await? {
             return Ok(AppliedCommand { at, outcome: Err(ObjectRefusal::Ended) });
         }

@@ -25,7 +25,10 @@ impl ObjectsService {
         let id = &record.id;
         let rules = self.groups.directory.read(|it| origin_rules(&self.settings, it.object_policy(id.namespace)?));
         let applies = record.state() == Some(UploadState::Uploaded) && shard.supports(Feature::VanishedObjects);
-        let Some(rules) = rules.filter(|_| applies) else { return Ok(None) };
+        if !applies {
+            return Ok(None);
+        }
+        let Some(rules) = rules else { return Ok(None) };
         let sent_at = shard.hosted.log_now()?;
         let reply = match self.origins.head(id, false, reply_deadline(deadline)).await {
             Ok((_, reply)) => reply,
@@ -39,7 +42,8 @@ impl ObjectsService {
             let version = id.version;
             let has_pages = record.has_pages();
             tracing::info!(shard = shard.id.0, %namespace, %version, has_pages, "object is gone from the origin");
-            shard.objects.request(has_pages.then(|| id.clone()));
+            let upload_again = if has_pages { Some(id.clone()) } else { None };
+            shard.objects.request(upload_again);
         }
         Ok(None)
     }

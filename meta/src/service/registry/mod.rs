@@ -303,7 +303,7 @@ fn heartbeat(
         shards: groups.shard_count(),
         report_to,
         spilled,
-        disk_usage: reports_usage.then(|| disk_usage(groups, node)),
+        disk_usage: if reports_usage { Some(disk_usage(groups, node)) } else { None },
     })
 }
 

@@ -181,7 +181,8 @@ impl Reader {
         let effect = match name {
             "openat" => {
                 // The opened path follows that of the `dirfd`.
-                let Some(path) = files.last().filter(|_| files.len() > 1).map(|it| path(it)) else { return };
+                let [_, .., opened] = &files[..] else { return };
+                let path = path(opened);
                 if !path.starts_with(dir) || path.is_dir() {
                     return;
                 }
@@ -387,7 +388,7 @@ async fn check(dir: &Path, before: &[Model], in_progress: &(usize, Step)) -> Res
     let store = Arc::new(Store::open(&config(dir)).map_err(|error| error.to_string())?);
     let mut errors = String::new();
     for (group, model) in before.iter().enumerate() {
-        let step = Some(&in_progress.1).filter(|_| in_progress.0 == group);
+        let step = if in_progress.0 == group { Some(&in_progress.1) } else { None };
         if let Err(why) = check_group(&store, GroupId(u32::try_from(group).unwrap()), model, step).await {
             write!(errors, "group {group}: {why}; ").unwrap();
         }
