@@ -1,4 +1,7 @@
-//! What the data nodes have last said about the disks of their caches. Every meta node hears it in their heartbeats.
+//! The last reported status of each data node's disk tier.
+//!
+//! Every meta node records it from the heartbeats, in memory only. A shard's leader reads it to decide which disks it
+//! can use.
 
 use parking_lot::Mutex;
 use quarry_proto::v1;
@@ -14,6 +17,7 @@ impl CacheDisks {
         self.0.lock().insert(node, status);
     }
 
+    /// The status of the disk tier of `node`, or `None` if it has none or was not heard yet.
     pub(crate) fn of(&self, node: NodeId) -> Option<v1::DiskStatus> {
         self.0.lock().get(&node)?.clone()
     }
@@ -23,7 +27,7 @@ impl CacheDisks {
         self.0.lock().iter().filter_map(|(node, status)| Some((*node, status.clone()?))).collect()
     }
 
-    /// Whether `node` has said that it has no disk.
+    /// Whether `node` has reported that it has no disk tier. This is false for a node that was not heard yet.
     pub(crate) fn has_none(&self, node: NodeId) -> bool {
         self.0.lock().get(&node).is_some_and(Option::is_none)
     }

@@ -2,6 +2,8 @@
 //!
 //! A client's report only informs health and a metric, so a client cannot take a node out of service. A data node's
 //! report also keeps the two nodes out of one grant, because they could not commit it.
+//!
+//! The handlers of `ReportPaths` and `Heartbeat` record the reports. The status and the handler of `Grant` read them.
 
 use parking_lot::Mutex;
 use quarry_proto::v1::{self, PathFault};
@@ -16,9 +18,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A report outlasts two lost repetitions.
+/// How long a report counts. Its sender repeats it, and two repetitions in a row may be lost.
 const REPORT_TTL: Duration = PATH_REPORT_PERIOD.saturating_mul(3);
-/// The reports of further clients are ignored.
+/// How many clients can have a report at once. The reports of further clients are ignored.
 const CLIENTS_MAX: usize = 4_096;
 /// How many addresses of reporting clients a status names.
 const HOSTS_MAX: usize = 4;
@@ -26,8 +28,8 @@ const HOSTS_MAX: usize = 4;
 /// The latest report of each client and data node that has failed paths.
 pub(crate) struct PathReports {
     clients: Mutex<BTreeMap<WriterId, ClientReport>>,
-    /// When each data node last reported the peers that it cannot reach.
-    peers: Mutex<BTreeMap<NodeId, (Instant, BTreeSet<NodeId>)>>,
+    peers: Mutex<BTreeMap<NodeId, PeerReport>>,
+    /// The time from which [`Self::keep_apart`] counts its seconds.
     started: Instant,
 }
 
@@ -35,6 +37,19 @@ struct ClientReport {
     at: Instant,
     host: Option<IpAddr>,
     faults: BTreeMap<NodeId, PathFault>,
+}
+
+/// A data node's report of the other data nodes that it cannot reach.
+struct PeerReport {
+    at: Instant,
+    unreachable: BTreeSet<NodeId>,
+}
+
+/// A failed path between two data nodes: `from` has reported that it cannot reach `to`.
+#[derive(Clone, Copy)]
+struct Cut {
+    from: NodeId,
+    to: NodeId,
 }
 
 impl PathReports {
@@ -67,7 +82,7 @@ impl PathReports {
         if others.is_empty() {
             self.peers.lock().remove(&node);
         } else {
-            self.peers.lock().insert(node, (now, others));
+            self.peers.lock().insert(node, PeerReport { at: now, unreachable: others });
         }
     }
 
@@ -76,12 +91,13 @@ impl PathReports {
         for report in self.clients.lock().values_mut() {
             report.faults.remove(&node);
         }
-        for (_, unreachable) in self.peers.lock().values_mut() {
-            unreachable.remove(&node);
+        for report in self.peers.lock().values_mut() {
+            report.unreachable.remove(&node);
         }
     }
 
-    /// One entry per node and fault.
+    /// Summarizes the current reports, with one entry per data node and fault. It also drops the expired reports of
+    /// clients.
     pub(crate) fn status(&self, now: Instant) -> Vec<v1::FailedPathStatus> {
         let mut all = BTreeMap::new();
         let blank = |node: NodeId, fault: PathFault| v1::FailedPathStatus {
@@ -96,29 +112,37 @@ impl PathReports {
             for (&node, &fault) in &report.faults {
                 let status = all.entry((node, fault)).or_insert_with(|| blank(node, fault));
                 status.clients += 1;
-                let is_named = |host: &&String| status.hosts.len() < HOSTS_MAX && !status.hosts.contains(*host);
-                let host = host.as_ref().filter(is_named).cloned();
-                status.hosts.extend(host);
+                if let Some(host) = &host
+                    && status.hosts.len() < HOSTS_MAX
+                    && !status.hosts.contains(host)
+                {
+                    status.hosts.push(host.clone());
+                }
             }
         }
         drop(clients);
-        for (from, to) in self.cuts(now) {
+        for Cut { from, to } in self.cuts(now) {
             all.entry((to, PathFault::NoReply)).or_insert_with(|| blank(to, PathFault::NoReply)).peers.push(from.0);
         }
         all.into_values().collect()
     }
 
-    /// The pairs in which the first node cannot reach the second.
-    fn cuts(&self, now: Instant) -> Vec<(NodeId, NodeId)> {
-        let peers = self.peers.lock();
-        let current = peers.iter().filter(|(_, (at, _))| now - *at < REPORT_TTL);
-        current.flat_map(|(from, (_, unreachable))| unreachable.iter().map(|to| (*from, *to))).collect()
+    /// The cuts of all reports that have not expired.
+    fn cuts(&self, now: Instant) -> Vec<Cut> {
+        let mut cuts = Vec::new();
+        for (&from, report) in self.peers.lock().iter() {
+            if now - report.at < REPORT_TTL {
+                cuts.extend(report.unreachable.iter().map(|&to| Cut { from, to }));
+            }
+        }
+        cuts
     }
 
     /// The nodes that a grant of `copies` copies avoids, so that all its holders reach each other. Returns none if too
     /// few of the `usable` nodes would remain.
     ///
-    /// The two sides of a cut take turns each second. Both thus stay in use, and concurrent grants share a planner.
+    /// The avoided side of a cut alternates each second. Both sides thus stay in use, while concurrent grants avoid
+    /// the same nodes and can share a planner.
     pub(crate) fn keep_apart(
         &self,
         copies: usize,
@@ -130,26 +154,30 @@ impl PathReports {
             return BTreeSet::new();
         }
         let usable = usable();
-        cuts.retain(|(from, to)| usable.contains(from) && usable.contains(to));
-        let avoided = cover(&cuts, (now - self.started).as_secs().is_multiple_of(2));
+        cuts.retain(|Cut { from, to }| usable.contains(from) && usable.contains(to));
+        let prefers_low = (now - self.started).as_secs().is_multiple_of(2);
+        let avoided = vertex_cover(&cuts, prefers_low);
         if usable.len() - avoided.len() >= copies { avoided } else { BTreeSet::new() }
     }
 }
 
-/// A small set that has a node of each pair. It takes the node with the most pairs first.
-fn cover(pairs: &[(NodeId, NodeId)], prefers_low: bool) -> BTreeSet<NodeId> {
+/// Chooses a small set of nodes that contains one end of every cut. It repeatedly takes the node with the most
+/// remaining cuts. In a tie, it takes the lowest ID if `prefers_low`, and otherwise the highest.
+fn vertex_cover(cuts: &[Cut], prefers_low: bool) -> BTreeSet<NodeId> {
     let mut partners: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
-    for (one, other) in pairs.iter().flat_map(|&(from, to)| [(from, to), (to, from)]) {
-        partners.entry(one).or_default().insert(other);
+    for &Cut { from, to } in cuts {
+        partners.entry(from).or_default().insert(to);
+        partners.entry(to).or_default().insert(from);
     }
-    let rank = |node: NodeId| if prefers_low { !node.0 } else { node.0 };
+    let rank = |node: NodeId| if prefers_low { u64::MAX - node.0 } else { node.0 };
     let mut cover = BTreeSet::new();
     while let Some((&node, _)) = partners.iter().max_by_key(|(node, others)| (others.len(), rank(**node))) {
         cover.insert(node);
-        partners.retain(|one, others| {
+        partners.remove(&node);
+        for others in partners.values_mut() {
             others.remove(&node);
-            *one != node && !others.is_empty()
-        });
+        }
+        partners.retain(|_, others| !others.is_empty());
     }
     cover
 }

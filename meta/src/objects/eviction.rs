@@ -233,8 +233,8 @@ impl LostPages {
 async fn evict(shard: &HostedShard, victims: &[ObjectId], deadline: Instant) -> Result<(), Refusal> {
     for victims in victims.chunks(OBJECTS_PER_CALL_MAX) {
         // Concurrent grants choose the same victims. All but the first then find nothing left to propose.
-        let turn = timeout_at(deadline, shard.objects.evicting.lock()).await;
-        let _turn = turn.map_err(|_| refusals::not_ready("another eviction is in progress", refusals::RETRY))?;
+        let guard = timeout_at(deadline, shard.objects.evicting.lock()).await;
+        let _guard = guard.map_err(|_| refusals::not_ready("another eviction is in progress", refusals::RETRY))?;
         let has_pages = |state: &Shard, id| state.object_version(id).is_some_and(|record| record.has_pages());
         let victims: Vec<ObjectId> =
             shard.hosted.read(|state| victims.iter().filter(|id| has_pages(state, *id)).cloned().collect());

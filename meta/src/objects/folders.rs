@@ -29,8 +29,8 @@ use tokio::{
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A new folder needs three rounds: to find it empty, to compare its identity, and to announce it. A concurrent survey
-/// of another meta node can add one.
+/// A new folder needs three rounds: to find it empty, to compare its identity, and to announce it. A concurrent
+/// inspection of another meta node can add one.
 const ROUNDS_MAX: usize = 4;
 
 type ByName<T> = BTreeMap<String, T>;
@@ -39,22 +39,22 @@ type Waiter = oneshot::Sender<Result<(), OriginError>>;
 /// The folder origins as this meta node knows them.
 #[derive(Default)]
 pub(super) struct Folders {
-    /// The result of the last survey.
-    surveyed: Mutex<ByName<Folder>>,
+    /// The result of the last inspection.
+    inspected: Mutex<ByName<Folder>>,
     /// The callers that need an identity for a folder.
     waiting: Mutex<ByName<Vec<Waiter>>>,
     wake: Notify,
 }
 
 impl Folders {
-    /// Whether the node checks the folder's identity, and found no fault in the last survey.
+    /// Whether the node checks the folder's identity, and found no fault in the last inspection.
     pub(super) fn is_checked_by(&self, name: &str, node: NodeId) -> bool {
-        self.surveyed.lock().get(name).is_some_and(|folder| folder.is_verified_by(node))
+        self.inspected.lock().get(name).is_some_and(|folder| folder.is_verified_by(node))
     }
 
-    /// Applies [`Folder::select`] to the last survey.
+    /// Applies [`Folder::select`] to the last inspection.
     pub(super) fn select(&self, name: &str, nodes: &mut Vec<NodeId>) {
-        if let Some(folder) = self.surveyed.lock().get(name) {
+        if let Some(folder) = self.inspected.lock().get(name) {
             folder.select(nodes);
         }
     }
@@ -67,9 +67,9 @@ impl Origins {
             let waiting = mem::take(&mut *self.folders.waiting.lock());
             let mut folders = self.current_folders();
             self.pause_evictions(&folders);
-            let refusals = self.survey(&mut folders, &waiting.keys().collect::<Vec<_>>()).await;
+            let refusals = self.inspect_all(&mut folders, &waiting.keys().collect::<Vec<_>>()).await;
             self.pause_evictions(&folders);
-            log_changes(&mem::replace(&mut *self.folders.surveyed.lock(), folders.clone()), &folders);
+            log_changes(&mem::replace(&mut *self.folders.inspected.lock(), folders.clone()), &folders);
             self.record_identities(&folders).await;
             for (name, callers) in waiting {
                 let admit = || folders.get(&name).map_or(Ok(()), |folder| folder.admit(&name));
@@ -85,7 +85,7 @@ impl Origins {
 
     /// Waits until the folder `name` has an identity, and gives a new folder one.
     pub(super) async fn ensure_identity(&self, name: &str, deadline: Instant) -> Result<(), OriginError> {
-        if self.folders.surveyed.lock().get(name).is_some_and(|folder| folder.admit(name).is_ok()) {
+        if self.folders.inspected.lock().get(name).is_some_and(|folder| folder.admit(name).is_ok()) {
             return Ok(());
         }
         let (sender, result) = oneshot::channel();
@@ -107,7 +107,7 @@ impl Origins {
                 folder.problem()?
             ))
         };
-        self.folders.surveyed.lock().iter().filter_map(problem).collect()
+        self.folders.inspected.lock().iter().filter_map(problem).collect()
     }
 
     /// The namespaces with a folder origin, each with the folder's name and its recorded identity.
@@ -119,13 +119,13 @@ impl Origins {
         })
     }
 
-    /// The last survey, updated from the replicas.
+    /// The last inspection, updated from the replicas.
     fn current_folders(&self) -> ByName<Folder> {
         let mut folders = ByName::new();
         for (namespace, name, recorded) in self.folder_namespaces() {
             let folder = folders.entry(name).or_insert_with_key(|name| {
-                let surveyed = self.folders.surveyed.lock().get(name).cloned().unwrap_or_default();
-                Folder { identity: recorded.or(surveyed.identity), has_uploads: false, reports: surveyed.reports }
+                let inspected = self.folders.inspected.lock().get(name).cloned().unwrap_or_default();
+                Folder { identity: recorded.or(inspected.identity), has_uploads: false, reports: inspected.reports }
             });
             folder.has_uploads |= folder.identity.is_none() && has_uploads(&self.groups, namespace);
         }
@@ -134,7 +134,7 @@ impl Origins {
 
     /// Inspects the folders until the nodes know what to expect. The new ones among `wanted` get an identity. Returns
     /// the errors of those that could not.
-    async fn survey(&self, folders: &mut ByName<Folder>, wanted: &[&String]) -> ByName<OriginError> {
+    async fn inspect_all(&self, folders: &mut ByName<Folder>, wanted: &[&String]) -> ByName<OriginError> {
         let live = self.live_nodes();
         let mut nodes = live.clone();
         let mut refusals = ByName::new();

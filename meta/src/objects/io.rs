@@ -32,7 +32,7 @@ const CHANGE_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
 /// The shard and the origin of one object. A `node` is the data node that sends the request.
 pub trait AttemptIo {
     /// Counts an upload against the limit of its node until it is dropped.
-    type Turn;
+    type Permit;
 
     /// The object's record in the leader's replica.
     fn record(&self) -> Option<Arc<ObjectRecord>>;
@@ -68,7 +68,7 @@ pub trait AttemptIo {
     /// A node that may send that request without a HEAD, and the origin's time at its last one.
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)>;
     /// Checks that the request can be sent, and waits until `node` has room for it.
-    fn wait_for_turn(&self, node: NodeId, layout: Layout) -> impl Future<Output = Result<Self::Turn, OriginError>>;
+    fn acquire_permit(&self, node: NodeId, layout: Layout) -> impl Future<Output = Result<Self::Permit, OriginError>>;
     /// Sends a small object with the terms of `commit`, once.
     fn put(&self, node: NodeId, layout: Layout, commit: v1::CommitUploadRequest) -> impl Future<Output = ChangeResult>;
     /// Sends a delete, once.
@@ -141,7 +141,7 @@ impl<'a> LeaderIo<'a> {
 }
 
 impl AttemptIo for LeaderIo<'_> {
-    type Turn = OwnedSemaphorePermit;
+    type Permit = OwnedSemaphorePermit;
 
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         self.shard.hosted.read(|state| state.upload_record(self.id).cloned())
@@ -211,7 +211,7 @@ impl AttemptIo for LeaderIo<'_> {
         Some((node, origin_ms(node)?))
     }
 
-    async fn wait_for_turn(&self, node: NodeId, layout: Layout) -> Result<Self::Turn, OriginError> {
+    async fn acquire_permit(&self, node: NodeId, layout: Layout) -> Result<Self::Permit, OriginError> {
         self.sources(layout)?;
         self.origins.require_create_once(self.id.namespace, Instant::now() + CALL_TIMEOUT).await?;
         let slots = self.origins.least_busy(self.id.namespace, [node].into_iter(), self.upload_parts);

@@ -59,7 +59,8 @@ pub(crate) struct Origins {
     pub(super) holders: Holders,
     /// The share of a journal that may await an upload.
     unuploaded_percent: u8,
-    turn: AtomicUsize,
+    /// Counts the calls that any data node can serve, so that each begins with another node.
+    rotation: AtomicUsize,
     part_slots: Mutex<BTreeMap<(NamespaceId, NodeId), Weak<Semaphore>>>,
 }
 
@@ -82,7 +83,7 @@ impl Origins {
             liveness,
             holders,
             unuploaded_percent,
-            turn: AtomicUsize::new(0),
+            rotation: AtomicUsize::new(0),
             part_slots: Mutex::default(),
         }
     }
@@ -216,7 +217,7 @@ impl Origins {
         call: impl Fn(NodeId) -> F,
     ) -> Result<(NodeId, R), OriginError> {
         let mut nodes = self.live_nodes();
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
+        let first = self.rotation.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
         nodes.rotate_left(first);
         if let Some(url) = self.folder_of(namespace) {
             self.folders.select(url.container(), &mut nodes);

@@ -52,7 +52,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
 
     /// Has `node` send the request, under a lease that counts from `origin_ms`.
     async fn put(&self, target: v1::UploadTarget, layout: Layout, node: NodeId, origin_ms: u64) -> Result<Phase, Stop> {
-        let turn = self.io.wait_for_turn(node, layout).await?;
+        let permit = self.io.acquire_permit(node, layout).await?;
         let object = || self.id.clone();
         let upload_id = self.single_id();
         let not_after_ms = self.rules.not_after_ms(origin_ms);
@@ -64,7 +64,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let ObjectOutcome::Leased(lease) = leased? else { return Err(Stop::Outdated) };
         let commit = v1::CommitUploadRequest { target: Some(target), not_after_ms, ..Default::default() };
         let result = self.io.put(node, layout, commit).await;
-        drop(turn);
+        drop(permit);
         let give_back = ObjectCommand::ReturnLease { object: object(), lease };
         if let Some(etag) = result.etag {
             let end = ObjectCommand::EndUpload { object: object(), end: UploadEnd::Uploaded { etag } };

@@ -178,7 +178,7 @@ fn check_same_members(config: &MetaConfig, groups: &Groups, plan: &Plan) -> Resu
 /// Marks this node's folder with the roster of all founders, unless an earlier bootstrap did.
 ///
 /// A roster is drawn up only if all founders were unmarked at one instant: otherwise it could name the empty folder of
-/// a node that has voted. The replies of one survey come from different instants, so two surveys must agree.
+/// a node that has voted. The replies of one poll come from different instants, so two polls must agree.
 async fn mark_founders(
     config: &MetaConfig,
     host: &Host,
@@ -186,10 +186,10 @@ async fn mark_founders(
     plan: &Plan,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let first = survey(config, groups, plan, deadline).await?;
+    let first = poll_founders(config, groups, plan, deadline).await?;
     let Some(own) = marks::own_unmarked(host.mark_status()) else { return Ok(()) };
     let mut roster = roster_of(&first)?;
-    if roster != roster_of(&survey(config, groups, plan, deadline).await?)? {
+    if roster != roster_of(&poll_founders(config, groups, plan, deadline).await?)? {
         return Err(refusals::not_ready("a meta node changed its data folder during the bootstrap", refusals::RETRY));
     }
     roster.insert(host.node(), own);
@@ -197,7 +197,7 @@ async fn mark_founders(
 }
 
 /// The status of every other founder. Each must reply, host as many groups as this node and belong to no cluster.
-async fn survey(
+async fn poll_founders(
     config: &MetaConfig,
     groups: &Groups,
     plan: &Plan,

@@ -197,8 +197,8 @@ impl Allocator {
     ) -> Result<Option<Placement>, Refusal> {
         let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(shard));
         // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
-        let takes_turns = survey.survey.has_several_links() || is_full_cache && survey.survey.nodes.len() > 1;
-        if !takes_turns {
+        let uses_home_set = survey.survey.has_several_links() || is_full_cache && survey.survey.nodes.len() > 1;
+        if !uses_home_set {
             return Ok(None);
         }
         let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
@@ -323,7 +323,7 @@ impl Allocator {
         };
         let may_fit = |state: &Shard| admission.nodes.len() >= least && (state.is_written() || fits(state));
         let until = wait_end(SLAB_TIMEOUT, deadline);
-        let mut turn = None;
+        let mut queue_guard = None;
         loop {
             let error = match self.plan_grant(shard, &order, Some(terms), &excluded, deadline).await {
                 Err(error) if error.is_placement() && shard.hosted.read(may_fit) => error,
@@ -332,11 +332,11 @@ impl Allocator {
             shard
                 .eviction
                 .report_memory_shortage(Shortage { namespace: request.namespace, slot_size: request.slot_size });
-            if turn.is_some() {
+            if queue_guard.is_some() {
                 // The range that seemed free may belong to a grant that is not applied yet.
                 sleep(REPLAN_PAUSE).await;
             } else {
-                turn = timeout_at(until, shard.slab_queue.lock()).await.ok();
+                queue_guard = timeout_at(until, shard.slab_queue.lock()).await.ok();
             }
             if until <= Instant::now() || !shard.hosted.wait_for(until, fits).await {
                 return Err(error.retry_after(REPLAN_PAUSE));

@@ -1,10 +1,17 @@
-//! `Lookup` and `KeepPins`: find cache values for an engine, and pin the hits (`tests/models/src/lookup.rs`).
+//! Answers `Lookup`, `LookupShards` and `KeepPins` on a shard's leader. The block client makes these calls to find
+//! which blocks of a prompt the cache has, and to keep the hits in memory until the engine has loaded them.
 //!
-//! The leader first finds the slots in its own state, and confirms afterwards that it led in that term: by the entry that
-//! pins them, or else as `Resolve` does. A miss thus writes no entry. Slots that were superseded before the entry are
-//! found and pinned again. Values on disk get a quarter of the time to return; the late ones miss, and keep loading.
+//! A lookup has four steps:
 //!
-//! If the client allows it, the leader leases the hits instead, and so writes no entry (`tests/models/src/late_pin.rs`).
+//! 1. It waits for values on disk, for a quarter of its time. The late ones count as misses, and keep loading.
+//! 2. It finds the values' slots in the local replica, and touches their slabs.
+//! 3. It pins the hits by a log entry. If a value has left its slot before that entry, it finds and pins it again.
+//! 4. It leases the block manifests. If the client allows it, it leases all hits and skips step 3.
+//!
+//! Step 2 could read a deposed leader's state, so the leader confirms afterwards that it led in that term. The entry of
+//! step 3 proves that. Otherwise step 4 confirms it as `Resolve` does, so that a miss writes no entry.
+//!
+//! `lookup.rs` and `late_pin.rs` in `tests/models/src` model this protocol.
 
 use super::{
     parts,
@@ -41,13 +48,27 @@ use quarry_wire::{
 use std::{mem, time::Duration};
 use tokio::time::Instant;
 
-/// Maximum runs in one command.
+/// The maximum number of runs in one command. A run is a range of adjacent slots of one slab.
 const RUNS_MAX: usize = 1024;
 // A run encodes to at most 19 bytes, and a pin's ID to 15.
 const _: () = assert!(RUNS_MAX * 19 + PINS_PER_CALL_MAX * 15 + 256 <= COMMAND_BYTES_MAX);
 
-/// The index of a key in its request, and the slot of its value.
-type Place = (usize, SlotRef);
+/// A requested key whose value is in memory.
+#[derive(Clone, Copy)]
+struct Hit {
+    /// The position of the key in the request.
+    key_index: usize,
+    slot: SlotRef,
+}
+
+/// The hits of one lookup. Each list is in the order of the request.
+#[derive(Default)]
+struct Hits {
+    /// The values that have the length of a block manifest. They are leased, and never pinned.
+    manifests: Vec<Hit>,
+    /// All other values, which are whole blocks or block parts.
+    blocks: Vec<Hit>,
+}
 
 /// A checked request.
 struct Lookup<'a> {
@@ -63,23 +84,26 @@ struct Lookup<'a> {
 /// How to find the parts of the manifests that a lookup leases.
 #[derive(Clone, Copy)]
 struct PartSearch {
+    /// The block group, which is needed to derive a manifest without reading it.
     group: Option<GroupTag>,
     /// The time at which the last part counts as used.
     used: LogTime,
 }
 
-/// What the entries of one lookup have done.
+/// The result of pinning the hits of one lookup. The default means that nothing was proposed.
 #[derive(Default)]
 struct Pinned {
+    /// Whether a log entry was applied. It has confirmed the leadership, and released the client's earlier pins.
     has_entry: bool,
     pins: Vec<PinId>,
-    /// One per key, or none without an entry.
+    /// The pinned value of each requested key. The list is empty unless an entry was applied.
     values: Vec<Option<Resolved>>,
-    /// The first key beyond the limits.
+    /// The index of the first key that the limits on pins have excluded.
     refused_from: Option<usize>,
 }
 
-/// Runs the lookups of several shards side by side. The client searches for the leader of the first.
+/// Runs the lookups of several shards concurrently. The client sends the call to the first shard's leader, so only that
+/// shard's refusal fails the call. Any other shard that refuses gets an empty item, and the client asks it separately.
 pub(crate) async fn lookup_shards(
     groups: &Groups,
     requests: Vec<v1::LookupRequest>,
@@ -108,6 +132,7 @@ pub(crate) async fn lookup_shards(
     Ok(v1::LookupShardsReply { items })
 }
 
+/// Runs the lookup of one shard.
 pub(crate) async fn lookup(
     groups: &Groups,
     request: v1::LookupRequest,
@@ -120,71 +145,88 @@ pub(crate) async fn lookup(
     let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
     let owner = convert::writer_id(&request.owner)?;
     let release = pin_ids("release", &request.release)?;
-    let duration = (request.pin_ms > 0).then(|| pin_duration("pin_ms", request.pin_ms)).transpose()?;
+    let pin_for = if request.pin_ms > 0 { Some(pin_duration("pin_ms", request.pin_ms)?) } else { None };
     let group = group_tag(&request.group_tag)?;
     shard.catch_up(request.seen, deadline).await?;
     check_cache(groups, shard, namespace)?;
+
     let mut disk_wait = DiskWait::None;
-    if duration.is_some() || request.lease_ms > 0 {
+    if pin_for.is_some() || request.lease_ms > 0 {
         // A caller without a pin is about to store, and reads only manifests.
-        let is_wanted = |bytes| duration.is_some() || request.manifest_bytes == Some(bytes);
-        let patience = deadline.saturating_duration_since(Instant::now()) / 4;
+        let is_wanted = |bytes| pin_for.is_some() || request.manifest_bytes == Some(bytes);
+        let disk_timeout = deadline.saturating_duration_since(Instant::now()) / 4;
         let repeats = Repeats { below: request.repeats_below as usize, were_late: request.were_loading as usize };
-        disk_wait = shard.load_from_disk(namespace, &keys, is_wanted, patience, repeats).await;
+        disk_wait = shard.load_from_disk(namespace, &keys, is_wanted, disk_timeout, repeats).await;
         if let DiskWait::Continues { loading } = disk_wait {
             return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
         }
     }
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
-    let (manifests, others) = lookup.find(request.manifest_bytes);
-    let slabs = |places: &[Place]| places.iter().map(|(_, place)| place.grant.sequence).collect::<Vec<Ordinal>>();
-    let used = shard.hosted.log_now()?.after(Duration::from_millis(request.following.min(u16::MAX.into()).into()));
-    shard.leases.touch_in_order(&slabs(&others), used);
-    // A manifest is tiny, and its loss would waste all its parts.
-    shard.leases.touch_in_order(&slabs(&manifests), used.after(LEASE_MAX));
+    let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
+    // A block is useless without those before it, so earlier keys count as used later, and are evicted last. This call
+    // leaves one millisecond for each key of the prompt that follows in further calls.
+    let following_keys = request.following.min(u16::MAX.into());
+    let used = shard.hosted.log_now()?.after(Duration::from_millis(following_keys.into()));
+    shard.leases.touch_in_order(&slabs_of(&blocks), used);
+    // Manifests count as used later still: they are tiny, and the loss of one would waste all its parts.
+    shard.leases.touch_in_order(&slabs_of(&manifests), used.after(LEASE_MAX));
 
-    // A pin ends with its load, so it frees memory sooner than a lease. Writers and loads from disk wait for that.
+    // The client releases a pin right after its block load, so a pin frees memory sooner than a lease. The leader
+    // therefore pins while writers or loads from disk need memory.
     let hits_leased = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
-    let has_parts = hits_leased && !manifests.is_empty() && groups.shards.len() == 1;
-    let search = if has_parts { Some(PartSearch { group, used }) } else { None };
-    let (to_lease, pinned) = match duration {
-        Some(duration) if !hits_leased && !others.is_empty() => {
-            (manifests, Box::pin(lookup.pin(others, duration, release)).await?)
+    let finds_parts = hits_leased && !manifests.is_empty() && groups.shards.len() == 1;
+    let search = if finds_parts { Some(PartSearch { group, used }) } else { None };
+    let (to_lease, pinned) = match pin_for {
+        Some(duration) if !hits_leased && !blocks.is_empty() => {
+            (manifests, Box::pin(lookup.pin(blocks, duration, release)).await?)
         }
-        _ => ([manifests, others].concat(), Pinned::default()),
+        _ => ([manifests, blocks].concat(), Pinned::default()),
     };
-    let lease = Duration::from_millis(if to_lease.is_empty() { 0 } else { request.lease_ms.into() });
-    let mut leased = v1::ResolveReply::default();
-    if !(pinned.has_entry && lease.is_zero()) {
-        leased = lookup.lease(&to_lease, search, lease, confirmation).await?;
-    }
+    let lease = if to_lease.is_empty() { Duration::ZERO } else { Duration::from_millis(request.lease_ms.into()) };
+    let mut leased = if pinned.has_entry && lease.is_zero() {
+        // The entry has confirmed the leadership, and no value needs a lease.
+        v1::ResolveReply::default()
+    } else {
+        lookup.lease(&to_lease, search, lease, confirmation).await?
+    };
     add_directory_changes(groups, &mut leased, request.seen);
     let mut reply = v1::LookupReply { hits_leased, ..lookup.reply(pinned, leased) };
     if let Some(pinned) = &mut reply.pinned {
         pinned.lease_ms = request.pin_ms;
     }
-    count(shard, namespace, request.tally, reply.refused_from.is_some());
+    record_metrics(shard, namespace, request.tally, reply.refused_from.is_some());
     Ok(reply)
 }
 
+/// The slab of each hit, named by the sequence of its grant.
+fn slabs_of(hits: &[Hit]) -> Vec<Ordinal> {
+    hits.iter().map(|hit| hit.slot.grant.sequence).collect()
+}
+
 impl Lookup<'_> {
-    /// The values that have `manifest_bytes`, and the others.
-    fn find(&self, manifest_bytes: Option<u64>) -> (Vec<Place>, Vec<Place>) {
-        let (mut manifests, mut others) = (Vec::new(), Vec::new());
+    /// Finds the keys in the local replica. A shard never sees a value's bytes, so it knows a manifest by its length.
+    fn find(&self, manifest_bytes: Option<u64>) -> Hits {
+        let mut hits = Hits::default();
         self.shard.hosted.read(|state| {
-            for (index, key) in self.keys.iter().enumerate() {
-                let Some((place, bytes)) = state.sized_place_of(self.namespace, key) else { continue };
-                if manifest_bytes == Some(bytes) { &mut manifests } else { &mut others }.push((index, place));
+            for (key_index, key) in self.keys.iter().enumerate() {
+                let Some((slot, bytes)) = state.sized_place_of(self.namespace, key) else { continue };
+                let hit = Hit { key_index, slot };
+                if manifest_bytes == Some(bytes) {
+                    hits.manifests.push(hit);
+                } else {
+                    hits.blocks.push(hit);
+                }
             }
         });
-        (manifests, others)
+        hits
     }
 
-    /// Confirms the leadership, and describes the keys of `places` under a lease, unless `wanted` is zero.
+    /// Confirms the leadership, and describes `hits` under a lease of up to `wanted`. If `wanted` is zero, it only
+    /// confirms. With `search`, the parts of the manifests follow the requested keys in the reply.
     async fn lease(
         &self,
-        places: &[Place],
+        hits: &[Hit],
         search: Option<PartSearch>,
         wanted: Duration,
         confirmation: Confirmation,
@@ -194,8 +236,8 @@ impl Lookup<'_> {
             let mut values = Vec::new();
             if !wanted.is_zero() {
                 values.resize(keys.len(), None);
-                for (index, _) in places {
-                    values[*index] = readable(state, namespace, &keys[*index]);
+                for hit in hits {
+                    values[hit.key_index] = readable(state, namespace, &keys[hit.key_index]);
                 }
             }
             if let Some(PartSearch { group, used }) = search {
@@ -214,37 +256,36 @@ impl Lookup<'_> {
             && shard.hosted.read(Shard::values_on_disk) > 0
             && let Some(meters) = shard.meters(namespace)
         {
-            meters.found_by_tier(reply.items.iter().skip(keys.len()).filter(|part| part.found).count(), 0, 0);
+            let parts_in_memory = reply.items.iter().skip(keys.len()).filter(|part| part.found).count();
+            meters.found_by_tier(parts_in_memory, 0, 0);
         }
         Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
     }
 
-    /// Pins the leading `places` that the limits allow. A key that keeps changing its slot ends as a miss.
-    async fn pin(
-        &self,
-        mut places: Vec<Place>,
-        duration: Duration,
-        mut release: Vec<PinId>,
-    ) -> Result<Pinned, Refusal> {
+    /// Pins the leading `hits` that the limits allow. A key that keeps changing its slot ends as a miss.
+    async fn pin(&self, mut hits: Vec<Hit>, duration: Duration, mut release: Vec<PinId>) -> Result<Pinned, Refusal> {
         let hosted = &self.shard.hosted;
         let mut pinned = Pinned::default();
         for _ in 0..=REPLANS_MAX {
-            let runs = SlotRun::join(places.iter().map(|(_, place)| *place));
-            let Some(&(first, _)) = places.first() else { break };
+            let runs = SlotRun::join(hits.iter().map(|hit| hit.slot));
+            let Some(first) = hits.first() else { break };
+            // An entry that can neither release nor pin anything is not worth writing.
             if release.is_empty() && hosted.read(|state| state.runs_within_limits(self.owner, &runs[..1])) == 0 {
-                pinned.refused_from = Some(first);
+                pinned.refused_from = Some(first.key_index);
                 break;
             }
-            let propose = |runs: &[SlotRun]| {
+            let mut proposals = Vec::with_capacity(runs.len().div_ceil(RUNS_MAX));
+            for chunk in runs.chunks(RUNS_MAX) {
+                // Only the first command releases the earlier pins.
                 let release = mem::take(&mut release);
-                self.propose(PinRuns { owner: self.owner, duration, release, runs: runs.to_vec() })
-            };
-            let outcomes = try_join_all(runs.chunks(RUNS_MAX).map(propose)).await?;
+                proposals.push(self.propose(PinRuns { owner: self.owner, duration, release, runs: chunk.to_vec() }));
+            }
+            let outcomes = try_join_all(proposals).await?;
             pinned.has_entry = true;
             pinned.values.resize(self.keys.len(), None);
             pinned.pins.extend(outcomes.iter().filter_map(|outcome| outcome.pin));
-            places =
-                hosted.read(|state| self.collect(state, &places, runs.chunks(RUNS_MAX).zip(outcomes), &mut pinned));
+            let commands = runs.chunks(RUNS_MAX).zip(outcomes);
+            hits = hosted.read(|state| self.record_outcomes(state, &hits, commands, &mut pinned));
         }
         Ok(pinned)
     }
@@ -258,31 +299,37 @@ impl Lookup<'_> {
         }
     }
 
-    /// Enters the pinned values into `pinned`. Returns the new places of those that had left their slots.
-    fn collect<'r>(
+    /// Enters the values that `commands` have pinned into `pinned`. Returns the hits that had left their slots before
+    /// the entry, with their new slots.
+    fn record_outcomes<'r>(
         &self,
         state: &Shard,
-        places: &[Place],
+        hits: &[Hit],
         commands: impl Iterator<Item = (&'r [SlotRun], PinnedRuns)>,
         pinned: &mut Pinned,
-    ) -> Vec<Place> {
-        let (mut places, mut moved) = (places.iter(), Vec::new());
+    ) -> Vec<Hit> {
+        let mut hits = hits.iter();
+        let mut moved = Vec::new();
         for (runs, outcome) in commands {
-            let taken = runs.iter().take(outcome.runs as usize).map(|run| run.count as usize).sum();
-            for &(index, place) in places.by_ref().take(taken) {
-                pinned.values[index] = outcome.pin.and_then(|pin| state.pinned_at(pin, place));
-                if pinned.values[index].is_none() {
-                    moved.extend(state.place_of(self.namespace, &self.keys[index]).map(|place| (index, place)));
+            // The shard has accepted the first `outcome.runs` runs, which have one slot for each hit.
+            let accepted = runs.iter().take(outcome.runs as usize).map(|run| run.count as usize).sum();
+            for &Hit { key_index, slot } in hits.by_ref().take(accepted) {
+                pinned.values[key_index] = outcome.pin.and_then(|pin| state.pinned_at(pin, slot));
+                if pinned.values[key_index].is_none()
+                    && let Some(slot) = state.place_of(self.namespace, &self.keys[key_index])
+                {
+                    moved.push(Hit { key_index, slot });
                 }
             }
             if (outcome.runs as usize) < runs.len() {
-                pinned.refused_from = places.next().map(|(index, _)| *index);
+                pinned.refused_from = hits.next().map(|hit| hit.key_index);
                 break;
             }
         }
         moved
     }
 
+    /// Describes the pinned values, and joins them with the leased ones.
     fn reply(&self, pinned: Pinned, leased: v1::ResolveReply) -> v1::LookupReply {
         let Pinned { has_entry, pins, values, refused_from } = pinned;
         let describe = |state: &Shard| {
@@ -293,7 +340,7 @@ impl Lookup<'_> {
             }
         };
         v1::LookupReply {
-            pinned: (!pins.is_empty()).then(|| self.shard.hosted.read(describe)),
+            pinned: if pins.is_empty() { None } else { Some(self.shard.hosted.read(describe)) },
             pins: pins.into_iter().map(Into::into).collect(),
             leased: Some(leased),
             refused_from: refused_from.map(|index| u32::try_from(index).expect("a call has few keys")),
@@ -303,6 +350,7 @@ impl Lookup<'_> {
     }
 }
 
+/// Renews and releases a client's pins in one log entry. The reply names the pins that had ended before their renewal.
 pub(crate) async fn keep_pins(
     groups: &Groups,
     request: v1::KeepPinsRequest,
@@ -324,7 +372,7 @@ pub(crate) async fn keep_pins(
             other => return Err(unexpected_outcome(&other)),
         }
     }
-    count(shard, NamespaceId(request.namespace), request.tally, false);
+    record_metrics(shard, NamespaceId(request.namespace), request.tally, false);
     Ok(reply)
 }
 
@@ -346,6 +394,7 @@ fn check_version(shard: &HostedShard) -> Result<(), Refusal> {
     if shard.supports(Feature::Lookup) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
+/// Checks that the shard supports lookups, and that `namespace` is of the class `cache`.
 fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> Result<(), Refusal> {
     check_version(shard)?;
     match shard.hosted.read(|state| state.namespace(namespace).map(|_| state.is_durable(namespace))) {
@@ -358,9 +407,13 @@ fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> 
     }
 }
 
-/// Only the client knows whether all parts of a block were found, so it reports its hits.
-fn count(shard: &HostedShard, namespace: NamespaceId, tally: Option<v1::Tally>, is_limited: bool) {
-    if let Some(meters) = (tally.is_some() || is_limited).then(|| shard.meters(namespace)).flatten() {
+/// Adds the client's `tally` to the namespace's metrics: only the client knows whether all parts of a block were found.
+/// `is_limited` says that the limits on pins have cut this lookup short.
+fn record_metrics(shard: &HostedShard, namespace: NamespaceId, tally: Option<v1::Tally>, is_limited: bool) {
+    if tally.is_none() && !is_limited {
+        return;
+    }
+    if let Some(meters) = shard.meters(namespace) {
         let v1::Tally { blocks, hits } = tally.unwrap_or_default();
         meters.looked_up(blocks.into(), hits.min(blocks).into());
         meters.limited.add(is_limited.into());

@@ -1,4 +1,7 @@
-//! Finds the parts of blocks from the records of their manifests, which saves a lookup its second call.
+//! Finds the parts of blocks for `lookup.rs`, which saves the client a second call.
+//!
+//! A meta node cannot read a block manifest, because the bytes are on a data node. It can often derive the manifest
+//! from the key, version and checksum that the shard has recorded, and so learns the keys of the parts.
 
 use super::resolve::readable;
 use quarry_meta_state::{Shard, shard::Resolved};
@@ -8,7 +11,8 @@ use quarry_wire::{
     manifest::{GroupTag, MANIFEST_BYTES, Manifest},
 };
 
-/// One entry for each part of each manifest among `heads` that can be derived. The cluster must have a single shard.
+/// Resolves the parts of each derivable manifest among `heads`, the values of the head keys. The result has one item
+/// per part, which is `None` for a missing one. The cluster must have a single shard, so that `state` has all parts.
 ///
 /// Returns nothing if the reply would be too large, or if a part is only on disk. The client then asks for all parts by
 /// their keys, which loads them and keeps the order of their use.

@@ -1,4 +1,5 @@
-//! `ReportPaths`: records the paths to data nodes that have failed for a client.
+//! Answers `ReportPaths`, by which a client tells a meta node which data nodes it cannot reach, or reaches only slowly.
+//! This file validates the report, and [`PathReports`] keeps it for the status and the metrics.
 
 use crate::{calls::refusals, datanodes::paths::PathReports, groups::Groups};
 use quarry_proto::{
@@ -10,7 +11,8 @@ use quarry_wire::{ids::NodeId, limits::PATHS_PER_REPORT_MAX};
 use std::net::IpAddr;
 use tokio::time::Instant;
 
-/// Ignores the nodes and faults that this node does not know, because the client may be ahead of it.
+/// Replaces the last report of the client, which connects from `host`. Unknown nodes and faults are ignored, because
+/// the client may have a newer directory or build than this meta node.
 pub(super) fn report(
     groups: &Groups,
     reports: &PathReports,

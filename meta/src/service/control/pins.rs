@@ -70,8 +70,8 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
-    let patience = deadline.saturating_duration_since(Instant::now()) / 4;
-    shard.load_from_disk(namespace, &keys, |_| true, patience, Repeats::default()).await;
+    let disk_timeout = deadline.saturating_duration_since(Instant::now()) / 4;
+    shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
     let done = match confirm_miss(shard, &command, deadline).await? {
         Some(missed) => missed,
         None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,

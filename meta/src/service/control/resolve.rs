@@ -60,8 +60,8 @@ pub(crate) async fn resolve(
         shard.catch_up(request.seen, deadline).await?;
         let wanted = Duration::from_millis(request.lease_ms.into());
         let left = deadline.saturating_duration_since(Instant::now());
-        let patience = if wanted.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted) } / 2;
-        shard.load_from_disk(namespace, &keys, |_| true, patience, Repeats::default()).await;
+        let disk_timeout = if wanted.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted) } / 2;
+        shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
         let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
         let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
         if wanted.is_zero() || !reply.items.iter().any(is_unloaded) || !shard.hosted.read(|it| it.is_durable(namespace))

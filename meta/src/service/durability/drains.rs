@@ -1,4 +1,7 @@
-//! `DrainProgress`: counts what a shard still has on a data node, and adds the leader's totals.
+//! Answers `DrainProgress`, which an operator's command polls on each shard's leader while it drains a data node.
+//!
+//! The reply says what the shard still has on the node, and what the leader has moved or dropped in its term. The jobs
+//! in `copies` do the moving. With `move_disk`, the call also asks them to move the values of the node's disk tier.
 
 use crate::{
     calls::refusals, datanodes::liveness::NodeLiveness, groups::Groups, service::control::probe::at_one_index,
@@ -25,15 +28,19 @@ pub(super) async fn progress(
     let seen = Some(groups.directory.read(Directory::feed_position).into());
     let state = at_one_index(groups, shard, seen, deadline, Shard::clone).await?;
     let term = shard.hosted.leads()?;
-    let lease = state.horizon().since(shard.hosted.log_now()?).min(LEASE_MAX);
+    // Readers may use the node's memory until the lease horizon.
+    let lease_left = state.horizon().since(shard.hosted.log_now()?).min(LEASE_MAX);
     let draining = state.is_drained(node);
+    // The incarnation lets the caller notice that the node has restarted or died.
     let region = state.region(RegionId { node, index: RegionIndex(0) });
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
     let mut disk_move = None;
     if request.move_disk && state.supports(Feature::DiskMoves) {
-        disk_move = Some(describe_move(state.disk_usage(node), shard.tier.moves.request(node)));
+        let obstacle = shard.tier.moves.request(node);
+        disk_move = Some(describe_move(state.disk_usage(node), obstacle));
     }
+    // The count scans the shard, which would block the runtime, so it runs on a clone of the state.
     let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;
     let remaining = remaining.map_err(|_| refusals::not_ready("the node is stopping", refusals::RETRY))?;
     let tally = shard.drains.of(term, node);
@@ -45,7 +52,7 @@ pub(super) async fn progress(
         last: remaining.last,
         pinned: remaining.pinned,
         grants: remaining.grants,
-        lease_ms: millis(lease),
+        lease_ms: millis(lease_left),
         settled: tally.is_settled,
         transient: tally.blocked.as_ref().is_some_and(|blocked| blocked.is_transient),
         blocked: tally.blocked.map(|blocked| blocked.why).unwrap_or_default(),
@@ -58,6 +65,7 @@ pub(super) async fn progress(
     })
 }
 
+/// Describes what is left on the node's disk tier, and what keeps it from moving.
 fn describe_move(DiskUsage { values, bytes }: DiskUsage, obstacle: Option<Obstacle>) -> v1::DiskMove {
     let moving = v1::DiskMove { left: Some(v1::DiskUsage { values, bytes }), ..Default::default() };
     match obstacle {

@@ -110,7 +110,7 @@ impl SimIo {
 }
 
 impl AttemptIo for SimIo {
-    type Turn = ();
+    type Permit = ();
 
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         if !self.is_deposed.get() {
@@ -223,7 +223,7 @@ impl AttemptIo for SimIo {
         Some((NODE, self.link.origin().head(&self.id.key).0))
     }
 
-    async fn wait_for_turn(&self, _: NodeId, _: Layout) -> Result<(), OriginError> {
+    async fn acquire_permit(&self, _: NodeId, _: Layout) -> Result<(), OriginError> {
         self.page().map(drop)
     }
 
