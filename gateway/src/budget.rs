@@ -38,6 +38,11 @@ impl Budget {
         self.reserve_whole(bytes.min(REQUEST_BYTES_MAX)).await
     }
 
+    /// Reserves twice the `length` of a put or part, or the most that a request buffers if the length is unknown.
+    pub(crate) async fn reserve_for_put(&self, length: Option<u64>) -> S3Result<OwnedSemaphorePermit> {
+        self.reserve(length.map_or(REQUEST_BYTES_MAX, |length| 2 * length)).await
+    }
+
     /// Like [`reserve`](Self::reserve), for a request that keeps all its bytes in memory.
     pub(crate) async fn reserve_whole(&self, bytes: u64) -> S3Result<OwnedSemaphorePermit> {
         self.take(bytes.min(self.shared_bytes), bytes <= 2 * SMALL_BYTES_MAX).await

@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
 use tracing::{error, info};
 
-/// The inode, length and change time of each file that exists.
-type Stamp = Vec<Option<(u64, u64, i64, i64)>>;
+/// The version of each watched file; `None` for a missing one.
+type Stamp = Vec<Option<FileVersion>>;
 type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
 pub(crate) struct Watched<T> {
@@ -19,6 +19,15 @@ struct Loaded<T> {
     /// The result of the last load that succeeded.
     value: Arc<T>,
     is_current: bool,
+}
+
+/// The attributes that change when a file is written or replaced.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    length: u64,
+    ctime: i64,
+    ctime_nsec: i64,
 }
 
 impl<T> Watched<T> {
@@ -67,7 +76,10 @@ impl<T> Watched<T> {
 }
 
 fn stamp(paths: &[PathBuf]) -> Stamp {
-    let of = |path| fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+    let of = |path: &PathBuf| {
+        let file = fs::metadata(path).ok()?;
+        Some(FileVersion { inode: file.ino(), length: file.len(), ctime: file.ctime(), ctime_nsec: file.ctime_nsec() })
+    };
     paths.iter().map(of).collect()
 }
 

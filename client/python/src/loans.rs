@@ -106,8 +106,14 @@ pub(crate) struct Loans(Arc<Mutex<Lent>>);
 struct Lent {
     /// Counts the live [`Source`]s, each of which holds a clone.
     sources: Arc<()>,
-    targets: Vec<(Weak<Pool>, Range<usize>)>,
+    targets: Vec<LentRange>,
     reader: Option<Client>,
+}
+
+/// The bytes of a pool that a read of this call may write to.
+struct LentRange {
+    pool: Weak<Pool>,
+    range: Range<usize>,
 }
 
 struct Source {
@@ -136,7 +142,7 @@ impl Loans {
         let span =
             pool.take_range(range.clone()).ok_or_else(|| Exception::invalid("another read is using the buffer"))?;
         let mut lent = self.0.lock();
-        lent.targets.push((Arc::downgrade(&pool), range));
+        lent.targets.push(LentRange { pool: Arc::downgrade(&pool), range });
         lent.reader.get_or_insert_with(|| client.clone());
         Ok(span.into())
     }
@@ -145,7 +151,7 @@ impl Loans {
     pub(crate) fn reclaim(&self) {
         let lent = self.0.lock();
         poll_for(COPY_GRACE, || Arc::strong_count(&lent.sources) == 1);
-        let is_free = |(pool, range): &(Weak<Pool>, Range<usize>)| {
+        let is_free = |LentRange { pool, range }: &LentRange| {
             pool.upgrade().is_none_or(|pool| pool.take_range(range.clone()).is_some())
         };
         if let Some(client) = &lent.reader

@@ -92,7 +92,8 @@ impl Pin {
 
     /// Releases the pin once its reads have ended. Does nothing in a forked child.
     fn release(&self) {
-        let released = self.0.get().map(|pin| pin.lock().take());
+        let Ok(pin) = self.0.get() else { return };
+        let released = pin.lock().take();
         drop(released);
     }
 }

@@ -30,8 +30,14 @@ pub(crate) fn remember(cluster: &Cluster, file: &Path) {
 pub(crate) struct ConfiguredMetas {
     cluster: Arc<Mutex<Cluster>>,
     file: Option<PathBuf>,
-    /// The start and the thread of the latest read.
-    last_read: Mutex<Option<(Instant, JoinHandle<()>)>>,
+    last_read: Mutex<Option<FileRead>>,
+}
+
+/// One read of the cluster file, which runs on a thread of its own.
+#[derive(Debug)]
+struct FileRead {
+    began: Instant,
+    thread: JoinHandle<()>,
 }
 
 impl ConfiguredMetas {
@@ -49,13 +55,13 @@ impl ConfiguredMetas {
     pub(crate) fn reread(&self) {
         let Some(file) = self.file.clone() else { return };
         let mut last_read = self.last_read.lock();
-        if last_read.as_ref().is_some_and(|(at, thread)| at.elapsed() < READ_INTERVAL || !thread.is_finished()) {
+        if last_read.as_ref().is_some_and(|read| read.began.elapsed() < READ_INTERVAL || !read.thread.is_finished()) {
             return;
         }
         let cluster = Arc::clone(&self.cluster);
         // A network file system may hang, which must delay neither a call nor the shutdown of the runtime.
         let thread = thread::Builder::new().name("quarry-cluster".to_owned()).spawn(move || update(&cluster, &file));
-        *last_read = thread.ok().map(|thread| (Instant::now(), thread));
+        *last_read = thread.ok().map(|thread| FileRead { began: Instant::now(), thread });
     }
 }
 

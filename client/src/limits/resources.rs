@@ -38,12 +38,21 @@ pub(crate) struct Resources {
     read_ahead: Arc<Semaphore>,
     /// The queues of the namespaces that have a handle.
     queues: Mutex<BTreeMap<NamespaceId, Weak<Queues>>>,
-    /// The policy of each durable namespace, with its revision in the view. `None` for a namespace of values.
-    pub(crate) policies: Mutex<BTreeMap<NamespaceId, (u64, Option<ObjectPolicy>)>>,
-    /// Those of them with the option overwrite.
+    /// The policy of each durable namespace.
+    pub(crate) policies: Mutex<BTreeMap<NamespaceId, CachedPolicy>>,
+    /// The namespaces that have the option overwrite.
     pub(crate) overwriting: Mutex<BTreeSet<NamespaceId>>,
     /// When each data node last failed to answer a call about an origin.
     pub(crate) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+/// A namespace's policy, as it was last fetched from the directory.
+#[derive(Debug)]
+pub(crate) struct CachedPolicy {
+    /// The namespace's revision in the view before the fetch. A later revision needs another fetch.
+    pub(crate) revision: u64,
+    /// `None` for a namespace of values.
+    pub(crate) policy: Option<ObjectPolicy>,
 }
 
 impl Resources {

@@ -49,8 +49,16 @@ pub struct Pin {
     shared: Arc<Shared>,
     namespace: NamespaceId,
     parts: Vec<ShardPin>,
-    /// Maps each key to its index in `parts` and its index within that part.
-    positions: HashMap<Key, (usize, usize)>,
+    positions: HashMap<Key, KeyPosition>,
+}
+
+/// Where a pin has the value of one key.
+#[derive(Clone, Copy, Debug)]
+struct KeyPosition {
+    /// The index in the pin's `parts`.
+    part: usize,
+    /// The index among the keys of that part.
+    index: usize,
 }
 
 /// The keys that one shard pins under one pin ID.
@@ -223,8 +231,8 @@ impl Pin {
     }
 
     fn push(&mut self, part: ShardPin) {
-        let position = self.parts.len();
-        self.positions.extend(part.keys.iter().cloned().zip((0..).map(|index| (position, index))));
+        let positions = (0..).map(|index| KeyPosition { part: self.parts.len(), index });
+        self.positions.extend(part.keys.iter().cloned().zip(positions));
         self.parts.push(part);
     }
 
@@ -368,8 +376,8 @@ impl Pin {
 
     /// Like [`Self::location`], but says why a descriptor is invalid.
     pub(crate) fn resolved(&self, key: &Key) -> Resolved {
-        let Some(&(part, position)) = self.positions.get(key) else { return Ok(None) };
-        self.parts[part].verified.lock().as_ref().map_or(Ok(None), |verified| verified.values[position].clone())
+        let Some(&KeyPosition { part, index }) = self.positions.get(key) else { return Ok(None) };
+        self.parts[part].verified.lock().as_ref().map_or(Ok(None), |verified| verified.values[index].clone())
     }
 
     /// The locations of `keys`, each leased until its part of the pin expires.
@@ -382,11 +390,11 @@ impl Pin {
             Err(error) => vec![Err(error); self.parts.len()],
         };
         let find = |key: &Key| {
-            let Some((part, position)) = self.positions.get(key) else { return Ok(None) };
+            let Some(KeyPosition { part, index }) = self.positions.get(key) else { return Ok(None) };
             let values = verified[*part].clone()?;
             let lease_end = *self.parts[*part].end.lock();
             let renewed = |found: Arc<ValueLocation>| Arc::new(ValueLocation { lease_end, ..(*found).clone() });
-            values[*position].clone().map(|found| found.map(renewed))
+            values[*index].clone().map(|found| found.map(renewed))
         };
         keys.map(find).collect()
     }

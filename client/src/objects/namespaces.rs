@@ -11,6 +11,7 @@ use crate::{
     boxed,
     client::Client,
     error::{CallError, NamespaceError, untrusted},
+    limits::resources::CachedPolicy,
     session::{calls, control::DIRECTORY, request_ids::Duplicate, retry::Fault, view::NamespaceInfo},
     shared::Shared,
 };
@@ -110,13 +111,13 @@ impl Client {
             return Ok(None);
         }
         let revision = session.control.view().read().revision(info.id);
-        if cache.lock().get(&info.id).is_none_or(|(fetched, _)| *fetched < revision) {
+        if cache.lock().get(&info.id).is_none_or(|cached| cached.revision < revision) {
             calls::call(session, "object_policy", Box::pin(fetch_policies(self.shared(), session.deadline()?))).await?;
         }
         if session.control.view().read().is_deleted(info.id) {
             return Err(CallError::NamespaceDeleted { name: info.name.clone(), id: info.id }.into());
         }
-        Ok(cache.lock().get(&info.id).and_then(|(_, policy)| policy.clone()))
+        Ok(cache.lock().get(&info.id).and_then(|cached| cached.policy.clone()))
     }
 
     /// Lets every live data node try each kind of request on `origin`. Unless `read_only`, the nodes write and delete a
@@ -176,7 +177,7 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
         } else {
             shared.objects.overwriting.lock().remove(&id);
         }
-        policies.insert(id, (revision, policy));
+        policies.insert(id, CachedPolicy { revision, policy });
     }
     Ok(reply.knows_overwrite)
 }

@@ -16,7 +16,7 @@ use s3s::{S3Request, S3Response, S3Result, dto};
 
 pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput>) -> Reply<dto::ListBucketsOutput> {
     let input = &request.input;
-    let room = input.max_buckets.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(0).max(1));
+    let limit = input.max_buckets.map(|most| usize::try_from(most).unwrap_or(0).max(1));
     let mut names = Vec::new();
     let mut continuation_token = None;
     for name in store.client.list_namespaces().await.map_err(failed)?.into_iter().map(|info| info.name) {
@@ -26,7 +26,7 @@ pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput
         if !is_wanted || !holds_objects(store, &name).await? {
             continue;
         }
-        if names.len() == room {
+        if limit == Some(names.len()) {
             continuation_token = names.last().cloned();
             break;
         }

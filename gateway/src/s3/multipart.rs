@@ -87,7 +87,7 @@ async fn store_part(
     let number = u32::try_from(number).ok().filter(|number| (1..=10_000).contains(number));
     let number = number.ok_or_else(|| invalid("a part has a number from 1 to 10000"))?;
     let upload = open(&store.bucket(bucket).await?.with_options(input.announce(ObjectOptions::new())), key, id)?;
-    let _buffers = store.budget.reserve(input.length.map_or(u64::MAX, |length| 2 * length)).await?;
+    let _buffers = store.budget.reserve_for_put(input.length).await?;
     let mut writer = upload.create_part(number).await.map_err(failed)?;
     while let Some(bytes) = input.next().await? {
         writer.write(&bytes).await.map_err(failed)?;

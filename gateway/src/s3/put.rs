@@ -198,7 +198,7 @@ impl<'a> Put<'a> {
     }
 
     async fn store(&self, store: &Store, input: &mut Input) -> S3Result<ObjectStat> {
-        let _buffers = store.budget.reserve(input.length.map_or(u64::MAX, |length| 2 * length)).await?;
+        let _buffers = store.budget.reserve_for_put(input.length).await?;
         // A slow or damaged body then opens no session, and a refusal leaves the connection usable.
         if input.length.is_some_and(|length| length <= SMALL_BYTES_MAX) {
             input.gather().await?;

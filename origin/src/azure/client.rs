@@ -29,8 +29,14 @@ pub(super) struct Client {
     container: String,
     account_url: String,
     signer: Signer<Credential>,
-    /// The reply that holds the user delegation key, and the key's end.
-    delegation: Mutex<Option<(Arc<Element>, Timestamp)>>,
+    delegation: Mutex<Option<DelegationKey>>,
+}
+
+/// A cached user delegation key, with which an identity signs a SAS.
+struct DelegationKey {
+    /// Azure's reply, which holds the key.
+    reply: Arc<Element>,
+    valid_until: Timestamp,
 }
 
 impl Client {
@@ -99,8 +105,10 @@ impl Client {
     /// A key that is valid until `end`.
     async fn delegation_key(&self, now: Timestamp, end: Timestamp) -> Result<Arc<Element>, OriginError> {
         let mut cached = self.delegation.lock().await;
-        if let Some((key, _)) = cached.as_ref().filter(|(_, key_end)| *key_end > end) {
-            return Ok(Arc::clone(key));
+        if let Some(key) = cached.as_ref()
+            && key.valid_until > end
+        {
+            return Ok(Arc::clone(&key.reply));
         }
         let key_end = end.max(now).saturating_add(KEY_SPAN);
         let start = (now - KEY_SPAN).format_rfc3339_zulu();
@@ -115,7 +123,7 @@ impl Client {
         if key.get("Value").is_empty() {
             return Err(malformed("user delegation key"));
         }
-        *cached = Some((Arc::clone(&key), key_end - Duration::from_secs(1)));
+        *cached = Some(DelegationKey { reply: Arc::clone(&key), valid_until: key_end - Duration::from_secs(1) });
         Ok(key)
     }
 }

@@ -84,8 +84,11 @@ impl<C: Send + Sync + Unpin + 'static> ProvideCredential for Chain<C> {
         let found = match recent {
             Some((_, error)) => Err(error),
             None => {
-                let note = |error: &OriginError| self.history.lock().failure = Some((Instant::now(), error.clone()));
-                self.search(context).await.inspect_err(note)
+                let found = self.search(context).await;
+                if let Err(error) = &found {
+                    self.history.lock().failure = Some((Instant::now(), error.clone()));
+                }
+                found
             }
         };
         let convert = |it: OriginError| Error::credential_invalid(it.why).set_retryable(it.kind != FailureKind::Denied);

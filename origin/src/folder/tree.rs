@@ -261,7 +261,8 @@ impl Tree {
         let mut path = key.as_str();
         while let Some((dir, _)) = path.rsplit_once('/') {
             let (above, name) = dir.rsplit_once('/').unwrap_or(("", dir));
-            if !container.find(&format!("{}{above}", self.prefix))?.is_some_and(|above| above.remove_if_empty(name)) {
+            let Some(above) = container.find(&format!("{}{above}", self.prefix))? else { break };
+            if !above.remove_if_empty(name) {
                 break;
             }
             path = dir;

@@ -112,10 +112,11 @@ impl Client {
         let signer = self.signing.lock().signer.clone().with_request_signer(RequestSigner::new("s3", &place.region));
         let credential = signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
         let expiry = credential.expires_in.map(|at| OriginTime::of(at.as_system_time()).0);
-        let usable_until = expiry.map_or(u64::MAX, |ms| ms.saturating_sub(CREDENTIAL_MARGIN_MS));
+        let usable_until = expiry.map(|ms| ms.saturating_sub(CREDENTIAL_MARGIN_MS));
+        let capped = |end: OriginTime| usable_until.map_or(end.0, |until| until.min(end.0));
         // S3 adds the TTL to the signature's date, which is this host's time. A slow clock here thus raises the TTL
         // but does not move the end. The spare second covers the time until the library reads the clock.
-        let ttl = |end: OriginTime| match end.0.min(usable_until).saturating_sub(OriginTime::local().0) / 1_000 {
+        let ttl = |end: OriginTime| match capped(end).saturating_sub(OriginTime::local().0) / 1_000 {
             0 | 1 => Err(self.too_late()),
             seconds => Ok(SIGNATURE_TTL_MAX.min(Duration::from_secs(seconds - 1))),
         };

@@ -20,8 +20,15 @@ use std::{fmt, mem, ops::Range, sync::Arc};
 #[derive(Clone)]
 pub struct Object {
     reader: Arc<PageReader>,
-    /// The offset at which the last read ended, and the rest of that page. It serves small sequential reads.
-    rest: Arc<Mutex<(u64, Bytes)>>,
+    rest: Arc<Mutex<PageRest>>,
+}
+
+/// The unread end of the page in which the last read stopped. It serves small sequential reads.
+#[derive(Debug, Default)]
+struct PageRest {
+    /// The offset in the object at which that read ended and `bytes` begin.
+    offset: u64,
+    bytes: Bytes,
 }
 
 impl Object {
@@ -115,19 +122,19 @@ impl Object {
         if range.is_empty() {
             return Ok(());
         }
-        let is_sequential = range.start > 0 && range.start == self.rest.lock().0;
+        let is_sequential = range.start > 0 && range.start == self.rest.lock().offset;
         let plan = ReadPlan::new(self.reader.layout.clone(), range.clone(), access, is_sequential);
         let mut stream = ObjectStream::new(Arc::clone(&self.reader), plan);
         while let Some(chunk) = stream.try_next().await? {
             take(chunk);
         }
-        *self.rest.lock() = (range.end, mem::take(&mut stream.surplus));
+        *self.rest.lock() = PageRest { offset: range.end, bytes: mem::take(&mut stream.surplus) };
         Ok(())
     }
 
     /// The start of `range`, if it lies in the rest of the last page read.
     fn take_rest(&self, range: &Range<u64>) -> Option<Bytes> {
-        let (offset, rest) = &mut *self.rest.lock();
+        let PageRest { offset, bytes: rest } = &mut *self.rest.lock();
         let skipped = usize::try_from(range.start.checked_sub(*offset)?).ok().filter(|it| *it < rest.len())?;
         let wanted = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let end = skipped.saturating_add(wanted).min(rest.len());

@@ -29,7 +29,7 @@ pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: TimeLimit) -
     let mut deadline = limit.step();
     let mut last = None;
     loop {
-        let wait = match send(pages, length, Phase::Waiting, deadline).await {
+        let wait = match send(pages, Some(length), Phase::Waiting, deadline).await {
             Ok(Outcome::Proceed(_)) => return Ok(()),
             Ok(Outcome::Wait(wait)) => wait,
             Ok(Outcome::GiveWay(resource)) => return Err(no_space(resource)),
@@ -48,11 +48,11 @@ pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: TimeLimit) -
     }
 }
 
-/// Reports the put's progress until it must give way, and then ends it. `length` is 0 without a reservation.
+/// Reports the put's progress until it must give way, and then ends it. `reserved` is its reserved length, if any.
 ///
 /// A put that is only slow must not add to the load. It is stalled only while the client waits for space, and it
 /// reports nothing while it neither holds nor lacks room.
-pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
+pub(crate) async fn report(pages: Arc<PageWriter>, reserved: Option<u64>) {
     let session = &pages.session;
     let client = &session.shards.session;
     let deadline = || Instant::now() + client.options.attempt_timeout;
@@ -64,10 +64,10 @@ pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
         }
         let lacks_space = client.counters.has_waited_for_space(REPORT_PERIOD + client.options.attempt_timeout);
         let is_stalled = lacks_space && was_busy && pages.stored_bytes() == stored_bytes;
-        if !is_stalled && length == 0 && pages.stored_bytes() == 0 {
+        if !is_stalled && reserved.is_none() && pages.stored_bytes() == 0 {
             continue;
         }
-        match send(&pages, length, if is_stalled { Phase::Stalled } else { Phase::Writing }, deadline()).await {
+        match send(&pages, reserved, if is_stalled { Phase::Stalled } else { Phase::Writing }, deadline()).await {
             Ok(Outcome::GiveWay(resource)) => break resource,
             Ok(Outcome::Wait(wait)) if wait.advancing => pages.extend_deadlines(),
             Ok(_) => {}
@@ -81,10 +81,16 @@ pub(crate) async fn report(pages: Arc<PageWriter>, length: u64) {
     }
 }
 
-async fn send(pages: &PageWriter, length: u64, phase: Phase, deadline: Instant) -> Result<Outcome, CallError> {
+async fn send(
+    pages: &PageWriter,
+    reserved: Option<u64>,
+    phase: Phase,
+    deadline: Instant,
+) -> Result<Outcome, CallError> {
     let shards = &pages.session.shards;
     let key = &pages.session.key;
     let session = Some(pages.session.message(shards.shard_of(key)));
+    let length = reserved.unwrap_or(0);
     let request = v1::ReserveRoomRequest { session, length, stored_bytes: pages.stored_bytes(), phase: phase.into() };
     match Box::pin(shards.control().call_leader(
         DIRECTORY,

@@ -83,7 +83,7 @@ impl ObjectWriter {
         if let Some(length) = reserved {
             pages.halt.guard(Box::pin(room::reserve(&pages, length, objects.limit()?))).await??;
         }
-        let report = Scope::current().run(room::report(Arc::clone(&pages), reserved.unwrap_or(0)));
+        let report = Scope::current().run(room::report(Arc::clone(&pages), reserved));
         Ok(Self {
             objects: objects.clone(),
             keeper: Some(keeper),

@@ -54,7 +54,7 @@ impl Retention {
 
     /// For each of `folders`, which ascend by step, the reason to keep it.
     pub(super) fn reasons(self, folders: &[Folder], now: SystemTime) -> Vec<Option<&'static str>> {
-        let by_step = Newest::of(folders, self.count, |it| (None, it.checkpoint.step));
+        let by_step = Newest::of(folders, self.count, |it| Place { saved: None, step: it.checkpoint.step });
         let by_time = Newest::of(folders, self.count, Folder::place_in_time);
         let highest = folders.iter().filter(|it| it.is_complete()).map(|it| it.checkpoint.step).max();
         let is_quiet = |stat: &ObjectStat| {
@@ -92,11 +92,16 @@ impl Retention {
 }
 
 /// The position of a checkpoint in one order, from old to new.
-type Place = (Option<SystemTime>, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    /// The time of the save, which is compared first. The order by step leaves it out.
+    saved: Option<SystemTime>,
+    step: u64,
+}
 
 impl Folder {
     pub(super) const fn place_in_time(&self) -> Place {
-        (self.saved, self.checkpoint.step)
+        Place { saved: self.saved, step: self.checkpoint.step }
     }
 }
 
