@@ -1,4 +1,4 @@
-//! Per-client statistics.
+//! The counters that a client's reads, writes and calls update, and the snapshot that `Client::stats` returns.
 
 use crate::metrics::{self, Meters};
 use parking_lot::Mutex;

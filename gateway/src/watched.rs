@@ -1,4 +1,6 @@
 //! A value that is loaded from files again whenever they have changed.
+//!
+//! The gateway keeps its access keys and its TLS certificate this way, so that they can change without a restart.
 
 use parking_lot::Mutex;
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};

@@ -1,4 +1,6 @@
 //! The trait of an origin, with its arguments and results.
+//!
+//! Data nodes call the trait. `s3`, `azure` and `folder` implement it.
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};

@@ -1,4 +1,4 @@
-//! An operation that has not finished yet.
+//! An operation that has not finished yet. The native methods return a `Call`, and `quarry_store` waits for it.
 
 use crate::{
     arguments,

@@ -1,4 +1,4 @@
-//! Connections and namespace management.
+//! The native class behind Python's client. `quarry_store` calls it to connect and to manage namespaces.
 
 use crate::{
     arguments::{Settings, number},

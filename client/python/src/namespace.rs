@@ -1,4 +1,4 @@
-//! The operations of a namespace, in their batch forms.
+//! The native class behind Python's namespace of values. `quarry_store` calls its operations in their batch forms.
 
 use crate::{
     arguments,

@@ -1,4 +1,4 @@
-//! The settings of `set_namespace`.
+//! Converts the arguments of Python's `set_namespace` for the Rust client.
 
 use crate::{
     arguments::{number, seconds},

@@ -1,4 +1,4 @@
-//! Pins that renew themselves.
+//! The native class behind Python's pins, which renew themselves until they are released.
 
 use crate::{
     arguments,

@@ -1,4 +1,4 @@
-//! The result of a get.
+//! The result of a get, in the form in which Python receives it.
 
 use crate::{memory, process::ProcessLocal};
 use pyo3::{IntoPyObjectExt as _, ffi, prelude::*, types::PyBytes};

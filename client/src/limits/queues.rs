@@ -3,6 +3,8 @@
 //! In a shard's queue they would outlast their attempts and be repeated, until no call ends in time. The limit follows
 //! the latency of the replies, like a congestion window, so the clients of an overloaded shard all send less. A call
 //! that waits for a permit does not use up its timeout while earlier calls are answered.
+//!
+//! Puts, parts and deletes take a `Permit` from a queue of their namespace before they call the shard.
 
 use crate::{error::CallError, limits::TimeLimit};
 use parking_lot::Mutex;

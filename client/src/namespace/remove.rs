@@ -1,4 +1,6 @@
 //! Batched deletes. A delete with an unknown outcome is reported as indeterminate and never gets a new request ID.
+//!
+//! All deletes of `Namespace` end here.
 
 use crate::{
     boxed,

@@ -1,4 +1,6 @@
 //! Deletes objects and waits for their tombstones to end.
+//!
+//! This implements `Objects::delete` and `Objects::delete_prefix`.
 
 use super::{
     Objects,

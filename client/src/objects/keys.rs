@@ -1,4 +1,4 @@
-//! The keys that a handle accepts, and the folders of S3 tools.
+//! Checks the keys that `Objects` accepts, and handles the empty objects by which S3 tools mark a folder.
 
 use super::{Objects, error::ObjectError, options::ObjectOptions};
 use crate::error::CallError;

@@ -1,4 +1,6 @@
 //! Starts uploads and waits for them. Each round queries all unfinished keys, in batches by shard.
+//!
+//! This implements `Objects::persist`, and the wait of a put with `wait_for_origin`.
 
 use super::{
     Objects,

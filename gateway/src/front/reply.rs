@@ -1,4 +1,5 @@
-//! Completes the replies of `s3s`.
+//! Completes each reply of the S3 library `s3s` with a request ID and the code of its error. `pipeline` calls this
+//! last.
 
 use crate::rules::{errors::refuse, headers::set};
 use http::{Response, StatusCode, header::CONTENT_RANGE};

@@ -1,4 +1,4 @@
-//! Which objects a client sees in listings and heads.
+//! Decides which objects an S3 client sees in listings and heads.
 
 use http::{HeaderMap, header::USER_AGENT};
 use quarry_client::{ObjectStat, UploadState};

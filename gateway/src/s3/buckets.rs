@@ -1,4 +1,4 @@
-//! Buckets. Namespaces of values are none, and do not appear.
+//! Serves the S3 operations on buckets. A bucket is a namespace of objects; namespaces of values do not appear.
 
 use super::{Reply, Store, list::fill, owner, require};
 use crate::{

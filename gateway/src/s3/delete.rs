@@ -1,4 +1,4 @@
-//! Deletes. As in S3, a missing key is an error only with `If-Match`.
+//! Serves S3's DeleteObject and DeleteObjects. As in S3, a missing key is an error only with `If-Match`.
 
 use super::{Reply, Store, get, require};
 use crate::{

@@ -1,4 +1,4 @@
-//! GetObjectAttributes.
+//! Serves S3's GetObjectAttributes, which describes an object and its parts without sending its bytes.
 
 use super::{Reply, Store, get, list::most, s3_number};
 use crate::rules::{

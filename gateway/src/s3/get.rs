@@ -1,4 +1,4 @@
-//! Gets, heads and persists.
+//! Serves S3's GetObject, HeadObject and GetObjectTagging, and Quarry's own request to persist an object.
 
 use super::{Reply, Store, md5, s3_number};
 use crate::{

@@ -1,4 +1,4 @@
-//! Listings of objects, uploads and parts.
+//! Serves S3's listings of objects, versions, multipart uploads and parts, from the listings of the cluster's client.
 
 use super::{Reply, Store, multipart, owner, s3_number};
 use crate::rules::{

@@ -1,4 +1,4 @@
-//! Finds the versions that a marker names by their MD5.
+//! Finds the versions of the objects that a marker names by their MD5. `put` calls this before it stores the marker.
 
 use super::md5;
 use crate::rules::{

@@ -1,4 +1,4 @@
-//! Finds the MD5 of an object whose ETag is none.
+//! Finds the MD5 of an object whose ETag is not its MD5.
 //!
 //! With `--checksum`, rclone takes two files of one size for equal if it gets no MD5, and `rclone move` then deletes the
 //! source. It asks for a missing MD5 by a head, and expects it in the metadata `md5chksum`.

@@ -1,4 +1,4 @@
-//! Multipart uploads. The shard keeps their state, and an upload's ID is its version.
+//! Serves S3's multipart uploads. The shard keeps their state, and an upload's ID is its version.
 
 use super::{
     Reply, Store,

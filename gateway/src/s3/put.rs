@@ -1,4 +1,5 @@
-//! Puts, host writes and copies.
+//! Serves S3's PutObject and CopyObject. A *host write* is a put whose bytes are in a file that the caller has passed
+//! over the Unix socket.
 
 use super::{
     Reply, Store, get,

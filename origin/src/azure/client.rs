@@ -1,4 +1,6 @@
 //! Signs requests to one container. A commit or a delete carries a SAS that ends at its deadline.
+//!
+//! A SAS is a shared access signature: query parameters that permit a request for a limited time.
 
 use super::account;
 use crate::{

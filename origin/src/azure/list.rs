@@ -1,4 +1,4 @@
-//! Pages of Azure's listing, which cannot start at a name.
+//! Fetches the pages of Azure's listing for `cloud::list`. That listing cannot start at a name.
 
 use super::Azure;
 use crate::{

@@ -1,4 +1,4 @@
-//! A request before it has an endpoint and a signature.
+//! An HTTP request to S3 or Azure. An operation builds it, and the origin's client adds the endpoint and the signature.
 
 use crate::{FailureKind, OriginError};
 use http::{Method, Uri, request::Parts};

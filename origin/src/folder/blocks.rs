@@ -1,4 +1,6 @@
 //! Gathers the chunks of a part into blocks that are aligned for direct I/O.
+//!
+//! The folder origin writes these buffers while it stages a part. They are unrelated to the blocks of a KV cache.
 
 /// The alignment of addresses, offsets and lengths that direct I/O needs on common disks.
 pub(super) const ALIGN_BYTES: usize = 4096;

@@ -1,4 +1,4 @@
-//! The parts of one upload.
+//! Keeps the parts of one upload to a folder origin until they are committed.
 //!
 //! ```text
 //! .quarry/uploads/ID/data      the object, each part at its offset; a commit links this file under the key

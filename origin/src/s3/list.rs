@@ -1,4 +1,4 @@
-//! Pages of S3's listing.
+//! Lists the keys of an S3 origin, and fetches the pages for `cloud::list`.
 //!
 //! A client may take a resume token to a data node of an older release, which passes it to the store unchecked. Every
 //! token that leaves this module is therefore the store's own, for a position at or before the last returned key.

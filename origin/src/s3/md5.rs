@@ -1,4 +1,4 @@
-//! An object's MD5 in the metadata of S3.
+//! Stores an object's MD5 in the metadata of S3 during an upload, and checks it when a HEAD reads it back.
 
 use crate::{Upload, common::stated_md5};
 use quarry_wire::object::{Layout, METADATA_BYTES_MAX};

@@ -1,4 +1,4 @@
-//! Reads of one version of an object.
+//! The native class through which Python reads one version of an object. `Objects::open` returns it.
 
 use super::Stat;
 use crate::{call::Call, connection::Connection, loans::Loans, memory::Exported, process::ProcessLocal};

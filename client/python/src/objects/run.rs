@@ -1,4 +1,4 @@
-//! The checkpoints of a training run.
+//! The native class through which Python manages the checkpoints of a training run. It wraps the client's `Run`.
 
 use super::Objects;
 use crate::{

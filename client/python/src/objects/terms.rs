@@ -1,4 +1,4 @@
-//! The settings of a namespace of objects, and the options of its calls.
+//! Converts Python's settings of a namespace of objects, and the options of its calls, for the Rust client.
 
 use crate::{
     arguments::{number, seconds, version},

@@ -1,4 +1,4 @@
-//! A put that receives its bytes in pieces.
+//! The native class through which Python puts an object in pieces. `Objects::create` returns it.
 
 use super::Stat;
 use crate::{

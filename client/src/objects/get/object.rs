@@ -1,4 +1,4 @@
-//! The handle of an opened object.
+//! `Object`, which `Objects::open` returns. An application reads ranges of one version through it.
 
 use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream};
 use crate::{

@@ -1,4 +1,6 @@
 //! Adds up the checksum of an object from pages that are read in any order.
+//!
+//! `PageReader` compares the sum with the stored checksum once all pages are known.
 
 use quarry_wire::object::{Checksum, PageMap};
 use std::collections::BTreeMap;

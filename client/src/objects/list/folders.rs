@@ -1,6 +1,8 @@
 //! Turns a page of keys into a page of one folder. No I/O.
 //!
 //! A page that ends inside a subfolder continues after that subfolder, so shards and origin skip the rest of it.
+//!
+//! `Objects::list_folder` calls this.
 
 use crate::objects::types::{FolderPage, ObjectPage};
 use quarry_wire::object::ObjectKey;

@@ -1,4 +1,6 @@
 //! Merges the listings of the shards and the origin into one page. No I/O.
+//!
+//! `query` calls this for each page of `Objects::list`.
 
 use crate::{
     error::{CallError, untrusted},

@@ -1,4 +1,4 @@
-//! Lists the open multipart uploads of all shards.
+//! Lists the open multipart uploads of all shards, for `Objects::list_multiparts`.
 
 use super::wall_time;
 use crate::{

@@ -1,4 +1,5 @@
-//! A put's part in sharing the journals' room: it reserves a known length, reports its progress, and gives way.
+//! Shares the space in the journals among puts. `ObjectWriter` reserves a known length here and reports its progress. A
+//! put that the directory tells to give way is aborted, which frees its space for the others.
 //!
 //! The directory leader decides. A leader of an older release does not, and the put then proceeds without it.
 

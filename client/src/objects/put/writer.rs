@@ -1,4 +1,6 @@
 //! The handle of one put. It divides its input into pages and publishes them.
+//!
+//! `Objects::create` returns it, and the other puts of `Objects` use it internally.
 
 use super::{
     ledger::check_length,

@@ -1,4 +1,6 @@
 //! Judges whether the folder of a checkpoint loads, and from where. No I/O.
+//!
+//! `scanner` collects the facts. Resuming and pruning rely on the verdict.
 
 use super::{
     layouts::finished_save,

@@ -175,7 +175,7 @@ impl Run {
     /// Deletes all steps after `step`, milestones too, so that the run resumes from it. Stop the trainer first.
     ///
     /// Returns one result per later folder. The rewind is finished unless one is an error or
-    /// [postponed](Pruning::Postponed). A folder of another program is kept, since no run resumes from it.
+    /// [postponed](super::Pruning::Postponed). A folder of another program is kept, since no run resumes from it.
     ///
     /// # Errors
     /// [`ObjectError::InvalidOption`] unless `step` is complete; [`ObjectError::Origin`] if the origin is down, because

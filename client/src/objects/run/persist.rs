@@ -1,4 +1,4 @@
-//! Uploads one checkpoint on request.
+//! Uploads one checkpoint on request, for `Run::persist`.
 //!
 //! An object's upload mode is fixed, and a checkpoint's bytes name its parts. A checkpoint with mode never is therefore
 //! written again under the same keys. A copy in a second folder keeps the step complete meanwhile, so a persist may be

@@ -1,4 +1,6 @@
 //! Deletes checkpoints so that no reader of the origin finds a `.metadata` without its parts.
+//!
+//! This implements `Run::prune`. `rewind` and `persist` delete their folders through it too.
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},

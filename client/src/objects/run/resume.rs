@@ -1,4 +1,6 @@
 //! Chooses the checkpoint that a run resumes from, and reports what that choice passes over.
+//!
+//! This implements `Run::resume` and `Run::latest`.
 
 use super::{
     folder::{Checkpoint, CheckpointState, metadata_key},

@@ -1,4 +1,6 @@
 //! Deletes the steps that the caller names: one, or all after one.
+//!
+//! This implements `Run::delete` and `Run::rewind`.
 
 use super::{
     durability::Durability,

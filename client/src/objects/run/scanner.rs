@@ -1,4 +1,6 @@
 //! Collects what the shards and the origin have of a run. After the origin's first failure it asks only the shards.
+//!
+//! The calls of `Run` scan first, and `folder` then judges each checkpoint from the collected facts.
 
 use super::{
     folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
