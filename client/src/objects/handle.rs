@@ -298,8 +298,8 @@ impl Objects {
     /// prefix with a slash for a folder. Objects fail independently, as in [`delete`](Self::delete). It ends with
     /// [`delete_folders`](Self::delete_folders).
     ///
-    /// A prefix that ends in `step-10`, as [`Run::key`](crate::Run::key) returns it, spares the folders of other steps, such as
-    /// `step-100/`.
+    /// A prefix that ends in `step-10`, as [`Run::key`](crate::Run::key) returns it, spares the folders of other
+    /// steps, such as `step-100/`.
     ///
     /// # Errors
     /// As for [`list`](Self::list). Nothing is deleted unless the listing is complete.
