@@ -73,9 +73,9 @@ impl PageReader {
         }
         // The first pass waits for no holder, because the origin may have the object by now.
         let deadline = limit.step();
-        let mut is_patient = false;
+        let mut waits_for_holders = false;
         loop {
-            let error = match self.read_cluster(page, into, is_patient, deadline).await {
+            let error = match self.read_cluster(page, into, waits_for_holders, deadline).await {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
@@ -91,10 +91,10 @@ impl PageReader {
                 let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
                 return self.read_origin(etag, page, limit).await;
             }
-            if is_patient || !error.is_retryable() || Instant::now() >= deadline {
+            if waits_for_holders || !error.is_retryable() || Instant::now() >= deadline {
                 return Err(error);
             }
-            is_patient = true;
+            waits_for_holders = true;
         }
     }
 
@@ -119,7 +119,7 @@ impl PageReader {
         &self,
         page: &PageRequest,
         into: &mut Option<Buffer>,
-        is_patient: bool,
+        waits_for_holders: bool,
         deadline: Instant,
     ) -> Result<PageBytes, ObjectError> {
         let key = &self.stat.key;
@@ -129,8 +129,8 @@ impl PageReader {
             key: self.page_key(number),
             access: if self.objects.options.read_once { Access::Scan } else { page.access },
             range: if page.is_ranged { Some(page.wanted.clone()) } else { None },
-            located: if is_patient { None } else { Box::pin(self.located(page, deadline)).await },
-            is_patient,
+            located: if waits_for_holders { None } else { Box::pin(self.located(page, deadline)).await },
+            waits_for_holders,
         };
         match Box::pin(self.objects.shared.reader.get_page(get, into, deadline)).await {
             Ok(Some(found)) => self.check_length(number, found),

@@ -24,7 +24,7 @@ pub(crate) async fn page(
         access: Access::Scan,
         range: None,
         located: None,
-        is_patient: true,
+        waits_for_holders: true,
     };
     Ok(Box::pin(shared.reader.get_page(get, &mut None, deadline)).await?.map(|page| page.bytes))
 }

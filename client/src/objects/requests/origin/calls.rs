@@ -224,8 +224,8 @@ impl Origin<'_> {
         let verified = |bytes| PageBytes { bytes, offset: held.start, page_bytes, page_crc };
         if let Some(staged) = &first.staged {
             let Some(partial) = partial else { return Ok(Staged::Failed) };
-            let patience = session.options.attempt_timeout;
-            let read = StagedRead { node, staged, sent, len, crc, until: deadline, patience };
+            let stall_timeout = session.options.attempt_timeout;
+            let read = StagedRead { node, staged, sent, len, crc, until: deadline, stall_timeout };
             return Ok(reader.staged.read(&read, partial, None).await.map(verified));
         }
         let mut bytes = Vec::with_capacity(len);
