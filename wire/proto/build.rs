@@ -64,7 +64,8 @@ fn unary_calls(pool: &DescriptorPool) -> String {
         for method in service.methods().filter(|it| !it.is_server_streaming() && !it.is_client_streaming()) {
             let path = format!("/{}/{}", service.full_name(), method.name());
             let name = snake_case(method.name());
-            let (request, reply) = (method.input().name().to_owned(), method.output().name().to_owned());
+            let request = method.input().name().to_owned();
+            let reply = method.output().name().to_owned();
             code += &format!("/// The call `{path}`.\n");
             code += &format!(
                 "pub fn {name}(request: &v1::{request}) -> Rpc<v1::{reply}> {{ Rpc::new({path:?}, request) }}\n"

@@ -146,7 +146,10 @@ impl Grant {
     /// The offset of `slot` at `holder`, or `None` if the slot is out of range.
     #[must_use]
     pub fn offset(&self, holder: &GrantHolder, slot: SlotIndex) -> Option<Offset> {
-        (slot.0 < self.slots.0).then(|| Offset(holder.base.0 + u64::from(slot.0) * u64::from(self.slot_size.0)))
+        if slot.0 >= self.slots.0 {
+            return None;
+        }
+        Some(Offset(holder.base.0 + u64::from(slot.0) * u64::from(self.slot_size.0)))
     }
     /// The slab's size in bytes.
     #[must_use]

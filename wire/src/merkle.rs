@@ -65,7 +65,7 @@ pub fn climb(leaf: &Hash, index: usize, count: usize, path: &[Hash]) -> Option<H
         return None;
     }
     if count == 1 {
-        return path.is_empty().then_some(*leaf);
+        return if path.is_empty() { Some(*leaf) } else { None };
     }
     let (sibling, below) = path.split_last()?;
     let middle = left_count(count);

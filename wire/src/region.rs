@@ -117,17 +117,17 @@ impl Statement for RegionRecord {
         let used = name.iter().position(|byte| *byte == 0).unwrap_or(PROVIDER_NAME_BYTES_MAX);
         let printable =
             used > 0 && name[..used].iter().all(u8::is_ascii_graphic) && name[used..].iter().all(|byte| *byte == 0);
-        let provider = std::str::from_utf8(&name[..used])
-            .ok()
-            .filter(|_| printable)
-            .ok_or_else(|| from.field("provider", used as u64))?;
+        let provider = match std::str::from_utf8(&name[..used]) {
+            Ok(provider) if printable => provider,
+            _ => return Err(from.field("provider", used as u64)),
+        };
         let address_bytes = usize::from(from.u8()?);
         let padded = from.array::<FABRIC_ADDRESS_BYTES_MAX>()?;
-        let address = padded
-            .get(..address_bytes)
-            .filter(|_| padded[address_bytes..].iter().all(|byte| *byte == 0))
-            .and_then(|used| FabricName::new(used).ok())
-            .ok_or_else(|| from.field("address length", address_bytes as u64))?;
+        let address = match padded.split_at_checked(address_bytes) {
+            Some((used, padding)) if padding.iter().all(|byte| *byte == 0) => FabricName::new(used).ok(),
+            _ => None,
+        };
+        let address = address.ok_or_else(|| from.field("address length", address_bytes as u64))?;
         Ok(Self { region, incarnation, epoch, length, base, read_key, provider: provider.to_owned(), address })
     }
 }

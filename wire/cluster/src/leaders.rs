@@ -153,7 +153,8 @@ impl Leaders {
     }
 
     fn start_polling(&self, group: u32) -> Option<Poller<'_>> {
-        self.polled.lock().insert(group).then(|| Poller { leaders: self, group })
+        let is_first = self.polled.lock().insert(group);
+        if is_first { Some(Poller { leaders: self, group }) } else { None }
     }
 
     fn evict(&self, group: u32, address: &str, eviction: Eviction) {

@@ -27,7 +27,11 @@ impl MetaMembers {
         }
         self.retired.extend(retired);
         self.addresses.extend(metas.iter().map(|meta| (meta.node, meta.address.clone())));
-        self.retired_addresses.extend(self.retired.iter().filter_map(|node| self.addresses.remove(node)));
+        for node in &self.retired {
+            if let Some(address) = self.addresses.remove(node) {
+                self.retired_addresses.insert(address);
+            }
+        }
     }
 
     /// The members' addresses, in node order.

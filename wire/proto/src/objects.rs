@@ -93,7 +93,7 @@ pub fn hold(hold_ms: u64) -> Result<Option<Duration>, Refusal> {
     if hold_ms > millis(HOLD_MAX) {
         return Err(Refusal::malformed("hold", "at most 30 days", format!("{hold_ms} ms")));
     }
-    Ok((hold_ms > 0).then(|| Duration::from_millis(hold_ms)))
+    if hold_ms == 0 { Ok(None) } else { Ok(Some(Duration::from_millis(hold_ms))) }
 }
 
 /// Validates an upload mode. Returns `None` if it is unspecified.
@@ -169,7 +169,8 @@ impl TryFrom<v1::ObjectPolicy> for ObjectPolicy {
     type Error = Refusal;
 
     fn try_from(it: v1::ObjectPolicy) -> Result<Self, Refusal> {
-        let mut policy = Self::new((!it.origin.is_empty()).then(|| origin(&it.origin)).transpose()?);
+        let url = if it.origin.is_empty() { None } else { Some(origin(&it.origin)?) };
+        let mut policy = Self::new(url);
         policy.upload = upload_mode(it.upload)?.unwrap_or(policy.upload);
         if policy.origin.is_none() && policy.upload != UploadMode::Never {
             return Err(Refusal::malformed("upload", "never, as the namespace has no origin", "another mode"));
@@ -185,7 +186,10 @@ impl TryFrom<v1::ObjectPolicy> for ObjectPolicy {
         }
         Ok(Self {
             hold: hold(it.hold_ms)?,
-            upload_bytes_per_second: (it.upload_bytes_per_second > 0).then_some(it.upload_bytes_per_second),
+            upload_bytes_per_second: match it.upload_bytes_per_second {
+                0 => None,
+                rate => Some(rate),
+            },
             upload_parts: it.upload_parts,
             revalidate_after: Duration::from_millis(it.revalidate_after_ms),
             ..policy

@@ -114,7 +114,10 @@ impl Encoded {
     /// Applies [`Rpc::if_unknown`] to the status of a failed attempt.
     #[must_use]
     pub fn explain(&self, status: Status) -> Status {
-        self.if_unknown.filter(|_| status.code() == Code::Unimplemented).map_or(status, |refusal| refusal().into())
+        match self.if_unknown {
+            Some(refusal) if status.code() == Code::Unimplemented => refusal().into(),
+            _ => status,
+        }
     }
 
     /// Like [`Rpc::send`].

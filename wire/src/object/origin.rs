@@ -92,8 +92,11 @@ impl FromStr for OriginUrl {
             let name;
             (name, rest) = rest.split_once('/').unwrap_or((rest, ""));
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            let name = (is_plain && is_portable(name)).then(|| name.to_owned());
-            name.ok_or_else(|| invalid("a name is missing, or is not made of letters, digits, '-', '_' and '.'"))
+            if is_plain && is_portable(name) {
+                Ok(name.to_owned())
+            } else {
+                Err(invalid("a name is missing, or is not made of letters, digits, '-', '_' and '.'"))
+            }
         };
         let account = if kind == OriginKind::Azure { next_name()? } else { String::new() };
         if !account.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit()) {

@@ -171,7 +171,9 @@ impl PageMap {
     /// The index of the page with this number in its key.
     #[must_use]
     pub fn index(&self, number: u32) -> Option<u32> {
-        let Some(table) = self.table() else { return (number < self.pages()).then_some(number) };
+        let Some(table) = self.table() else {
+            return if number < self.pages() { Some(number) } else { None };
+        };
         let row = table.rows.iter().find(|row| row.part.numbers().is_some_and(|numbers| numbers.contains(&number)))?;
         Some(row.index + (number - row.part.first_page))
     }

@@ -125,7 +125,7 @@ impl TrustFailures {
         let why = self.0.lock().get(address).cloned()?;
         let mut matches = status.message().contains(&why);
         let mut source = std::error::Error::source(status);
-        while let Some(error) = source.filter(|_| !matches) {
+        while !matches && let Some(error) = source {
             matches = error.to_string().contains(&why);
             source = error.source();
         }

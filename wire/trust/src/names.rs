@@ -96,7 +96,7 @@ impl Names {
         let (name, _) = split(address)?;
         let hosts = self.0.lock();
         let host = hosts.get(name)?.borrow();
-        host.known.is_empty().then(|| host.error(name))
+        if host.known.is_empty() { Some(host.error(name)) } else { None }
     }
 
     /// Starts to look up new names before they are needed, but only if lookups have been slow.
@@ -123,7 +123,8 @@ impl Names {
             }
             Arc::clone(hosts.entry(name.to_owned()).or_default())
         };
-        let (state, began) = (host.subscribe(), Instant::now());
+        let state = host.subscribe();
+        let began = Instant::now();
         let is_new = host.send_if_modified(|host| {
             let is_new = host.running.is_none();
             host.running.get_or_insert(began);
@@ -163,7 +164,8 @@ impl Lookup {
     fn run(self) {
         let found = (self.name.as_str(), 0).to_socket_addrs();
         let took = self.began.elapsed();
-        let (mut is_newly_slow, mut is_newly_stale) = (false, false);
+        let mut is_newly_slow = false;
+        let mut is_newly_stale = false;
         self.host.send_modify(|host| {
             is_newly_slow = took > 10 * REFRESH_MAX && !host.was_slow;
             is_newly_stale = found.is_err() && host.failure.is_none() && !host.known.is_empty();

@@ -56,7 +56,8 @@ impl Peer {
             return call.send(self.channel.clone(), Some(deadline)).await;
         }
         let (mut headers, _, body) = call.request(Some(deadline)).into_parts();
-        if let Some(stream) = self.stream_if_open().filter(|_| body.len() <= BODY_BYTES_MAX)
+        if let Some(stream) = self.stream_if_open()
+            && body.len() <= BODY_BYTES_MAX
             && let Some(reply) = stream.call(call.path(), &mut headers, body, sets_timer).await
         {
             return reply.map_err(|status| call.explain(status));

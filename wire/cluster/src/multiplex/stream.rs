@@ -207,8 +207,9 @@ impl Stream {
         } else {
             multiplex::decode_result(code, body)
         };
+        let reply = if declined { None } else { Some(result) };
         // The caller may have given up.
-        drop(call.caller.send((!declined).then_some(result)));
+        drop(call.caller.send(reply));
         Ok(())
     }
 
@@ -224,7 +225,11 @@ impl Stream {
         self.slots.close();
         wake(waker);
         for (id, call) in calls {
-            drop(call.caller.send(failure.filter(|_| id <= last_sent_id).map(|why| Err(broken(why)))));
+            let reply = match failure {
+                Some(why) if id <= last_sent_id => Some(Err(broken(why))),
+                _ => None,
+            };
+            drop(call.caller.send(reply));
         }
     }
 }

@@ -230,7 +230,8 @@ where
                 Some(Ok(peer)) => {
                     // Nodes keep their connections: their certificates tend to expire together, and a forgotten
                     // renewal must not stop the running clients too.
-                    let expiry = certificate.filter(|_| !peer.identity.is_node()).map(|it| credentials.expiry_of(it));
+                    let expiry =
+                        if peer.identity.is_node() { None } else { certificate.map(|it| credentials.expiry_of(it)) };
                     let cutoff = credentials.revoked.watch(peer);
                     return Some(Inner::Tls { stream: Box::new(stream.into()), cutoff, expiry });
                 }

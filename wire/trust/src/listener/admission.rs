@@ -117,8 +117,11 @@ impl Budgets {
                 (all(&self.clients, "calls in flight")?, Some(per_client))
             }
         };
-        let bytes = (kind == CallKind::Client)
-            .then(|| Mutex::new([state.account.bytes.force_take(0), self.bytes.force_take(0)]));
+        let bytes = if kind == CallKind::Client {
+            Some(Mutex::new([state.account.bytes.force_take(0), self.bytes.force_take(0)]))
+        } else {
+            None
+        };
         Ok(CallPermit { _shared: shared, _per_client: per_client, bytes, reply: Mutex::new(None) })
     }
 }
@@ -234,15 +237,17 @@ where
         let requested = deadline::of(request.headers());
         // Raft links, health watches and multiplexed streams stay open, so no call of these kinds has a time limit.
         let long_lived = matches!(kind, CallKind::Raft | CallKind::Health | CallKind::Multiplex);
-        let limits = (!long_lived).then(|| {
+        let limits = if long_lived {
+            None
+        } else {
             let limit = requested.map_or(REQUEST_MAX, |requested| requested.min(REQUEST_MAX));
-            RequestLimits {
+            Some(RequestLimits {
                 deadline: Instant::now() + limit,
                 limit,
                 prefix: Vec::with_capacity(PREFIX_BYTES),
                 timer: None,
-            }
-        });
+            })
+        };
         let held = Arc::clone(&call);
         let response = self.inner.call(request.map(|body| RequestBody { body, limits, call: held }));
         Box::pin(async move {
@@ -343,7 +348,7 @@ where
             Poll::Pending => {
                 let deadline = limits.deadline;
                 let timer = limits.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
-                timer.as_mut().poll(cx).is_ready().then(|| limits.timed_out())
+                if timer.as_mut().poll(cx).is_ready() { Some(limits.timed_out()) } else { None }
             }
             Poll::Ready(Some(Ok(frame))) => frame.data_ref().and_then(|data| limits.on_data(data, &this.call).err()),
             Poll::Ready(_) => None,

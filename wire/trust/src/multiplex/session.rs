@@ -143,8 +143,11 @@ impl Session {
         if id <= self.last_id {
             return Err(Refusal::malformed("id", format!("above {}", self.last_id), id));
         }
-        (self.last_id, self.was_used) = (id, true);
-        let Some(route) = Route::at(&call.method).filter(|_| !self.is_closing && self.open_calls() < CALLS_MAX) else {
+        self.last_id = id;
+        self.was_used = true;
+        let accepts_calls = !self.is_closing && self.open_calls() < CALLS_MAX;
+        let route = if accepts_calls { Route::at(&call.method) } else { None };
+        let Some(route) = route else {
             let declined = v1::MultiplexReply { id, declined: true, ..Default::default() };
             multiplex::append(&declined, &mut self.output.bytes);
             return Ok(());

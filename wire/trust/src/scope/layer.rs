@@ -68,8 +68,9 @@ where
         // The router would box the body anyway, and does not box it twice.
         let request = request.map(Body::new);
         let client = request.extensions().get::<Caller>().and_then(|caller| self.scope.limited(caller));
-        let Some(client) = client.filter(|_| !request.uri().path().starts_with("/grpc.health.")) else {
-            return Either::Left(self.inner.call(request));
+        let client = match client {
+            Some(client) if !request.uri().path().starts_with("/grpc.health.") => client,
+            _ => return Either::Left(self.inner.call(request)),
         };
         // Only the instance that was polled is ready.
         let fresh = self.inner.clone();
