@@ -114,12 +114,13 @@ fn rollback(shards: &[DurableShard<'_>]) -> Option<String> {
         0 => String::new(),
         count => format!(", and durable values and objects are refused in {}", plural(count, "shard")),
     };
-    (!witnesses.is_empty()).then(|| {
-        format!(
-            "the meta nodes' folders were rolled back, and lack changes that data nodes have seen ({}); nothing is erased{refusing}: put the current folders back, run raft-admin recover on a node that still has its current folder, or accept the loss with raft-admin snapshot save and snapshot restore, and then adopt the orphans",
-            witnesses.join(", ")
-        )
-    })
+    if witnesses.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the meta nodes' folders were rolled back, and lack changes that data nodes have seen ({}); nothing is erased{refusing}: put the current folders back, run raft-admin recover on a node that still has its current folder, or accept the loss with raft-admin snapshot save and snapshot restore, and then adopt the orphans",
+        witnesses.join(", ")
+    ))
 }
 
 /// The findings about journals that the cluster works around, each with its remedy.
@@ -175,7 +176,7 @@ pub fn shard_json(it: &v1::DurableStatus) -> Value {
 pub fn journal_json(it: &v1::JournalStatus) -> Value {
     json!({
         "state": state_name(it.state()),
-        "fault": (!it.fault.is_empty()).then_some(&it.fault),
+        "fault": if it.fault.is_empty() { None } else { Some(&it.fault) },
         "capacity_bytes": it.capacity_bytes,
         "live_bytes": it.live_bytes,
         "free_bytes": it.free_bytes,
@@ -190,8 +191,12 @@ pub fn journal_json(it: &v1::JournalStatus) -> Value {
 #[must_use]
 pub fn journal_text(it: &v1::JournalStatus) -> String {
     let mut parts = vec![format!("{} of {}", size(it.live_bytes), size(it.capacity_bytes))];
-    parts.extend((it.state() != State::Writable).then(|| state_name(it.state()).to_owned()));
-    parts.extend((it.damaged > 0).then(|| format!("{} damaged", it.damaged)));
+    if it.state() != State::Writable {
+        parts.push(state_name(it.state()).to_owned());
+    }
+    if it.damaged > 0 {
+        parts.push(format!("{} damaged", it.damaged));
+    }
     parts.join(", ")
 }
 

@@ -272,7 +272,10 @@ pub fn different_master_keys(reports: &[Report]) -> Option<String> {
     }
     let keys: Vec<String> = users.iter().map(|(key, nodes)| format!("{key} on {}", nodes.join(", "))).collect();
     let remedy = "install one file on every node, and run raft-admin encryption rotate-master-key";
-    (keys.len() > 1).then(|| format!("the nodes use different master keys ({}): {remedy}", keys.join("; ")))
+    if keys.len() <= 1 {
+        return None;
+    }
+    Some(format!("the nodes use different master keys ({}): {remedy}", keys.join("; ")))
 }
 
 /// The health warnings for the result of [`Report::if_in_use`]. A rotation that makes progress is no finding.

@@ -92,9 +92,11 @@ impl Report {
                 _ => node_status(trust, &node.address, deadline).await.map(|reply| (reply.node, reply.credentials)),
             };
             let answer = answer.and_then(|(found, status)| {
+                if found == node.member.node().0 {
+                    return Ok(status);
+                }
                 let why = format!("node {found} has its address");
-                let is_same = found == node.member.node().0;
-                is_same.then_some(status).ok_or_else(|| CallError::Unreachable { address: node.address.clone(), why })
+                Err(CallError::Unreachable { address: node.address.clone(), why })
             });
             Self { node, answer }
         };

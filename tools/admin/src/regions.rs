@@ -111,7 +111,11 @@ pub async fn current(
     let confirmed = members::call_directory_leader(trust, metas, call, deadline);
     match confirmed.await {
         Ok(reply) => Ok(reply.changes.unwrap_or_default()),
-        Err(_) => newest(trust, metas, deadline).await.inspect(|_| lag::warn(&[DIRECTORY], format)),
+        Err(_) => {
+            let changes = newest(trust, metas, deadline).await?;
+            lag::warn(&[DIRECTORY], format);
+            Ok(changes)
+        }
     }
 }
 

@@ -64,7 +64,12 @@ pub(crate) async fn silent(trust: &Trust, addresses: &[String], deadline: Durati
     let answers = status_all(trust, addresses, PROBE_TIMEOUT.min(deadline)).await;
     let requests = addresses.iter().cloned().zip(answers);
     let is_silent = |answer: Result<_, CallError>| answer.is_err_and(|error| error.is_unresponsive());
-    let silent: BTreeSet<_> = requests.filter_map(|(address, answer)| is_silent(answer).then_some(address)).collect();
+    let mut silent = BTreeSet::new();
+    for (address, answer) in requests {
+        if is_silent(answer) {
+            silent.insert(address);
+        }
+    }
     // If all fail, the probe is inconclusive.
     if silent.len() < addresses.len() { silent } else { BTreeSet::new() }
 }

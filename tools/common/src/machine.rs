@@ -150,7 +150,10 @@ impl CgroupVersion {
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        (words.next() == Some(name)).then(|| words.next()?.parse().ok())?
+        if words.next() != Some(name) {
+            return None;
+        }
+        words.next()?.parse().ok()
     })
 }
 

@@ -83,8 +83,10 @@ pub fn folder_remedy(folder: &Path) -> Option<String> {
 
 /// The remedy for a `file` of `owner`, which is `top` or lies below it.
 fn owner_remedy(file: &Path, owner: u32, top: &Path) -> String {
-    let (user, name) = (user_name(geteuid().as_raw()), user_name(owner));
-    let (file, top) = (file.display(), shell_word(top));
+    let user = user_name(geteuid().as_raw());
+    let name = user_name(owner);
+    let file = file.display();
+    let top = shell_word(top);
     let chown = format!("{file} belongs to {name}; if the node's user is {user}, run as root: chown -R {user} {top}");
     if owner == 0 { chown } else { format!("{chown}; otherwise {}", run_as(&name)) }
 }

@@ -32,7 +32,10 @@ impl Traffic {
             let was = before.0.get(method).copied().unwrap_or_default();
             let moved =
                 Moved { calls: now.calls.saturating_sub(was.calls), bytes: now.bytes.saturating_sub(was.bytes) };
-            (moved != Moved::default()).then(|| (method.clone(), moved))
+            if moved == Moved::default() {
+                return None;
+            }
+            Some((method.clone(), moved))
         };
         Self(self.0.iter().filter_map(grown).collect())
     }

@@ -66,7 +66,9 @@ pub(crate) async fn run(command: EncryptionCommand, format: Format) -> Result<Ex
         EncryptionCommand::RotateMasterKey(_) => rotate(&trust, Kind::Master, &before, timeout).await,
         EncryptionCommand::RotateDataKey(_) => rotate(&trust, Kind::Data, &before, timeout).await,
     };
-    if let Some(wait) = wait.filter(|_| missed.is_empty()) {
+    if missed.is_empty()
+        && let Some(wait) = wait
+    {
         reports = wait_for_rewriting(&trust, reports, wait, timeout, format).await;
     }
     let warning = encryption::different_master_keys(&reports);
@@ -152,7 +154,9 @@ async fn wait_for_rewriting(
 ) -> Vec<Report> {
     let began = Instant::now();
     let mut shown = String::new();
-    while let Some(pending) = reports.iter().find(|it| is_pending(it)).filter(|_| began.elapsed() < wait) {
+    while let Some(pending) = reports.iter().find(|it| is_pending(it))
+        && began.elapsed() < wait
+    {
         if format == Format::Text {
             print_if_new(&mut shown, pending.problem().unwrap_or_default());
         }

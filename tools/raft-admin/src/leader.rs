@@ -106,7 +106,8 @@ fn render(statuses: &[(String, v1::StatusReply)], moves: &[(u64, v1::LeaderMove)
             "groups": leaders.iter().map(|(group, leader)| json!({ "group": group, "leader": leader })).collect::<Value>(),
             "nodes": nodes.iter().map(|(node, (draining, led))| json!({ "node": node, "draining": draining, "leads": led })).collect::<Value>(),
             "moves": moves.iter().map(|(from, it)| json!({
-                "group": it.group, "from": from, "to": it.to, "failed": (!it.failed.is_empty()).then_some(&it.failed),
+                "group": it.group, "from": from, "to": it.to,
+                "failed": if it.failed.is_empty() { None } else { Some(&it.failed) },
             })).collect::<Value>(),
         })
         .to_string(),

@@ -490,7 +490,7 @@ mod tests {
         let status = |node, applied, in_progress: bool| v1::StatusReply {
             node,
             groups: vec![v1::GroupStatus { group: admin::DIRECTORY, applied, ..Default::default() }],
-            change_under_way: in_progress.then(|| v1::MemberChange { number, ..Default::default() }),
+            change_under_way: if in_progress { Some(v1::MemberChange { number, ..Default::default() }) } else { None },
             ..Default::default()
         };
         let mut sightings = Sightings::default();

@@ -153,7 +153,7 @@ fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
     if let Some(masters) = &masters {
         backup.unlock(masters).map_err(Failure::of)?;
     }
-    let masters = masters.filter(|_| !args.plain_folder).map(as_source);
+    let masters = if args.plain_folder { None } else { masters.map(as_source) };
     let revocations = match &args.revocations {
         None => None,
         Some(file) => {

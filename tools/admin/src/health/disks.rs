@@ -7,8 +7,10 @@ use quarry_tools_common::{machine::size, output::plural};
 pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace]) -> Option<String> {
     let names = node.disk.as_ref()?.memory_only.iter();
     let unknown = Vec::from_iter(names.filter(|name| known.iter().all(|it| it.name != **name)));
-    (!unknown.is_empty())
-        .then(|| format!("cache.memory_only of data node {} names no existing namespace with {unknown:?}", node.node))
+    if unknown.is_empty() {
+        return None;
+    }
+    Some(format!("cache.memory_only of data node {} names no existing namespace with {unknown:?}", node.node))
 }
 
 pub(super) fn write_limit(node: &v1::NodeStatusReply) -> Option<String> {

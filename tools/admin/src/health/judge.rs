@@ -141,7 +141,8 @@ impl Health {
         }
         let late_after = late_after_ms(directory);
         let is_late = |node: &&v1::DataNodeStatus| node.alive && node.silent_ms > late_after;
-        let (mut late, mut overdue) = (0, 0);
+        let mut late = 0;
+        let mut overdue = 0;
         for node in directory.data_nodes.iter().filter(is_late).filter(|node| !is_out(node)) {
             let silent = node.silent_ms / 1_000;
             let mut problem =
@@ -205,7 +206,10 @@ fn replica<'a>(replies: &[&'a v1::StatusReply], node: u64, group: u32) -> Option
 }
 
 fn impairment(reply: &v1::StatusReply) -> Option<String> {
-    (!reply.impairments.is_empty()).then(|| format!("is impaired ({})", reply.impairments.join("; ")))
+    if reply.impairments.is_empty() {
+        return None;
+    }
+    Some(format!("is impaired ({})", reply.impairments.join("; ")))
 }
 
 /// Describes the data nodes that a meta node does not hear although its peers do; `None` if there are none.
@@ -214,7 +218,10 @@ fn deafness(unheard: &[u64]) -> Option<String> {
     let named: Vec<String> = unheard.iter().take(NAMED_MAX).map(u64::to_string).collect();
     let more = if unheard.len() > NAMED_MAX { " and more" } else { "" };
     let nodes = plural(unheard.len(), "data node");
-    (!named.is_empty()).then(|| format!("cannot hear {nodes} ({}{more}) that its peers hear", named.join(", ")))
+    if named.is_empty() {
+        return None;
+    }
+    Some(format!("cannot hear {nodes} ({}{more}) that its peers hear", named.join(", ")))
 }
 
 /// Describes each process that is refused because `node` has its number.

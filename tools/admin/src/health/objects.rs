@@ -56,7 +56,9 @@ impl ObjectCounts {
         let is_older =
             |answer: &Result<_, _>| matches!(answer, Err(CallError::Failed { code: Code::Unimplemented, .. }));
         let answers: Vec<_> = answers.into_iter().filter(|answer| !is_older(answer)).collect();
-        if let Some(Err(error)) = answers.first().filter(|_| answers.iter().all(Result::is_err)) {
+        if answers.iter().all(Result::is_err)
+            && let Some(Err(error)) = answers.first()
+        {
             return Err(error.clone());
         }
         let origin_problems = answers.iter().flatten().flat_map(|reply| reply.origin_problems.clone()).collect();
@@ -85,7 +87,10 @@ impl ObjectCounts {
         ];
         let found = findings.into_iter().filter_map(|(state, advice)| {
             let (objects, _) = count(&self.shards, &[state]);
-            (objects > 0).then(|| format!("{} in state {state}: {advice}", plural(objects, "object")))
+            if objects == 0 {
+                return None;
+            }
+            Some(format!("{} in state {state}: {advice}", plural(objects, "object")))
         });
         let behind = self.behind(BEHIND_DEGRADED..Duration::MAX);
         self.origin_problems.iter().cloned().chain(found).chain(self.refused_deletes()).chain(behind).collect()
@@ -100,15 +105,16 @@ impl ObjectCounts {
     fn behind(&self, range: Range<Duration>) -> Option<String> {
         let oldest = Duration::from_secs(self.shards.iter().map(|shard| shard.oldest_due_ms).max()? / 1_000);
         let (objects, bytes) = count(&self.shards, &DUE);
-        range.contains(&oldest).then(|| {
-            format!(
-                "the origin is {} behind for at least one key, with {} ({}) to upload: check the origin and \
-                 upload_rate; quarry ls --long shows the states",
-                humantime::format_duration(oldest),
-                plural(objects, "object"),
-                size(bytes),
-            )
-        })
+        if !range.contains(&oldest) {
+            return None;
+        }
+        Some(format!(
+            "the origin is {} behind for at least one key, with {} ({}) to upload: check the origin and \
+             upload_rate; quarry ls --long shows the states",
+            humantime::format_duration(oldest),
+            plural(objects, "object"),
+            size(bytes),
+        ))
     }
 
     fn refused_deletes(&self) -> Option<String> {
@@ -149,7 +155,9 @@ impl ObjectCounts {
         let mut parts = vec![format!("objects: {}", count(&self.shards, &UploadState::ALL).0)];
         for state in UploadState::ALL {
             let (objects, _) = count(&self.shards, &[state]);
-            parts.extend((objects > 0).then(|| format!("{state}: {objects}")));
+            if objects > 0 {
+                parts.push(format!("{state}: {objects}"));
+            }
         }
         Some(format!(
             "{}, open puts: {}, tombstones: {}\nupload backlog: {}, staged: {}, oldest: {}",

@@ -39,7 +39,8 @@ impl CpuMeter {
         let leader = cluster.leader(FIRST_SHARD, LEADER_TIMEOUT).await?;
         let followers = cluster.metas().into_iter().filter(|member| *member != leader).collect();
         let pids = |members: Vec<Member>| members.into_iter().filter_map(|member| cluster.pid(member)).collect();
-        let (servers, zero) = ([cluster.data_nodes(), vec![leader], followers].map(pids), [Duration::ZERO; 3]);
+        let servers = [cluster.data_nodes(), vec![leader], followers].map(pids);
+        let zero = [Duration::ZERO; 3];
         Ok(Self { servers, began: zero, spent: zero, client: Duration::ZERO, calls: 0 })
     }
 
@@ -72,12 +73,10 @@ impl CpuMeter {
     pub(super) fn cost(&self) -> Option<CpuCost> {
         let per_call = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(self.calls);
         let [data_node, leader, followers] = self.spent.map(per_call);
-        (self.began != [Duration::ZERO; 3]).then(|| CpuCost {
-            client: per_call(self.client),
-            data_node,
-            leader,
-            followers,
-        })
+        if self.began == [Duration::ZERO; 3] {
+            return None;
+        }
+        Some(CpuCost { client: per_call(self.client), data_node, leader, followers })
     }
 
     /// The time of all processes per call, in seconds. `None` as for [`Self::cost`].

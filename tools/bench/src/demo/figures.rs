@@ -142,13 +142,12 @@ impl Figures {
             ("read", self.grpc_bytes_per_payload_byte_read),
         ];
         let enforced = self.block_bytes >= ENFORCED_BLOCK_BYTES && self.bytes >= ENFORCED_ROUND_BYTES;
-        // `partial_cmp` makes a NaN share, from a phase without payload, fail too.
-        for (what, share) in shares
-            .into_iter()
-            .filter(|_| enforced)
-            .filter(|(_, share)| !matches!(share.partial_cmp(&GRPC_SHARE_MAX), Some(std::cmp::Ordering::Less)))
-        {
-            problems.push(format!("gRPC moved {:.2} % of the payload ({what}), it must be under 1 %", share * 100.0));
+        for (what, share) in shares {
+            // A phase without payload has a NaN share, which fails too.
+            if enforced && (share.is_nan() || share >= GRPC_SHARE_MAX) {
+                let percent = share * 100.0;
+                problems.push(format!("gRPC moved {percent:.2} % of the payload ({what}), it must be under 1 %"));
+            }
         }
         problems
     }

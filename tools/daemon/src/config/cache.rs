@@ -62,8 +62,10 @@ impl CacheSection {
             ));
         }
         let count = self.memory_only.len();
-        (count > NAMESPACES_MAX)
-            .then(|| ("cache.memory_only", format!("at most {NAMESPACES_MAX} names"), count.to_string()))
+        if count <= NAMESPACES_MAX {
+            return None;
+        }
+        Some(("cache.memory_only", format!("at most {NAMESPACES_MAX} names"), count.to_string()))
     }
 
     /// `None` if the tier is off.

@@ -90,5 +90,8 @@ impl From<RepairSection> for RepairConfig {
 
 fn invalid_rate(key: &'static str, rate: u64) -> Option<(&'static str, String, String)> {
     let is_valid = rate == 0 || RATES.contains(&rate);
-    (!is_valid).then(|| (key, "0, or 1KiB/s to 1TiB/s".to_owned(), format!("{rate} bytes per second")))
+    if is_valid {
+        return None;
+    }
+    Some((key, "0, or 1KiB/s to 1TiB/s".to_owned(), format!("{rate} bytes per second")))
 }

@@ -176,8 +176,14 @@ fn resolve_node_paths(node: &mut NodeSection, tls: &mut TlsSection, base: &Path)
 pub fn check_region_bytes(bytes: u64) -> Option<String> {
     let unit = if bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { REGION_BYTES_MIN };
     let fits = (REGION_BYTES_MIN..=REGION_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(unit);
-    (!fits).then(|| {
-        let (least, most, large, step) = (REGION_BYTES_MIN >> 20, REGION_BYTES_MAX >> 30, REGION_BYTES_FULL >> 30, EXTENT_BYTES >> 20);
-        format!("{least} MiB to {most} GiB each, as a multiple of {least} MiB, or of {step} MiB if it is {large} GiB or more")
-    })
+    if fits {
+        return None;
+    }
+    let least = REGION_BYTES_MIN >> 20;
+    let most = REGION_BYTES_MAX >> 30;
+    let large = REGION_BYTES_FULL >> 30;
+    let step = EXTENT_BYTES >> 20;
+    Some(format!(
+        "{least} MiB to {most} GiB each, as a multiple of {least} MiB, or of {step} MiB if it is {large} GiB or more"
+    ))
 }

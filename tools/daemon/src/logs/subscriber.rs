@@ -67,9 +67,9 @@ where
         let Some(node) = self.node else { return self.inner.format_event(context, writer, event) };
         let mut line = String::new();
         self.inner.format_event(context, Writer::new(&mut line), event)?;
-        match line.strip_prefix('{').filter(|_| self.json) {
-            Some(rest) => write!(writer, "{{\"node\":{},{rest}", node.0),
-            None => writeln!(writer, "{} node={}", line.trim_end_matches('\n'), node.0),
+        match line.strip_prefix('{') {
+            Some(rest) if self.json => write!(writer, "{{\"node\":{},{rest}", node.0),
+            _ => writeln!(writer, "{} node={}", line.trim_end_matches('\n'), node.0),
         }
     }
 }

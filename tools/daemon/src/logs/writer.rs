@@ -49,7 +49,8 @@ fn write_lines() {
 /// Makes panics go through the queue too. The default hook would block the thread that panics.
 pub fn queue_panics() {
     panic::set_hook(Box::new(|panic| {
-        let (thread, backtrace) = (thread::current(), Backtrace::capture());
+        let thread = thread::current();
+        let backtrace = Backtrace::capture();
         let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
         if backtrace.status() == BacktraceStatus::Captured {
             text += &backtrace.to_string();

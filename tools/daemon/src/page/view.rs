@@ -161,8 +161,8 @@ fn of_change(change: &v1::MemberChange) -> Value {
     let wait = change.groups.iter().find(|group| !group.done);
     json!({
         "what": change.what,
-        "comes": (change.comes != 0).then_some(change.comes),
-        "leaves": (change.leaves != 0).then_some(change.leaves),
+        "comes": if change.comes == 0 { None } else { Some(change.comes) },
+        "leaves": if change.leaves == 0 { None } else { Some(change.leaves) },
         "groups": change.groups.len(),
         "done": change.groups.iter().filter(|group| group.done).count(),
         "next": wait.map(|group| format!("group {}: {}", group.group, group.next)),

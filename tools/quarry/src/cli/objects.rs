@@ -235,7 +235,8 @@ impl ByteRange {
     /// The bytes of a source of `length` bytes; `None` if the range starts past its end.
     pub(crate) fn within(self, length: u64) -> Option<Range<u64>> {
         match self {
-            Self::Between(first, last) => (first <= length).then(|| first..last.saturating_add(1).min(length)),
+            Self::Between(first, _) if first > length => None,
+            Self::Between(first, last) => Some(first..last.saturating_add(1).min(length)),
             Self::Last(count) => Some(length.saturating_sub(count)..length),
         }
     }
@@ -263,15 +264,20 @@ fn version(text: &str) -> Result<Version, String> {
     let parse = |(clock, writer): (&str, &str)| {
         let clock = u64::from_str_radix(clock, 16).ok()?;
         let id = u128::from_str_radix(writer, 16).ok()?;
-        (writer.len() == 32).then(|| Version { clock: HybridClock(clock), writer: WriterId(id.to_be_bytes()) })
+        if writer.len() != 32 {
+            return None;
+        }
+        Some(Version { clock: HybridClock(clock), writer: WriterId(id.to_be_bytes()) })
     };
     text.split_once('@').and_then(parse).ok_or_else(|| "expected a version as put and stat print it".to_owned())
 }
 
 fn content_type(text: &str) -> Result<String, String> {
     let text = text.trim();
-    let expected = || "expected at most 256 printable ASCII characters".to_owned();
-    is_content_type(text).then(|| text.to_owned()).ok_or_else(expected)
+    if !is_content_type(text) {
+        return Err("expected at most 256 printable ASCII characters".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 fn metadata(text: &str) -> Result<Metadata, String> {

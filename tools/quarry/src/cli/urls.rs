@@ -58,9 +58,12 @@ fn resolve(namespace: &mut String, is_literal: bool, keys: Vec<&mut OsString>) -
     let missing = || {
         Failure::usage("the namespace is missing").hint("use quarry://NAMESPACE/KEY, --namespace or QUARRY_NAMESPACE")
     };
+    if is_literal {
+        return if namespace.is_empty() { Err(missing()) } else { Ok(false) };
+    }
     let mut named = None::<String>;
     let mut has_url = false;
-    for key in keys.into_iter().filter(|_| !is_literal) {
+    for key in keys {
         let own = match split(key) {
             Some(_)
                 if !names_an_object(&format!(
@@ -97,7 +100,7 @@ fn split(argument: &OsStr) -> Option<(String, OsString)> {
     let mut parts = rest.splitn(2, |byte| *byte == b'/');
     let namespace = String::from_utf8_lossy(parts.next()?).into_owned();
     let key = OsStr::from_bytes(parts.next().unwrap_or_default());
-    scheme.eq_ignore_ascii_case(SCHEME).then(|| (namespace, key.to_owned()))
+    if scheme.eq_ignore_ascii_case(SCHEME) { Some((namespace, key.to_owned())) } else { None }
 }
 
 #[cfg(test)]

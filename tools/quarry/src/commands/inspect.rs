@@ -105,7 +105,7 @@ fn page_json(report: &PageReport, form: &KeyForm, is_blind: bool) -> Value {
         "grant": name.grant.to_string(),
         "slot": name.slot.0,
         "bytes": content.payload_bytes,
-        "crc32c": (!is_blind).then(|| format!("{:08x}", content.payload_crc)),
+        "crc32c": if is_blind { None } else { Some(format!("{:08x}", content.payload_crc)) },
         "file": report.file,
         "offset": report.offset,
         "payload_offset": report.payload_offset,

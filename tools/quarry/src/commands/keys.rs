@@ -176,8 +176,10 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
 /// The serials of the credentials that the options name, each with what it revokes.
 fn named_credentials(args: &RevokeArgs, root: &Root) -> Result<Vec<(CertificateSerial, String)>, Failure> {
     let check_cluster = |identity: &Identity| {
-        let foreign = || Failure::error(format!("{identity} is not of the root key's cluster {}", root.cluster));
-        (identity.cluster() == root.cluster).then_some(()).ok_or_else(foreign)
+        if identity.cluster() != root.cluster {
+            return Err(Failure::error(format!("{identity} is not of the root key's cluster {}", root.cluster)));
+        }
+        Ok(())
     };
     let mut named = Vec::new();
     for path in &args.credentials {
@@ -249,10 +251,12 @@ pub(super) fn check_replaceable(path: &Path) -> Result<(), Failure> {
 /// Writes `pem` to the last of `files`, and prints the serials of the new credentials and of those that they replace.
 fn install(pem: &str, files: &[&Path], lasting: &ValidityArgs, format: Format) -> Result<(), Failure> {
     let file = files.last().expect("the credentials have a file");
-    let replaced = file.is_file().then(|| Issued::from_pem(&fs::read(file).ok()?)).flatten().map(|it| it.serial.0);
+    let old_pem = if file.is_file() { fs::read(file).ok() } else { None };
+    let replaced = old_pem.and_then(|pem| Issued::from_pem(&pem)).map(|it| it.serial.0);
     write_secret_over(file, pem).map_err(Failure::of)?;
     let Issued { identity, serial, .. } = Issued::from_pem(pem.as_bytes()).expect("new credentials are well-formed");
-    let (days, serial) = (lasting.days, serial.0);
+    let days = lasting.days;
+    let serial = serial.0;
     Ok(line(match format {
         Format::Json => {
             json!({ "identity": identity.to_string(), "files": files, "days": days, "serial": serial, "replaced": replaced }).to_string()

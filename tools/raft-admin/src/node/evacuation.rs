@@ -99,7 +99,7 @@ struct Watch {
 impl Watch {
     fn observe(&mut self, at: Duration, held: &v1::EvacuateReply) -> Step {
         let is_stuck = !held.blocked.is_empty() && held.needed >= self.needed;
-        self.blocked_since = is_stuck.then_some(self.blocked_since.unwrap_or(at));
+        self.blocked_since = if is_stuck { Some(self.blocked_since.unwrap_or(at)) } else { None };
         self.needed = held.needed;
         if held.needed == 0 {
             Step::Done

@@ -22,7 +22,8 @@ pub(crate) async fn run(command: OrphanCommand, format: Format) -> Result<ExitCo
     let (selection, decision, into) = match &command {
         OrphanCommand::List(selection) => (selection, None, None),
         OrphanCommand::Adopt { choice, into } => (&choice.selection, Some(Decision::Adopt), into.as_deref()),
-        OrphanCommand::Discard { choice, yes } => (&choice.selection, yes.then_some(Decision::Discard), None),
+        OrphanCommand::Discard { choice, yes: true } => (&choice.selection, Some(Decision::Discard), None),
+        OrphanCommand::Discard { choice, yes: false } => (&choice.selection, None, None),
     };
     let Tally { selected, handled, refused } = visit(selection, decision, into, format).await?;
     if selected == 0 && selection.key.is_some() {

@@ -53,7 +53,9 @@ impl Decider<'_> {
             };
             let result =
                 adopter.copy(&self.survey.durability, (&orphan.key, orphan.version), &orphan.pages, into).await;
-            copied.extend(result.is_ok().then(|| (results.len(), orphan.id())));
+            if result.is_ok() {
+                copied.push((results.len(), orphan.id()));
+            }
             results.push(Some(result.err().unwrap_or_default()));
         }
         let (places, copied): (Vec<usize>, Vec<_>) = copied.into_iter().unzip();

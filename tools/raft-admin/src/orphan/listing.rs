@@ -56,7 +56,7 @@ impl TryFrom<v1::Orphan> for Orphan {
             bytes: orphan.payload_bytes,
             nodes: orphan.nodes,
             pages: orphan.pages,
-            foreign: orphan.foreign.then_some(orphan.written_to),
+            foreign: if orphan.foreign { Some(orphan.written_to) } else { None },
         })
     }
 }
@@ -87,7 +87,7 @@ pub(super) struct Printer<'a> {
 impl Printer<'_> {
     pub(super) fn row(&self, orphan: &Orphan, refusal: &str) -> String {
         let Orphan { namespace, key, version, bytes, nodes, .. } = orphan;
-        let refusal = (!refusal.is_empty()).then_some(refusal);
+        let refusal = if refusal.is_empty() { None } else { Some(refusal) };
         let state = match self.decision {
             _ if refusal.is_some() => "refused",
             Some(Decision::Adopt) => "adopted",
@@ -122,7 +122,9 @@ pub(super) fn newest_of_each_key(undecided: &mut Option<Orphan>, orphans: Vec<Or
         newest.extend(undecided.take_if(|it| (it.namespace, &it.key) != (orphan.namespace, &orphan.key)));
         *undecided = Some(orphan);
     }
-    newest.extend(undecided.take_if(|_| is_last));
+    if is_last {
+        newest.extend(undecided.take());
+    }
     newest
 }
 

@@ -30,7 +30,8 @@ pub(super) fn check_all(folder: &Path) -> Result<(), DistError> {
 fn unportable_needs(report: &str, is_for_cards: bool) -> Vec<String> {
     let numbers = |version: &str| version.split('.').map(|it| it.parse().unwrap_or(u32::MAX)).collect::<Vec<u32>>();
     let is_allowed = |library: &str| {
-        ALWAYS_THERE.iter().chain(RDMA_CORE.iter().filter(|_| is_for_cards)).any(|it| library.starts_with(it))
+        let is_among = |names: &[&str]| names.iter().any(|it| library.starts_with(it));
+        is_among(&ALWAYS_THERE) || (is_for_cards && is_among(&RDMA_CORE))
     };
     let need = |line: &str| {
         let bracketed = line.split_once('[').and_then(|it| it.1.strip_suffix(']'));
@@ -41,7 +42,7 @@ fn unportable_needs(report: &str, is_for_cards: bool) -> Vec<String> {
             return bracketed.map(|it| format!("the search path {it}"));
         }
         let version = line.split_once("Name: GLIBC_")?.1.split(' ').next()?;
-        (numbers(version) > numbers(GLIBC)).then(|| format!("glibc {version}"))
+        if numbers(version) > numbers(GLIBC) { Some(format!("glibc {version}")) } else { None }
     };
     report.lines().filter_map(need).collect()
 }

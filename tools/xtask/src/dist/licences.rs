@@ -78,7 +78,8 @@ fn texts(folder: &Path) -> Result<BTreeSet<String>, FileError> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(folder).map_err(FileError::at(folder))? {
         let entry = entry.map_err(FileError::at(folder))?;
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().to_uppercase());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().to_uppercase();
         if path.is_dir() {
             found.extend(texts(&path)?);
         } else if NAMES.iter().any(|it| name.starts_with(it)) && !name.ends_with(".RS") {

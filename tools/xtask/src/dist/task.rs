@@ -31,7 +31,9 @@ pub(crate) struct DistArgs {
 
 pub(crate) fn run(repository: &Path, args: &DistArgs) -> Result<String, DistError> {
     let target = prepare::target(repository);
-    let (cache, work, out) = (target.join("release-tools"), target.join("release-work"), target.join("release-files"));
+    let cache = target.join("release-tools");
+    let work = target.join("release-work");
+    let out = target.join("release-files");
     for folder in [&work, &out] {
         if folder.exists() {
             fs::remove_dir_all(folder).map_err(FileError::at(folder))?;

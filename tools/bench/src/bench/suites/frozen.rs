@@ -107,6 +107,7 @@ impl Batch<'_> {
         let took = self.read().await;
         let stopped = freeze.await.map_err(io::Error::from).flatten();
         stopped.and_then(|()| signal(Signal::CONT)).map_err(BenchError::io("a signal to a data node"))?;
-        Ok(Some(took?).filter(|_| met() > met_before))
+        let took = took?;
+        if met() > met_before { Ok(Some(took)) } else { Ok(None) }
     }
 }

@@ -159,8 +159,10 @@ const SERIAL: CertificateSerial = CertificateSerial(7);
 
 impl SignedBatch {
     fn new() -> Self {
-        let (node, cluster) = (NodeId(101), ClusterUuid([9; 16]));
-        let (root, key) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
+        let node = NodeId(101);
+        let cluster = ClusterUuid([9; 16]);
+        let root = SecretKey::from_seed(&[1; 32]);
+        let key = SecretKey::from_seed(&[2; 32]);
         let certificate = Certificate { serial: SERIAL, node, role: Role::DataNode, key: key.public() };
         let mut keyring = Keyring::new(cluster, root.public()).expect("a key derived from a seed is valid");
         keyring.see_generation(GENERATION);

@@ -225,7 +225,10 @@ impl Resolves {
         let (usage, calls) = self.round_usage.iter().skip(1).fold((Usage::default(), 0), sum);
         // The rate is infinite if the usage is below the kernel's clock resolution.
         let rate = (calls * BATCH) as f64 / usage.cpu.as_secs_f64();
-        rate.is_finite().then(|| Row::cost(case, "descriptors per cpu second/leader", Unit::PerSecond, rate))
+        if !rate.is_finite() {
+            return None;
+        }
+        Some(Row::cost(case, "descriptors per cpu second/leader", Unit::PerSecond, rate))
     }
 
     async fn stop(mut self) -> Result<(), BenchError> {

@@ -51,7 +51,10 @@ async fn output_of(command: &str, arguments: &[&str], limit: Duration) -> Option
     let mut command = Command::new(command);
     command.args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     let output = timeout(limit, command.output()).await.ok()?.ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn synchronised(report: Option<(&'static str, bool)>) -> Finding {

@@ -88,13 +88,15 @@ pub(super) fn check_client_limits(nodes: usize, is_card: bool) -> Finding {
 
 fn client_limits(nodes: u64, files: Option<u64>, locked: Option<u64>, locked_per_node: u64) -> Finding {
     const CHECK: &str = "cluster size";
-    let (files_needed, locked_needed) = (FILES_MIN + nodes * FILES_PER_NODE, MEMLOCK_WANTED + nodes * locked_per_node);
+    let files_needed = FILES_MIN + nodes * FILES_PER_NODE;
+    let locked_needed = MEMLOCK_WANTED + nodes * locked_per_node;
     if let Some(files) = files.filter(|files| *files < files_needed) {
         let found = format!("a client of {nodes} data nodes may need {files_needed} open files, and gets {files}");
         return Finding::warn(CHECK, found, FILES_REMEDY);
     }
     if let Some(locked) = locked.filter(|locked| *locked < locked_needed) {
-        let (needed, locked) = (size(locked_needed), size(locked));
+        let needed = size(locked_needed);
+        let locked = size(locked);
         let found = format!("a client of {nodes} data nodes may need to lock {needed}, and gets {locked}");
         return Finding::warn(CHECK, found, MEMLOCK_REMEDY);
     }

@@ -172,7 +172,7 @@ impl Report {
         fields["in_cluster"] = checkpoint.in_cluster.into();
         fields["in_origin"] = checkpoint.in_origin.into();
         fields["bytes"] = checkpoint.bytes.into();
-        fields["detail"] = json!((!checkpoint.detail.is_empty()).then_some(&checkpoint.detail));
+        fields["detail"] = if checkpoint.detail.is_empty() { json!(null) } else { json!(checkpoint.detail) };
         Ok(stdout::line(match self.format {
             Format::Json => fields.to_string(),
             Format::Text => printable(text),

@@ -60,8 +60,9 @@ pub(super) struct Plan {
 pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
     let Plan { client, jobs, names, markers, progress, has_rows, .. } = plan(&args, format).await?;
     let mut transfers = transfers(&args.transfer);
-    (transfers.range, transfers.markers) = (args.range, markers);
-    let row = |index: usize, result: &_| row(&names[index], result, format, names.len()).filter(|_| has_rows);
+    transfers.range = args.range;
+    transfers.markers = markers;
+    let row = |index: usize, result: &_| if has_rows { row(&names[index], result, format, names.len()) } else { None };
     transfers.run(client, jobs, progress, Tally::default(), row).await
 }
 

@@ -188,8 +188,8 @@ impl Input {
                 let read = read.await.map_err(Failure::error)?;
                 let (open, chunk) = read.map_err(|error| Failure::of_file(path, &error))?;
                 // A terminal would wait for more input after its end.
-                *reader = (chunk.len() == CHUNK_BYTES).then_some(open);
-                (!chunk.is_empty()).then(|| chunk.into())
+                *reader = if chunk.len() == CHUNK_BYTES { Some(open) } else { None };
+                if chunk.is_empty() { None } else { Some(chunk.into()) }
             }
         };
         self.taken += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);

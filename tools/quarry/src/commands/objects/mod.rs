@@ -92,7 +92,7 @@ fn stat_json(stat: &ObjectStat) -> Value {
         "cached": stat.cached,
         "hold_left_ms": stat.hold_left.map(millis),
         "uploaded_bytes": stat.uploaded_bytes,
-        "detail": (!stat.detail.is_empty()).then_some(&stat.detail),
+        "detail": if stat.detail.is_empty() { None } else { Some(&stat.detail) },
     })
 }
 

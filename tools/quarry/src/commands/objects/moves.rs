@@ -93,7 +93,9 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     for index in transfers.markers.order(results.len()) {
         let mut parts = transfers.markers.parts(index).iter();
         let failed = parts.find_map(|part| Some((&names[*part].0, results[*part].as_ref().err()?.code)));
-        if let Some((part, code)) = failed.filter(|_| results[index].is_ok()) {
+        if results[index].is_ok()
+            && let Some((part, code)) = failed
+        {
             results[index] = Err(stays(Failure::new(code, printable(&format!("its part {part} stays")))));
         }
     }

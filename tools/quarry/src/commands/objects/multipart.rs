@@ -36,9 +36,11 @@ pub(crate) async fn multipart(command: MultipartCommand, format: Format) -> Resu
                     && older_than.is_none_or(|age| it.began.elapsed().is_ok_and(|elapsed| elapsed > age))
             });
             let rows = stream::iter(&uploads).map(|upload| abort(&objects, upload)).buffered(CALLS_MAX);
-            let result = match key.filter(|_| uploads.is_empty()) {
-                Some(key) => Err(Failure::new(Code::NotFound, format!("{} has no such open upload", key.display()))),
-                None => report(&KeyForm::default(), &keys(&uploads), rows, format).await,
+            let result = match key {
+                Some(key) if uploads.is_empty() => {
+                    Err(Failure::new(Code::NotFound, format!("{} has no such open upload", key.display())))
+                }
+                _ => report(&KeyForm::default(), &keys(&uploads), rows, format).await,
             };
             close(client).await;
             result

@@ -37,7 +37,7 @@ pub(super) fn rows(before: &Counts, now: &Counts, seconds: f64) -> Vec<Row> {
             let earlier = |node| Some(before.get(node)?.iter().find(|it| it.name == name).map_or(0, of));
             uses.iter().filter_map(|(node, it)| Some(of(it).saturating_sub(earlier(node)?))).sum::<u64>()
         };
-        let ratio = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
+        let ratio = |part: u64, whole: u64| if whole > 0 { Some(part as f64 / whole as f64) } else { None };
         Row {
             name: name.to_owned(),
             used_bytes: total(|it| it.used_bytes),

@@ -35,7 +35,9 @@ pub(super) async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Fai
     let mut data: BTreeSet<(u64, String)> = BTreeSet::new();
     let (metas, answers) = admin::status_of_present(trust, metas, CALL_TIMEOUT).await;
     admin::check_permitted(&answers)?;
-    if let Some(Err(error)) = answers.iter().find(|_| answers.iter().all(Result::is_err)) {
+    if answers.iter().all(Result::is_err)
+        && let Some(Err(error)) = answers.first()
+    {
         return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
     let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();

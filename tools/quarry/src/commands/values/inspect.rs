@@ -27,7 +27,7 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
     let mut printer = Printer::new(&args, format);
     while printer.left > 0 {
         let page = namespace.list(&prefix, after.as_ref(), printer.left.min(KEYS_PER_CALL_MAX)).await?;
-        let folder = |key: &Key| folder_of(key, prefix.len()).filter(|_| printer.is_by_folder());
+        let folder = |key: &Key| if printer.is_by_folder() { folder_of(key, prefix.len()) } else { None };
         let mut rows = Vec::new();
         for entry in &page.entries {
             match folder(&entry.key) {

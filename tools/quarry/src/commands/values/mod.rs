@@ -58,7 +58,7 @@ pub(super) async fn connect_with_timeout(
 }
 
 fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {
-    let until = (scope == DeadlineScope::One).then(|| now + timeout);
+    let until = if scope == DeadlineScope::One { Some(now + timeout) } else { None };
     Options { timeout, until, ..Options::default() }
 }
 

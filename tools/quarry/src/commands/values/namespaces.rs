@@ -32,7 +32,7 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let copies = small(copies);
             let least = least.map(small);
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
-            let objects = (class == ClassArg::Objects).then(|| objects_spec(&spec, &policy)).transpose()?;
+            let objects = if class == ClassArg::Objects { Some(objects_spec(&spec, &policy)?) } else { None };
             if objects.is_none() && *policy != PolicyArgs::default() {
                 let options = "--origin, --upload, --ttl, --upload-rate, --upload-parts, --overwrite and --revalidate";
                 return Err(Failure::usage(format!("{options} need --class objects")));

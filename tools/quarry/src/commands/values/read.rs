@@ -233,7 +233,7 @@ fn next_size(keys: usize, bytes: u64) -> usize {
 fn path_within(folder: &Path, key: &Key) -> Option<PathBuf> {
     let bytes = key.as_bytes();
     let harmless = |part: &[u8]| !part.is_empty() && part != b"." && part != b".." && !part.contains(&0);
-    bytes.split(|byte| *byte == b'/').all(harmless).then(|| folder.join(OsStr::from_bytes(bytes)))
+    if bytes.split(|byte| *byte == b'/').all(harmless) { Some(folder.join(OsStr::from_bytes(bytes))) } else { None }
 }
 
 fn not_a_path(key: &str) -> Failure {

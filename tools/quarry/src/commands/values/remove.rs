@@ -61,7 +61,9 @@ pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
         let mut found = BTreeSet::new();
         for scope in &scopes {
             let mut own = keys_in(&namespace, scope).await?;
-            absent.extend(own.is_empty().then(|| scope.name()));
+            if own.is_empty() {
+                absent.push(scope.name());
+            }
             found.append(&mut own);
         }
         keys.extend(found);

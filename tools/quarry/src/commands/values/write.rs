@@ -277,7 +277,7 @@ fn read_value(file: &Path, limit: u64, ahead: &mut ReadAhead) -> Result<Bytes, F
             ahead.has_oversized = true;
             return Err(PutError::TooLarge { limit, found: about.len() }.into());
         }
-        regular = about.is_file().then(|| (Arc::clone(&opened), about));
+        regular = if about.is_file() { Some((Arc::clone(&opened), about)) } else { None };
         Box::new(opened)
     };
     let mut bytes = Vec::new();

@@ -51,7 +51,9 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         let redis = copies == 1 && session.wants(REDIS);
         let of_size = |size| writers.iter().map(move |&writers| Case { size, copies, writers, batch: 1 });
         let mut cases: Vec<Case> = SIZES.into_iter().flat_map(of_size).collect();
-        cases.extend((copies == BATCHES.copies).then_some(BATCHES));
+        if copies == BATCHES.copies {
+            cases.push(BATCHES);
+        }
         cases.retain(|case| session.wants(&case.name()) || best && case.is_contender());
         if cases.is_empty() && !redis {
             continue;

@@ -124,7 +124,8 @@ impl Cache {
     /// The share of the memory that holds values, in percent. Mixed sizes leave part of a slot empty, which does not count.
     pub(super) async fn held(&self) -> Result<f64, BenchError> {
         if self.shape.mix.is_some() {
-            let (mut bytes, mut after) = (0, None);
+            let mut bytes = 0;
+            let mut after = None;
             loop {
                 let page = self.reader.list("", after.as_ref(), usize::MAX).await;
                 let page = page.map_err(|source| BenchError::Get { case: self.case.to_owned(), source })?;

@@ -33,7 +33,11 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
         // This pass fetches the descriptors.
         reads(&namespace, &source, |_| true).await?;
         let is_uploaded = Cell::new(false);
-        let upload = async { bench.timed(bench.upload(&key)).await.inspect(|_| is_uploaded.set(true)) };
+        let upload = async {
+            let result = bench.timed(bench.upload(&key)).await;
+            is_uploaded.set(result.is_ok());
+            result
+        };
         let (upload, during) = tokio::try_join!(upload, reads(&namespace, &source, |_| is_uploaded.get()))?;
         idle.add(reads(&namespace, &source, |round| round.elapsed >= during.elapsed).await?);
         busy.add(during);

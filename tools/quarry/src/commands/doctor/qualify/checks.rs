@@ -78,7 +78,8 @@ impl Checks<'_> {
     async fn open(&mut self) -> Result<Session, String> {
         let keys: Keys = self.link.call(Request::Open).await?;
         let session = (|| {
-            let (memory, endpoint) = (Memory::allocate(MEMORY_BYTES)?, ClientEndpoint::new(self.config.clone()));
+            let memory = Memory::allocate(MEMORY_BYTES)?;
+            let endpoint = ClientEndpoint::new(self.config.clone());
             memory.copy_in(0, &self.pattern)?;
             endpoint.keep_registered(&memory);
             Ok(Session {

@@ -91,7 +91,9 @@ async fn connect(peer: &str, limit: Duration) -> Result<TcpStream, Failure> {
 fn describe_host(config: &EndpointConfig) -> Vec<Finding> {
     let ((major, minor), source) = (library_version(), bundled_library().map_or("the host's", |_| "bundled"));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let (version, provider, bind) = (env!("CARGO_PKG_VERSION"), config.provider.name(), config.bind);
+    let version = env!("CARGO_PKG_VERSION");
+    let provider = config.provider.name();
+    let bind = config.bind;
     let host = format!(
         "quarry {version}, Linux {}, libfabric {major}.{minor} ({source}), {provider} on {bind}",
         kernel.trim()

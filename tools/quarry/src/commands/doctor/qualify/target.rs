@@ -49,7 +49,9 @@ impl Target {
     /// The registrations stay, because a data node relies on closing the endpoint alone.
     fn fence(&mut self) -> Result<(), FabricError> {
         let zeros = vec![0; MEMORY_BYTES];
-        self.endpoint.take().inspect(Endpoint::close);
+        if let Some(endpoint) = self.endpoint.take() {
+            endpoint.close();
+        }
         self.memory.copy_in(0, &zeros)
     }
 
@@ -57,7 +59,8 @@ impl Target {
     fn register(&mut self) -> Result<Keys, FabricError> {
         let endpoint = self.endpoint.as_ref().ok_or(FabricError::Closed { what: "endpoint" })?;
         let register = |access| endpoint.register(&self.memory, 0..MEMORY_BYTES, access, None);
-        let (read, write) = (register(Access::RemoteRead)?, register(Access::RemoteWrite)?);
+        let read = register(Access::RemoteRead)?;
+        let write = register(Access::RemoteWrite)?;
         let address = endpoint.address().as_bytes().to_vec();
         let keys = Keys { address, base: read.base(), read: read.key(), write: write.key() };
         self.registrations = vec![read, write];

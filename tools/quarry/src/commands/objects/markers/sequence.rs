@@ -112,7 +112,11 @@ fn closure(edges: &Needs, steps: impl IntoIterator<Item = usize>) -> Vec<usize> 
     let mut seen: BTreeSet<usize> = found.iter().copied().collect();
     let mut at = 0;
     while let Some(step) = found.get(at).copied() {
-        found.extend(edges.get(&step).into_iter().flatten().filter(|next| seen.insert(**next)));
+        for next in edges.get(&step).into_iter().flatten() {
+            if seen.insert(*next) {
+                found.push(*next);
+            }
+        }
         at += 1;
     }
     found

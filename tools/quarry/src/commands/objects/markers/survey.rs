@@ -161,7 +161,7 @@ impl<'a> Survey<'a> {
             bytes.extend_from_slice(&chunk);
         }
         marker.stamp = Some(input.stamp());
-        marker.saved = input.saved().filter(|_| is_metadata);
+        marker.saved = if is_metadata { input.saved() } else { None };
         let files = Checkpoint::files_in(&bytes).ok_or_else(|| Failure::error("it is truncated").hint(BROKEN_HINT))?;
         let folder = split(path).0;
         let may_be_checkpoint = is_marker_by_name(path) || is_marker_by_name(&self.jobs[index].name);
@@ -207,7 +207,9 @@ impl<'a> Survey<'a> {
                 let path = relative(split(key.as_str()).0, part.as_str());
                 let is_borrowed = path.starts_with("../");
                 if is_borrowed && matches!(target, Target::Object(other, _) if other.info().id == objects.info().id) {
-                    marker.others.extend(stat.state.map(|_| (part, version)));
+                    if stat.state.is_some() {
+                        marker.others.push((part, version));
+                    }
                 } else if is_metadata || !is_borrowed {
                     outside.entry(path).or_insert(stat.length);
                 }

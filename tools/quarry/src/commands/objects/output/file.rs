@@ -63,8 +63,9 @@ impl Output {
         let copied = old.map_or(Ok(()), |old| copy_allowed_permissions(&file, &old));
         let mut output = opened(file, Some(Rename { from, to, sync }));
         // On NFS each direct write would wait for the server's disk.
-        let large = output.file.clone().filter(|_| length >= DIRECT_BYTES_MIN && !is_nfs);
-        output.direct = large.and_then(DirectWriter::new).map(|writer| Arc::new(Mutex::new(writer)));
+        if length >= DIRECT_BYTES_MIN && !is_nfs {
+            output.direct = output.file.clone().and_then(DirectWriter::new).map(|writer| Arc::new(Mutex::new(writer)));
+        }
         // Fail only now, so that dropping `output` removes the temporary file.
         copied.map(|()| output)
     }

@@ -116,11 +116,13 @@ impl Run<'_> {
         for Entry { name, source, .. } in unlisted {
             self.report(&name, source.map(|_| Default::default()), &mut tally)?;
         }
-        for Entry { name, relative, .. } in leftovers.iter().filter(|_| !args.dry_run) {
-            if let Location::Local(root) = self.destination
-                && let Err(error) = remove_abandoned(&root.join(path_of(relative)))
-            {
-                self.report(name, Err(error.into()), &mut tally)?;
+        if !args.dry_run
+            && let Location::Local(root) = self.destination
+        {
+            for Entry { name, relative, .. } in &leftovers {
+                if let Err(error) = remove_abandoned(&root.join(path_of(relative))) {
+                    self.report(name, Err(error.into()), &mut tally)?;
+                }
             }
         }
         let allowed = consent::check_limit(args, surplus.len());
@@ -259,7 +261,7 @@ impl Run<'_> {
             };
             cleared.map_err(|failure| failure.about(|why| format!("a file or folder stays in its way: {why}")))
         };
-        let blocked = (!dry_run).then(|| Blocked { jobs: blocked, clear: Box::pin(clear) });
+        let blocked = if *dry_run { None } else { Some(Blocked { jobs: blocked, clear: Box::pin(clear) }) };
         let progress = Progress::new(&transfer.watch, self.format, count_keys(&jobs));
         transfers.copy_all(self.client, jobs, blocked, progress, tally, row).await?;
         Ok(watches)

@@ -20,7 +20,7 @@ impl Excludes {
                 let message = format!("--exclude {pattern:?}: expected names with * and ?, or ** between slashes");
                 return Err(Failure::usage(message).hint("repeat --exclude for alternatives; ? also matches [ and {"));
             }
-            let any_depth = anchored.is_none().then_some("**");
+            let any_depth = if anchored.is_none() { Some("**") } else { None };
             Ok(any_depth.into_iter().chain(names).chain(["**"]).map(|name| name.chars().collect()).collect())
         };
         patterns.iter().map(parse).collect::<Result<_, _>>().map(Self)

@@ -82,7 +82,8 @@ pub(in crate::commands::objects) async fn by_reading(input: &mut Input, theirs: 
 
 /// Reads both inputs up to their first difference.
 pub(super) async fn by_bytes(one: &mut Input, other: &mut Input) -> Result<bool, Failure> {
-    let (mut ours, mut theirs) = (Bytes::new(), Bytes::new());
+    let mut ours = Bytes::new();
+    let mut theirs = Bytes::new();
     loop {
         tokio::try_join!(refill(&mut ours, one), refill(&mut theirs, other))?;
         let length = ours.len().min(theirs.len());

@@ -11,7 +11,7 @@ pub(super) async fn confirm(
     wait_origin: Option<Duration>,
 ) -> Result<ObjectStat, ObjectError> {
     let is_uploaded = stat.state == Some(UploadState::Uploaded);
-    if let Some(page) = stat.lost_page.filter(|_| !is_uploaded) {
+    if !is_uploaded && let Some(page) = stat.lost_page {
         return Err(ObjectError::Lost { key: stat.key, page });
     }
     let is_in_journals = stat.cached && stat.lost_page.is_none();

@@ -71,7 +71,7 @@ pub(in crate::commands::objects) struct Transfers {
 
 impl Transfers {
     pub(crate) fn with_put_options(copies: Option<u8>, hold: Option<Duration>, args: &UploadArgs) -> Self {
-        let wait_origin = args.wait_origin.then(|| args.origin_timeout.unwrap_or(ORIGIN_TIMEOUT));
+        let wait_origin = if args.wait_origin { Some(args.origin_timeout.unwrap_or(ORIGIN_TIMEOUT)) } else { None };
         // A wait needs an upload, also where the namespace's default is manual.
         let upload = args.upload.map(Into::into).or_else(|| wait_origin.map(|_| UploadMode::Auto));
         let options = copies.into_iter().fold(ObjectOptions::new(), ObjectOptions::copies);
@@ -124,9 +124,9 @@ impl Transfers {
         let blocked = blocked.unwrap_or_default();
         let late = self.markers.with_markers(blocked.iter().copied());
         let start = async |(index, Job { name, plan })| {
-            let cleared = match clear.clone().filter(|_| plan.is_ok() && blocked.contains(&index)) {
-                Some(clear) => clear.await,
-                None => Ok(()),
+            let cleared = match &clear {
+                Some(clear) if plan.is_ok() && blocked.contains(&index) => clear.clone().await,
+                _ => Ok(()),
             };
             let result = Box::pin(self.copy(index, cleared.and(plan), &window, &slots)).await;
             self.markers.finish(index, &result);
@@ -200,7 +200,9 @@ impl Transfers {
         let needed = if is_small { 1 } else { mebibytes.max(1).saturating_mul(SLOTS_PER_MIB).min(SLOTS / 2) };
         let _slots = slots.acquire_many(needed).await.map_err(Failure::error)?;
         let copied = self.transfer(Step { job, source: again.as_ref(), naming: None }, input, &target).await?;
-        window.add_permits(usize::from(began.elapsed() < QUICK));
+        if began.elapsed() < QUICK {
+            window.add_permits(1);
+        }
         Ok(copied)
     }
 

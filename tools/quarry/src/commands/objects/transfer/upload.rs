@@ -94,7 +94,7 @@ impl Transfers {
             let message = format!("the object {key} exists with other bytes");
             return Err(exists.about(|_| message));
         }
-        let moved = source.as_ref().filter(|_| self.is_move);
+        let moved = if self.is_move { source.as_ref() } else { None };
         if let Some(difference) = self.requested.difference(objects, &stat, moved, self.wait_origin.is_some()) {
             let message = format!("the object {key} exists with the same bytes, but {difference}");
             return Err(exists.about(|_| message));
@@ -167,7 +167,9 @@ impl Transfers {
         if let Some(bytes) = input.whole().cloned() {
             return Ok(objects.put_with(key, bytes, known.unwrap_or_default()).await);
         }
-        if let Some(window) = input.window().filter(|_| !self.hashes) {
+        if let Some(window) = input.window()
+            && !self.hashes
+        {
             return Ok(objects.put_file(key, &window.file, window.range.clone()).await);
         }
         let mut writer = match objects.create(key).await {
@@ -175,7 +177,7 @@ impl Transfers {
             Err(error) => return Ok(Err(error)),
         };
         // The hash is of the very chunks that are stored, whatever happens to the file.
-        let mut hasher = (self.hashes && known.is_none()).then(Hasher::new);
+        let mut hasher = if self.hashes && known.is_none() { Some(Hasher::new()) } else { None };
         let mut next = input.next().await?;
         while let Some(chunk) = next {
             let hash = OptionFuture::from(hasher.map(|hasher| hasher.add(chunk.clone())));
