@@ -117,13 +117,20 @@ struct FileVersion {
     inode: u64,
     length: u64,
     mode: u32,
-    modified: (i64, i64),
+    modified_seconds: i64,
+    modified_nanos: i64,
 }
 
 impl FileVersion {
     fn of(path: &Path) -> Option<Self> {
         let it = fs::metadata(path).ok()?;
-        Some(Self { inode: it.ino(), length: it.len(), mode: it.mode(), modified: (it.mtime(), it.mtime_nsec()) })
+        Some(Self {
+            inode: it.ino(),
+            length: it.len(),
+            mode: it.mode(),
+            modified_seconds: it.mtime(),
+            modified_nanos: it.mtime_nsec(),
+        })
     }
 }
 

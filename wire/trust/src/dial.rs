@@ -9,7 +9,7 @@ use crate::{
     identity::Identity,
     names::{NameError, Names},
     revoked::Issued,
-    stream::{Inner, Stream},
+    stream::{Inner, PlainDial, Stream},
     validity::ValidityError,
 };
 use futures::future::BoxFuture;
@@ -186,7 +186,7 @@ impl Connector {
         let socket = TcpStream::connect(resolved).await?;
         socket.set_nodelay(true)?;
         let Some(credentials) = &self.credentials else {
-            let expects_http = Some((Arc::clone(&self.failures), address.to_owned()));
+            let expects_http = Some(PlainDial { failures: Arc::clone(&self.failures), address: address.to_owned() });
             return Ok(Stream { inner: Inner::Plain { socket, expects_http }, watchdog: None });
         };
         let own = credentials.current();

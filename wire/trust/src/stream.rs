@@ -92,13 +92,20 @@ impl<S> Stream<S> {
     }
 }
 
+/// A server that was dialled without TLS.
+#[derive(Debug)]
+pub(crate) struct PlainDial {
+    /// The log that records a failure if the server answers with TLS.
+    pub(crate) failures: Arc<TrustFailures>,
+    pub(crate) address: String,
+}
+
 #[derive(Debug)]
 pub(crate) enum Inner<S> {
     Plain {
         socket: S,
-        /// On a dialled connection: the failure log and the server's address, in case the server turns out to use TLS.
-        /// Cleared by the first read.
-        expects_http: Option<(Arc<TrustFailures>, String)>,
+        /// A dialled connection has this until its first read, which shows whether the server uses TLS.
+        expects_http: Option<PlainDial>,
     },
     Tls {
         stream: Box<TlsStream<S>>,
@@ -149,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Inner<S> {
                 let before = buf.filled().len();
                 ready!(Pin::new(socket).poll_read(cx, buf))?;
                 let first = buf.filled().get(before).copied();
-                if let Some((failures, address)) = expects_http.take()
+                if let Some(PlainDial { failures, address }) = expects_http.take()
                     && first == Some(ALERT)
                 {
                     let why = format!(

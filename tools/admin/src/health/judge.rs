@@ -65,7 +65,7 @@ impl Health {
                 health.add(State::Degraded, problem);
             }
         }
-        let mut fewest_voters = usize::MAX;
+        let mut voter_counts = Vec::new();
         let mut cut_links = BTreeSet::new();
         for group in groups {
             let Some(leader) = leader_of(replies.iter().copied(), group) else {
@@ -87,7 +87,7 @@ impl Health {
                 let follows = |node: &&u64| replica(&replies, **node, group).is_some_and(|it| it.leader == leader.0);
                 cut_links.extend(led.unreached.iter().filter(follows).map(|node| (leader, NodeId(*node))));
             }
-            fewest_voters = fewest_voters.min(voters);
+            voter_counts.push(voters);
         }
         for (leader, node) in cut_links {
             // A node whose disk hangs does not answer either.
@@ -99,7 +99,9 @@ impl Health {
             );
             health.add(State::Degraded, problem);
         }
-        if fewest_voters < VOTERS_MIN {
+        if let Some(fewest_voters) = voter_counts.into_iter().min()
+            && fewest_voters < VOTERS_MIN
+        {
             let voters = plural(fewest_voters, "voter");
             let problem = format!(
                 "with {voters} the cluster tolerates no meta node failure: it needs {VOTERS_MIN}; use raft-admin member add"

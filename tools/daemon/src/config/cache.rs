@@ -1,6 +1,6 @@
 //! The section `[cache]` of a data node. Generated files omit it, because older builds reject it.
 
-use super::{schema::span, units};
+use super::{InvalidSetting, schema::span, units};
 use quarry_datanode::DiskTierConfig;
 use serde::Deserialize;
 use std::{
@@ -33,39 +33,51 @@ pub struct CacheSection {
 }
 
 impl CacheSection {
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         let sizes = "64MiB to 1024TiB, or 0 for no disk tier".to_owned();
         match self.size {
             None if self.folder.is_some() => {
-                return Some(("cache.size", "set together with cache.folder".to_owned(), "nothing".to_owned()));
+                return Some(InvalidSetting {
+                    key: "cache.size",
+                    expected: "set together with cache.folder".to_owned(),
+                    found: "nothing".to_owned(),
+                });
             }
             Some(size) if size != 0 && !(DiskTierConfig::SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&size) => {
-                return Some(("cache.size", sizes, format!("{size} bytes")));
+                return Some(InvalidSetting { key: "cache.size", expected: sizes, found: format!("{size} bytes") });
             }
             _ => {}
         }
         if self.folder.as_ref().is_some_and(|folder| folder.as_os_str().is_empty()) {
-            return Some(("cache.folder", "a folder".to_owned(), "an empty name".to_owned()));
+            return Some(InvalidSetting {
+                key: "cache.folder",
+                expected: "a folder".to_owned(),
+                found: "an empty name".to_owned(),
+            });
         }
         if let Some(writes) = self.writes_per_day.filter(|writes| !(0.0..=1e6).contains(writes)) {
-            return Some((
-                "cache.writes_per_day",
-                "a number such as 3 or 0.5, or 0 for no limit".to_owned(),
-                writes.to_string(),
-            ));
+            return Some(InvalidSetting {
+                key: "cache.writes_per_day",
+                expected: "a number such as 3 or 0.5, or 0 for no limit".to_owned(),
+                found: writes.to_string(),
+            });
         }
         if let Some(timeout) = self.stop_timeout.filter(|timeout| *timeout > STOP_TIMEOUT_MAX) {
-            return Some((
-                "cache.stop_timeout",
-                "at most 1h".to_owned(),
-                humantime::format_duration(timeout).to_string(),
-            ));
+            return Some(InvalidSetting {
+                key: "cache.stop_timeout",
+                expected: "at most 1h".to_owned(),
+                found: humantime::format_duration(timeout).to_string(),
+            });
         }
         let count = self.memory_only.len();
         if count <= NAMESPACES_MAX {
             return None;
         }
-        Some(("cache.memory_only", format!("at most {NAMESPACES_MAX} names"), count.to_string()))
+        Some(InvalidSetting {
+            key: "cache.memory_only",
+            expected: format!("at most {NAMESPACES_MAX} names"),
+            found: count.to_string(),
+        })
     }
 
     /// `None` if the tier is off.

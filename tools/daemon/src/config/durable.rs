@@ -3,7 +3,7 @@
 //! All keys are optional, and the daemons own the defaults. Generated files omit both sections, because builds without
 //! durable values reject them.
 
-use super::{schema::span, units};
+use super::{InvalidSetting, schema::span, units};
 use quarry_datanode::journal::JournalConfig;
 use quarry_meta::RepairConfig;
 use serde::Deserialize;
@@ -31,12 +31,20 @@ pub struct JournalSection {
 }
 
 impl JournalSection {
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         if let Some(size) = self.size.filter(|size| !JOURNAL_BYTES.contains(size)) {
-            return Some(("journal.size", "1MiB to 1024TiB".to_owned(), format!("{size} bytes")));
+            return Some(InvalidSetting {
+                key: "journal.size",
+                expected: "1MiB to 1024TiB".to_owned(),
+                found: format!("{size} bytes"),
+            });
         }
         if let Some(size) = self.staging.filter(|size| *size != 0 && !STAGING_BYTES.contains(size)) {
-            return Some(("journal.staging", "0, or 4MiB to 16GiB".to_owned(), format!("{size} bytes")));
+            return Some(InvalidSetting {
+                key: "journal.staging",
+                expected: "0, or 4MiB to 16GiB".to_owned(),
+                found: format!("{size} bytes"),
+            });
         }
         invalid_rate("journal.scrub_rate", self.scrub_rate?)
     }
@@ -68,10 +76,10 @@ pub struct RepairSection {
 }
 
 impl RepairSection {
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         if let Some(grace) = self.holder_grace.filter(|grace| *grace > HOLDER_GRACE_MAX) {
             let found = humantime::format_duration(grace).to_string();
-            return Some(("repair.holder_grace", "at most 24h".to_owned(), found));
+            return Some(InvalidSetting { key: "repair.holder_grace", expected: "at most 24h".to_owned(), found });
         }
         invalid_rate("repair.rate", self.rate?)
     }
@@ -88,10 +96,14 @@ impl From<RepairSection> for RepairConfig {
     }
 }
 
-fn invalid_rate(key: &'static str, rate: u64) -> Option<(&'static str, String, String)> {
+fn invalid_rate(key: &'static str, rate: u64) -> Option<InvalidSetting> {
     let is_valid = rate == 0 || RATES.contains(&rate);
     if is_valid {
         return None;
     }
-    Some((key, "0, or 1KiB/s to 1TiB/s".to_owned(), format!("{rate} bytes per second")))
+    Some(InvalidSetting {
+        key,
+        expected: "0, or 1KiB/s to 1TiB/s".to_owned(),
+        found: format!("{rate} bytes per second"),
+    })
 }

@@ -1,5 +1,6 @@
 //! The section `[encryption]` of both kinds of node. Without it a node writes plain files, as older builds do.
 
+use super::InvalidSetting;
 use quarry_encryption::MasterKeySource;
 use quarry_keys::master_key;
 use serde::Deserialize;
@@ -25,7 +26,7 @@ impl EncryptionSection {
         master_key::source(self.master_key_file.as_deref(), self.master_key_command.as_deref())
     }
 
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         let (key, expected, found) = match (&self.master_key_file, &self.master_key_command) {
             (Some(_), Some(_)) => ("encryption", "either master_key_file or master_key_command", "both"),
             // An empty variable must not turn encryption off silently.
@@ -35,7 +36,7 @@ impl EncryptionSection {
             }
             _ => return None,
         };
-        Some((key, expected.to_owned(), found.to_owned()))
+        Some(InvalidSetting { key, expected: expected.to_owned(), found: found.to_owned() })
     }
 
     pub(super) fn resolve_paths(&mut self, base: &Path) {

@@ -1,6 +1,6 @@
 //! Merges the file, the environment and the flags, and reports errors by key and origin.
 
-use super::{encryption::EncryptionSection, schema::CONFIG_VERSION_MAX, validate::ConfigFile};
+use super::{InvalidSetting, encryption::EncryptionSection, schema::CONFIG_VERSION_MAX, validate::ConfigFile};
 use figment::{
     Figment, Metadata, Profile, Provider,
     error::Kind,
@@ -187,7 +187,7 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
             origin: origin(path, flags, "version"),
         });
     }
-    if let Some((key, expected, found)) = config.first_invalid() {
+    if let Some(InvalidSetting { key, expected, found }) = config.first_invalid() {
         return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: origin(path, flags, key) });
     }
     config.resolve_paths(path.parent().unwrap_or_else(|| Path::new("")));
@@ -202,7 +202,7 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
 pub fn parse<T: ConfigFile>(text: &str, path: &Path) -> Result<T, ConfigError> {
     let file = Figment::new().merge(Toml::string(text));
     let config: T = file.extract().map_err(|error| explain(path, &file, error))?;
-    if let Some((key, expected, found)) = config.first_invalid() {
+    if let Some(InvalidSetting { key, expected, found }) = config.first_invalid() {
         return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() });
     }
     Ok(config)

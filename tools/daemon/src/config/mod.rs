@@ -12,6 +12,7 @@
 mod cache;
 mod durable;
 mod encryption;
+mod invalid;
 mod layers;
 mod objects;
 mod reads;
@@ -22,6 +23,7 @@ mod validate;
 pub use cache::CacheSection;
 pub use durable::{JournalSection, RepairSection};
 pub use encryption::EncryptionSection;
+pub use invalid::InvalidSetting;
 pub use layers::{ConfigError, Overrides, is_encrypted, load, parse};
 pub use objects::{ObjectsSection, OriginSection};
 pub use reads::ReadsSection;

@@ -3,7 +3,7 @@
 //! All keys are optional, and the daemons own the defaults. Generated files omit both sections, because builds without
 //! objects reject them.
 
-use super::{schema::span, units};
+use super::{InvalidSetting, schema::span, units};
 use quarry_datanode::OriginConfig;
 use quarry_meta::ObjectsConfig;
 use quarry_wire::object::PAGE_PAYLOAD_BYTES;
@@ -38,21 +38,29 @@ pub struct OriginSection {
 }
 
 impl OriginSection {
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         if let Some(folder) = self.folder.as_ref().map(|folder| folder.to_string_lossy())
             && (folder.is_empty() || folder.contains("://"))
         {
             // A URL may hold a secret.
             let found = if folder.is_empty() { "nothing" } else { "a URL" };
-            return Some(("origin.folder", "the path of a folder".to_owned(), found.to_owned()));
+            return Some(InvalidSetting {
+                key: "origin.folder",
+                expected: "the path of a folder".to_owned(),
+                found: found.to_owned(),
+            });
         }
         for (key, count) in [("origin.reads", self.reads), ("origin.uploads", self.uploads)] {
             if let Some(count) = count.filter(|count| !TRANSFERS.contains(count)) {
-                return Some((key, "1 to 512".to_owned(), count.to_string()));
+                return Some(InvalidSetting { key, expected: "1 to 512".to_owned(), found: count.to_string() });
             }
         }
         let cache = self.cache.filter(|cache| *cache != 0 && !CACHE_BYTES.contains(cache))?;
-        Some(("origin.cache", "0, or 4MiB to 1024TiB".to_owned(), format!("{cache} bytes")))
+        Some(InvalidSetting {
+            key: "origin.cache",
+            expected: "0, or 4MiB to 1024TiB".to_owned(),
+            found: format!("{cache} bytes"),
+        })
     }
 
     pub(super) fn resolve_paths(&mut self, base: &Path) {
@@ -88,16 +96,24 @@ pub struct ObjectsSection {
 }
 
 impl ObjectsSection {
-    pub(super) fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {
         let text = |span| humantime::format_duration(span).to_string();
         if let Some(share) = self.unuploaded_share.filter(|share| !(1..=100).contains(share)) {
-            return Some(("objects.unuploaded_share", "a percentage from 1 to 100".to_owned(), share.to_string()));
+            return Some(InvalidSetting {
+                key: "objects.unuploaded_share",
+                expected: "a percentage from 1 to 100".to_owned(),
+                found: share.to_string(),
+            });
         }
         if let Some(ttl) = self.request_ttl.filter(|ttl| !REQUEST_TTL.contains(ttl)) {
-            return Some(("objects.request_ttl", "5s to 1h".to_owned(), text(ttl)));
+            return Some(InvalidSetting {
+                key: "objects.request_ttl",
+                expected: "5s to 1h".to_owned(),
+                found: text(ttl),
+            });
         }
         let margin = self.clock_margin.filter(|margin| *margin > CLOCK_MARGIN_MAX)?;
-        Some(("objects.clock_margin", "at most 24h".to_owned(), text(margin)))
+        Some(InvalidSetting { key: "objects.clock_margin", expected: "at most 24h".to_owned(), found: text(margin) })
     }
 }
 

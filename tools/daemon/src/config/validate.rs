@@ -1,6 +1,9 @@
 //! Checks the ranges of configuration values and the relations between them.
 
-use super::schema::{DataNodeFile, EvictionSection, MetaFile, NODE_CREDENTIALS, NodeSection, TlsSection};
+use super::{
+    InvalidSetting,
+    schema::{DataNodeFile, EvictionSection, MetaFile, NODE_CREDENTIALS, NodeSection, TlsSection},
+};
 use quarry_datanode::PortRange;
 use quarry_meta::{SHARDS_MAX, Watermarks};
 use quarry_tools_common::output::plural;
@@ -18,7 +21,8 @@ const REGIONS_MAX: usize = 64;
 const ROTATE_EVERY_MIN: Duration = Duration::from_secs(1);
 const ROTATE_EVERY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Shortest and longest time between the heartbeats of a data node, in milliseconds.
-const HEARTBEAT_MS: (u64, u64) = (10, 60_000);
+const HEARTBEAT_MS_MIN: u64 = 10;
+const HEARTBEAT_MS_MAX: u64 = 60_000;
 
 /// A daemon's configuration file.
 pub trait ConfigFile: Serialize + DeserializeOwned {
@@ -29,8 +33,8 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
     fn version(&self) -> u32;
     /// Makes the relative paths start at `base`, the folder of the file.
     fn resolve_paths(&mut self, base: &Path);
-    /// The first invalid setting, as key, expected value and actual value.
-    fn first_invalid(&self) -> Option<(&'static str, String, String)>;
+    /// Returns the first invalid setting, or `None` if all are valid.
+    fn first_invalid(&self) -> Option<InvalidSetting>;
 }
 
 impl ConfigFile for MetaFile {
@@ -43,7 +47,7 @@ impl ConfigFile for MetaFile {
         resolve_node_paths(&mut self.node, &mut self.tls, base);
         self.encryption.resolve_paths(base);
     }
-    fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    fn first_invalid(&self) -> Option<InvalidSetting> {
         let raft = &self.raft;
         let more_than = |than: u64| format!("more than {than}");
         let spans = [
@@ -53,33 +57,53 @@ impl ConfigFile for MetaFile {
             ("membership.node_silence_ms", self.membership.node_silence_ms),
         ];
         if let Some((key, found)) = spans.into_iter().find(|(_, found)| !(1..=SPAN_MS_MAX).contains(found)) {
-            return Some((key, format!("1 to {SPAN_MS_MAX}"), found.to_string()));
+            return Some(InvalidSetting { key, expected: format!("1 to {SPAN_MS_MAX}"), found: found.to_string() });
         }
         // A follower must survive one lost heartbeat without an election.
         if raft.election_ms_min <= 2 * raft.heartbeat_ms {
-            return Some(("raft.election_ms_min", more_than(2 * raft.heartbeat_ms), raft.election_ms_min.to_string()));
+            return Some(InvalidSetting {
+                key: "raft.election_ms_min",
+                expected: more_than(2 * raft.heartbeat_ms),
+                found: raft.election_ms_min.to_string(),
+            });
         }
         if raft.election_ms_max <= raft.election_ms_min {
-            return Some(("raft.election_ms_max", more_than(raft.election_ms_min), raft.election_ms_max.to_string()));
+            return Some(InvalidSetting {
+                key: "raft.election_ms_max",
+                expected: more_than(raft.election_ms_min),
+                found: raft.election_ms_max.to_string(),
+            });
         }
         let silence = self.membership.node_silence_ms;
         if silence <= raft.heartbeat_ms {
-            return Some(("membership.node_silence_ms", more_than(raft.heartbeat_ms), silence.to_string()));
+            return Some(InvalidSetting {
+                key: "membership.node_silence_ms",
+                expected: more_than(raft.heartbeat_ms),
+                found: silence.to_string(),
+            });
         }
         if !(1..=SHARDS_MAX).contains(&raft.shards) {
-            return Some(("raft.shards", format!("1 to {SHARDS_MAX}"), raft.shards.to_string()));
+            return Some(InvalidSetting {
+                key: "raft.shards",
+                expected: format!("1 to {SHARDS_MAX}"),
+                found: raft.shards.to_string(),
+            });
         }
         if let Err(error) = self.limits.check() {
-            return Some((error.name, error.expected, error.found.to_string()));
+            return Some(InvalidSetting { key: error.name, expected: error.expected, found: error.found.to_string() });
         }
         if raft.snapshot_after_entries == 0 {
-            return Some(("raft.snapshot_after_entries", more_than(0), "0".to_owned()));
+            return Some(InvalidSetting {
+                key: "raft.snapshot_after_entries",
+                expected: more_than(0),
+                found: "0".to_owned(),
+            });
         }
         let EvictionSection { low_water_permille: low, high_water_permille: high } = self.eviction;
         let most = Watermarks::most(raft.shards);
         if low > most.low {
             let expected = format!("at most {} with {}", most.low, plural(raft.shards, "shard"));
-            return Some(("eviction.low_water_permille", expected, low.to_string()));
+            return Some(InvalidSetting { key: "eviction.low_water_permille", expected, found: low.to_string() });
         }
         if low > 0 && !(low.saturating_add(1)..=most.high).contains(&high) {
             let expected = format!(
@@ -87,7 +111,7 @@ impl ConfigFile for MetaFile {
                 most.high,
                 plural(raft.shards, "shard")
             );
-            return Some(("eviction.high_water_permille", expected, high.to_string()));
+            return Some(InvalidSetting { key: "eviction.high_water_permille", expected, found: high.to_string() });
         }
         self.repair.first_invalid().or_else(|| self.objects.first_invalid()).or_else(|| self.encryption.first_invalid())
     }
@@ -103,33 +127,49 @@ impl ConfigFile for DataNodeFile {
         self.origin.resolve_paths(base);
         self.cache.folder = self.cache.folder.take().map(|folder| base.join(folder));
     }
-    fn first_invalid(&self) -> Option<(&'static str, String, String)> {
+    fn first_invalid(&self) -> Option<InvalidSetting> {
         for (key, label) in [("labels.host", &self.labels.host), ("labels.zone", &self.labels.zone)] {
             if label.len() > LABEL_BYTES_MAX {
-                return Some((key, format!("at most {LABEL_BYTES_MAX} bytes"), format!("{} bytes", label.len())));
+                return Some(InvalidSetting {
+                    key,
+                    expected: format!("at most {LABEL_BYTES_MAX} bytes"),
+                    found: format!("{} bytes", label.len()),
+                });
             }
         }
         let regions = &self.memory.region_bytes;
         if !(1..=REGIONS_MAX).contains(&regions.len()) {
-            return Some(("memory.region_bytes", format!("1 to {REGIONS_MAX} regions"), regions.len().to_string()));
+            return Some(InvalidSetting {
+                key: "memory.region_bytes",
+                expected: format!("1 to {REGIONS_MAX} regions"),
+                found: regions.len().to_string(),
+            });
         }
         if let Some((found, expected)) = regions.iter().find_map(|bytes| Some((bytes, check_region_bytes(*bytes)?))) {
-            return Some(("memory.region_bytes", expected, found.to_string()));
+            return Some(InvalidSetting { key: "memory.region_bytes", expected, found: found.to_string() });
         }
         if self.node.advertise.is_none() && self.node.listen.ip().is_unspecified() {
             let expected = "set when node.listen is a wildcard address".to_owned();
-            return Some(("node.advertise", expected, "nothing".to_owned()));
+            return Some(InvalidSetting { key: "node.advertise", expected, found: "nothing".to_owned() });
         }
         if self.fabric.bind.is_unspecified() {
             let expected = "an address of this host at which clients reach its memory".to_owned();
-            return Some(("fabric.bind", expected, self.fabric.bind.to_string()));
+            return Some(InvalidSetting { key: "fabric.bind", expected, found: self.fabric.bind.to_string() });
         }
         if let Some(name) = self.fabric.rails.iter().find(|name| name.parse::<quarry_fabric::RailName>().is_err()) {
             let expected = r#"interfaces, subnets or addresses, such as ["ib0", "10.1.0.0/16", "tcp:eth0"]"#;
-            return Some(("fabric.rails", expected.to_owned(), format!("{name:?}")));
+            return Some(InvalidSetting {
+                key: "fabric.rails",
+                expected: expected.to_owned(),
+                found: format!("{name:?}"),
+            });
         }
         if !(1..=LANES_MAX).contains(&self.fabric.lanes_max) {
-            return Some(("fabric.lanes_max", format!("1 to {LANES_MAX}"), self.fabric.lanes_max.to_string()));
+            return Some(InvalidSetting {
+                key: "fabric.lanes_max",
+                expected: format!("1 to {LANES_MAX}"),
+                found: self.fabric.lanes_max.to_string(),
+            });
         }
         if let Some(ports) = &self.fabric.ports {
             let expected = match PortRange::parse(ports) {
@@ -137,22 +177,25 @@ impl ConfigFile for DataNodeFile {
                 None => Some("a range within 1024 to 65535, such as \"7600-7999\"".to_owned()),
             };
             if let Some(expected) = expected {
-                return Some(("fabric.ports", expected, ports.clone()));
+                return Some(InvalidSetting { key: "fabric.ports", expected, found: ports.clone() });
             }
         }
         if let Some(every) = self.fabric.rotate_every
             && !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&every)
         {
             let found = humantime::format_duration(every).to_string();
-            return Some(("fabric.rotate_every", "1s to 366days".to_owned(), found));
+            return Some(InvalidSetting { key: "fabric.rotate_every", expected: "1s to 366days".to_owned(), found });
         }
         if let Err(error) = self.limits.check() {
-            return Some((error.name, error.expected, error.found.to_string()));
+            return Some(InvalidSetting { key: error.name, expected: error.expected, found: error.found.to_string() });
         }
-        let (least, most) = HEARTBEAT_MS;
         let heartbeat = self.membership.heartbeat_ms;
-        if !(least..=most).contains(&heartbeat) {
-            return Some(("membership.heartbeat_ms", format!("{least} to {most}"), heartbeat.to_string()));
+        if !(HEARTBEAT_MS_MIN..=HEARTBEAT_MS_MAX).contains(&heartbeat) {
+            return Some(InvalidSetting {
+                key: "membership.heartbeat_ms",
+                expected: format!("{HEARTBEAT_MS_MIN} to {HEARTBEAT_MS_MAX}"),
+                found: heartbeat.to_string(),
+            });
         }
         self.cache
             .first_invalid()

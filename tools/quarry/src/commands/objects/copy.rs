@@ -62,7 +62,8 @@ pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
     let mut transfers = transfers(&args.transfer);
     transfers.range = args.range;
     transfers.markers = markers;
-    let row = |index: usize, result: &_| if has_rows { row(&names[index], result, format, names.len()) } else { None };
+    let row =
+        |index: usize, result: &_| if has_rows { row(&names[index], result, format, names.len() > 1) } else { None };
     transfers.run(client, jobs, progress, Tally::default(), row).await
 }
 
@@ -337,10 +338,10 @@ pub(super) fn row(
     names: &(String, String),
     result: &Result<Copied, Failure>,
     format: Format,
-    jobs: usize,
+    lists_failures: bool,
 ) -> Option<String> {
     let mut row = match (result, format) {
-        (Err(failure), Format::Text) if jobs > 1 => return Some(printable(&format!("{}: {failure}", names.0))),
+        (Err(failure), Format::Text) if lists_failures => return Some(printable(&format!("{}: {failure}", names.0))),
         (_, Format::Text) => return None,
         (Err(failure), Format::Json) => error_field(failure),
         (Ok(Copied { stat, bytes, already, .. }), Format::Json) => {

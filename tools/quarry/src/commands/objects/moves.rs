@@ -113,7 +113,7 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     let mut finished = stream::iter(removal.order()).map(&finish).buffered(CALLS_MAX);
     let mut tally = Tally::default();
     while let Some((index, result)) = finished.next().await {
-        row(&names[index], &result, format, names.len()).map_or(Ok(()), line)?;
+        row(&names[index], &result, format, names.len() > 1).map_or(Ok(()), line)?;
         tally.record(printable(&names[index].0), result.map(drop));
     }
     if let Some(warning) = first_warning.get() {

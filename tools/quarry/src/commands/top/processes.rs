@@ -1,6 +1,6 @@
 //! Computes the row that `quarry top` shows for each process, from two consecutive samples of its metrics.
 
-use super::reading::Reading;
+use super::reading::{Process, Reading};
 use quarry_admin::{
     disk_tier, durable,
     scrape::{Scrape, quantile},
@@ -11,20 +11,21 @@ use std::collections::BTreeMap;
 /// One row per process, meta nodes first.
 pub(super) fn rows(before: &Reading, now: &Reading) -> Vec<Value> {
     let seconds = now.at.duration_since(before.at).as_secs_f64();
-    let mut rows: Vec<Value> = now
-        .processes
-        .iter()
-        .map(|(address, (role, node, scraped))| match scraped {
+    let mut rows = Vec::new();
+    for (address, Process { role, node, scraped }) in &now.processes {
+        // The output shows an unknown number as 0.
+        let node = node.unwrap_or(0);
+        rows.push(match scraped {
             Err(why) => json!({ "role": role, "node": node, "address": address, "error": why }),
             Ok(scraped) => {
-                let earlier = before.processes.get(address).and_then(|(_, _, earlier)| earlier.as_ref().ok());
-                let mut row = row(role, *node, address, earlier, scraped, seconds);
+                let earlier = before.processes.get(address).and_then(|earlier| earlier.scraped.as_ref().ok());
+                let mut row = row(role, node, address, earlier, scraped, seconds);
                 row["journal"] = now.journals.get(address).map(durable::journal_json).into();
                 row["disk_tier"] = now.disks.get(address).map(disk_tier::json).into();
                 row
             }
-        })
-        .collect();
+        });
+    }
     rows.sort_by_key(|row| (row["role"] == "datanode", row["node"].as_u64()));
     rows
 }
@@ -145,18 +146,18 @@ mod tests {
 
     #[test]
     fn an_unreachable_process_gets_an_error_row() {
-        let reading = |process| Reading {
+        let reading = |scraped| Reading {
             unconfirmed_groups: Vec::new(),
             namespaces: BTreeMap::new(),
             at: Instant::now(),
-            processes: BTreeMap::from([("m:1".to_owned(), process)]),
+            processes: BTreeMap::from([("m:1".to_owned(), Process { role: "meta", node: Some(1), scraped })]),
             journals: BTreeMap::new(),
             disks: BTreeMap::new(),
             durable: Vec::new(),
             objects: Ok(ObjectCounts::default()),
         };
-        let before = reading(("meta", 1, Ok(scraped(1, 1))));
-        let rows = rows(&before, &reading(("meta", 1, Err("it does not answer".to_owned()))));
+        let before = reading(Ok(scraped(1, 1)));
+        let rows = rows(&before, &reading(Err("it does not answer".to_owned())));
         let text = screen::tables(&[], &rows);
         assert!(text.contains("it does not answer"), "{text}");
     }

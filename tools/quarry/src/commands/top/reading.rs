@@ -15,14 +15,23 @@ use tokio::time::Instant;
 /// Timeout of one call to a process.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// One sample of a meta node or data node.
+pub(super) struct Process {
+    pub(super) role: &'static str,
+    /// The node's number, which is unknown for a meta node that does not answer.
+    pub(super) node: Option<u64>,
+    /// The node's metrics, or the reason why they could not be read.
+    pub(super) scraped: Result<Scrape, String>,
+}
+
 /// One sample of all processes.
 pub(super) struct Reading {
     pub(super) at: Instant,
-    /// Role, node id and scrape result, by gRPC address.
-    pub(super) processes: BTreeMap<String, (&'static str, u64, Result<Scrape, String>)>,
+    /// The meta nodes and data nodes, by gRPC address.
+    pub(super) processes: BTreeMap<String, Process>,
     /// The journals of the data nodes, by gRPC address.
     pub(super) journals: BTreeMap<String, v1::JournalStatus>,
-    /// The same for their disk tiers.
+    /// The disk tiers of the data nodes, by gRPC address.
     pub(super) disks: BTreeMap<String, v1::DiskStatus>,
     pub(super) namespaces: namespaces::Counts,
     pub(super) durable: Vec<v1::DurableStatus>,
@@ -49,9 +58,9 @@ pub(super) async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Fai
         let process = match answer {
             Ok(status) => {
                 data.extend(status.data_nodes.iter().map(|node| (node.node, node.address.clone())));
-                ("meta", status.node, scrape(&status.admin_address).await)
+                Process { role: "meta", node: Some(status.node), scraped: scrape(&status.admin_address).await }
             }
-            Err(error) => ("meta", 0, Err(error.to_string())),
+            Err(error) => Process { role: "meta", node: None, scraped: Err(error.to_string()) },
         };
         processes.insert(address, process);
     }
@@ -66,7 +75,7 @@ pub(super) async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Fai
             }
             Err(error) => Err(error.to_string()),
         };
-        processes.insert(address, ("datanode", node, scraped));
+        processes.insert(address, Process { role: "datanode", node: Some(node), scraped });
     }
     Ok(Reading { at: Instant::now(), processes, journals, disks, namespaces, durable, objects, unconfirmed_groups })
 }

@@ -251,7 +251,7 @@ impl Run<'_> {
                 (Ok(Copied { already: false, .. }), Format::Text) => {
                     Some(printable(&format!("{}: copied", names[index].1)))
                 }
-                _ => row(&names[index], result, self.format, usize::MAX),
+                _ => row(&names[index], result, self.format, true),
             }
         };
         let clear = async {
