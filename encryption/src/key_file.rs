@@ -62,7 +62,10 @@ pub(crate) fn decode(file: &[u8], place: &str) -> Result<Contents, KeyError> {
 
 fn intact_body(copy: &[u8]) -> Option<&[u8]> {
     let (covered, crc) = copy.split_last_chunk()?;
-    covered.strip_prefix(MAGIC).filter(|_| crc32c::crc32c(covered) == u32::from_le_bytes(*crc))
+    if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    covered.strip_prefix(MAGIC)
 }
 
 fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {

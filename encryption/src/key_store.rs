@@ -117,7 +117,8 @@ impl State {
 
     /// Moves on to the source's current key, or changes nothing.
     fn follow(&mut self, masters: &MasterKeys) -> Result<(), KeyError> {
-        let (now, next) = (self.master.id(), masters.current().id());
+        let now = self.master.id();
+        let next = masters.current().id();
         if next != now {
             // Older builds did not record what they retired. If a key has moved to the front and the one in use is
             // gone, an older file is back. A key that was only distributed in advance comes with the one in use.

@@ -52,8 +52,11 @@ impl StreamHeader {
         }
         let (covered, crc) = bytes.split_last_chunk().expect("a header is longer than its checksum");
         let Some(rest) = covered.strip_prefix(MAGIC) else { return Ok(None) };
-        let key = DataKeyId::of_envelope(rest).filter(|_| crc32c::crc32c(covered) == u32::from_le_bytes(*crc));
-        Ok(Some(Self { key: key.ok_or_else(altered)?, bytes }))
+        if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
+            return Err(altered());
+        }
+        let key = DataKeyId::of_envelope(rest).ok_or_else(altered)?;
+        Ok(Some(Self { key, bytes }))
     }
 
     /// The key of the stream.
@@ -138,7 +141,10 @@ impl StreamWriter<File> {
             return Self::new(key, file).map(Some);
         }
         let fits = offset.is_multiple_of(CHUNK_BYTES) && offset <= Self::resumable_bytes(&key, &file)?;
-        let Some(header) = header_under(&key, &file)?.filter(|_| fits) else { return Ok(None) };
+        let Some(header) = header_under(&key, &file)? else { return Ok(None) };
+        if !fits {
+            return Ok(None);
+        }
         let chunks = offset / CHUNK_BYTES;
         file.set_len(HEADER_BYTES + chunks * STORED_CHUNK_BYTES)?;
         file.seek(SeekFrom::End(0))?;

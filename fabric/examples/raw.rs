@@ -100,7 +100,8 @@ fn measure(runtime: &Runtime, time: Duration, filter: &str) -> Outcome<()> {
                     continue;
                 }
                 let remote = RemoteSpan { address: base, key, len: (bytes * depth.max(16)) as u64 };
-                let (mut ours, mut theirs) = (Vec::new(), vec![Vec::new(); raw_depths.len()]);
+                let mut ours = Vec::new();
+                let mut theirs = vec![Vec::new(); raw_depths.len()];
                 for _ in 0..TURNS {
                     ours.push(
                         runtime.block_on(through_endpoint(&address, direction, remote, bytes, depth, spins, time))?,

@@ -73,7 +73,8 @@ fn is_within(part: &str, whole: &str) -> bool {
         let ends = list.trim().split(',').map(|range| range.split_once('-').unwrap_or((range, range)));
         ends.filter_map(|(first, last)| first.parse().ok().zip(last.parse().ok())).collect()
     };
-    let (part, whole) = (ranges(part), ranges(whole));
+    let part = ranges(part);
+    let whole = ranges(whole);
     !part.is_empty() && part.iter().all(|(first, last)| whole.iter().any(|(from, to)| from <= first && last <= to))
 }
 
@@ -139,8 +140,12 @@ impl FromStr for RailName {
             && rest.chars().all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
             && rest.chars().any(|it| it.is_ascii_alphabetic());
         let place = rest.parse().map(Place::Address).or_else(|_| rest.parse().map(Place::Subnet)).ok();
-        let place = place.or_else(|| is_name.then(|| Place::Interface(rest.to_owned())));
-        Ok(Self { provider, place: place.ok_or_else(|| RailNameError { found: text.to_owned() })? })
+        let place = match place {
+            Some(place) => place,
+            None if is_name => Place::Interface(rest.to_owned()),
+            None => return Err(RailNameError { found: text.to_owned() }),
+        };
+        Ok(Self { provider, place })
     }
 }
 

@@ -24,7 +24,8 @@ pub fn shared_route_warning(ip: IpAddr, rails: &[IpAddr]) -> Option<String> {
     others.find(|other| other.name != rail.name && other.address.contains(&ip))?;
     let neighbour = rail.address.hosts().skip(1).find(|ip| all.iter().all(|own| own.ip() != *ip))?;
     let used = interface_towards(neighbour, ip).filter(|used| *used != rail.name)?;
-    let (name, subnet) = (&rail.name, rail.address.trunc());
+    let name = &rail.name;
+    let subnet = rail.address.trunc();
     let table = FIRST_TABLE + all.iter().position(|it| it.ip() == ip)?;
     Some(format!(
         "the TCP rail {name} ({ip}) sends through {used}, because both are in {subnet}: give each rail a subnet of its \

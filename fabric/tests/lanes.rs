@@ -48,7 +48,8 @@ async fn short_lived_lanes_leak_no_connection_and_disturb_no_other_lane() {
     let before = descriptors();
     let mut last_port = None;
     for number in 1..=LANES {
-        let lane = Lane::open(&config, last_port.filter(|_| number % 3 == 0), number);
+        let port = if number % 3 == 0 { last_port } else { None };
+        let lane = Lane::open(&config, port, number);
         let address = lane.endpoint.address();
         source.copy_in(0, &number.to_le_bytes()).unwrap();
         let (first, other) = tokio::join!(lane.write(&writer, &source), lasting.write(&writer, &source));

@@ -202,7 +202,8 @@ impl MetaClient {
 
     fn send_to_leader(&self, group: u32, call: Encoded, deadline: Instant) -> Pending<'_, LeaderCallError> {
         Box::pin(self.try_leader(group, deadline, move |address, until| {
-            let (link, call) = (self.link(&address), call.clone());
+            let link = self.link(&address);
+            let call = call.clone();
             Box::pin(async move { link?.send(&call, until, false).await })
         }))
     }

@@ -24,7 +24,10 @@ impl Names {
     }
 
     pub(crate) fn get(&self, generation: Generation, id: NamespaceId) -> Option<String> {
-        self.by_id.get(&id).filter(|_| self.generation == Some(generation)).cloned()
+        if self.generation != Some(generation) {
+            return None;
+        }
+        self.by_id.get(&id).cloned()
     }
 }
 

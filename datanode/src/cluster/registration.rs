@@ -37,7 +37,8 @@ impl RegistrationStatus {
 /// The reason of a refusal, if all `replies` are refusals and come from a majority of `total` meta nodes.
 fn unopposed_majority<'a>(replies: impl Iterator<Item = &'a Option<String>>, total: usize) -> Option<&'a str> {
     let reasons: Vec<&str> = replies.map(Option::as_deref).collect::<Option<_>>()?;
-    reasons.first().copied().filter(|_| 2 * reasons.len() > total)
+    let is_majority = 2 * reasons.len() > total;
+    if is_majority { reasons.first().copied() } else { None }
 }
 
 #[cfg(test)]

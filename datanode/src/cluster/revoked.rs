@@ -58,7 +58,10 @@ fn encode(serials: &[CertificateSerial]) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Option<Vec<CertificateSerial>> {
     let (covered, crc) = bytes.split_last_chunk()?;
-    let body = covered.strip_prefix(HEAD).filter(|_| crc32c::crc32c(covered) == u32::from_le_bytes(*crc))?;
+    if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    let body = covered.strip_prefix(HEAD)?;
     Some(body.as_chunks().0.iter().map(|serial| CertificateSerial(u64::from_le_bytes(*serial))).collect())
 }
 

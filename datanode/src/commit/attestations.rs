@@ -191,5 +191,5 @@ pub(super) fn final_local_refusal(
 ) -> Option<String> {
     let Some(ConfirmResult::Attested { refused, .. }) = confirmations.get(&own) else { return None };
     let why = refused.get(&entry)?.as_ref()?;
-    why.is_final().then(|| why.to_string())
+    if why.is_final() { Some(why.to_string()) } else { None }
 }

@@ -131,10 +131,10 @@ impl Coordinator {
         }
         refusals::check_count(request.entries.len())?;
         let quorum = match self.attestor.armed_grant(grant, writer) {
-            Ok(armed) => is_journaled(&armed).then(|| usize::from(armed.least.max(1))),
+            Ok(armed) if is_journaled(&armed) => Some(usize::from(armed.least.max(1))),
             // Fail early: every holder and the shard would refuse too.
             Err(refusal @ ConfirmRefusal::Writer { .. }) => return Err(refusals::untrusted(&refusal)),
-            Err(_) => None,
+            Ok(_) | Err(_) => None,
         };
         let commit = Commit { coordinator: Arc::clone(self), grant, writer, holders, quorum, deadline };
 

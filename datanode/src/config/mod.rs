@@ -61,7 +61,8 @@ impl PortRange {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (first, last) = text.split_once('-')?;
-        let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+        let first = first.parse().ok()?;
+        let last = last.parse().ok()?;
         (1024..=last).contains(&first).then_some(Self { first, last })
     }
 
@@ -82,8 +83,10 @@ impl PortRange {
     pub fn check_size(self, lanes_max: usize) -> Option<String> {
         let stripes = Provider::STRIPES_MAX;
         let needed = stripes + lanes_max;
-        (self.count() < needed)
-            .then(|| format!("at least {needed} ports: {stripes} for readers, and {lanes_max} for fabric.lanes_max"))
+        if self.count() >= needed {
+            return None;
+        }
+        Some(format!("at least {needed} ports: {stripes} for readers, and {lanes_max} for fabric.lanes_max"))
     }
 
     /// The port at `position`, which wraps around.

@@ -82,7 +82,10 @@ impl PageReader {
     ) -> Result<PageStream, Refusal> {
         let name: PageName = required("name", request.name)?.try_into()?;
         let incarnation = self.store.journal_incarnation()?;
-        let options = request.options.filter(|_| requester == Requester::Client).unwrap_or_default();
+        let options = match request.options {
+            Some(options) if requester == Requester::Client => options,
+            _ => v1::ReadOptions::default(),
+        };
         self.staging.release(&options.released);
         let missing = || Ok(stream::iter([Ok(v1::PagePart { missing: true, ..Default::default() })]).boxed());
         // The area may still have a page that the journal has forgotten or found damaged.

@@ -158,7 +158,9 @@ fn reads(frames: &[FrameMove]) -> Vec<Vec<Piece>> {
             current.push(Piece { frame: index, range });
         }
     }
-    reads.extend((!current.is_empty()).then_some(current));
+    if !current.is_empty() {
+        reads.push(current);
+    }
     reads
 }
 

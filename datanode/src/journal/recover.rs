@@ -123,7 +123,10 @@ impl Recovered {
 
     fn replay(&mut self, disk: &dyn Disk, pool: &Pool, salt: Salt, depth: Depth, access: Access<'_>) -> Result<()> {
         let decrypts = depth == Depth::Everything && matches!(access, Access::Keys(_));
-        let first = self.checkpoint.filter(|_| depth == Depth::SinceCheckpoint).map_or(0, |at| at.segment);
+        let first = match self.checkpoint {
+            Some(checkpoint) if depth == Depth::SinceCheckpoint => checkpoint.segment,
+            _ => 0,
+        };
         // A segment is applied after the next one with a record is scanned, whose first group states where it ends.
         let mut pending = Vec::new();
         for (segment, bytes) in self.listing.segments.clone().split_off(&first) {
@@ -144,11 +147,15 @@ impl Recovered {
         let has_record = scan.has_record();
         let checkpoint = self.checkpoint.unwrap_or_default();
         // A segment that follows an encrypted checkpoint holds no plain bytes, even if none of its records names a key.
-        if let Some(key) = scan.key.or_else(|| self.checkpoint_key.filter(|_| segment > checkpoint.segment)) {
+        let inherited_key = if segment > checkpoint.segment { self.checkpoint_key } else { None };
+        if let Some(key) = scan.key.or(inherited_key) {
             self.index.segment_keys.entry(segment).or_insert(key);
         }
         let stated = [Some(&scan), next].into_iter().filter_map(|scan| scan?.synced.get(&segment).copied());
-        let synced = stated.chain((checkpoint.segment == segment).then_some(checkpoint.offset)).max().unwrap_or(0);
+        let mut synced: u64 = stated.max().unwrap_or(0);
+        if checkpoint.segment == segment {
+            synced = synced.max(checkpoint.offset);
+        }
         let mut torn = None;
         for (range, found) in scan.items {
             let at = Position { segment, offset: range.start };
@@ -183,7 +190,9 @@ impl Recovered {
         let mut lost = self.indexed_in(at.segment, range);
         let problem = if let Found::BadPayload(page) = found {
             let problem = format!("the payload of {} fails its checksum", page.name);
-            lost.extend((Some(at) >= self.checkpoint).then(|| self.index.entry_at(page, at)));
+            if Some(at) >= self.checkpoint {
+                lost.push(self.index.entry_at(page, at));
+            }
             problem
         } else {
             "synced records are unreadable".to_owned()

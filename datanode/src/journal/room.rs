@@ -28,9 +28,14 @@ pub fn check_room_for_encryption(disk: Arc<dyn Disk>, capacity_bytes: u64, keys:
     let room_bytes = files.space.room_for(grown_bytes, file_system);
     let wanted_free = room_bytes.saturating_sub(files.own_bytes()) + margin_bytes(file_system);
     let missing_free = wanted_free.saturating_sub(file_system.available_bytes);
-    let raise = (room_bytes > capacity_bytes).then(|| format!("raise journal.size to at least {room_bytes} bytes"));
-    let free = (missing_free > 0).then(|| format!("free {missing_free} bytes on its file system"));
-    let remedy = raise.into_iter().chain(free).collect::<Vec<_>>().join(" and ");
+    let mut remedies = Vec::new();
+    if room_bytes > capacity_bytes {
+        remedies.push(format!("raise journal.size to at least {room_bytes} bytes"));
+    }
+    if missing_free > 0 {
+        remedies.push(format!("free {missing_free} bytes on its file system"));
+    }
+    let remedy = remedies.join(" and ");
     Err(JournalError::Unusable(format!(
         "encryption would grow its pages to {grown_bytes} bytes, but it has room for {usable_bytes}; nothing was \
          changed: {remedy}, or start without [encryption] and delete values"

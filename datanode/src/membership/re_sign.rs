@@ -185,8 +185,10 @@ impl KeyRotator {
     fn re_sign_batch(&self, named: &v1::NamedBatch) -> Option<v1::NamedBatch> {
         let signed = convert::signed::<AttestationBatch>(&named.signed).ok()?;
         let batch = self.view.verify(signed).ok()?.into_inner();
-        (batch.node == self.node)
-            .then(|| v1::NamedBatch { batch: named.batch, signed: self.view.sign(batch).encode().into() })
+        if batch.node != self.node {
+            return None;
+        }
+        Some(v1::NamedBatch { batch: named.batch, signed: self.view.sign(batch).encode().into() })
     }
 
     async fn call_leader<R: Reply>(&self, group: u32, call: Rpc<R>, deadline: Instant) -> Result<R, Refusal> {

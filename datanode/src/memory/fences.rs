@@ -187,7 +187,7 @@ fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun(&network, &memory);
         let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId::FIRST).unwrap();
-        let early = is_open_at_the_fence.then(|| old.open());
+        let early = if is_open_at_the_fence { Some(old.open()) } else { None };
         let new = arm(&mut holdings, 2);
         let refused = holdings.issue(at(2), &old, early.unwrap_or_else(|| old.open()));
         assert!(matches!(refused, Err(ArmError::Refused(ArmRefusal::LaneClosed { .. }))), "{refused:?}");

@@ -431,7 +431,10 @@ impl Holdings {
     /// Returns the slab of a current claim, if its frames must be journaled before they are attested.
     pub(crate) fn durable_slab(&mut self, claim: Confirmable) -> Option<DurableSlab> {
         let Grant { id, slots, .. } = *claim.grant;
-        is_journaled(&claim.grant).then(|| DurableSlab {
+        if !is_journaled(&claim.grant) {
+            return None;
+        }
+        Some(DurableSlab {
             ledger: self.ledgers.entry(id).or_insert_with(|| SlotLedger::new(slots)).clone(),
             reservation: self.reservations.get(&id).cloned(),
             memory: Arc::clone(&self.regions[&claim.holder.region.index].memory),

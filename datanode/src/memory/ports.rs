@@ -111,7 +111,9 @@ impl Ports {
         let config = EndpointConfig { bind: self.ip(), port, ..self.config.clone() };
         let endpoint = Arc::new(Endpoint::open_stripe(config, self.first_poller + stripe)?);
         let mut table = self.table.lock();
-        if let Some(port) = port.filter(|_| table.range.is_some()) {
+        if let Some(port) = port
+            && table.range.is_some()
+        {
             table.endpoints.insert(port, Arc::downgrade(&endpoint));
         }
         Ok(endpoint)
@@ -120,7 +122,9 @@ impl Ports {
     /// Closes an endpoint whose keys a peer may still use.
     pub(crate) fn close_spent(&self, endpoint: &Endpoint) {
         // Record the port first: once it is closed, another thread can open it.
-        if let Some(port) = endpoint.address().port().filter(|_| self.provider().chooses_keys()) {
+        if let Some(port) = endpoint.address().port()
+            && self.provider().chooses_keys()
+        {
             self.table.lock().spent.insert(port, self.clock.now());
         }
         endpoint.close();

@@ -15,7 +15,8 @@ pub(crate) struct Released {
 
 impl Released {
     pub(crate) fn new(has_card: bool) -> Self {
-        Self { waiting: has_card.then(Mutex::default), running: Mutex::default() }
+        let waiting = if has_card { Some(Mutex::default()) } else { None };
+        Self { waiting, running: Mutex::default() }
     }
 
     /// Runs `release` now, or on a card at the next [`Self::flush`].

@@ -237,13 +237,15 @@ impl Store {
     /// The rails with their readers, if there are several.
     pub(crate) fn describe_rails(&self) -> Vec<v1::Rail> {
         let holdings = self.lock();
-        let rails = self.rails.iter().filter(|_| self.rails.are_several());
+        if !self.rails.are_several() {
+            return Vec::new();
+        }
         let describe = |(id, rail): (RailId, &Rail)| v1::Rail {
             readers: holdings.rail_readers(id),
             probe_target: rail.probe_target(),
             ..rail.status()
         };
-        rails.map(describe).collect()
+        self.rails.iter().map(describe).collect()
     }
 
     pub(crate) fn rails(&self) -> &Rails {

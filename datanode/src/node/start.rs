@@ -241,7 +241,8 @@ impl Prepared {
         let rails = Rails::open(&config)?;
         let mut staging_bytes = journal.staging_bytes;
         if let Some((card, limit)) = rails.cards().next().zip(lock_limit()) {
-            let (endpoint_bytes, rails) = (card.endpoint_locked_bytes(), rails.cards().count() as u64);
+            let endpoint_bytes = card.endpoint_locked_bytes();
+            let rails = rails.cards().count() as u64;
             let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes, rails };
             staging_bytes = staging_on_card(&budget, limit, config.lanes_max, staging_bytes);
             config.lanes_max = lanes_on_card(&budget, limit, config.lanes_max)?;

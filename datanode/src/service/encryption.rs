@@ -55,7 +55,9 @@ impl FolderEncryption {
         destroyed.iter().flatten().for_each(|data_key| tracing::info!(%data_key, "destroyed a data key"));
         let failure = destroyed.err().map(|error| error.to_string());
         let mut last = self.failure.lock();
-        if let Some(error) = failure.as_ref().filter(|_| failure != *last) {
+        if let Some(error) = failure.as_ref()
+            && failure != *last
+        {
             tracing::warn!(error, "an unused data key is not destroyed yet");
         }
         *last = failure;
@@ -71,9 +73,15 @@ impl EncryptedFolder for FolderEncryption {
         let mut usage = self.journal.usage();
         self.positions.add_usage(&mut usage);
         self.page_cache.add_usage(&mut usage);
-        self.tier.iter().for_each(|tier| tier.add_usage(&mut usage));
+        if let Some(tier) = &self.tier {
+            tier.add_usage(&mut usage);
+        }
         let has_work = usage.plain_bytes > 0 || self.keys().is_some_and(|keys| keys.ids().len() > 1);
-        usage.stalled = usage.stalled.take().or_else(|| self.failure.lock().clone()).filter(|_| has_work);
+        if !has_work {
+            usage.stalled = None;
+        } else if usage.stalled.is_none() {
+            usage.stalled = self.failure.lock().clone();
+        }
         usage
     }
 

@@ -126,7 +126,9 @@ impl DataProbe {
         self.0.store.rails().iter().for_each(|(_, rail)| metrics::record_rail(rail.status()));
         metrics::record_missing_rails(self.0.store.rails().missing().len());
         metrics::record_journal(&self.0.journal.status());
-        self.disk().iter().for_each(crate::tier::metrics::record);
+        if let Some(disk) = self.disk() {
+            crate::tier::metrics::record(&disk);
+        }
         self.0.encryption.record_metrics();
     }
 

@@ -68,7 +68,8 @@ impl Area {
         is_copied: bool,
     ) -> Option<(u32, Vec<u8>)> {
         let [mut of_page, mut of_range] = [(); 2].map(|()| Digest::new(CrcAlgorithm::Crc32Iscsi));
-        let (mut buffer, mut copy) = (vec![0; PIECE_BYTES], Vec::new());
+        let mut buffer = vec![0; PIECE_BYTES];
+        let mut copy = Vec::new();
         for start in (0..bytes).step_by(PIECE_BYTES) {
             let end = bytes.min(start + PIECE_BYTES);
             let piece = &mut buffer[..end - start];

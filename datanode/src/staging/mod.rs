@@ -79,7 +79,9 @@ impl Staging {
     }
 
     pub(crate) fn release(&self, tickets: &[u64]) {
-        if let Some(area) = self.area.as_ref().filter(|_| !tickets.is_empty()) {
+        if let Some(area) = self.area.as_ref()
+            && !tickets.is_empty()
+        {
             let mut table = area.table.lock();
             tickets.iter().take(TICKETS_MAX).for_each(|ticket| table.release(Ticket(*ticket)));
         }
@@ -108,7 +110,8 @@ impl Staging {
             _ => None,
         };
         // A small range is streamed, but its page is cached for the next range.
-        let area = self.area.clone().filter(|_| access.is_some() || (is_small && range.is_some()));
+        let uses_area = access.is_some() || (is_small && range.is_some());
+        let area = if uses_area { self.area.clone() } else { None };
         Ok(ReadPlan { key, page_bytes: length(page_bytes), range, received, area, access })
     }
 
@@ -200,7 +203,7 @@ impl ReadPlan {
             staged = held.and_then(|held| self.hand_over(area, held));
         }
         let wanted = page.slice(self.wanted());
-        let range_crc = self.range.is_some().then(|| journal::checksum(&wanted));
+        let range_crc = if self.range.is_some() { Some(journal::checksum(&wanted)) } else { None };
         Delivery { page_crc, range_crc, bytes: if staged.is_some() { Bytes::new() } else { wanted }, staged }
     }
 

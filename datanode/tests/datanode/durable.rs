@@ -68,7 +68,10 @@ pub(crate) async fn read(node: &TestNode, page: &v1::Page) -> Option<Vec<u8>> {
     let parts =
         journal_of(node).read_page(v1::ReadPageRequest { name: page.name.clone(), options: None }).await.unwrap();
     let parts: Vec<_> = parts.into_inner().try_collect().await.unwrap();
-    (!parts[0].missing).then(|| parts.into_iter().flat_map(|part| part.chunk).collect())
+    if parts[0].missing {
+        return None;
+    }
+    Some(parts.into_iter().flat_map(|part| part.chunk).collect())
 }
 
 async fn until_reported(meta: &FakeMeta, matches: impl Fn(&v1::ReportPagesRequest) -> bool) {

@@ -88,7 +88,7 @@ fn mapped_file(maps: &[u8], address: usize) -> Option<&Path> {
         let (start, end) = range.split_once('-')?;
         let range = usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
         let path = &line[line.iter().position(|byte| *byte == b'/')?..];
-        range.contains(&address).then(|| Path::new(OsStr::from_bytes(path)))
+        if range.contains(&address) { Some(Path::new(OsStr::from_bytes(path))) } else { None }
     })
 }
 

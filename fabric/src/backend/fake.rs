@@ -337,7 +337,11 @@ impl State {
         let base = if self.freed_keys.is_some() { registered.start.addr() } else { 0 };
         let start = usize::try_from(transfer.remote_address).ok()?.checked_sub(base)?;
         let end = start.checked_add(transfer.length)?;
-        (registered.access == wanted && end <= registered.length).then(|| registered.start.wrapping_add(start))
+        if registered.access == wanted && end <= registered.length {
+            Some(registered.start.wrapping_add(start))
+        } else {
+            None
+        }
     }
 
     /// Transfers the next bytes of an operation. The first step also checks its key.
@@ -433,9 +437,12 @@ impl Domain {
     ) -> Result<Region, FabricError> {
         self.network.wait_for_pinning();
         let mut state = self.network.state();
-        let key = match state.freed_keys.as_mut().filter(|_| access != Access::Local).map(Vec::pop) {
-            Some(freed) => freed.unwrap_or_else(|| state.draw()),
-            None => key,
+        let key = match &mut state.freed_keys {
+            Some(freed) if access != Access::Local => match freed.pop() {
+                Some(reused) => reused,
+                None => state.draw(),
+            },
+            _ => key,
         };
         if state.regions.contains_key(&(self.number, key)) {
             return Err(FabricError::KeyInUse { key });
@@ -500,7 +507,9 @@ impl Drop for Region {
         self.network.wait_for_pinning();
         let mut state = self.network.state();
         let is_remote = state.regions.remove(&(self.domain, self.key)).is_some_and(|it| it.access != Access::Local);
-        if let Some(freed) = state.freed_keys.as_mut().filter(|_| is_remote) {
+        if let Some(freed) = state.freed_keys.as_mut()
+            && is_remote
+        {
             freed.push(self.key);
         }
     }

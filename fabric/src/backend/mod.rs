@@ -119,7 +119,8 @@ impl RawEndpoint {
             return Ok((Self::Fake(domain.open_endpoint(source)?), Arc::new(Domain::Fake(domain))));
         }
         // Check the limit first: an endpoint that fails to lock its buffers cannot be closed, and would leak.
-        if let Some(shortage) = provider.is_card().then(|| locked::shortage(provider.endpoint_locked_bytes())).flatten()
+        if provider.is_card()
+            && let Some(shortage) = locked::shortage(provider.endpoint_locked_bytes())
         {
             return Err(shortage);
         }

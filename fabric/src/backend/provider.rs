@@ -117,12 +117,15 @@ impl Provider {
         let sockets = if library_version() == (1, 17) { "net" } else { "tcp" };
         let name = if ["net", "tcp"].contains(&name) { sockets } else { name };
         // Check the library first, so that its problems are reported even on a host without a card.
-        if let Some(why) = without_verbs().filter(|_| traits.is_card) {
+        if let Some(why) = without_verbs()
+            && traits.is_card
+        {
             return Err(FabricError::NoRdmaCore { why: why.to_owned() });
         }
         cards::check(name, traits, ProviderVersion::latest_of(library_version()), cache_monitor())?;
         let loopback = BindAddress { ip: IpAddr::V4(Ipv4Addr::LOCALHOST), port: None };
-        let found = raw::discover(name, (!traits.is_card).then_some(&loopback)).map_err(|error| match error {
+        let bind = if traits.is_card { None } else { Some(&loopback) };
+        let found = raw::discover(name, bind).map_err(|error| match error {
             FabricError::NoProvider { found, .. } if traits.is_card && found == "none" => {
                 FabricError::NoCard { name: name.to_owned() }
             }
@@ -132,7 +135,7 @@ impl Provider {
         Ok(Self {
             name: name.to_owned(),
             traits,
-            card: traits.is_card.then(|| Card::inspect(name, found)).transpose()?,
+            card: if traits.is_card { Some(Card::inspect(name, found)?) } else { None },
             congestion_control: CongestionControl::from_environment()?,
             #[cfg(feature = "fake")]
             network: None,
@@ -166,7 +169,7 @@ impl Provider {
     /// The algorithm of its sockets, unless they keep the host's default.
     #[must_use]
     pub fn congestion_control(&self) -> Option<&CongestionControl> {
-        self.congestion_control.as_ref().filter(|_| !self.is_card())
+        if self.is_card() { None } else { self.congestion_control.as_ref() }
     }
 
     /// Queries libfabric for this provider at a local address.

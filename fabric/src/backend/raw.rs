@@ -291,7 +291,10 @@ impl Domain {
     }
 
     fn lock_registrations(&self) -> Option<MutexGuard<'_, ()>> {
-        (!self.is_card).then(|| self.calls.lock())
+        if self.is_card {
+            return None;
+        }
+        Some(self.calls.lock())
     }
 
     /// Registers `length` bytes at `start`. The caller must keep them mapped until the registration *and* every

@@ -49,8 +49,12 @@ pub(crate) const SHARED_RECEIVE: &str = "FI_OFI_RXM_USE_SRX";
 pub(crate) unsafe extern "C" fn lookup(name: *const c_char) -> *const c_char {
     // SAFETY: the caller guarantees the string.
     let in_environment = unsafe { libc::getenv(name) };
-    // SAFETY: `getenv` returns a C string or null, and the caller would keep it just as long without this function.
-    let in_environment = (!in_environment.is_null()).then(|| unsafe { CStr::from_ptr(in_environment) });
+    let in_environment = if in_environment.is_null() {
+        None
+    } else {
+        // SAFETY: `getenv` returns a C string or null, and the caller would keep it just as long without this function.
+        Some(unsafe { CStr::from_ptr(in_environment) })
+    };
     // SAFETY: the caller guarantees the string.
     let name = unsafe { CStr::from_ptr(name) };
     for_bundled(name.to_bytes(), in_environment).map_or(ptr::null(), CStr::as_ptr)
@@ -60,7 +64,10 @@ pub(crate) unsafe extern "C" fn lookup(name: *const c_char) -> *const c_char {
 /// they are meant for another libfabric.
 fn for_bundled<'a>(name: &[u8], in_environment: Option<&'a CStr>) -> Option<&'a CStr> {
     let is_ignored = ["FI_PROVIDER", CACHE_MONITOR, SHARED_RECEIVE].iter().any(|it| it.as_bytes() == name);
-    in_environment.filter(|_| !is_ignored).or_else(|| default_of(name))
+    if is_ignored {
+        return default_of(name);
+    }
+    in_environment.or_else(|| default_of(name))
 }
 
 /// Quarry's default for the variable `name`.

@@ -66,7 +66,10 @@ impl Pieces<LocalBuffer> {
             next += piece.range.len();
             let place = |at: usize| piece.range.start + (at.clamp(offset, next) - offset);
             let part = place(range.start)..place(range.end);
-            (!part.is_empty()).then(|| LocalBuffer { range: part, ..piece.clone() })
+            if part.is_empty() {
+                return None;
+            }
+            Some(LocalBuffer { range: part, ..piece.clone() })
         });
         let first = Self::one(parts.next()?);
         parts.try_fold(first, Self::and).ok()
@@ -101,7 +104,7 @@ struct State {
     opened: u64,
     /// Counts operations, to find the least recently used peer.
     uses: u64,
-    /// `uses` at the last call of `rest_if_unused`.
+    /// `uses` at the last call of `close_if_unused`.
     uses_seen: u64,
 }
 
@@ -135,7 +138,8 @@ impl ClientEndpoint {
     /// On an RDMA card, shares registrations with the other endpoints that use `domains`.
     #[must_use]
     pub fn sharing(self, domains: &Arc<SharedDomains>) -> Self {
-        Self { shared: self.config.provider.is_card().then(|| Arc::clone(domains)), ..self }
+        let shared = if self.config.provider.is_card() { Some(Arc::clone(domains)) } else { None };
+        Self { shared, ..self }
     }
 
     /// Records successful operations in `activity`. Endpoints to one peer share it, see [`Wait::or_stalled_for`].
@@ -287,7 +291,10 @@ impl ClientEndpoint {
     /// `None` on a card, whose connection manager has its own timeouts and whose endpoints are expensive.
     fn handshake_timeout(&self) -> Option<Duration> {
         let doublings = self.abandoned.load(Ordering::Relaxed).min(HANDSHAKE_DOUBLINGS_MAX);
-        (!self.config.provider.is_card()).then(|| HANDSHAKE_TIMEOUT * (1 << doublings))
+        if self.config.provider.is_card() {
+            return None;
+        }
+        Some(HANDSHAKE_TIMEOUT * (1 << doublings))
     }
 
     /// Gives up the connection attempts of an idle endpoint. Tasks that still wait to post keep it until they end.
@@ -362,7 +369,10 @@ impl ClientEndpoint {
             return Err(OperationError::Closed);
         }
         // The registrations in a shared domain outlive their endpoint, which saves pinning the memory again.
-        let ended = live.take_if(|live| live.endpoint.is_closed()).filter(|_| self.shared.is_some());
+        let mut ended = live.take_if(|live| live.endpoint.is_closed());
+        if self.shared.is_none() {
+            ended = None;
+        }
         let mut registrations = ended.map(|ended| ended.registrations).unwrap_or_default();
         let live = match live {
             Some(live) => live,

@@ -117,11 +117,12 @@ fn watched(epoll: RawFd, depth: u32) -> Vec<RawFd> {
 #[cfg(test)]
 pub(crate) fn in_use(queue: RawFd) -> Vec<String> {
     let algorithm = |socket| {
-        let (mut name, mut length): ([u8; 16], libc::socklen_t) = ([0; 16], 16);
+        let mut name = [0_u8; 16];
+        let mut length: libc::socklen_t = 16;
         let start = name.as_mut_ptr().cast();
         // SAFETY: the buffer has `length` bytes.
         let rc = unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_CONGESTION, start, &raw mut length) };
-        (rc == 0).then(|| String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned())
+        if rc == 0 { Some(String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned()) } else { None }
     };
     watched(queue, EPOLL_DEPTH).into_iter().filter_map(algorithm).collect()
 }

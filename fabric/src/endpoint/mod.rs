@@ -197,7 +197,7 @@ impl Endpoint {
             let memory = Memory::allocate(ECHO_BYTES)?;
             Registration::new(&domain, &memory, 0..ECHO_BYTES, Access::Local, ECHO_KEY).map(Arc::new)
         };
-        let echo = provider.reads_back().then(echo).transpose()?;
+        let echo = if provider.reads_back() { Some(echo()?) } else { None };
         let core = Arc::new(Core {
             echo,
             congestion_control,

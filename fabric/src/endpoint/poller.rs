@@ -185,7 +185,12 @@ impl Poller {
                     core.close_overdue();
                 }
             }
-            busy.extend(turn.drain(..).filter_map(|(reason, core)| (!core.serve(reason)).then_some(core)));
+            for (reason, core) in turn.drain(..) {
+                let is_done = core.serve(reason);
+                if !is_done {
+                    busy.push(core);
+                }
+            }
         }
     }
 }

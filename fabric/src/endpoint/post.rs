@@ -77,7 +77,9 @@ impl Core {
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
-            if let Some(shortage) = shortage.filter(|_| self.bytes_to_lock.load(Ordering::Relaxed) > 0) {
+            if let Some(shortage) = shortage
+                && self.bytes_to_lock.load(Ordering::Relaxed) > 0
+            {
                 return Err(shortage.into());
             }
             let connecting = peer.entry.connecting_since.lock().get_or_insert_with(Instant::now).elapsed();
@@ -205,7 +207,9 @@ impl Core {
         self.pending.insert(op);
         let rc = raw_endpoint.post(request, local.iter().map(LocalSpan::piece));
         // A post that opens a connection is refused until the handshake ends.
-        if let Some(algorithm) = self.congestion_control.as_ref().filter(|_| rc == -libc::EAGAIN) {
+        if let Some(algorithm) = self.congestion_control.as_ref()
+            && rc == -libc::EAGAIN
+        {
             algorithm.apply(raw_endpoint.descriptor());
         }
         drop(gate);

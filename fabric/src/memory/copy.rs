@@ -124,7 +124,8 @@ unsafe fn copy_blocks(from: *const u8, to: *mut u8, length: usize) {
 unsafe fn copy_blocks(from: *const u8, to: *mut u8, length: usize) {
     let is_aligned = from.cast::<u64>().is_aligned() && to.cast::<u64>().is_aligned();
     for at in (0..length).step_by(BLOCK_BYTES) {
-        let (from, to) = (from.wrapping_add(at), to.wrapping_add(at));
+        let from = from.wrapping_add(at);
+        let to = to.wrapping_add(at);
         if is_aligned {
             // SAFETY: the block is within both ranges, and both are aligned for words.
             unsafe { copy_volatile::<[u64; BLOCK_BYTES / 8]>(from, to) };

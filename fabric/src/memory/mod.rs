@@ -101,8 +101,11 @@ impl Memory {
     /// # Safety
     /// The result is used only as the source of writes.
     pub(crate) unsafe fn source(bytes: &Bytes) -> Option<Arc<Self>> {
+        if bytes.is_empty() {
+            return None;
+        }
         // SAFETY: a clone keeps the bytes at their address, and the caller never writes to them.
-        (!bytes.is_empty()).then(|| unsafe { Self::borrow(NonNull::from(&**bytes), bytes.clone()) })
+        Some(unsafe { Self::borrow(NonNull::from(&**bytes), bytes.clone()) })
     }
 
     /// Where `bytes` lie in this memory, if all of them do.
@@ -239,7 +242,8 @@ fn map(hint: usize, bytes: usize) -> rustix::io::Result<NonNull<u8>> {
     // SAFETY: `sysconf` has no preconditions.
     let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux knows its page size");
     let pages = bytes.checked_next_multiple_of(page_bytes).ok_or(rustix::io::Errno::NOMEM)?;
-    let (hint, flags) = (std::ptr::without_provenance_mut(hint), MapFlags::PRIVATE | MapFlags::NORESERVE);
+    let hint = std::ptr::without_provenance_mut(hint);
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
     // SAFETY: without MAP_FIXED the address is only a hint, so the new mapping touches no existing memory.
     let mapped =
         unsafe { mmap_anonymous(hint, pages.saturating_add(slack), ProtFlags::READ | ProtFlags::WRITE, flags) }?;

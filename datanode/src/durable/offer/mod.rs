@@ -277,11 +277,29 @@ impl Dialogue {
     /// Adds as many queued statements as fit.
     fn add_queued(&self, at: NodeTime, index: &impl PageIndex, report: &mut Report, room: &mut Room) {
         let held = |name: &PageName| Some(Page { content: index.content(name)?, name: name.clone() });
-        report.dropped.extend(self.dropped.iter().take_while(|name| room.take(name)).cloned());
-        report.offered.extend(self.urgent.iter().take_while(|name| room.take(name)).filter_map(held));
-        report.forgotten.extend(self.forgotten.iter().take_while(|name| room.take(name)).cloned());
-        let due = self.waiting.iter().take_while(|(since, name)| since.after(OFFER_AFTER_MIN) <= at && room.take(name));
-        for (_, name) in due {
+        for name in &self.dropped {
+            if !room.take(name) {
+                break;
+            }
+            report.dropped.push(name.clone());
+        }
+        for name in &self.urgent {
+            if !room.take(name) {
+                break;
+            }
+            report.offered.extend(held(name));
+        }
+        for name in &self.forgotten {
+            if !room.take(name) {
+                break;
+            }
+            report.forgotten.push(name.clone());
+        }
+        for (since, name) in &self.waiting {
+            let is_due = since.after(OFFER_AFTER_MIN) <= at;
+            if !is_due || !room.take(name) {
+                break;
+            }
             report.waiting += 1;
             report.offered.extend(held(name));
         }
@@ -314,6 +332,8 @@ struct Room(usize);
 impl Room {
     /// Takes the room for one statement, if it fits.
     fn take(&mut self, name: &PageName) -> bool {
-        self.0.checked_sub(PAGE_BYTES + name.key.as_bytes().len()).inspect(|left| self.0 = *left).is_some()
+        let Some(left) = self.0.checked_sub(PAGE_BYTES + name.key.as_bytes().len()) else { return false };
+        self.0 = left;
+        true
     }
 }

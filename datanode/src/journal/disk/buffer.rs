@@ -42,7 +42,9 @@ impl Pool {
         let mut idle = self.0.lock();
         idle.used = true;
         let found = idle.buffers.iter().rposition(|memory| (bytes..=2 * bytes).contains(&memory.len()))?;
-        idle.buffers.remove(found).inspect(|memory| idle.bytes -= memory.len())
+        let memory = idle.buffers.remove(found)?;
+        idle.bytes -= memory.len();
+        Some(memory)
     }
 
     /// Frees the idle buffers if no buffer was taken since the last call.

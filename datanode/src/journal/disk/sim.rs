@@ -150,7 +150,8 @@ impl Disk for SimDisk {
         parts.iter().for_each(|part| assert_aligned(offset, part));
         let (mut state, outcome) = self.begin();
         let mut bytes = parts.concat();
-        let garbled: Option<Vec<u8>> = state.garbles.then(|| bytes.iter().map(|byte| !byte).collect());
+        let garbled: Option<Vec<u8>> =
+            if state.garbles { Some(bytes.iter().map(|byte| !byte).collect()) } else { None };
         if outcome.is_err() {
             bytes.truncate(size(state.random.below(bytes.len() as u64)));
             let written = bytes.len();

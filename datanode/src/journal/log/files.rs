@@ -221,8 +221,10 @@ impl Files {
     fn prepare_spare(&mut self, bytes: u64, reserve: Reserve) -> Result<Spare> {
         let wanted = self.space.reserve_bytes() + self.space.segment_bytes;
         let stocked = had_space(self.grow_spares_to(wanted))?;
-        let best = self.listing.spares.last().copied().filter(|_| stocked || reserve == Reserve::Use);
-        let best = best.ok_or(JournalError::NoSpace { wanted_bytes: bytes, free_bytes: 0 })?;
+        let best = match self.listing.spares.last() {
+            Some(spare) if stocked || reserve == Reserve::Use => *spare,
+            _ => return Err(JournalError::NoSpace { wanted_bytes: bytes, free_bytes: 0 }),
+        };
         if best.bytes >= bytes {
             return Ok(best);
         }

@@ -80,7 +80,7 @@ impl Head {
         assert!(end.offset <= self.limit, "a group stays within its segment");
         let bytes = end.offset - start.offset;
         let zero_bytes = self.plan_zeros(bytes, disk.block_bytes());
-        let mut zeros = (zero_bytes > 0).then(|| pool.take(size(zero_bytes)));
+        let mut zeros = if zero_bytes > 0 { Some(pool.take(size(zero_bytes))) } else { None };
         if let Some(zeros) = &mut zeros {
             zeros.fill(0);
             parts.push(&zeros[..size(zero_bytes)]);

@@ -367,7 +367,9 @@ impl Log {
         let segment = self.head.next().segment + 1;
         let rolled = self.head.roll(&mut self.files, bytes, reserve);
         // The new segment is in use even if the previous one could not be trimmed.
-        if let Some(key) = self.key_id().filter(|_| self.head.next().segment == segment) {
+        if let Some(key) = self.key_id()
+            && self.head.next().segment == segment
+        {
             self.contents.state.lock().index.segment_keys.insert(segment, key);
         }
         rolled.map(|()| self.may_clean = true)

@@ -34,7 +34,12 @@ impl Workload {
             1 => rig.log.tick()?,
             2..5 => _ = rig.log.maintain()?,
             5..8 => {
-                let ids = set(self.allowed.iter().copied().filter(|_| self.random.below(4) == 0));
+                let mut ids = BTreeSet::new();
+                for id in &self.allowed {
+                    if self.random.below(4) == 0 {
+                        ids.insert(*id);
+                    }
+                }
                 self.required = &self.required - &ids;
                 rig.log.forget(ids.iter().copied().map(name))?;
                 self.allowed = &self.allowed - &ids;

@@ -75,7 +75,10 @@ impl Claims {
     /// Returns the offset of `slot` in a grant armed by [`Claims::arm_own`], or `None` once the claim is closed.
     #[must_use]
     pub fn own_slot(&self, grant: GrantId, slot: SlotIndex) -> Option<Offset> {
-        let claim = self.own.contains(&grant).then(|| self.claim(grant))??;
+        if !self.own.contains(&grant) {
+            return None;
+        }
+        let claim = self.claim(grant)?;
         claim.grant.offset(&claim.holder, slot)
     }
 

@@ -40,7 +40,9 @@ impl Claims {
         let crosses = claims.filter(|it| is_recent(it)).map(|it| it.grant.namespace != older.namespace).max();
         if let Some(crosses) = crosses {
             self.reused_at = Some(at);
-            self.crossed_at = crosses.then_some(at).or(self.crossed_at);
+            if crosses {
+                self.crossed_at = Some(at);
+            }
         }
         for id in older.claims {
             self.close_claim(at, id, &mut closing);

@@ -46,7 +46,7 @@ impl<K: Ord> MetadataCache<K> {
     pub(crate) fn get(&mut self, key: &K, caller: Requested, age_max: Duration) -> Option<(Stored, u64)> {
         let (requested, object, origin_ms) = self.0.get(key)?;
         let is_fresh = caller.at.saturating_duration_since(requested.at) < age_max;
-        (is_fresh && requested.mark == caller.mark).then(|| (object.clone(), *origin_ms))
+        if is_fresh && requested.mark == caller.mark { Some((object.clone(), *origin_ms)) } else { None }
     }
 
     /// Records the reply to a head request, unless a later request has overtaken it.

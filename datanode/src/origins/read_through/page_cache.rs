@@ -84,7 +84,7 @@ impl PageCache {
                 leftovers.extend(Some(entry.path()).filter(|path| path.exists()));
             }
         }
-        let key = is_encrypted.then(DataKey::generate);
+        let key = if is_encrypted { Some(DataKey::generate()) } else { None };
         Self { folder, capacity_bytes, index: Mutex::default(), journal, key, leftovers }
     }
 

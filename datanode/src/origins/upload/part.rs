@@ -164,7 +164,11 @@ impl PageSources {
                 return Err(Refusal::malformed("pages", format_args!("page {page_number} of the object"), &other.name));
             }
             let offset = |at: u64| usize::try_from(at).expect("a page fits in memory");
-            let slice = (wanted != (0..first.content.payload_bytes)).then(|| offset(wanted.start)..offset(wanted.end));
+            let slice = if wanted != (0..first.content.payload_bytes) {
+                Some(offset(wanted.start)..offset(wanted.end))
+            } else {
+                None
+            };
             let located = if *node == self.node { self.journal.locate(first) } else { None };
             pages.push(Copies { slice, holders, located });
         }
@@ -198,7 +202,7 @@ impl PageSources {
         while let Some(chunk) = body.next().await.ok()? {
             bytes.extend_from_slice(&chunk);
         }
-        (journal::checksum(&bytes) == plan.upload.checksum.0).then(|| bytes.into())
+        if journal::checksum(&bytes) == plan.upload.checksum.0 { Some(bytes.into()) } else { None }
     }
 
     /// The checksum of a part, which the origin needs first. The pages that it shares with other parts are read for it.
@@ -275,7 +279,13 @@ impl PageSources {
         let cluster = Arc::clone(&self.cluster);
         let attestation = incoming.attestation()?;
         let bytes = page.content.payload_bytes;
-        let verify = async move { attestation.verify(&cluster, deadline).await.inspect(|()| metrics::fetched(bytes)) };
+        let verify = async move {
+            let verified = attestation.verify(&cluster, deadline).await;
+            if verified.is_ok() {
+                metrics::fetched(bytes);
+            }
+            verified
+        };
         self.main.spawn(verify).await??;
         let mut payload = vec![0; usize::try_from(bytes).expect("a page fits in memory")];
         incoming.receive(&mut payload).await?;

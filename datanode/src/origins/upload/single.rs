@@ -27,7 +27,7 @@ impl Stager {
         request: v1::PutOriginRequest,
         deadline: Instant,
     ) -> Result<PutReply, Refusal> {
-        let _lifted = request.urgent.then(|| self.throttle.lift());
+        let _lifted = if request.urgent { Some(self.throttle.lift()) } else { None };
         let commit = required("commit", request.commit)?;
         let (id, upload) = messages::new_upload(commit.target)?;
         let length = upload.layout.length();

@@ -78,7 +78,7 @@ impl Stager {
         request: v1::StagePartRequest,
         deadline: Instant,
     ) -> Result<Outcome, OriginCallError> {
-        let _lifted = request.urgent.then(|| self.throttle.lift());
+        let _lifted = if request.urgent { Some(self.throttle.lift()) } else { None };
         let target = messages::upload(request.target)?;
         let namespace = namespaces.get(target.0, deadline).await?;
         let plan = match self.sources.plan(target, request.number, request.pages)? {
