@@ -209,7 +209,7 @@ impl BackupSession<'_> {
     ) -> Result<Origin, SaveError> {
         let mut last = "no meta node is named".to_owned();
         loop {
-            let mut order: Vec<usize> = (0..metas.len()).map(|turn| (self.first + turn) % metas.len()).collect();
+            let mut order: Vec<usize> = (0..metas.len()).map(|offset| (self.first + offset) % metas.len()).collect();
             order.sort_by_key(|index| self.silent.contains(&metas[*index]));
             for index in order {
                 match self.from(&metas[index], group).await {

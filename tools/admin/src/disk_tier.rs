@@ -1,4 +1,6 @@
-//! Renders the status of a data node's disk tier.
+//! Renders the status of a data node's disk tier, for commands such as `raft-admin node list` and `quarry top`.
+//!
+//! The protocol's field `is_resting` means that the tier has reached its write limit.
 
 use quarry_proto::v1::{DiskStatus, disk_status::State};
 use quarry_tools_common::{machine::size, output::plural};

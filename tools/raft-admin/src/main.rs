@@ -3,6 +3,7 @@
 //! `status` and `health` query all current meta nodes, starting from the cluster file, and work without a leader.
 
 mod check;
+mod cluster_status;
 mod encryption;
 mod hash;
 mod leader;
@@ -15,7 +16,6 @@ mod region;
 mod report;
 mod revoked_credentials;
 mod snapshot;
-mod survey;
 mod trust;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};

@@ -35,16 +35,16 @@ impl EncryptionService {
         Self { folder, rotating: Arc::default(), reporting: Arc::default() }
     }
 
-    /// Runs `step` on a blocking thread with `turn` locked, and replies with the status after it.
+    /// Runs `step` on a blocking thread with `mutex` locked, and replies with the status after it.
     async fn status_after(
         &self,
-        turn: &Arc<Mutex<()>>,
+        mutex: &Arc<Mutex<()>>,
         step: impl FnOnce(&dyn EncryptedFolder) -> Result<(), Refusal> + Send + 'static,
     ) -> Reply {
-        let turn = Arc::clone(turn).lock_owned().await;
+        let guard = Arc::clone(mutex).lock_owned().await;
         let folder = Arc::clone(&self.folder);
         let task = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             step(&*folder).map(|()| status(&*folder))
         });
         let reply = task.await.map_err(|_| Status::unavailable("the node is stopping"))?;

@@ -1,4 +1,6 @@
-//! Describes a disk tier that does not work as configured.
+//! Describes a disk tier that does not work as configured, for the health check of a cluster.
+//!
+//! Each function takes the status of one data node, and returns a sentence for the operator if it finds a problem.
 
 use quarry_proto::v1::{self, disk_status::State};
 use quarry_tools_common::{machine::size, output::plural};
@@ -13,6 +15,7 @@ pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace])
     Some(format!("cache.memory_only of data node {} names no existing namespace with {unknown:?}", node.node))
 }
 
+/// Describes a tier that has reached its write limit, which the protocol calls `is_resting`.
 pub(super) fn write_limit(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref().filter(|disk| disk.is_resting)?;
     // Release 0.2.0 does not report its limit.
@@ -27,6 +30,7 @@ pub(super) fn write_limit(node: &v1::NodeStatusReply) -> Option<String> {
     ))
 }
 
+/// Describes a fault of the tier's drive or folder.
 pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref()?;
     let fault = match disk.state() {

@@ -1,9 +1,10 @@
-//! Describes the failed paths that clients and data nodes have reported.
+//! Describes the failed paths and rails that clients and data nodes have reported, for the health check of a cluster.
 
 use quarry_proto::v1::{self, PathFault};
 use quarry_tools_common::output::plural;
 
-/// One sentence per node and fault. A node that is dead or late has a finding of its own, which explains its paths.
+/// Returns one sentence per data node and fault in a meta node's status. It skips dead and silent nodes, because the
+/// health check reports those separately.
 pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
     let late_after = super::late_after_ms(directory);
     let running = |id: u64| {
@@ -29,7 +30,7 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
     problems
 }
 
-/// One sentence per rail of a data node that moves no data.
+/// Returns one sentence per rail of a data node that moves no data.
 pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = String> {
     let missing = node.missing_rails.iter().map(|name| {
         format!("the rail {name} of data node {} has no address: check its link, and fabric.rails", node.node)

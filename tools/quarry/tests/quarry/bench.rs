@@ -12,7 +12,7 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let mut command = quarry();
     command.arg("bench").args(arguments).args(["--tiny", "--seconds", "0.02", "-o", "json", "--dir"]).arg(dir);
     let output = {
-        let _turn = ONE_AT_A_TIME.lock();
+        let _guard = ONE_AT_A_TIME.lock();
         command.output().unwrap()
     };
     assert_eq!(code(&output), 0, "{arguments:?}: {}", text(&output.stderr));

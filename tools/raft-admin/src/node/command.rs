@@ -6,7 +6,7 @@ use super::{
     list::list,
     removal::{decommission, forget},
     signing_key::rotate_key,
-    standing::{name, print_standing, set, wait_for_drain},
+    standing::{print_standing, set_standing, standing_name, wait_for_drain},
 };
 use quarry_proto::v1;
 use quarry_tools_common::exit::{Failure, Format};
@@ -19,10 +19,10 @@ pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode
             let standing = if undo { v1::Standing::Serving } else { v1::Standing::Draining };
             let (metas, trust) = crate::current_metas(&target).await?;
             let request = v1::SetStandingRequest { node, standing: standing.into(), ..Default::default() };
-            let reply = set(&trust, &metas, request, &target).await?;
+            let reply = set_standing(&trust, &metas, request, &target).await?;
             match wait {
                 Some(wait) => wait_for_drain(node, reply, wait, &target, format).await,
-                None => print_standing(format, node, name(standing), reply),
+                None => print_standing(format, node, standing_name(standing), reply),
             }
         }
         NodeCommand::Decommission(args) => decommission(&args, format).await,

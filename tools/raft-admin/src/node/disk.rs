@@ -1,6 +1,6 @@
 //! `raft-admin node forget-disk`: admits a data node that waits for a disk which is gone.
 
-use crate::{ClusterArgs, report::print_if_new, survey::Survey};
+use crate::{ClusterArgs, cluster_status::ClusterStatus, report::print_if_new};
 use clap::Args;
 use quarry_proto::{
     refusal::Refusal,
@@ -33,13 +33,13 @@ pub(crate) struct ForgetDiskArgs {
 
 pub(crate) async fn forget(args: &ForgetDiskArgs, format: Format) -> Result<ExitCode, Failure> {
     let &ForgetDiskArgs { node, force, wait, ref target } = args;
-    let survey = Survey::take(target).await?;
+    let cluster = ClusterStatus::fetch(target).await?;
     let began = Instant::now();
     let mut request = v1::ForgetDiskRequest { node, instance: 0, abandon_durable: force };
     let mut missing = v1::MissingDisk::default();
     let mut shown = String::new();
     loop {
-        let progress = match survey.durability.forget_disk(request).await {
+        let progress = match cluster.durability.forget_disk(request).await {
             Ok(reply) if reply.done => break,
             Ok(reply) => {
                 request.instance = reply.instance;

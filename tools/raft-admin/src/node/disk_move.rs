@@ -1,6 +1,8 @@
 //! Has the shards move the values of a drained node's disk tier to other disks, and waits for them.
+//!
+//! `raft-admin node decommission --move-disk` calls [`wait`]. The shards move values only while it repeats its request.
 
-use crate::{report::print_if_new, survey::Survey};
+use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use futures::future::try_join_all;
 use quarry_proto::v1::DiskMove;
 use quarry_tools_common::{
@@ -12,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_secs(1);
-/// How long a fault may hold up all shards. The write limit is no fault.
+/// How long a fault may hold up all shards. Waiting for a write limit does not count as a fault.
 const BLOCKED_MAX: Duration = Duration::from_secs(15);
 
 /// The failure of a command that would lose `values`.
@@ -23,17 +25,17 @@ pub(super) fn refusal(node: u64, values: u64, effect: &str) -> Failure {
 }
 
 /// Returns once the disk is empty, or fails after `limit`. Reports progress on stderr.
-pub(super) async fn wait(survey: &Survey, node: u64, limit: Duration) -> Result<(), Failure> {
+pub(super) async fn wait(cluster: &ClusterStatus, node: u64, limit: Duration) -> Result<(), Failure> {
     let began = Instant::now();
     let mut unblocked_at = began;
     let mut shown = String::new();
-    let mut at_first = None;
+    let mut values_at_start = None;
     loop {
-        let calls = (1..=survey.shards()).map(|shard| survey.durability.move_disk(shard, node));
+        let calls = (1..=cluster.shards()).map(|shard| cluster.durability.move_disk(shard, node));
         let report = match try_join_all(calls).await {
             Ok(replies) => {
                 let shards = unfinished(replies)?;
-                let values = *at_first.get_or_insert_with(|| values_left(&shards));
+                let values = *values_at_start.get_or_insert_with(|| values_left(&shards));
                 if shards.is_empty() {
                     print_if_new(
                         &mut shown,
@@ -61,7 +63,7 @@ pub(super) async fn wait(survey: &Survey, node: u64, limit: Duration) -> Result<
     }
 }
 
-/// The shards that still have values on the disk.
+/// Returns the shards that still have values on the disk. A reply of `None` means that the state version is too old.
 fn unfinished(replies: Vec<Option<DiskMove>>) -> Result<Vec<DiskMove>, Failure> {
     let Some(mut shards) = replies.into_iter().collect::<Option<Vec<DiskMove>>>() else {
         return Err(Failure::error("--move-disk needs state version 11")

@@ -1,8 +1,9 @@
 //! Waits for the shards to move their `cache` values off a draining data node.
 //!
-//! The shards drain the node on their own, so the command can be interrupted and repeated.
+//! `raft-admin node drain --wait` and `decommission` call [`wait`], which polls the leader of every shard. The shards
+//! drain the node on their own, so the command can be interrupted and repeated.
 
-use crate::{report::print_if_new, survey::Survey};
+use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use quarry_admin::CallError;
 use quarry_proto::v1::DrainProgressReply as Progress;
 use quarry_tools_common::{
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep};
 const POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// How long a drain may stay blocked without progress.
 const BLOCKED_MAX: Duration = Duration::from_secs(5);
-/// The same if a failing node blocks it. Long enough for that node to restart or be declared dead.
+/// How long a failing node may block a drain. That node can restart or be declared dead within this time.
 const FAILING_MAX: Duration = Duration::from_secs(45);
 
 /// When the wait ends.
@@ -34,7 +35,9 @@ pub(crate) enum Until {
 pub(crate) struct Totals {
     pub(crate) moved: u64,
     pub(crate) moved_bytes: u64,
+    /// The node's values that were evicted because no other node had room.
     pub(crate) dropped: u64,
+    /// The colder values that other nodes evicted to make room.
     pub(crate) evicted: u64,
     /// The values that are still on the node.
     pub(crate) staying: u64,
@@ -73,34 +76,34 @@ impl fmt::Display for Totals {
 }
 
 /// The progress of each shard. Returns `None` if a leader runs a build that moves no values in a drain.
-pub(crate) async fn look(survey: &Survey, node: u64) -> Result<Option<Vec<Progress>>, CallError> {
+pub(crate) async fn fetch_progress(cluster: &ClusterStatus, node: u64) -> Result<Option<Vec<Progress>>, CallError> {
     let mut shards = Vec::new();
-    for shard in 1..=survey.shards() {
-        let Some(progress) = survey.durability.drain_progress(shard, node).await? else { return Ok(None) };
+    for shard in 1..=cluster.shards() {
+        let Some(progress) = cluster.durability.drain_progress(shard, node).await? else { return Ok(None) };
         shards.push(progress);
     }
     Ok(Some(shards))
 }
 
 /// Waits for the drain of `node`, at most for `limit`. Reports progress on stderr.
-pub(crate) async fn wait(survey: &Survey, node: u64, until: Until, limit: Duration) -> Result<Totals, Failure> {
+pub(crate) async fn wait(cluster: &ClusterStatus, node: u64, until: Until, limit: Duration) -> Result<Totals, Failure> {
     let began = Instant::now();
-    let mut watch = Watch::new(until);
+    let mut tracker = DrainTracker::new(until);
     let mut shown = String::new();
     let mut pause = Duration::ZERO;
     loop {
         let asked_at = began.elapsed();
-        let (verdict, report) = match look(survey, node).await {
-            Ok(Some(shards)) => (watch.observe(asked_at, began.elapsed(), shards), watch.describe()),
+        let (verdict, report) = match fetch_progress(cluster, node).await {
+            Ok(Some(shards)) => (tracker.observe(asked_at, began.elapsed(), shards), tracker.describe()),
             Ok(None) => {
                 let why = "the leader of a shard runs an older build, which moves no values".to_owned();
-                (watch.obstacle(asked_at, Some(FAILING_MAX)), why)
+                (tracker.check_blocked(asked_at, Some(FAILING_MAX)), why)
             }
             Err(error) if error.is_transient() => (Verdict::Wait, format!("retrying: {error}")),
             Err(error) => return Err(error.into()),
         };
         match verdict {
-            Verdict::Done => return Ok(watch.totals()),
+            Verdict::Done => return Ok(tracker.totals()),
             Verdict::Blocked => {
                 let hint = format!(
                     "remove the cause, then repeat the command; to keep the node in service, run raft-admin node drain {node} --undo"
@@ -119,9 +122,10 @@ pub(crate) async fn wait(survey: &Survey, node: u64, until: Until, limit: Durati
             }
             Verdict::Wait => print_if_new(&mut shown, format!("node {node}: {report}")),
         }
-        pause = watch
-            .leases_end
-            .map_or_else(|| POLL.after(pause), |end| end.saturating_sub(began.elapsed()).max(POLL.first));
+        pause = match tracker.leases_end {
+            Some(end) => end.saturating_sub(began.elapsed()).max(POLL.first),
+            None => POLL.after(pause),
+        };
         sleep(pause.min(limit.saturating_sub(began.elapsed()))).await;
     }
 }
@@ -135,18 +139,19 @@ enum Verdict {
     Lost(u64),
 }
 
-/// Judges a drain by the successive replies of the shards.
-struct Watch {
+/// Judges a drain by the successive replies of the shards. All times count from the start of the wait.
+struct DrainTracker {
     until: Until,
+    /// The latest reply of each shard.
     shards: Vec<Progress>,
     /// The totals of earlier leaders.
     earlier: Totals,
     blocked_since: Option<Duration>,
-    /// When the leases on the node end. Set while it needs nothing else.
+    /// When the leases on the node end. This is `None` until the drain waits only for them.
     leases_end: Option<Duration>,
 }
 
-impl Watch {
+impl DrainTracker {
     fn new(until: Until) -> Self {
         Self { until, shards: Vec::new(), earlier: Totals::default(), blocked_since: None, leases_end: None }
     }
@@ -156,9 +161,11 @@ impl Watch {
         let before = self.totals();
         let mut lost = 0;
         for (old, new) in self.shards.iter().zip(&shards) {
+            // A new incarnation means that the node has lost its memory, and with it its last copies.
             if old.incarnation != new.incarnation {
                 lost += old.last;
             }
+            // A new leader counts from zero, so the tracker keeps the totals of the old one.
             if old.term != new.term {
                 self.earlier.add(old);
                 self.earlier.is_partial = true;
@@ -173,14 +180,7 @@ impl Watch {
         }
         if self.unfinished().next().is_some() {
             self.leases_end = None;
-            let patience = |it: &Progress| match (it.draining, it.blocked.is_empty()) {
-                (true, true) => None,
-                (true, false) if it.transient => Some(FAILING_MAX),
-                _ => Some(BLOCKED_MAX),
-            };
-            // Other shards may still make progress.
-            let patience: Option<Vec<Duration>> = self.unfinished().map(patience).collect();
-            return self.obstacle(at, patience.and_then(|all| all.into_iter().max()));
+            return self.check_blocked(at, self.blocked_timeout());
         }
         // A later round confirms the end, because a grant that was planned before the drain may be logged after it.
         let lease = self.shards.iter().map(|it| it.lease_ms).max().unwrap_or(0);
@@ -188,13 +188,31 @@ impl Watch {
         if self.until == Until::Moved || asked_at > leases_end { Verdict::Done } else { Verdict::Wait }
     }
 
-    /// Ends the wait once an obstacle has lasted for `patience`, which is `None` without one.
-    fn obstacle(&mut self, at: Duration, patience: Option<Duration>) -> Verdict {
-        self.blocked_since = patience.map(|_| self.blocked_since.unwrap_or(at));
-        let is_over = self.blocked_since.zip(patience).is_some_and(|(since, patience)| at >= since + patience);
-        if is_over { Verdict::Blocked } else { Verdict::Wait }
+    /// Returns how long the drain may stay blocked, or `None` if an unfinished shard can still make progress.
+    fn blocked_timeout(&self) -> Option<Duration> {
+        let mut longest: Option<Duration> = None;
+        for shard in self.unfinished() {
+            if shard.draining && shard.blocked.is_empty() {
+                return None;
+            }
+            let timeout = if shard.draining && shard.transient { FAILING_MAX } else { BLOCKED_MAX };
+            longest = longest.max(Some(timeout));
+        }
+        longest
     }
 
+    /// Ends the wait once the drain has been blocked for `timeout`. `None` means that the drain is not blocked.
+    fn check_blocked(&mut self, at: Duration, timeout: Option<Duration>) -> Verdict {
+        let Some(timeout) = timeout else {
+            self.blocked_since = None;
+            return Verdict::Wait;
+        };
+        let since = *self.blocked_since.get_or_insert(at);
+        if at >= since + timeout { Verdict::Blocked } else { Verdict::Wait }
+    }
+
+    /// Returns the shards that have not reached `until`. A shard is `settled` if its leader has found nothing more that
+    /// it can move, and `transient` if a failing node is the cause. `last` counts the last copies on the node.
     fn unfinished(&self) -> impl Iterator<Item = &Progress> {
         self.shards.iter().filter(|it| {
             let is_finished = match self.until {
@@ -244,13 +262,13 @@ mod tests {
         Progress { draining: true, term: 1, incarnation: Some(Ordinal::default()), ..Progress::default() }
     }
 
-    fn observe(watch: &mut Watch, second: u64, progress: Progress) -> Verdict {
-        watch.observe(Duration::from_secs(second), Duration::from_secs(second), vec![progress])
+    fn observe(tracker: &mut DrainTracker, second: u64, progress: Progress) -> Verdict {
+        tracker.observe(Duration::from_secs(second), Duration::from_secs(second), vec![progress])
     }
 
     #[test]
     fn the_wait_ends_after_the_last_value_grant_pin_and_lease() {
-        let mut watch = Watch::new(Until::Unused);
+        let mut tracker = DrainTracker::new(Until::Unused);
         for (second, progress, verdict) in [
             (0, Progress::default(), Verdict::Wait),
             (1, Progress { values: 2, last: 1, settled: true, ..draining() }, Verdict::Wait),
@@ -262,7 +280,7 @@ mod tests {
             (66, Progress { lease_ms: 5_000, ..draining() }, Verdict::Wait),
             (67, Progress { lease_ms: 5_000, values: 1, settled: true, ..draining() }, Verdict::Done),
         ] {
-            assert_eq!(observe(&mut watch, second, progress), verdict, "{second}");
+            assert_eq!(observe(&mut tracker, second, progress), verdict, "{second}");
         }
     }
 
@@ -276,27 +294,30 @@ mod tests {
             transient,
             ..draining()
         };
-        let mut watch = Watch::new(Until::Unused);
+        let mut tracker = DrainTracker::new(Until::Unused);
         for (second, progress, verdict) in [
             (0, blocked(9, true), Verdict::Wait),
             (44, blocked(9, true), Verdict::Wait),
             (50, blocked(8, false), Verdict::Wait),
             (55, blocked(8, false), Verdict::Blocked),
         ] {
-            assert_eq!(observe(&mut watch, second, progress), verdict, "{second}");
+            assert_eq!(observe(&mut tracker, second, progress), verdict, "{second}");
         }
-        let mut watch = Watch::new(Until::Moved);
-        assert_eq!(observe(&mut watch, 0, blocked(9, true)), Verdict::Wait);
-        assert_eq!(observe(&mut watch, 1, blocked(9, false)), Verdict::Done);
+        let mut tracker = DrainTracker::new(Until::Moved);
+        assert_eq!(observe(&mut tracker, 0, blocked(9, true)), Verdict::Wait);
+        assert_eq!(observe(&mut tracker, 1, blocked(9, false)), Verdict::Done);
     }
 
     #[test]
     fn totals_outlast_a_leader_and_lost_memory_is_no_success() {
-        let mut watch = Watch::new(Until::Unused);
-        observe(&mut watch, 0, Progress { values: 9, last: 9, moved: 5, dropped: 1, ..draining() });
-        observe(&mut watch, 1, Progress { values: 7, last: 7, moved: 2, term: 2, ..draining() });
-        assert_eq!(watch.totals(), Totals { moved: 7, dropped: 1, staying: 7, is_partial: true, ..Totals::default() });
-        assert_eq!(observe(&mut watch, 2, Progress { incarnation: None, term: 2, ..draining() }), Verdict::Lost(7));
-        assert!(watch.totals().is_down);
+        let mut tracker = DrainTracker::new(Until::Unused);
+        observe(&mut tracker, 0, Progress { values: 9, last: 9, moved: 5, dropped: 1, ..draining() });
+        observe(&mut tracker, 1, Progress { values: 7, last: 7, moved: 2, term: 2, ..draining() });
+        assert_eq!(
+            tracker.totals(),
+            Totals { moved: 7, dropped: 1, staying: 7, is_partial: true, ..Totals::default() }
+        );
+        assert_eq!(observe(&mut tracker, 2, Progress { incarnation: None, term: 2, ..draining() }), Verdict::Lost(7));
+        assert!(tracker.totals().is_down);
     }
 }

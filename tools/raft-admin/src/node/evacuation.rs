@@ -2,7 +2,7 @@
 //!
 //! The shards do the copying and keep its state, so the command can be interrupted and repeated.
 
-use crate::{report::print_if_new, survey::Survey};
+use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use quarry_admin::CallError;
 use quarry_proto::v1;
 use quarry_tools_common::{
@@ -17,10 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCKED_MAX: Duration = Duration::from_secs(10);
 
 /// Sums the node's pages over all shards. If the node is drained, this also starts its evacuation.
-pub(crate) async fn count(survey: &Survey, node: u64) -> Result<v1::EvacuateReply, CallError> {
+pub(crate) async fn count(cluster: &ClusterStatus, node: u64) -> Result<v1::EvacuateReply, CallError> {
     let mut total = v1::EvacuateReply::default();
-    for shard in survey.durable_shards() {
-        let reply = survey.durability.evacuate(shard.status.shard, node).await?;
+    for shard in cluster.durable_shards() {
+        let reply = cluster.durability.evacuate(shard.status.shard, node).await?;
         total.pages += reply.pages;
         total.needed += reply.needed;
         total.last += reply.last;
@@ -32,11 +32,11 @@ pub(crate) async fn count(survey: &Survey, node: u64) -> Result<v1::EvacuateRepl
 }
 
 /// Fails if `node` is the only holder of an orphan. Orphans may be acknowledged values, and repair does not copy them.
-pub(crate) async fn check_orphans(survey: &Survey, node: u64) -> Result<(), Failure> {
+pub(crate) async fn check_orphans(cluster: &ClusterStatus, node: u64) -> Result<(), Failure> {
     let mut last = 0;
-    for shard in survey.durable_shards().iter().filter(|it| it.status.orphans > 0) {
+    for shard in cluster.durable_shards().iter().filter(|it| it.status.orphans > 0) {
         let mut cursor = None;
-        while let Some(orphans) = survey.durability.next_orphans(shard.status.shard, &mut cursor).await? {
+        while let Some(orphans) = cluster.durability.next_orphans(shard.status.shard, &mut cursor).await? {
             last += orphans.iter().filter(|it| it.nodes == [node]).count();
         }
     }
@@ -48,12 +48,12 @@ pub(crate) async fn check_orphans(survey: &Survey, node: u64) -> Result<(), Fail
 }
 
 /// Waits until every durable value on the drained `node` has all its copies elsewhere. Reports progress on stderr.
-pub(crate) async fn empty(survey: &Survey, node: u64, wait: Duration) -> Result<(), Failure> {
+pub(crate) async fn empty(cluster: &ClusterStatus, node: u64, wait: Duration) -> Result<(), Failure> {
     let began = Instant::now();
     let mut watch = Watch::default();
     let mut shown = String::new();
     loop {
-        let progress = count(survey, node).await;
+        let progress = count(cluster, node).await;
         let report = match &progress {
             Ok(progress) => describe(progress),
             Err(error) if error.is_transient() => format!("retrying: {error}"),

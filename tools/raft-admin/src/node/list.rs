@@ -50,11 +50,11 @@ pub(super) async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCod
     line(match format {
         Format::Json => {
             let row = |it: &v1::DataNodeStatus| {
-                let [free, granted, committed, resting] = bytes(it.node);
+                let [free, granted, committed, quarantined] = bytes(it.node);
                 json!({ "node": it.node, "address": it.address, "state": state(it, late_after_ms), "silent_ms": it.silent_ms,
                     "host": it.host, "zone": it.zone,
                     "regions": it.regions.len(), "free_bytes": free, "granted_bytes": granted,
-                    "committed_bytes": committed, "resting_bytes": resting,
+                    "committed_bytes": committed, "resting_bytes": quarantined,
                     "journal": it.journal.as_ref().map(durable::journal_json),
                     "disk_tier": it.disk.as_ref().map(disk_tier::json) })
             };

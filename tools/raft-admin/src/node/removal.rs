@@ -6,9 +6,9 @@ use super::{
     disk_move,
     drain::{self, Until},
     evacuation,
-    standing::{failure, name, print_standing, set},
+    standing::{failure, print_standing, set_standing, standing_name},
 };
-use crate::{ClusterArgs, survey::Survey};
+use crate::{ClusterArgs, cluster_status::ClusterStatus};
 use quarry_admin::members;
 use quarry_proto::v1;
 use quarry_tools_common::{
@@ -24,43 +24,43 @@ use tokio::time::Instant;
 const UNCHANGED: &str = "nothing was changed";
 
 /// Copies the values of a node that is about to be decommissioned. Returns what has changed, for error messages.
-async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str, Failure> {
+async fn move_values_off(cluster: &ClusterStatus, args: &DecommissionArgs) -> Result<&'static str, Failure> {
     let &DecommissionArgs { node, yes, move_disk, wait, ref target, .. } = args;
-    evacuation::check_orphans(survey, node).await?;
-    let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
-    let disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    evacuation::check_orphans(cluster, node).await?;
+    let count_only = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+    let disk_values = set_standing(&cluster.trust, &cluster.metas, count_only, target).await?.disk_values;
     if disk_values > 0 && !yes && !move_disk {
         return Err(disk_move::refusal(node, disk_values, UNCHANGED));
     }
-    let cache = drain::look(survey, node).await?.unwrap_or_default();
+    let cache = drain::fetch_progress(cluster, node).await?.unwrap_or_default();
     // A drain may evict values, so it starts only with consent to that.
     let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();
     if last > 0 && !yes && !move_disk {
-        return Err(last_copies(node, last, UNCHANGED));
+        return Err(last_copies_refusal(node, last, UNCHANGED));
     }
-    let has_pages = evacuation::count(survey, node).await?.pages > 0;
+    let has_pages = evacuation::count(cluster, node).await?.pages > 0;
     let has_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
     if !has_pages && !has_cache && !move_disk {
         return Ok(UNCHANGED);
     }
     let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
-    set(&survey.trust, &survey.metas, drain, target).await?;
+    set_standing(&cluster.trust, &cluster.metas, drain, target).await?;
     let began = Instant::now();
     let effect = "the node stays drained, and no durable value was lost";
     let with_effect = |failure: Failure| failure.about(|message| format!("{message}; {effect}"));
     if has_pages {
-        evacuation::empty(survey, node, wait).await.map_err(with_effect)?;
+        evacuation::empty(cluster, node, wait).await.map_err(with_effect)?;
     }
     if has_cache {
         let until = if yes { Until::Moved } else { Until::Unused };
-        match drain::wait(survey, node, until, wait.saturating_sub(began.elapsed())).await {
+        match drain::wait(cluster, node, until, wait.saturating_sub(began.elapsed())).await {
             Ok(totals) => stderr::line(format!("node {node}: {totals}")),
             Err(failure) if yes => stderr::line(failure.to_string()),
             Err(failure) => return Err(with_effect(failure)),
         }
     }
     if move_disk {
-        match disk_move::wait(survey, node, wait.saturating_sub(began.elapsed())).await {
+        match disk_move::wait(cluster, node, wait.saturating_sub(began.elapsed())).await {
             Ok(()) => {}
             Err(failure) if yes => stderr::line(failure.to_string()),
             Err(failure) => return Err(with_effect(failure)),
@@ -69,7 +69,7 @@ async fn empty(survey: &Survey, args: &DecommissionArgs) -> Result<&'static str,
     Ok(effect)
 }
 
-fn last_copies(node: u64, count: u64, effect: &str) -> Failure {
+fn last_copies_refusal(node: u64, count: u64, effect: &str) -> Failure {
     let have = if count == 1 { "has its" } else { "have their" };
     let what = format!("{} {have} last copy on node {node}: {effect}", plural(count, "value"));
     let hint =
@@ -79,9 +79,9 @@ fn last_copies(node: u64, count: u64, effect: &str) -> Failure {
 
 pub(super) async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
     let &DecommissionArgs { node, yes, force, ref target, .. } = args;
-    let survey = Survey::take(target).await?;
-    let effect = if !force && survey.is_holder(node) { empty(&survey, args).await? } else { UNCHANGED };
-    let Survey { trust, metas, .. } = &survey;
+    let cluster = ClusterStatus::fetch(target).await?;
+    let effect = if !force && cluster.is_holder(node) { move_values_off(&cluster, args).await? } else { UNCHANGED };
+    let ClusterStatus { trust, metas, .. } = &cluster;
     let abandon_durable = force;
     let accepts_loss = force || yes;
     let request = v1::SetStandingRequest {
@@ -91,16 +91,16 @@ pub(super) async fn decommission(args: &DecommissionArgs, format: Format) -> Res
         force: accepts_loss,
         abandon_durable,
     };
-    let held = set(trust, metas, request, target).await?;
+    let held = set_standing(trust, metas, request, target).await?;
     if held.last_copies > 0 && !accepts_loss {
-        return Err(last_copies(node, held.last_copies, effect));
+        return Err(last_copies_refusal(node, held.last_copies, effect));
     }
-    if held.disk_values > 0 && !accepts_loss && survey.is_holder(node) {
+    if held.disk_values > 0 && !accepts_loss && cluster.is_holder(node) {
         return Err(disk_move::refusal(node, held.disk_values, effect));
     }
     // The meta node recounts from committed state and enforces the same check.
-    let held = set(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
-    print_standing(format, node, name(v1::Standing::Decommissioned), held)
+    let held = set_standing(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
+    print_standing(format, node, standing_name(v1::Standing::Decommissioned), held)
 }
 
 pub(super) async fn forget(
@@ -110,10 +110,10 @@ pub(super) async fn forget(
     target: &ClusterArgs,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    let survey = Survey::take(target).await?;
-    if !force && survey.is_holder(node) {
-        evacuation::check_orphans(&survey, node).await?;
-        let last = evacuation::count(&survey, node).await?.last;
+    let cluster = ClusterStatus::fetch(target).await?;
+    if !force && cluster.is_holder(node) {
+        evacuation::check_orphans(&cluster, node).await?;
+        let last = evacuation::count(&cluster, node).await?.last;
         if last > 0 {
             let values = plural(last, "durable value");
             let what = format!("node {node} holds {values} with no confirmed copy elsewhere: it was not forgotten");
@@ -122,16 +122,16 @@ pub(super) async fn forget(
         }
     }
     let mut disk_values = 0;
-    if survey.is_holder(node) {
-        let look = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
-        disk_values = set(&survey.trust, &survey.metas, look, target).await?.disk_values;
+    if cluster.is_holder(node) {
+        let count_only = v1::SetStandingRequest { node, look_only: true, ..Default::default() };
+        disk_values = set_standing(&cluster.trust, &cluster.metas, count_only, target).await?.disk_values;
     }
     if disk_values > 0 && !yes && !force {
         let hint = "decommission it with --move-disk while it runs; --yes loses them";
         return Err(disk_move::refusal(node, disk_values, "it was not forgotten").hint(hint));
     }
     let request = v1::ForgetNodeRequest { node, abandon_durable: force };
-    members::forget_with(&survey.trust, &survey.metas, request, target.timeout).await.map_err(failure)?;
+    members::forget_with(&cluster.trust, &cluster.metas, request, target.timeout).await.map_err(failure)?;
     line(match format {
         Format::Json => json!({ "node": node, "state": "forgotten", "disk_values": disk_values }).to_string(),
         Format::Text if disk_values > 0 => {

@@ -2,7 +2,7 @@
 //! `decommission`.
 
 use super::drain::{self, Until};
-use crate::{ClusterArgs, survey::Survey};
+use crate::{ClusterArgs, cluster_status::ClusterStatus};
 use quarry_admin::{CallError, members};
 use quarry_proto::{
     refusal::Refusal,
@@ -24,7 +24,8 @@ pub(super) fn failure(error: CallError) -> Failure {
     if gone { Failure::new(Code::NotFound, error) } else { error.into() }
 }
 
-pub(super) async fn set(
+/// Sends `request`, and returns the counts of the copies on the node. With `look_only`, the standing does not change.
+pub(super) async fn set_standing(
     trust: &Trust,
     metas: &[String],
     request: v1::SetStandingRequest,
@@ -43,7 +44,7 @@ pub(super) fn print_standing(
     let last = held.last_copies;
     let on_disk = match held.disk_values {
         0 => String::new(),
-        values if state == name(v1::Standing::Decommissioned) => {
+        values if state == standing_name(v1::Standing::Decommissioned) => {
             format!(", and has lost {} that only its disk tier had", plural(values, "value"))
         }
         values => format!(", and {} only in its disk tier", plural(values, "value")),
@@ -61,6 +62,7 @@ pub(super) fn print_standing(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Waits until the draining node can be stopped, and prints the totals. `held` counts its copies at the start.
 pub(super) async fn wait_for_drain(
     node: u64,
     held: v1::SetStandingReply,
@@ -68,15 +70,15 @@ pub(super) async fn wait_for_drain(
     target: &ClusterArgs,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    let survey = Survey::take(target).await?;
-    let totals = drain::wait(&survey, node, Until::Unused, wait).await?;
+    let cluster = ClusterStatus::fetch(target).await?;
+    let totals = drain::wait(&cluster, node, Until::Unused, wait).await?;
     if totals.is_down {
         stderr::line(format!("warning: node {node} is down, and the cache values that only it held are lost"));
     }
     // No cache value has its last copy on the node any more, so the repeated request counts only durable ones.
     let again = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
     let v1::SetStandingReply { last_copies: durable, disk_values, .. } =
-        set(&survey.trust, &survey.metas, again, target).await?;
+        set_standing(&cluster.trust, &cluster.metas, again, target).await?;
     let on_disk = match disk_values {
         0 => String::new(),
         values => {
@@ -104,7 +106,7 @@ pub(super) async fn wait_for_drain(
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) const fn name(standing: v1::Standing) -> &'static str {
+pub(super) const fn standing_name(standing: v1::Standing) -> &'static str {
     match standing {
         v1::Standing::Serving => "serving",
         v1::Standing::Draining => "draining",

@@ -6,7 +6,7 @@ use super::{
     decider::Decider,
     listing::{Filter, Orphan, Printer, has_name, newest_of_each_key},
 };
-use crate::survey::Survey;
+use crate::cluster_status::ClusterStatus;
 use quarry_admin::regions;
 use quarry_proto::v1::decide_orphans_request::Decision;
 use quarry_tools_common::{
@@ -61,8 +61,8 @@ async fn visit(
     format: Format,
 ) -> Result<Tally, Failure> {
     let key = selection.key.as_deref().map(|key| selection.form.read(key)).transpose()?;
-    let survey = Survey::take(&selection.target).await?;
-    let directory = regions::newest(&survey.trust, &survey.metas, selection.target.timeout).await?;
+    let cluster = ClusterStatus::fetch(&selection.target).await?;
+    let directory = regions::newest(&cluster.trust, &cluster.metas, selection.target.timeout).await?;
     let names: BTreeMap<u32, String> = directory.namespaces.iter().map(|it| (it.id, it.name.clone())).collect();
     if let Some(name) = into.filter(|name| !has_name(&names, name)) {
         return Err(no_namespace(name).hint("create it with quarry namespace create"));
@@ -72,18 +72,18 @@ async fn visit(
     let printer = Printer { names: &names, form: &selection.form, format, decision };
     let target = &selection.target;
     let nodes = &directory.data_nodes[..];
-    let mut decider = Decider { survey: &survey, target, nodes, names: &names, decision, into, adopter: None };
+    let mut decider = Decider { cluster: &cluster, target, nodes, names: &names, decision, into, adopter: None };
     let mut tally = Tally::default();
-    for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
+    for shard in cluster.durable_shards().iter().map(|it| it.status.shard) {
         visit_shard(shard, &filter, &mut decider, &printer, &mut tally).await?;
     }
     if let Some(adopter) = decider.adopter {
         adopter.close().await;
     }
-    survey.warn_of_unreported_journals(format);
+    cluster.warn_of_unreported_journals(format);
     if tally.selected == 0 {
         // A lagging node may not know that a shard has durable values.
-        survey.warn_of_lag(format);
+        cluster.warn_of_lag(format);
     }
     match filter.namespace {
         Some(name) if tally.selected == 0 && !has_name(&names, name) && name.parse::<u32>().is_err() => {
@@ -105,7 +105,7 @@ async fn visit_shard(
     let mut undecided = None;
     let mut is_last = false;
     while !is_last {
-        let listed = decider.survey.durability.next_orphans(shard, &mut cursor).await?;
+        let listed = decider.cluster.durability.next_orphans(shard, &mut cursor).await?;
         is_last = listed.is_none();
         let mut orphans = listed.into_iter().flatten().map(Orphan::try_from).collect::<Result<Vec<_>, _>>()?;
         orphans.retain(|it| filter.matches(it));

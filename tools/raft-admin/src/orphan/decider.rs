@@ -2,14 +2,14 @@
 //! namespace, the command copies it there and then discards it.
 
 use super::{adoption::Adopter, listing::Orphan};
-use crate::{ClusterArgs, survey::Survey};
+use crate::{ClusterArgs, cluster_status::ClusterStatus};
 use quarry_proto::v1::{self, decide_orphans_request::Decision};
 use quarry_tools_common::exit::Failure;
 use std::collections::BTreeMap;
 
 /// Carries out decisions. Each method returns one refusal per orphan, which is empty on success.
 pub(super) struct Decider<'a> {
-    pub(super) survey: &'a Survey,
+    pub(super) cluster: &'a ClusterStatus,
     pub(super) target: &'a ClusterArgs,
     pub(super) nodes: &'a [v1::DataNodeInfo],
     pub(super) names: &'a BTreeMap<u32, String>,
@@ -33,7 +33,7 @@ impl Decider<'_> {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        Ok(self.survey.durability.decide(shard, decision, ids).await?)
+        Ok(self.cluster.durability.decide(shard, decision, ids).await?)
     }
 
     async fn adopt(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
@@ -52,7 +52,7 @@ impl Decider<'_> {
                 none => none.insert(Adopter::connect(self.target, self.nodes).await?),
             };
             let result =
-                adopter.copy(&self.survey.durability, (&orphan.key, orphan.version), &orphan.pages, into).await;
+                adopter.copy(&self.cluster.durability, (&orphan.key, orphan.version), &orphan.pages, into).await;
             if result.is_ok() {
                 copied.push((results.len(), orphan.id()));
             }

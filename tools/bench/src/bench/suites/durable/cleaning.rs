@@ -20,8 +20,8 @@ const BATCH: usize = 32;
 
 pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let names = |percent| ["journal-bytes", "rate"].map(|row| format!("{PREFIX}/full{percent}/{row}"));
-    // The warm-up and the measurement each write the free space `turns` times.
-    let (levels, journal_bytes, turns) = if session.tiny { (1, 16 * MIB, 1) } else { (PERCENTS.len(), 256 * MIB, 3) };
+    // The warm-up and the measurement each write the free space `passes` times.
+    let (levels, journal_bytes, passes) = if session.tiny { (1, 16 * MIB, 1) } else { (PERCENTS.len(), 256 * MIB, 3) };
     let percents: Vec<usize> = PERCENTS.into_iter().take(levels).filter(|it| session.wants_any(&names(*it))).collect();
     if percents.is_empty() {
         return Ok(());
@@ -32,7 +32,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let mut churn = Churn { namespace: &store.namespace, source: ValueSource::new(VALUE_BYTES), values: 0, random: 1 };
     for percent in percents {
         churn.grow_to(capacity * percent / 100).await?;
-        let replaces = turns * (capacity - churn.values);
+        let replaces = passes * (capacity - churn.values);
         churn.replace(replaces).await?;
         let before = store.journal().await?;
         let started = Instant::now();

@@ -2,7 +2,7 @@
 //! that it names, its *parts*. A *job* is the copy of one file or object, and is identified by its index. `Transfers`
 //! calls [`Markers`] before and after each job.
 
-use super::{Marker, Naming, Place, Removal, faults::refusal, sequence::Sequence, survey::Survey};
+use super::{Marker, Naming, Place, Removal, faults::refusal, scan::MarkerScan, sequence::Sequence};
 use crate::commands::objects::{
     output::prepare,
     printable,
@@ -20,8 +20,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A `.metadata` may have hundreds of megabytes.
-const SURVEYS_AT_ONCE: usize = 4;
+/// Few markers are read at once, because a `.metadata` may have hundreds of megabytes.
+const SCANS_AT_ONCE: usize = 4;
 
 /// The markers among the jobs of one command.
 #[derive(Default)]
@@ -53,10 +53,10 @@ impl Markers {
         {
             return markers;
         }
-        let survey = Survey::new(jobs, places, format).await;
-        let found = (0..jobs.len()).filter(|index| survey.is_marker(*index));
-        let describe = async |index| Some((index, survey.marker(index).await?));
-        let described = stream::iter(found).map(&describe).buffer_unordered(SURVEYS_AT_ONCE);
+        let scan = MarkerScan::new(jobs, places, format).await;
+        let found = (0..jobs.len()).filter(|index| scan.is_marker(*index));
+        let describe = async |index| Some((index, scan.marker(index).await?));
+        let described = stream::iter(found).map(&describe).buffer_unordered(SCANS_AT_ONCE);
         markers.by_job = described.filter_map(std::future::ready).collect().await;
         if markers.by_job.is_empty() {
             return markers;

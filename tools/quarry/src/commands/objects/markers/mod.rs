@@ -7,7 +7,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `names` | the markers and parts that paths alone show |
-//! | `survey` | reading each marker, and refusing a broken one before any byte moves |
+//! | `scan` | reading each marker, and refusing a broken one before any byte moves |
 //! | `earlier` | the parts that a command leaves out, and that the destination must have already |
 //! | `faults` | the messages about a broken marker |
 //! | `sequence` | steps that wait for others |
@@ -19,8 +19,8 @@ mod earlier;
 mod faults;
 mod names;
 mod removal;
+mod scan;
 mod sequence;
-mod survey;
 
 pub(super) use copying::{Markers, delete_marker};
 pub(super) use removal::{Left, Removal};
@@ -44,13 +44,14 @@ pub(super) struct Place {
     pub(super) is_named: bool,
 }
 
+/// What the scan has found out about one marker.
 #[derive(Default)]
 struct Marker {
     /// The jobs that copy its parts, with the versions that it names.
     parts: BTreeMap<usize, Option<Version>>,
     /// Its parts that the destination has already.
     others: Vec<(ObjectKey, Version)>,
-    /// Its source during the survey.
+    /// The state of its source during the scan, by which the copy detects a change.
     stamp: Option<Stamp>,
     saved: Option<SystemTime>,
     target: Option<Target>,

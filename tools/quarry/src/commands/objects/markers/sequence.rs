@@ -46,7 +46,7 @@ impl<T> Sequence<T> {
     /// Keeps the order of `steps`, but moves each one behind the last that it waits for. Steps that start in this order
     /// cannot block each other, however few run at once.
     pub(super) fn order(&self, steps: impl IntoIterator<Item = usize>) -> Vec<usize> {
-        // A step also waits for its own place.
+        // Add one, so that a step is not emitted before the input reaches it.
         let mut left: BTreeMap<usize, usize> = self.needs.iter().map(|(step, it)| (*step, it.len() + 1)).collect();
         let mut order = Vec::new();
         for step in steps {

@@ -191,7 +191,7 @@ impl Transfers {
             let step = Step { job, source: Some(&source), naming: Some(&naming) };
             return self.transfer(step, self.reopen(step).await?, &target).await;
         }
-        let _turn = window.acquire().await;
+        let _permit = window.acquire().await;
         let began = Instant::now();
         let again = source.again();
         let input = Input::open(source, self.range).await?;

@@ -8,18 +8,20 @@ use quarry_tools_common::exit::{Failure, Format};
 use quarry_trust::Trust;
 use std::{collections::BTreeSet, time::Duration};
 
-pub(crate) struct Survey {
+/// The status replies of the meta nodes at the start of a command, and the means to make further calls.
+pub(crate) struct ClusterStatus {
     pub(crate) trust: Trust,
     pub(crate) metas: Vec<String>,
+    /// The client that calls the shards' leaders.
     pub(crate) durability: Durability,
     /// Invariant: not empty, so that an unreachable cluster is never mistaken for one without durable values.
     replies: Vec<v1::StatusReply>,
 }
 
-impl Survey {
-    pub(crate) async fn take(target: &ClusterArgs) -> Result<Self, Failure> {
+impl ClusterStatus {
+    pub(crate) async fn fetch(target: &ClusterArgs) -> Result<Self, Failure> {
         let (named, trust) = crate::configured_metas(target)?;
-        let (metas, replies) = fetch(&trust, &named, target.timeout).await?;
+        let (metas, replies) = fetch_replies(&trust, &named, target.timeout).await?;
         let durability = Durability::new(trust.clone(), metas.clone(), target.timeout);
         Ok(Self { trust, metas, durability, replies })
     }
@@ -59,7 +61,7 @@ impl Survey {
     }
 }
 
-async fn fetch(
+async fn fetch_replies(
     trust: &Trust,
     named: &[String],
     timeout: Duration,

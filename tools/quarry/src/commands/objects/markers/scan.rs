@@ -30,7 +30,7 @@ const METADATA_BYTES_MAX: u64 = 1 << 30;
 /// Each comparison of a part may read two streams.
 const COMPARISONS_AT_ONCE: usize = 8;
 
-pub(super) struct Survey<'a> {
+pub(super) struct MarkerScan<'a> {
     jobs: &'a [Job],
     places: &'a [Place],
     format: Format,
@@ -53,14 +53,14 @@ enum Basis {
     Nothing,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> MarkerScan<'a> {
     pub(super) async fn new(jobs: &'a [Job], places: &'a [Place], format: Format) -> Self {
         let by_source = Paths::new(jobs.iter().map(|job| &*job.name));
         let is_unlisted = |job: &Job| job.plan.as_ref().is_err_and(Failure::is_of_listing);
         let unlisted = jobs.iter().zip(places).filter(|(job, _)| is_unlisted(job)).map(|(_, it)| &*it.target).collect();
         let has_list = async |(job, place): (&Job, &Place)| match (&place.listed, object_of(job)) {
             (Some(stat), _) => stat.is_marker,
-            // After an error, the survey of the object itself decides.
+            // After an error, the scan of the object itself decides.
             (None, Some((objects, key))) => {
                 let cluster = objects.with_options(ObjectOptions::new().cluster_only(true));
                 cluster.stat(key).await.map_or(true, |stat| stat.is_some_and(|stat| stat.is_marker))
