@@ -1,7 +1,8 @@
 //! Finds TCP rails whose packets leave through another interface than their own.
 //!
 //! Linux routes by destination, whatever address a socket is bound to. Of several interfaces in one subnet, the first
-//! therefore carries everything, unless the host has a routing rule for each source address.
+//! therefore carries everything, unless the host has a routing rule for each source address. Callers show the
+//! warning to the operator; this module changes no route.
 #![expect(clippy::host_endian_bytes, reason = "netlink uses the host's byte order")]
 
 use crate::Interface;
@@ -21,7 +22,9 @@ pub fn shared_route_warning(ip: IpAddr, rails: &[IpAddr]) -> Option<String> {
     let all = Interface::all().ok()?;
     let rail = Interface::having(&all, ip).filter(|rail| rail.is_up)?;
     let mut others = rails.iter().filter_map(|ip| Interface::having(&all, *ip));
+    // Only a rail that shares its subnet with the interface of another can be affected.
     others.find(|other| other.name != rail.name && other.address.contains(&ip))?;
+    // Any address of the subnet that is not local shows which route the kernel takes.
     let neighbour = rail.address.hosts().skip(1).find(|ip| all.iter().all(|own| own.ip() != *ip))?;
     let used = interface_towards(neighbour, ip).filter(|used| *used != rail.name)?;
     let name = &rail.name;
@@ -44,6 +47,7 @@ fn interface_towards(to: IpAddr, from: IpAddr) -> Option<String> {
     netdevice::index_to_name(&socket, output_interface(&reply[..length])?).ok()
 }
 
+/// Encodes the netlink message `RTM_GETROUTE`: two headers, and an attribute for each address.
 fn route_request(to: IpAddr, from: IpAddr) -> Option<Vec<u8>> {
     let (family, bits) = if to.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
     let mut request = vec![0; ROUTE_HEADER_BYTES];

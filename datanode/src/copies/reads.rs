@@ -95,15 +95,15 @@ impl PageReader {
         };
         let key = PageKey::Journal { name: name.clone(), bytes: content.payload_bytes, crc: content.payload_crc };
         let plan = self.staging.plan(key, &options, deadline).await?;
-        let mut turn = self.staging.turn(&plan, deadline).await?;
-        let (delivery, permit) = match plan.answer_cached(&mut turn).await {
+        let mut page_lock = self.staging.lock_page(&plan, deadline).await?;
+        let (delivery, permit) = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => (delivery, None),
             None => match self.read(&name, requester, deadline).await?.filter(|it| it.content == content) {
                 Some(payload) => (plan.answer(payload.bytes, content.payload_crc).await, Some(payload.permit)),
                 None => return missing(),
             },
         };
-        drop(turn);
+        drop(page_lock);
         let attestation = Attestation::of_page(&Page { name, content }, self.attestor.node(), incarnation);
         let (chunk, rest) = chunks::split(delivery.bytes, permit, deadline);
         let first = v1::PagePart {

@@ -84,7 +84,7 @@ fn begun(network: &FakeNetwork, memory: &Arc<Memory>) -> (Holdings, RegionRecord
 fn rails(network: &FakeNetwork, range: &str) -> Arc<Rails> {
     let rail = |host| {
         let config = EndpointConfig { bind: Ipv4Addr::new(127, 0, 0, host).into(), ..config(network) };
-        Rail::new(Ports::new(config, PortRange::parse(range), 0), String::new())
+        Rail::new(Ports::new(config, PortRange::parse(range), 0), None)
     };
     Arc::new(Rails::new(vec![rail(1), rail(2)]))
 }
@@ -279,7 +279,7 @@ async fn a_lane_is_refused_rather_than_opened_on_the_port_of_an_undrained_claim(
         let opening = holdings.arm(at(3), &grant(3), grant(3).writer, RailId::FIRST).unwrap();
         let refused = holdings.issue(at(3), &opening, opening.open()).unwrap_err().to_string();
         assert!(refused.contains("1 rest for up to") && refused.contains("widen the range"), "{refused}");
-        tokio::time::advance(super::ports::REST).await;
+        tokio::time::advance(super::ports::COOLDOWN).await;
         arm(&mut holdings, 4);
     }
 }

@@ -214,7 +214,7 @@ mod tests {
         let pollers = provider.pollers();
         let config = EndpointConfig { provider, bind: Ipv4Addr::LOCALHOST.into(), port: None, spin: Duration::ZERO };
         let mut lanes = Lanes::new(
-            Arc::new(Rails::new(vec![Rail::new(Ports::new(config, None, 0), String::new())])),
+            Arc::new(Rails::new(vec![Rail::new(Ports::new(config, None, 0), None)])),
             Arc::new(Released::new(false)),
         );
         let last = LaneId(2 * pollers as u64 - 1);

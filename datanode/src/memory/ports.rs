@@ -5,7 +5,7 @@
 //! its endpoint has closed while a peer may still use one of its keys:
 //!
 //! - A spent port is used again only if no other is free, the oldest first.
-//! - Even then it rests until every client that keeps its deadlines has given up.
+//! - Even then it *cools down*: it stays unused until every client that keeps its deadlines has given up.
 //!
 //! The key cannot be checked instead: it is known only once it is valid, when a late write may already have begun.
 //! `mappings` covers the keys of earlier processes. The model is `tests/models/src/keys.rs`.
@@ -25,10 +25,11 @@ use std::{
 };
 
 /// The least time for which a spent port stays unused. A client starts no write after its grant has expired.
-pub(crate) const REST: Duration = GRANT_TTL_MAX.saturating_mul(2);
-/// Beyond this many spent ports, the oldest rested ones count as unspent. Otherwise the system would offer few others.
+pub(crate) const COOLDOWN: Duration = GRANT_TTL_MAX.saturating_mul(2);
+/// Beyond this many spent ports, the oldest that have cooled down count as unspent.
+/// Otherwise the system would offer few others.
 const SPENT_MAX: usize = 4096;
-/// How many ports the system may choose before a rested one is used.
+/// How many ports the system may choose before a spent one is used.
 const SYSTEM_CHOICES_MAX: usize = 8;
 
 /// The fabric ports of one rail.
@@ -46,9 +47,9 @@ pub(crate) struct Ports {
 struct Table {
     /// `None` lets the system choose.
     range: Option<PortRange>,
-    /// The position in the range at which the next search starts. Ports take turns, so that a client rarely has an old
+    /// The position in the range at which the next search starts. The ports rotate, so that a client rarely has an old
     /// connection to the port of a new lane.
-    turn: usize,
+    next_position: usize,
     /// The latest endpoint on each port of the range.
     endpoints: BTreeMap<u16, Weak<Endpoint>>,
     /// When each port was last spent.
@@ -56,9 +57,10 @@ struct Table {
 }
 
 impl Ports {
-    /// The first port is at the position `turn` of `range`.
-    pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, turn: u16) -> Self {
-        let table = Table { range, turn: turn.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
+    /// The first port is at `first_position` of `range`.
+    pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, first_position: u16) -> Self {
+        let table =
+            Table { range, next_position: first_position.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
         Self { ip: Mutex::new(config.bind), config, first_poller: 0, clock: Clock::start(), table: Mutex::new(table) }
     }
 
@@ -100,7 +102,7 @@ impl Ports {
             match self.open_at(Some(port), stripe) {
                 Err(FabricError::AddressInUse { .. }) => {}
                 // Another thread has opened and spent the port meanwhile.
-                Ok(_) if self.table.lock().is_resting(self.clock.now(), port) => {}
+                Ok(_) if self.table.lock().is_cooling_down(self.clock.now(), port) => {}
                 opened => return opened,
             }
         }
@@ -136,13 +138,14 @@ impl Table {
     fn next(&mut self, at: NodeTime, tried: &BTreeSet<u16>) -> Result<u16, String> {
         let is_free = |port: &u16| !tried.contains(port) && !self.is_open(*port);
         let unspent = self.range.and_then(|range| {
-            let mut turns = (self.turn..self.turn + range.count()).map(|turn| (turn, range.nth(turn)));
-            turns.find(|(_, port)| is_free(port) && !self.spent.contains_key(port))
+            let mut candidates = (self.next_position..self.next_position + range.count())
+                .map(|position| (position, range.nth(position)));
+            candidates.find(|(_, port)| is_free(port) && !self.spent.contains_key(port))
         });
-        let Some((turn, port)) = unspent else {
-            return self.rested(at).find(is_free).ok_or_else(|| self.explain(at, tried.len()));
+        let Some((position, port)) = unspent else {
+            return self.cooled_down(at).find(is_free).ok_or_else(|| self.explain(at, tried.len()));
         };
-        self.turn = turn + 1;
+        self.next_position = position + 1;
         Ok(port)
     }
 
@@ -150,32 +153,33 @@ impl Table {
         self.endpoints.get(&port).and_then(Weak::upgrade).is_some_and(|endpoint| !endpoint.is_closed())
     }
 
-    fn is_resting(&self, at: NodeTime, port: u16) -> bool {
-        self.spent.get(&port).is_some_and(|spent| at.since(*spent) < REST)
+    fn is_cooling_down(&self, at: NodeTime, port: u16) -> bool {
+        self.spent.get(&port).is_some_and(|spent| at.since(*spent) < COOLDOWN)
     }
 
-    /// The spent ports that have rested, the oldest first.
-    fn rested(&self, at: NodeTime) -> impl Iterator<Item = u16> + use<> {
-        let rested = self.spent.iter().filter(|(port, _)| !self.is_resting(at, **port));
-        let by_age: BTreeSet<(NodeTime, u16)> = rested.map(|(port, spent)| (*spent, *port)).collect();
+    /// The spent ports that have cooled down, the oldest first.
+    fn cooled_down(&self, at: NodeTime) -> impl Iterator<Item = u16> + use<> {
+        let cooled_down = self.spent.iter().filter(|(port, _)| !self.is_cooling_down(at, **port));
+        let by_age: BTreeSet<(NodeTime, u16)> = cooled_down.map(|(port, spent)| (*spent, *port)).collect();
         by_age.into_iter().map(|(_, port)| port)
     }
 
     fn forget_oldest(&mut self, at: NodeTime) {
         if self.spent.len() > SPENT_MAX {
-            for port in self.rested(at).take(self.spent.len() - SPENT_MAX) {
+            for port in self.cooled_down(at).take(self.spent.len() - SPENT_MAX) {
                 self.spent.remove(&port);
             }
         }
     }
 
     fn explain(&self, at: NodeTime, foreign: usize) -> String {
-        let resting = self.spent.keys().filter(|port| self.is_resting(at, **port) && !self.is_open(**port)).count();
-        let resting = format!("{resting} rest for up to {} s after an unfinished write", REST.as_secs());
-        let Some(range) = self.range else { return format!("of the ports that the system chooses, {resting}") };
+        let cooling_down =
+            self.spent.keys().filter(|port| self.is_cooling_down(at, **port) && !self.is_open(**port)).count();
+        let cooling_down = format!("{cooling_down} rest for up to {} s after an unfinished write", COOLDOWN.as_secs());
+        let Some(range) = self.range else { return format!("of the ports that the system chooses, {cooling_down}") };
         let own = self.endpoints.keys().filter(|port| self.is_open(**port)).count();
         format!(
-            "of fabric.ports = \"{range}\", this node uses {own}, other sockets use {foreign}, and {resting}; widen the range"
+            "of fabric.ports = \"{range}\", this node uses {own}, other sockets use {foreign}, and {cooling_down}; widen the range"
         )
     }
 }
@@ -198,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_take_turns_and_a_full_range_is_refused_with_its_users() {
+    fn ports_rotate_and_a_full_range_is_refused_with_its_users() {
         let network = FakeNetwork::new(1).unwrap();
         let _foreign = ports(&network, "7601-7601").open(0).unwrap();
         let ports = ports(&network, "7600-7603");
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_spent_port_is_used_last_and_only_after_its_rest() {
+    async fn a_spent_port_is_used_last_and_only_after_its_cooldown() {
         let ports = ports(&FakeNetwork::of_cards(1).unwrap(), "7600-7602");
         let [first, second, third] = [(); 3].map(|()| ports.open(0).unwrap());
         ports.close_spent(&second);
@@ -221,14 +225,14 @@ mod tests {
         ports.close_spent(&first);
         let refused = ports.open(0).unwrap_err().to_string();
         assert!(refused.contains("uses 1, other sockets use 0, and 2 rest for up to 60 s"), "{refused}");
-        advance(REST).await;
+        advance(COOLDOWN).await;
         drop(third);
         assert_eq!([(); 3].map(|()| port(&ports.open(0).unwrap())), [7602; 3]);
         assert_eq!([(); 3].map(|()| ports.open(0).unwrap()).map(|it| port(&it)), [7602, 7601, 7600]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_system_cannot_choose_a_spent_port_and_only_rested_ones_are_forgotten() {
+    async fn the_system_cannot_choose_a_spent_port_and_only_cooled_down_ones_are_forgotten() {
         let ports = ports(&FakeNetwork::of_cards(1).unwrap(), "");
         // The fake network counts its ports upwards.
         let next = port(&ports.open(0).unwrap()) + 1;
@@ -239,7 +243,7 @@ mod tests {
         for is_kept in [true, false] {
             ports.open(0).unwrap();
             assert_eq!(ports.table.lock().spent.contains_key(&next), is_kept);
-            advance(REST).await;
+            advance(COOLDOWN).await;
         }
         assert_eq!(ports.table.lock().spent.len(), SPENT_MAX);
     }

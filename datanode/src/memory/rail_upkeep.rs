@@ -1,7 +1,8 @@
-//! Keeps every region readable on all rails, and watches the links and addresses.
+//! The background task that keeps every region readable on all rails, and watches their links and addresses.
 //!
-//! A region's epoch begins on one rail. Each other rail joins it when its reader is open, so a slow or dead card delays no
-//! other. Its key is given out only if the epoch still lasts then, and so ends with it (*Epochs are monotonic*).
+//! A region's epoch begins on one rail. Each other rail joins the epoch once its reader, the endpoint through which
+//! clients read, is open. A slow or dead card thus delays no other. The node gives out that rail's read key only if the
+//! epoch is still current, so the key ends with the epoch (*Epochs are monotonic*).
 
 use crate::memory::{claims::RailId, store::Store};
 use quarry_fabric::{FabricError, Memory};
@@ -18,18 +19,20 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// Runs until cancelled. A node that can have only one rail has no `probe_memory`.
 pub(crate) async fn run(store: Arc<Store>, probe_memory: Option<Arc<Memory>>) {
-    let mut keepers = JoinSet::new();
+    let mut rail_tasks = JoinSet::new();
     loop {
         if let Some(memory) = &probe_memory
             && store.rails().are_several()
         {
-            for (rail, _) in store.rails().iter().skip(keepers.len()) {
-                keepers.spawn(keep_open(Arc::clone(&store), rail, Arc::clone(memory)));
+            // Rails are only ever appended, so this starts one task for each new rail.
+            for (rail, _) in store.rails().iter().skip(rail_tasks.len()) {
+                rail_tasks.spawn(keep_open(Arc::clone(&store), rail, Arc::clone(memory)));
             }
         }
         sleep(PERIOD).await;
         let refreshing = Arc::clone(&store);
-        if spawn_blocking(move || refreshing.rails().refresh()).await.unwrap_or(false) {
+        let has_closed_readers = spawn_blocking(move || refreshing.rails().refresh()).await.unwrap_or(false);
+        if has_closed_readers {
             store.wake_regions();
         }
     }
@@ -38,14 +41,18 @@ pub(crate) async fn run(store: Arc<Store>, probe_memory: Option<Arc<Memory>>) {
 /// Opens the missing readers of `rail` and its probe target, until cancelled.
 async fn keep_open(store: Arc<Store>, rail: RailId, probe_memory: Arc<Memory>) {
     let mut epochs = store.epochs();
-    let mut last = None;
+    let mut last_error = None;
     loop {
-        let (opening, memory) = (Arc::clone(&store), Arc::clone(&probe_memory));
+        let opening = Arc::clone(&store);
+        let memory = Arc::clone(&probe_memory);
         let error = spawn_blocking(move || open(&opening, rail, &memory)).await.ok().and_then(Result::err);
-        if let Some(error) = error.as_ref().filter(|_| error != last) {
+        if error != last_error
+            && let Some(error) = &error
+        {
             tracing::warn!(rail = rail.0, %error, "a rail cannot serve reads or probes, retrying");
         }
-        last = error;
+        last_error = error;
+        // The next attempt follows a new epoch at once, and otherwise after `PERIOD`.
         drop(timeout(PERIOD, epochs.changed()).await);
     }
 }

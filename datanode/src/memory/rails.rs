@@ -3,6 +3,8 @@
 //! Each rail has its own ports, lanes and readers. A region record names one rail, which is all that an older client
 //! uses. Clients judge for themselves whether a rail works; the node only knows whether its interface has a link.
 //!
+//! `Store` owns the rails, and `rail_upkeep` refreshes them. A *reader* is an endpoint through which clients read.
+//!
 //! A rail keeps its number until the process ends. One that gets its address after the start takes the next number.
 
 use crate::{
@@ -23,6 +25,7 @@ use quarry_fabric::{
 use quarry_proto::v1;
 use quarry_wire::limits::RAILS_MAX;
 use std::{
+    net::IpAddr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -31,15 +34,15 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A client repeats its report of a failed rail every few seconds.
+/// How long a client's report of a failed rail counts. The client repeats it every few seconds.
 const REPORT_KEPT: Duration = Duration::from_secs(10);
 
 /// The rails of one node, by number. There is at least one.
 #[derive(Default)]
 pub(crate) struct Rails {
-    /// Filled from the front.
+    /// One cell for each possible rail. `add` fills them in order, so looking up a rail needs no lock.
     rails: Box<[OnceLock<Rail>]>,
-    /// `None` if the rails are fixed.
+    /// The search that `refresh` repeats. `None` in tests, whose rails are fixed.
     search: Option<RailSearch>,
     port_range: Option<PortRange>,
     /// The providers of the rails at the start, including those that had no address.
@@ -50,23 +53,36 @@ pub(crate) struct Rails {
 }
 
 pub(crate) struct Rail {
-    /// Empty if the host does not list the address.
-    interface: String,
+    /// The name of the interface. `None` if the host does not list the address.
+    interface: Option<String>,
     pub(crate) ports: Arc<Ports>,
     pub(crate) readers: Readers,
+    /// Whether the interface had no link or no address at the last refresh.
     is_down: AtomicBool,
     /// When a client last reported that the rail moves no data.
-    reported: Mutex<Option<Instant>>,
+    failure_reported_at: Mutex<Option<Instant>>,
     /// Where clients write to test the rail. Its domain holds no other key.
-    probe_target: Mutex<Option<(Registration, Arc<Endpoint>)>>,
+    probe_target: Mutex<Option<ProbeTarget>>,
+}
+
+/// Memory that any client may write, and the endpoint through which it does so.
+struct ProbeTarget {
+    writable: Registration,
+    endpoint: Arc<Endpoint>,
 }
 
 impl Rail {
-    pub(crate) fn new(ports: Ports, interface: String) -> Self {
+    pub(crate) fn new(ports: Ports, interface: Option<String>) -> Self {
         let ports = Arc::new(ports);
         let readers = Readers::new(Arc::clone(&ports));
-        let (is_down, reported, probe_target) = Default::default();
-        Self { interface, ports, readers, is_down, reported, probe_target }
+        Self {
+            interface,
+            ports,
+            readers,
+            is_down: AtomicBool::new(false),
+            failure_reported_at: Mutex::new(None),
+            probe_target: Mutex::new(None),
+        }
     }
 
     pub(crate) fn provider(&self) -> &Provider {
@@ -77,21 +93,21 @@ impl Rail {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// The rail without its keys.
+    /// Describes the rail, but omits its readers and its probe target, which contain keys.
     pub(crate) fn status(&self) -> v1::Rail {
         v1::Rail {
             provider: self.provider().name().to_owned(),
             ip: self.ports.ip().to_string(),
-            interface: self.interface.clone(),
+            interface: self.interface.clone().unwrap_or_default(),
             is_down: self.is_down(),
-            fails_clients: self.reported.lock().is_some_and(|at| at.elapsed() < REPORT_KEPT),
+            fails_clients: self.failure_reported_at.lock().is_some_and(|at| at.elapsed() < REPORT_KEPT),
             readers: Vec::new(),
             probe_target: None,
         }
     }
 
     pub(crate) fn probe_target(&self) -> Option<v1::ProbeTarget> {
-        self.probe_target.lock().as_ref().map(|(writable, endpoint)| v1::ProbeTarget {
+        self.probe_target.lock().as_ref().map(|ProbeTarget { writable, endpoint }| v1::ProbeTarget {
             address: endpoint.address().as_bytes().to_vec().into(),
             write_key: writable.key(),
             base: writable.base(),
@@ -104,20 +120,29 @@ impl Rail {
         if self.probe_target.lock().is_none() {
             let endpoint = self.ports.open(0)?;
             let writable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteWrite)?;
-            *self.probe_target.lock() = Some((writable, endpoint));
+            *self.probe_target.lock() = Some(ProbeTarget { writable, endpoint });
         }
         Ok(())
     }
 
     pub(crate) fn close_probe_target(&self) {
         let target = self.probe_target.lock().take();
-        if let Some((_, endpoint)) = target {
+        if let Some(ProbeTarget { endpoint, .. }) = target {
             self.ports.close_spent(&endpoint);
         }
     }
 
-    fn is(&self, found: &FoundRail) -> bool {
-        (self.provider(), self.ports.ip()) == (&found.provider, found.ip)
+    /// Moves the rail to `ip`. Closes its readers and its probe target, which listen on the former address.
+    fn change_address(&self, ip: IpAddr) {
+        // The metrics of the former address cannot be removed, and must not keep an alert firing.
+        metrics::record_rail(v1::Rail { is_down: false, fails_clients: false, ..self.status() });
+        self.ports.set_ip(ip);
+        self.readers.close();
+        self.close_probe_target();
+    }
+
+    fn matches(&self, found: &FoundRail) -> bool {
+        self.provider() == &found.provider && self.ports.ip() == found.ip
     }
 }
 
@@ -136,7 +161,8 @@ impl Rails {
         for problem in found.warnings() {
             tracing::warn!(problem, "not all rails can be used");
         }
-        let (mut providers, missing): (Vec<_>, Vec<_>) = found.missing.iter().cloned().unzip();
+        let (mut providers, missing): (Vec<_>, Vec<_>) =
+            found.missing.iter().cloned().map(|rail| (rail.provider, rail.name)).unzip();
         providers.extend(found.rails.iter().map(|rail| rail.provider.clone()));
         let rails = Self {
             rails: (0..RAILS_MAX).map(|_| OnceLock::new()).collect(),
@@ -146,9 +172,11 @@ impl Rails {
             missing: Mutex::new(missing),
             route_warning: Mutex::new(found.route_warning()),
         };
-        found.rails.iter().for_each(|found| rails.add(found));
+        for rail in &found.rails {
+            rails.add(rail);
+        }
         rails.refresh();
-        // The registration of a region would retry forever.
+        // A trial endpoint makes a wrong setting fail the start. The registration of a region would retry forever.
         for (_, rail) in rails.iter().filter(|(_, rail)| !rails.are_several() || !rail.is_down()) {
             if rail.provider().is_card() || config.fabric_ports.is_some() {
                 rail.ports.open(0)?.close();
@@ -157,15 +185,16 @@ impl Rails {
         Ok(rails)
     }
 
+    /// Adds a rail under the next number, unless the node has `RAILS_MAX` already.
     fn add(&self, FoundRail { provider, ip, interface }: &FoundRail) {
         let number = self.iter().count();
         let Some(place) = self.rails.get(number) else { return };
         let endpoints = EndpointConfig { provider: provider.clone(), bind: *ip, port: None, spin: Duration::ZERO };
-        // A random first port, because clients may still have connections to the ports of the previous process.
+        // The first port is random, because clients may still have connections to the ports of the previous process.
         let ports = Ports::new(endpoints, self.port_range, u16::from_le_bytes(entropy::bytes()));
         place.get_or_init(|| Rail::new(ports.served_from(number), interface.clone()));
         if matches!(self.search, Some(RailSearch::Named(_))) {
-            tracing::info!(rail = number, interface, %ip, "rail found");
+            tracing::info!(rail = number, interface = interface.as_deref(), %ip, "rail found");
         }
     }
 
@@ -209,10 +238,10 @@ impl Rails {
         known.min_by_key(is_down).or_else(|| self.iter().min_by_key(is_down)).map_or(RailId::FIRST, |(id, _)| id)
     }
 
-    /// Notes that `failed` move no data for a client.
+    /// Records a client's report that the rails with the numbers `failed` move no data.
     pub(crate) fn record_report(&self, failed: &[u32]) {
         for rail in failed.iter().take(RAILS_MAX).filter_map(|id| self.get(RailId(*id))) {
-            *rail.reported.lock() = Some(Instant::now());
+            *rail.failure_reported_at.lock() = Some(Instant::now());
         }
     }
 
@@ -230,37 +259,41 @@ impl Rails {
         let (Some(search), Ok(interfaces)) = (&self.search, Interface::all()) else { return false };
         let found = search.run(&interfaces);
         let mut has_closed_readers = false;
-        for new in found.rails.iter().filter(|found| !self.iter().any(|(_, rail)| rail.is(found))) {
-            let was_there = |(_, rail): &(RailId, &Rail)| {
-                (rail.provider(), &rail.interface) == (&new.provider, &new.interface)
-                    && !found.rails.iter().any(|found| rail.is(found))
-            };
-            match self.iter().find(was_there) {
+        for new in &found.rails {
+            if self.iter().any(|(_, rail)| rail.matches(new)) {
+                continue;
+            }
+            // If a rail on the same interface has lost its address, it takes the new one and keeps its number.
+            let has_lost_address = |rail: &Rail| !found.rails.iter().any(|found| rail.matches(found));
+            let former = self.iter().find(|(_, rail)| {
+                rail.provider() == &new.provider && rail.interface == new.interface && has_lost_address(rail)
+            });
+            match former {
                 None => self.add(new),
                 // The interface has only lost its IPv4 address.
                 Some((_, rail)) if rail.ports.ip().is_ipv4() && new.ip.is_ipv6() => {}
                 Some((id, rail)) => {
-                    tracing::info!(rail = id.0, interface = new.interface, ip = %new.ip, "a rail has another address");
-                    // The series of the former address cannot be removed, and must not keep an alert firing.
-                    metrics::record_rail(v1::Rail { is_down: false, fails_clients: false, ..rail.status() });
-                    rail.ports.set_ip(new.ip);
-                    rail.readers.close();
-                    rail.close_probe_target();
+                    let interface = new.interface.as_deref();
+                    tracing::info!(rail = id.0, interface, ip = %new.ip, "a rail has another address");
+                    rail.change_address(new.ip);
                     has_closed_readers = true;
                 }
             }
         }
-        self.missing.lock().retain(|name| found.missing.iter().any(|(_, still)| still == name));
+        self.missing.lock().retain(|name| found.missing.iter().any(|still| still.name == *name));
         *self.route_warning.lock() = found.route_warning();
         self.check_links(&interfaces);
         has_closed_readers
     }
 
+    /// Updates `is_down` of each rail, and logs the changes.
     fn check_links(&self, interfaces: &[Interface]) {
-        for (id, rail) in self.iter().filter(|(_, rail)| !rail.interface.is_empty()) {
-            let (interface, ip) = (&rail.interface, rail.ports.ip());
+        for (id, rail) in self.iter() {
+            let Some(interface) = &rail.interface else { continue };
+            let ip = rail.ports.ip();
             let is_down = !Interface::having(interfaces, ip).is_some_and(|it| it.is_up);
-            match (rail.is_down.swap(is_down, Ordering::Relaxed), is_down) {
+            let was_down = rail.is_down.swap(is_down, Ordering::Relaxed);
+            match (was_down, is_down) {
                 (false, true) => tracing::warn!(rail = id.0, interface, %ip, "a rail has no link, or no address"),
                 (true, false) => tracing::info!(rail = id.0, interface, %ip, "a rail has its link again"),
                 _ => {}

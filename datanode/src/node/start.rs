@@ -64,7 +64,7 @@ impl DataNode {
         let provider = rails.first().provider().clone();
         let journal = folder.journal().clone();
         let positions = Arc::clone(&folder.positions);
-        let open_tier = |it| Arc::new(DiskTier::new(it, (config.cluster, config.node), folder.keys.clone()));
+        let open_tier = |it| Arc::new(DiskTier::new(it, config.cluster, config.node, folder.keys.clone()));
         let tier = config.disk_tier.clone().map(open_tier);
         let encryption = Arc::new(FolderEncryption::new(
             folder.keys.clone(),

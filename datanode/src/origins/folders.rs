@@ -19,12 +19,12 @@ use tokio::{
 pub(crate) struct Inspector {
     settings: Arc<Settings>,
     /// Held by the thread that reads the folders, so that a mount that hangs takes only one thread.
-    turn: Arc<Mutex<()>>,
+    inspection_lock: Arc<Mutex<()>>,
 }
 
 impl Inspector {
     pub(crate) fn new(settings: Arc<Settings>) -> Self {
-        Self { settings, turn: Arc::default() }
+        Self { settings, inspection_lock: Arc::default() }
     }
 
     pub(crate) async fn inspect(
@@ -39,9 +39,9 @@ impl Inspector {
             Err(error) => Report { failure: Some(failure::message(error)), ..Default::default() },
         };
         let inspect = async {
-            let turn = Arc::clone(&self.turn).lock_owned().await;
+            let guard = Arc::clone(&self.inspection_lock).lock_owned().await;
             let task = spawn_blocking(move || {
-                let _turn = turn;
+                let _guard = guard;
                 folders.into_iter().map(report).collect()
             });
             task.await.ok()

@@ -46,7 +46,8 @@ pub(crate) struct Staging {
     store: Arc<Store>,
     /// When the last registration failed. Locked during a registration.
     registration: Arc<AsyncMutex<Option<Instant>>>,
-    turns: Mutex<BTreeMap<PageKey, Weak<AsyncMutex<()>>>>,
+    /// One lock for each page that a request is bringing into the area, so that the page is read only once.
+    page_locks: Mutex<BTreeMap<PageKey, Weak<AsyncMutex<()>>>>,
 }
 
 /// How one request is answered.
@@ -75,7 +76,7 @@ impl Staging {
     pub(crate) fn new(memory: Option<Arc<Memory>>, store: Arc<Store>) -> Self {
         metrics::register();
         let area = memory.map(|memory| Arc::new(Area::new(memory)));
-        Self { area, store, registration: Arc::default(), turns: Mutex::default() }
+        Self { area, store, registration: Arc::default(), page_locks: Mutex::default() }
     }
 
     pub(crate) fn release(&self, tickets: &[u64]) {
@@ -116,7 +117,7 @@ impl Staging {
     }
 
     /// Waits until no other request is bringing the same page into the area.
-    pub(crate) async fn turn(
+    pub(crate) async fn lock_page(
         &self,
         plan: &ReadPlan,
         deadline: Instant,
@@ -124,17 +125,17 @@ impl Staging {
         if plan.area.is_none() {
             return Ok(None);
         }
-        let turn = {
-            let mut turns = self.turns.lock();
-            turns.get(&plan.key).and_then(Weak::upgrade).unwrap_or_else(|| {
-                let turn = Arc::default();
-                turns.retain(|_, turn| turn.strong_count() > 0);
-                turns.insert(plan.key.clone(), Arc::downgrade(&turn));
-                turn
+        let page_lock = {
+            let mut page_locks = self.page_locks.lock();
+            page_locks.get(&plan.key).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let page_lock = Arc::default();
+                page_locks.retain(|_, page_lock| page_lock.strong_count() > 0);
+                page_locks.insert(plan.key.clone(), Arc::downgrade(&page_lock));
+                page_lock
             })
         };
-        let turn = timeout_at(deadline, turn.lock_owned()).await;
-        turn.map(Some).map_err(|_| refusals::not_ready("the page was not read before the deadline", 100))
+        let page_lock = timeout_at(deadline, page_lock.lock_owned()).await;
+        page_lock.map(Some).map_err(|_| refusals::not_ready("the page was not read before the deadline", 100))
     }
 
     /// How peers read the area in this epoch. The first read of an epoch registers it, so an unused area pins nothing.
@@ -166,11 +167,11 @@ impl ReadPlan {
         self.range.as_ref().map(|range| range.start as u64..range.end as u64)
     }
 
-    /// Answers from the area, if it has the page. Ends `turn` as soon as that is known to be so.
-    pub(crate) async fn answer_cached(&self, turn: &mut Option<OwnedMutexGuard<()>>) -> Option<Delivery> {
+    /// Answers from the area, if it has the page. In that case it releases `page_lock` before it copies.
+    pub(crate) async fn answer_cached(&self, page_lock: &mut Option<OwnedMutexGuard<()>>) -> Option<Delivery> {
         let area = self.area.as_ref()?;
         let held = area.hold(&self.key)?;
-        *turn = None;
+        *page_lock = None;
         let (range_crc, bytes) = match self.range.clone() {
             None => (None, Bytes::new()),
             Some(range) => {

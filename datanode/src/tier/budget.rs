@@ -1,10 +1,12 @@
-//! The limit on the bytes that the disk tier writes. No I/O and no clock.
+//! The disk tier's write limit. `writes` asks it how much a namespace may write. It uses no I/O and no clock.
 //!
-//! Drives are rated by their writes per day, so unused budget is saved, up to one filling of the ring. New budget comes in
-//! lumps, at the same wall time on every node. The nodes then all write the same prompts, and not a part of each.
+//! The budget is a token bucket of bytes. Drives are rated by their writes per day, so unused bytes are saved, up to
+//! the size of the ring. The bucket is refilled once per period, at the same wall time on every node. The blocks of a
+//! prompt lie on many nodes, which thus write whole prompts together, instead of a useless part of each.
 //!
-//! Any namespace may spend what is left. Once nothing is, those that have had less than an equal share of a lump borrow it
-//! from the next one. A flood thus gets all that the others do not want, and nothing is held back for an idle namespace.
+//! Any namespace may spend the balance. Once that is used up, a namespace that has had less than an equal share of a
+//! refill borrows the difference from the next one. A busy namespace thus gets all that the others do not want, and
+//! nothing is reserved for an idle one.
 
 use quarry_wire::ids::NamespaceId;
 use std::collections::BTreeMap;
@@ -14,11 +16,13 @@ const PERIODS_PER_DAY: f64 = 144.0;
 
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// `None` without a limit.
-    per_period: Option<f64>,
-    most: f64,
-    /// Negative after a write that exceeded it.
-    left: f64,
+    /// The bytes that each period adds. `None` if writes are not limited.
+    refill_bytes: Option<f64>,
+    /// The most bytes that can be saved.
+    balance_max: f64,
+    /// The bytes that may still be written. It is negative after a write has exceeded it or borrowed.
+    balance: f64,
+    /// The number of the current period, counted from the Unix epoch.
     period: u64,
     /// The bytes of this period, for each namespace that has written in it or in the one before.
     spent: BTreeMap<NamespaceId, u64>,
@@ -26,53 +30,58 @@ pub(super) struct Budget {
 
 #[expect(clippy::cast_possible_truncation, reason = "fractions of a byte do not matter, and a debt becomes 0")]
 impl Budget {
-    /// A budget with all that can be saved. `now` is in seconds of wall time.
+    /// Creates a full budget. `now` is in seconds of wall time.
     pub(super) fn new(size_bytes: u64, writes_per_day: f64, now: u64) -> Self {
-        let per_period = (writes_per_day > 0.0).then(|| size_bytes as f64 * writes_per_day / PERIODS_PER_DAY);
-        let most = (size_bytes as f64 * writes_per_day.min(1.0)).max(per_period.unwrap_or(0.0));
-        Self { per_period, most, left: most, period: now / PERIOD_SECONDS, spent: BTreeMap::new() }
+        let refill_bytes =
+            if writes_per_day > 0.0 { Some(size_bytes as f64 * writes_per_day / PERIODS_PER_DAY) } else { None };
+        let balance_max = (size_bytes as f64 * writes_per_day.min(1.0)).max(refill_bytes.unwrap_or(0.0));
+        Self { refill_bytes, balance_max, balance: balance_max, period: now / PERIOD_SECONDS, spent: BTreeMap::new() }
     }
 
     pub(super) fn bytes_per_day(&self) -> Option<u64> {
-        self.per_period.map(|bytes| (bytes * PERIODS_PER_DAY).round() as u64)
+        self.refill_bytes.map(|bytes| (bytes * PERIODS_PER_DAY).round() as u64)
     }
 
-    /// Adds the lumps that are due at `now`.
+    /// Adds the refills that are due at `now`.
     pub(super) fn renew(&mut self, now: u64) {
         let before = std::mem::replace(&mut self.period, now / PERIOD_SECONDS);
         if self.period > before {
-            self.left = self.most.min(self.left + self.per_period.unwrap_or(0.0) * (self.period - before) as f64);
+            self.balance =
+                self.balance_max.min(self.balance + self.refill_bytes.unwrap_or(0.0) * (self.period - before) as f64);
             self.spent.retain(|_, bytes| *bytes > 0);
-            self.spent.values_mut().for_each(|bytes| *bytes = 0);
+            for bytes in self.spent.values_mut() {
+                *bytes = 0;
+            }
         }
     }
 
     pub(super) fn is_used_up(&self) -> bool {
-        self.per_period.is_some() && self.left < 1.0
+        self.refill_bytes.is_some() && self.balance < 1.0
     }
 
     /// The bytes that `namespace` may write now; `None` without a limit.
     pub(super) fn allowance(&self, namespace: NamespaceId) -> Option<u64> {
-        let per_period = self.per_period?;
+        let refill_bytes = self.refill_bytes?;
         let spent = self.spent.get(&namespace).copied();
         let writers = self.spent.len() + usize::from(spent.is_none());
         if !self.is_used_up() || writers == 1 {
-            return Some(self.left as u64);
+            return Some(self.balance as u64);
         }
-        let share = per_period / writers as f64 - spent.unwrap_or(0) as f64;
-        Some(share.min(self.left + per_period) as u64)
+        let share = refill_bytes / writers as f64 - spent.unwrap_or(0) as f64;
+        // The debt of all namespaces together is limited to one refill.
+        Some(share.min(self.balance + refill_bytes) as u64)
     }
 
     /// The namespaces that may write no more, if the budget is used up and others can still borrow.
     pub(super) fn exhausted(&self) -> Option<Vec<NamespaceId>> {
-        if !self.is_used_up() || self.left + self.per_period? < 1.0 {
+        if !self.is_used_up() || self.balance + self.refill_bytes? < 1.0 {
             return None;
         }
         Some(self.spent.keys().copied().filter(|namespace| self.allowance(*namespace) == Some(0)).collect())
     }
 
     pub(super) fn spend(&mut self, namespace: NamespaceId, bytes: u64) {
-        self.left -= bytes as f64;
+        self.balance -= bytes as f64;
         *self.spent.entry(namespace).or_default() += bytes;
     }
 }

@@ -1,7 +1,8 @@
-//! Serves the leaders' calls: spills frames from memory to the ring, and loads them into a slab again.
+//! Serves the shard leaders' calls to the disk tier, which `service` routes here: spills frames from memory to the
+//! ring, and loads them into a slab again.
 //!
-//! A spill holds no lock and no pin: memory that is reused meanwhile fails its check, or the shard no longer takes it. A
-//! load is fenced and attested like a move (`own_slab`), with the header that was read from the disk.
+//! A spill holds no lock and no pin. If a frame's memory is reused meanwhile, the frame fails its check, or the shard
+//! refuses the disk entry. A load is fenced and attested like a move (`copies/own_slab.rs`).
 
 use super::{DiskTier, metrics, ring::Wanted};
 use crate::{
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 /// Concurrent reads per request.
 const READS_MAX: usize = 4;
 
+/// The handlers of the gRPC service `Tier`. A node without a disk tier refuses all their calls.
 pub(crate) struct TierCalls {
     pub(crate) tier: Option<Arc<DiskTier>>,
     pub(crate) store: Arc<Store>,
@@ -33,11 +35,20 @@ pub(crate) struct TierCalls {
     pub(crate) peers: Channels,
 }
 
+/// The result of loading one frame.
+struct LoadOutcome {
+    /// Whether the frame is damaged or overwritten in the ring.
+    is_lost: bool,
+    /// The frame in its new slot. `None` if it is lost, or if the slot could not be written.
+    written: Option<WrittenFrame>,
+}
+
 impl TierCalls {
     pub(super) fn tier(&self) -> Result<&DiskTier, Refusal> {
         self.tier.as_deref().ok_or_else(|| refusals::not_ready("the node has no disk tier", 1_000))
     }
 
+    /// Copies the requested frames from this node's memory to its ring.
     pub(crate) async fn spill(
         &self,
         request: v1::SpillCopiesRequest,
@@ -48,12 +59,15 @@ impl TierCalls {
         let headers = frames.iter().map(|frame| frame.header.clone()).collect();
         let store = Arc::clone(&self.store);
         let fill = move |index: usize, into: &mut [u8]| {
-            let region = store.regions().get(frames[index].region.0 as usize);
-            region.is_some_and(|region| region.memory().copy_out(size(frames[index].offset), into).is_ok())
+            let frame = &frames[index];
+            let Some(region) = store.regions().get(frame.region.0 as usize) else { return false };
+            region.memory().copy_out(size(frame.offset), into).is_ok()
         };
         tier.write(headers, fill, deadline).await
     }
 
+    /// Copies frames from the ring into the granted slab, and attests them. The `offset` of a requested frame is its
+    /// ring position. The reply lists the indexes of the frames that the ring has lost.
     pub(crate) async fn load(
         &self,
         request: v1::LoadCopiesRequest,
@@ -67,41 +81,52 @@ impl TierCalls {
             return Err(refusals::not_ready("the node has another disk now", 1_000));
         }
         let slab = self.slabs.arm(grant, deadline)?;
-        let wanted: Vec<Wanted> = frames.iter().map(|frame| (frame.offset, frame.header.clone())).collect();
+        let wanted: Vec<Wanted> =
+            frames.iter().map(|frame| Wanted { position: frame.offset, header: frame.header.clone() }).collect();
         let load_run = |run: Range<usize>| {
-            let (ring, some, frames, slab) = (Arc::clone(&ring), wanted[run.clone()].to_vec(), &frames[run], &slab);
+            let ring = Arc::clone(&ring);
+            let records = wanted[run.clone()].to_vec();
+            let frames = &frames[run];
+            let slab = &slab;
             async move {
                 let mut outcomes = Vec::with_capacity(frames.len());
-                let read = tier.operate(deadline, move || ring.read(&some)).await;
+                let read = tier.run_io(deadline, move || ring.read(&records)).await;
                 for (frame, bytes) in frames.iter().zip(read?) {
-                    outcomes.push((bytes.is_none(), write(slab, frame, bytes).await));
+                    let is_lost = bytes.is_none();
+                    let written = write_to_slab(slab, frame, bytes).await;
+                    outcomes.push(LoadOutcome { is_lost, written });
                 }
                 Ok::<_, Refusal>(outcomes)
             }
         };
-        let (mut written, mut lost) = (Vec::with_capacity(frames.len()), Vec::new());
+        let mut written = Vec::with_capacity(frames.len());
+        let mut lost: Vec<u32> = Vec::new();
         {
             let mut runs = stream::iter(ring.runs(&wanted)).map(load_run).buffered(READS_MAX);
             while let Some(outcomes) = runs.next().await {
-                for (is_lost, frame) in outcomes? {
-                    lost.extend(u32::try_from(written.len()).ok().filter(|_| is_lost));
-                    written.push(frame);
+                for outcome in outcomes? {
+                    if outcome.is_lost
+                        && let Ok(index) = u32::try_from(written.len())
+                    {
+                        lost.push(index);
+                    }
+                    written.push(outcome.written);
                 }
             }
         }
         // A record that the ring has overwritten is lost, but not damaged.
-        let damaged = lost.iter().filter(|index| wanted[**index as usize].0 >= ring.span().start).count();
+        let damaged = lost.iter().filter(|index| wanted[**index as usize].position >= ring.span().start).count();
         if damaged > 0 {
             tier.record_damage(damaged);
         }
-        metrics::loaded(
-            frames.iter().zip(&written).filter(|(_, it)| it.is_some()).map(|(it, _)| it.bytes()).sum(),
-            lost.len(),
-        );
+        let loaded = frames.iter().zip(&written).filter(|(_, written)| written.is_some());
+        let loaded_bytes = loaded.map(|(frame, _)| frame.bytes()).sum();
+        metrics::loaded(loaded_bytes, lost.len());
         Ok(v1::LoadCopiesReply { loaded: Some(slab.attest(written)?), lost })
     }
 }
 
+/// Checks the frames of all `slabs`, and returns them as one list.
 pub(super) fn parse_slabs(slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>, Refusal> {
     refusals::check_count(slabs.iter().map(|slab| slab.frames.len()).sum())?;
     let parse =
@@ -109,7 +134,7 @@ pub(super) fn parse_slabs(slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>,
     slabs.into_iter().flat_map(parse).collect()
 }
 
-async fn write(slab: &OwnSlab<'_>, frame: &FrameMove, bytes: Option<Bytes>) -> Option<WrittenFrame> {
+async fn write_to_slab(slab: &OwnSlab<'_>, frame: &FrameMove, bytes: Option<Bytes>) -> Option<WrittenFrame> {
     let mut writer = slab.frame(frame.to, frame.header.clone());
     writer.write(&bytes?).await.ok()?;
     writer.finish().ok()

@@ -1,11 +1,11 @@
-//! Metrics of the disk tier.
+//! Metrics of the disk tier. Spills and loads raise the counters, and `DataProbe` sets the gauges before each export.
 
 use ::metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use quarry_proto::v1::{self, disk_status::State};
 
 const BYTES: &str = "quarry_datanode_disk_bytes";
 const WORKING: &str = "quarry_datanode_disk_working";
-const RESTING: &str = "quarry_datanode_disk_write_limited";
+const WRITE_LIMITED: &str = "quarry_datanode_disk_write_limited";
 const WRITTEN: &str = "quarry_datanode_disk_written_bytes_total";
 const READ: &str = "quarry_datanode_disk_read_bytes_total";
 const LOST: &str = "quarry_datanode_disk_lost_values_total";
@@ -17,7 +17,7 @@ pub(crate) fn describe() {
         "Space of the disk tier, by kind: capacity, used (by the payloads of current values)."
     );
     describe_gauge!(WORKING, "1 while the disk tier has all its space and answers in time.");
-    describe_gauge!(RESTING, "1 while the disk tier has used up its write limit.");
+    describe_gauge!(WRITE_LIMITED, "1 while the disk tier has used up its write limit.");
     describe_counter!(WRITTEN, Unit::Bytes, "Bytes that the disk tier has written, which is the wear that it causes.");
     describe_counter!(READ, Unit::Bytes, "Bytes of the values that returned from disk to memory.");
     describe_counter!(LOST, Unit::Count, "Values that a load found damaged or overwritten on disk.");
@@ -30,7 +30,8 @@ pub(crate) fn record(status: &v1::DiskStatus) {
     let used = status.usage.map_or_else(|| status.head.saturating_sub(status.tail), |usage| usage.bytes);
     gauge!(BYTES, "kind" => "used").set(used as f64);
     gauge!(WORKING).set(f64::from(status.state() == State::Working));
-    gauge!(RESTING).set(f64::from(status.is_resting));
+    gauge!(WRITE_LIMITED).set(f64::from(status.is_resting));
+    // Adding 0 exports the counters before their first use.
     written(0);
     loaded(0, 0);
 }

@@ -20,6 +20,7 @@ mod writes;
 
 use crate::{calls::refusals, config::DiskTierConfig, entropy, journal::Folder};
 use budget::Budget;
+use label::Owner;
 use parking_lot::Mutex;
 use quarry_encryption::{KeyStore, Usage};
 use quarry_proto::{
@@ -31,6 +32,7 @@ use ring::{OpenError, Ring};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
+    num::NonZeroU64,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -39,7 +41,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// The reads and writes in flight.
+/// The most reads and writes that run at once.
 const OPERATIONS_MAX: usize = 16;
 /// The disk is slow while an operation has taken this long.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
@@ -52,17 +54,19 @@ const DAMAGE_REPORTED_FOR: Duration = Duration::from_secs(3600);
 /// A stopping node no longer waits once no leader has had work for it for this long.
 const STOP_SILENCE: Duration = Duration::from_secs(4);
 
+/// One node's disk tier.
 pub(crate) struct DiskTier {
     config: DiskTierConfig,
-    owner: (ClusterUuid, NodeId),
+    owner: Owner,
     keys: Option<Arc<KeyStore>>,
-    turns: Arc<Semaphore>,
+    /// Each operation on the disk holds one permit.
+    permits: Arc<Semaphore>,
     shared: Arc<Mutex<Shared>>,
 }
 
+/// The state that calls, heartbeats and I/O threads share.
 struct Shared {
-    /// Otherwise its state, and why.
-    ring: Result<Arc<Ring>, (State, String)>,
+    ring: RingState,
     budget: Budget,
     /// When each operation in flight began, by a random number.
     running: BTreeMap<u64, Instant>,
@@ -71,17 +75,63 @@ struct Shared {
     write_problem: Option<String>,
     /// What the shards have recorded on this disk.
     usage: Option<v1::DiskUsage>,
-    /// The values that loads have found damaged since the last quiet period, and when they found the last.
-    damage: Option<(usize, Instant)>,
-    /// Not 0 once the node is stopping.
-    stop: u64,
-    /// The shards that have nothing more to write before the stop, and the number of all shards.
-    spilled: (BTreeSet<u32>, usize),
+    damage: Option<Damage>,
+    /// The random ID of this node's orderly stop, which heartbeats carry to the leaders. `None` until the stop begins.
+    stop_id: Option<NonZeroU64>,
+    spill_progress: SpillProgress,
+}
+
+/// The open ring, or the reason why it is closed.
+enum RingState {
+    /// The node has just started, or its data key has changed.
+    Opening,
+    Open(Arc<Ring>),
+    /// The folder is not known to be this node's.
+    Foreign {
+        why: String,
+    },
+    /// The disk has returned an error.
+    Failed {
+        why: String,
+    },
+}
+
+impl RingState {
+    fn problem(&self) -> Option<&str> {
+        match self {
+            Self::Opening | Self::Open(_) => None,
+            Self::Foreign { why } | Self::Failed { why } => Some(why),
+        }
+    }
+}
+
+/// The damaged values that loads have found. The count restarts after `DAMAGE_REPORTED_FOR` without damage.
+#[derive(Clone, Copy)]
+struct Damage {
+    values: usize,
+    last_found: Instant,
+}
+
+/// How far the shards are with spilling the values of a stopping node.
+#[derive(Default)]
+struct SpillProgress {
+    /// The shards that have nothing more to spill.
+    finished_shards: BTreeSet<u32>,
+    /// The number of all shards. `None` until a meta node has replied to a heartbeat.
+    shard_count: Option<usize>,
+}
+
+impl SpillProgress {
+    fn is_complete(&self) -> bool {
+        self.shard_count.is_some_and(|count| self.finished_shards.len() >= count)
+    }
 }
 
 impl Shared {
+    /// The number of damaged values to report, if a load has found any lately.
     fn recent_damage(&self) -> Option<usize> {
-        self.damage.filter(|(_, last)| last.elapsed() < DAMAGE_REPORTED_FOR).map(|(values, _)| values)
+        let damage = self.damage?;
+        if damage.last_found.elapsed() < DAMAGE_REPORTED_FOR { Some(damage.values) } else { None }
     }
 }
 
@@ -91,62 +141,80 @@ fn wall_seconds() -> u64 {
 }
 
 impl DiskTier {
-    pub(crate) fn new(config: DiskTierConfig, owner: (ClusterUuid, NodeId), keys: Option<Arc<KeyStore>>) -> Self {
+    pub(crate) fn new(config: DiskTierConfig, cluster: ClusterUuid, node: NodeId, keys: Option<Arc<KeyStore>>) -> Self {
         let shared = Shared {
-            ring: Err((State::Opening, String::new())),
+            ring: RingState::Opening,
             budget: Budget::new(config.size_bytes, config.writes_per_day, wall_seconds()),
             running: BTreeMap::new(),
             last_write: Instant::now(),
             write_problem: None,
             usage: None,
             damage: None,
-            stop: 0,
-            spilled: (BTreeSet::new(), usize::MAX),
+            stop_id: None,
+            spill_progress: SpillProgress::default(),
         };
         Self {
             config,
-            owner,
+            owner: Owner { cluster, node },
             keys,
-            turns: Arc::new(Semaphore::new(OPERATIONS_MAX)),
+            permits: Arc::new(Semaphore::new(OPERATIONS_MAX)),
             shared: Arc::new(Mutex::new(shared)),
         }
     }
 
     /// Opens the ring, and again after a failure or with a new data key. Runs until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
-        let key = || self.keys.as_ref().map(|keys| keys.current());
         loop {
-            let (config, owner, opened_with) = (self.config.clone(), self.owner, key());
-            let open = move || {
-                if !config.creates_folder {
-                    fs::read_dir(&config.folder)?;
-                }
-                Ok(Ring::open(Arc::new(Folder::new(&config.folder)), owner, config.size_bytes, opened_with))
+            self.open_ring().await;
+            self.watch_ring().await;
+        }
+    }
+
+    /// Makes one attempt to open the ring, and records the result.
+    async fn open_ring(&self) {
+        let config = self.config.clone();
+        let owner = self.owner;
+        let key = self.keys.as_ref().map(|keys| keys.current());
+        let open = move || {
+            if !config.creates_folder {
+                // A missing folder means that the drive is not mounted.
+                fs::read_dir(&config.folder)?;
+            }
+            Ok(Ring::open(Arc::new(Folder::new(&config.folder)), owner, config.size_bytes, key))
+        };
+        match on_thread(open).await {
+            Ok(Ok(ring)) => {
+                let span_bytes = ring.span().end - ring.span().start;
+                tracing::info!(folder = %self.config.folder.display(), span_bytes, "disk tier opened");
+                let mut shared = self.shared.lock();
+                shared.ring = RingState::Open(Arc::new(ring));
+                shared.write_problem = None;
+            }
+            Ok(Err(OpenError::Foreign(why))) => self.close_ring(RingState::Foreign { why }),
+            Ok(Err(OpenError::Io(error))) | Err(error) => self.close_ring(RingState::Failed { why: error.to_string() }),
+        }
+    }
+
+    /// Checks the ring periodically. Returns when it is time to open the ring again.
+    async fn watch_ring(&self) {
+        loop {
+            let Ok(ring) = self.ring() else {
+                sleep(REOPEN_PAUSE).await;
+                return;
             };
-            match on_thread(open).await.unwrap_or_else(|error| Err(error.into())) {
-                Ok(ring) => {
-                    tracing::info!(folder = %self.config.folder.display(), span_bytes = ring.span().end - ring.span().start, "disk tier opened");
-                    let mut shared = self.shared.lock();
-                    shared.ring = Ok(Arc::new(ring));
-                    shared.write_problem = None;
-                }
-                Err(OpenError::Foreign(why)) => self.fail(State::Foreign, why),
-                Err(OpenError::Io(error)) => self.fail(State::Failed, error.to_string()),
+            let current_key = self.keys.as_ref().map(|keys| keys.current().id());
+            if ring.key().map(|key| key.id()) != current_key {
+                self.shared.lock().ring = RingState::Opening;
+                return;
             }
-            loop {
-                let Ok(ring) = self.ring() else { break sleep(REOPEN_PAUSE).await };
-                if ring.key().map(|key| key.id()) != key().map(|key| key.id()) {
-                    break self.shared.lock().ring = Err((State::Opening, String::new()));
-                }
-                ring.trim();
-                drop(
-                    self.operate(Instant::now() + CHECK_PERIOD, move || {
-                        ring.check_folder().and_then(|()| ring.check_room())
-                    })
-                    .await,
-                );
-                sleep(CHECK_PERIOD).await;
-            }
+            ring.trim();
+            let check = move || {
+                ring.check_folder()?;
+                ring.check_room()
+            };
+            // A failed check closes the ring, which the next iteration notices.
+            drop(self.run_io(Instant::now() + CHECK_PERIOD, check).await);
+            sleep(CHECK_PERIOD).await;
         }
     }
 
@@ -158,12 +226,15 @@ impl DiskTier {
         }
     }
 
-    fn fail(&self, state: State, why: String) {
+    /// Takes the ring out of use, and logs the reason unless it is the same as before.
+    fn close_ring(&self, closed: RingState) {
         let mut shared = self.shared.lock();
-        if !shared.ring.as_ref().is_err_and(|(_, known)| *known == why) {
+        if let Some(why) = closed.problem()
+            && shared.ring.problem() != Some(why)
+        {
             tracing::warn!(folder = %self.config.folder.display(), why, "the disk tier is not in use, retrying");
         }
-        shared.ring = Err((state, why));
+        shared.ring = closed;
     }
 
     fn record_damage(&self, values: usize) {
@@ -172,38 +243,46 @@ impl DiskTier {
         if earlier.is_none() {
             tracing::warn!(folder = %self.config.folder.display(), values, "values in the disk tier are damaged, and miss");
         }
-        shared.damage = Some((earlier.unwrap_or(0) + values, Instant::now()));
+        shared.damage = Some(Damage { values: earlier.unwrap_or(0) + values, last_found: Instant::now() });
     }
 
+    /// The ring, or a refusal while it is closed.
     fn ring(&self) -> Result<Arc<Ring>, Refusal> {
-        self.shared.lock().ring.clone().map_err(|_| refusals::not_ready("the disk tier is not open", 1_000))
+        match &self.shared.lock().ring {
+            RingState::Open(ring) => Ok(Arc::clone(ring)),
+            _ => Err(refusals::not_ready("the disk tier is not open", 1_000)),
+        }
     }
 
-    /// Runs I/O on the ring. An error closes the ring. After `deadline` the work continues, and keeps its turn.
-    async fn operate<T: Send + 'static>(
+    /// Runs I/O on the ring. An error closes the ring. After `deadline` the work continues, and keeps its permit.
+    async fn run_io<T: Send + 'static>(
         &self,
         deadline: Instant,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Refusal> {
         let operation = async {
-            let turn = Arc::clone(&self.turns).acquire_owned().await.expect("the semaphore is never closed");
-            let (shared, number) = (Arc::clone(&self.shared), entropy::key());
+            let permit = Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
+            let shared = Arc::clone(&self.shared);
+            let number = entropy::key();
             shared.lock().running.insert(number, Instant::now());
-            let tracked = Tracked { shared, number };
+            let running = RunningOperation { shared, number };
             on_thread(move || {
-                let _held = (turn, tracked);
+                let _held = (permit, running);
                 work()
             })
             .await
         };
-        let result =
-            timeout_at(deadline, operation).await.map_err(|_| refusals::not_ready("the disk is slow", 1_000))?;
-        result.map_err(|error| {
-            self.fail(State::Failed, error.to_string());
-            refusals::not_ready(&format!("the disk has failed: {error}"), 1_000)
-        })
+        match timeout_at(deadline, operation).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) => {
+                self.close_ring(RingState::Failed { why: error.to_string() });
+                Err(refusals::not_ready(&format!("the disk has failed: {error}"), 1_000))
+            }
+            Err(_) => Err(refusals::not_ready("the disk is slow", 1_000)),
+        }
     }
 
+    /// The tier's state, as heartbeats and `NodeStatus` report it.
     pub(crate) fn status(&self) -> v1::DiskStatus {
         let mut shared = self.shared.lock();
         shared.budget.renew(wall_seconds());
@@ -211,44 +290,53 @@ impl DiskTier {
         let mut status = v1::DiskStatus {
             size_bytes: self.config.size_bytes,
             memory_only: self.config.memory_only.clone(),
+            // The protocol has this name for a tier that has reached its write limit.
             is_resting: shared.budget.is_used_up(),
             shares: exhausted.map(|all| v1::WriteShares { exhausted: all.iter().map(|it| it.0).collect() }),
             write_bytes_per_day: shared.budget.bytes_per_day().unwrap_or(0),
             write_problem: shared.write_problem.clone().unwrap_or_default(),
             usage: shared.usage,
-            stop: shared.stop,
+            stop: shared.stop_id.map_or(0, NonZeroU64::get),
             ..Default::default()
         };
         let is_slow = shared.running.values().any(|began| began.elapsed() >= SLOW_AFTER);
         let state = match &shared.ring {
-            Ok(ring) => {
+            RingState::Open(ring) => {
                 let span = ring.span();
-                (status.id, status.tail, status.head, status.frame_bytes_max) =
-                    (ring.id, span.start, span.end, ring.frame_bytes_max());
+                status.id = ring.id;
+                status.tail = span.start;
+                status.head = span.end;
+                status.frame_bytes_max = ring.frame_bytes_max();
                 status.damaged_values = shared.recent_damage().unwrap_or(0) as u64;
-                match (is_slow, ring.is_full() || shared.write_problem.is_some()) {
-                    (true, _) => State::Slow,
-                    (false, true) => State::Full,
-                    (false, false) => State::Working,
+                if is_slow {
+                    State::Slow
+                } else if ring.is_full() || shared.write_problem.is_some() {
+                    State::Full
+                } else {
+                    State::Working
                 }
             }
-            Err((state, why)) => {
-                status.problem = format!("{}: {why}", self.config.folder.display());
-                *state
-            }
+            RingState::Opening => State::Opening,
+            RingState::Foreign { .. } => State::Foreign,
+            RingState::Failed { .. } => State::Failed,
         };
+        if !matches!(shared.ring, RingState::Open(_)) {
+            let why = shared.ring.problem().unwrap_or_default();
+            status.problem = format!("{}: {why}", self.config.folder.display());
+        }
         status.set_state(state);
         status
     }
 
-    /// Counts the tier's bytes under its data key. Until it is open, it may hold those of an earlier plain ring.
+    /// Adds the tier's bytes to `usage`, which counts the bytes under each data key.
     pub(crate) fn add_usage(&self, usage: &mut Usage) {
         match &self.shared.lock().ring {
-            Ok(ring) if !ring.span().is_empty() => {
+            RingState::Open(ring) if !ring.span().is_empty() => {
                 usage.add(ring.key().map(|key| key.id()), ring.span().end - ring.span().start)
             }
-            Err((State::Opening, _)) => usage.add(None, 1),
-            Ok(_) | Err(_) => {}
+            // The folder may still hold an earlier plain ring. One plain byte keeps it from counting as encrypted.
+            RingState::Opening => usage.add(None, 1),
+            RingState::Open(_) | RingState::Foreign { .. } | RingState::Failed { .. } => {}
         }
     }
 
@@ -256,21 +344,21 @@ impl DiskTier {
     pub(crate) fn record_reply(&self, reply: &v1::HeartbeatReply) {
         let mut shared = self.shared.lock();
         shared.usage = reply.disk_usage.or(shared.usage);
-        let (known, count) = &mut shared.spilled;
-        known.extend(&reply.spilled);
-        *count = reply.shards as usize;
+        shared.spill_progress.finished_shards.extend(&reply.spilled);
+        shared.spill_progress.shard_count = Some(reply.shards as usize);
     }
 
-    /// Asks the leaders to write what is only in memory, and waits for them, within the configured time.
+    /// Announces the stop in the next heartbeats, so that the leaders spill the values that are only in memory. Waits
+    /// until they have finished or gone quiet, the disk is slow or closed, or `stop_timeout` has passed.
     pub(crate) async fn write_before_stop(&self) {
         let began = Instant::now();
-        self.shared.lock().stop = entropy::key().max(1);
+        self.shared.lock().stop_id = NonZeroU64::new(entropy::key().max(1));
         while began.elapsed() < self.config.stop_timeout
             && matches!(self.status().state(), State::Working | State::Full)
         {
             {
                 let shared = self.shared.lock();
-                if shared.spilled.0.len() >= shared.spilled.1 {
+                if shared.spill_progress.is_complete() {
                     if shared.write_problem.is_some() {
                         break;
                     }
@@ -286,19 +374,20 @@ impl DiskTier {
     }
 }
 
-/// Ends the record of an operation when it is dropped.
-struct Tracked {
+/// Removes an operation from `Shared::running` when it is dropped.
+struct RunningOperation {
     shared: Arc<Mutex<Shared>>,
     number: u64,
 }
 
-impl Drop for Tracked {
+impl Drop for RunningOperation {
     fn drop(&mut self) {
         self.shared.lock().running.remove(&self.number);
     }
 }
 
-/// A runtime waits for its own blocking threads when it ends, so this uses another.
+/// Runs `work` on a new thread. Tokio waits for its own blocking threads at shutdown, so with those a frozen disk would
+/// keep the process from exiting.
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
     std::thread::Builder::new().name("disk-tier".to_owned()).spawn(move || drop(sender.send(work())))?;

@@ -1,4 +1,7 @@
-//! Both ends of a copy from one node's disk to another's. Each end checks every frame against the leader's header.
+//! Copies frames from one node's disk tier to another's.
+//!
+//! A shard's leader calls `fetch` on the destination, which calls `read` on the source. Both nodes check every frame
+//! against the header that the leader has sent.
 
 use super::{
     calls::{TierCalls, parse_slabs},
@@ -19,18 +22,21 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-/// Both ends hold the frames of a call in memory. A single frame may be larger.
+/// The most bytes in one call, whose frames both nodes hold in memory. A single frame may be larger.
 const CALL_BYTES_MAX: u64 = 32 << 20;
+/// The most bytes of a frame in one message of the stream.
 const PART_BYTES: usize = 256 << 10;
 
 impl TierCalls {
+    /// Serves `FetchToDisk`: receives frames from the source, and appends them to this node's ring.
     pub(crate) async fn fetch(
         &self,
         request: v1::FetchToDiskRequest,
         deadline: Instant,
     ) -> Result<v1::SpillCopiesReply, Refusal> {
         let tier = self.tier()?;
-        let (source, read) = (NodeId(request.source), required("read", request.read)?);
+        let source = NodeId(request.source);
+        let read = required("read", request.read)?;
         let frames = parse_frames(&*tier.ring()?, read.slabs.clone())?;
         let received = timeout_at(deadline, Box::pin(self.receive(source, read, &frames, deadline))).await;
         let received = received.unwrap_or_else(|_| Err(Status::deadline_exceeded("it did not answer in time")));
@@ -48,7 +54,7 @@ impl TierCalls {
         Ok(v1::SpillCopiesReply { lost, ..written })
     }
 
-    /// The bytes of each frame. Those that the source has lost are empty.
+    /// Calls `ReadDisk` on `source`, and returns the bytes of each frame. A frame that the source has lost is empty.
     async fn receive(
         &self,
         source: NodeId,
@@ -72,6 +78,7 @@ impl TierCalls {
         Ok(received)
     }
 
+    /// Serves `ReadDisk`: streams frames from this node's ring, and omits those that are lost.
     pub(crate) async fn read(
         &self,
         request: v1::ReadDiskRequest,
@@ -82,12 +89,15 @@ impl TierCalls {
         if request.disk != ring.id {
             return Err(refusals::not_ready("the node has another disk now", 1_000));
         }
-        let wanted: Vec<Wanted> =
-            parse_frames(&ring, request.slabs)?.into_iter().map(|it| (it.offset, it.header)).collect();
+        let wanted: Vec<Wanted> = parse_frames(&ring, request.slabs)?
+            .into_iter()
+            .map(|frame| Wanted { position: frame.offset, header: frame.header })
+            .collect();
         let mut frames = Vec::new();
         for run in ring.runs(&wanted) {
-            let (ring, run) = (Arc::clone(&ring), wanted[run].to_vec());
-            frames.extend(tier.operate(deadline, move || ring.read(&run)).await?);
+            let ring = Arc::clone(&ring);
+            let run = wanted[run].to_vec();
+            frames.extend(tier.run_io(deadline, move || ring.read(&run)).await?);
         }
         metrics::loaded(0, frames.iter().filter(|frame| frame.is_none()).count());
         let mut parts = Vec::new();
@@ -99,12 +109,13 @@ impl TierCalls {
     }
 }
 
+/// Parses the frames of a call, and refuses it if they would take too much memory.
 fn parse_frames(ring: &Ring, slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>, Refusal> {
     let frames = parse_slabs(slabs)?;
     let total = frames.iter().map(FrameMove::bytes).fold(0, u64::saturating_add);
-    let most = if frames.len() == 1 { ring.frame_bytes_max() } else { CALL_BYTES_MAX };
-    if total > most {
-        return Err(Refusal::malformed("slabs", format_args!("at most {most} bytes"), total));
+    let bytes_max = if frames.len() == 1 { ring.frame_bytes_max() } else { CALL_BYTES_MAX };
+    if total > bytes_max {
+        return Err(Refusal::malformed("slabs", format_args!("at most {bytes_max} bytes"), total));
     }
     Ok(frames)
 }

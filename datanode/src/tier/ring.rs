@@ -1,4 +1,5 @@
-//! The ring of segment files that holds the frames. Every method blocks.
+//! The ring of segment files that holds the frames of the disk tier. New records go to the *head*, and overwrite the
+//! oldest, at the *tail*. `DiskTier` runs the methods that use the disk on threads of its own, because they block.
 //!
 //! A *position* counts the bytes since the ring was created, and segment number n lies in the file n modulo the number of
 //! files. The ring has no index and syncs no frame: the shards know the positions, and what each must contain.
@@ -10,7 +11,7 @@
 //! Records begin at multiples of 64. Only the label is synced, before a segment is begun, and each start begins a new
 //! segment, so positions do not repeat.
 
-use super::label::{self, Label, Shape, Unreadable};
+use super::label::{self, Label, Owner, Shape, Unreadable};
 #[cfg(any(test, feature = "sim"))]
 use crate::journal::Mutant;
 use crate::{
@@ -27,10 +28,7 @@ use crate::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_encryption::{DataKey, SALT_BYTES, TAG_BYTES};
-use quarry_wire::{
-    frame::{FrameHeader, HEADER_BYTES_MAX},
-    ids::{ClusterUuid, NodeId},
-};
+use quarry_wire::frame::{FrameHeader, HEADER_BYTES_MAX};
 use std::{
     io,
     ops::Range,
@@ -41,7 +39,8 @@ use std::{
 };
 
 const SEGMENT_PREFIX: &str = "segment-";
-/// A ring has segments of at least this size, unless that makes too few. Each new one costs the oldest values at once.
+/// A ring has segments of at least this size, unless that makes too few. Beginning a segment discards all the values
+/// that its file held.
 const SEGMENT_BYTES: u64 = 32 << 20;
 const SEGMENTS_MIN: u64 = 8;
 const SEGMENTS_MAX: u64 = 256;
@@ -53,7 +52,19 @@ const GAP_BYTES_MAX: u64 = 64 << 10;
 const ENVELOPE_BYTES: usize = SALT_BYTES + TAG_BYTES;
 
 /// A position, and the frame that must be there.
-pub(super) type Wanted = (u64, FrameHeader);
+#[derive(Clone)]
+pub(super) struct Wanted {
+    pub(super) position: u64,
+    pub(super) header: FrameHeader,
+}
+
+/// The result of [`Ring::append`].
+pub(super) struct Appended {
+    /// The position of each frame. `None` if the frame was too large, could not be copied, or failed its check.
+    pub(super) positions: Vec<Option<u64>>,
+    /// The bytes that went to the disk, including padding.
+    pub(super) written_bytes: u64,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
@@ -67,14 +78,14 @@ pub(super) struct Ring {
     disk: Arc<dyn Disk>,
     pool: Pool,
     key: Option<Arc<DataKey>>,
-    owner: (ClusterUuid, NodeId),
+    owner: Owner,
     pub(super) id: u64,
     shape: Shape,
-    /// Locked during an append.
+    /// The label as it is on disk. An append holds this lock, so appends run one at a time.
     label: Mutex<Label>,
     /// Where the next write begins. Invariant: at most the start of the label's next segment.
     head: AtomicU64,
-    /// Raised before anything below it is overwritten.
+    /// The oldest valid position. `begin_segment` raises it before anything below it is overwritten.
     tail: AtomicU64,
     /// Whether a segment was skipped in the last lap, because the file system had no room for it.
     is_full: AtomicBool,
@@ -86,13 +97,13 @@ impl Ring {
     /// Opens the ring in `disk`. If its size or key has changed, an empty one with a new ID replaces it.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
-        owner: (ClusterUuid, NodeId),
+        owner: Owner,
         size_bytes: u64,
         key: Option<Arc<DataKey>>,
     ) -> Result<Self, OpenError> {
         let segments = (size_bytes / SEGMENT_BYTES).clamp(SEGMENTS_MIN, SEGMENTS_MAX);
         let segment_bytes = size_bytes / segments / disk.block_bytes() * disk.block_bytes();
-        let shape = Shape { segment_bytes, segments, key: key.as_ref().map_or(0, |key| key.id().get()) };
+        let shape = Shape { segment_bytes, segments, key: key.as_ref().map(|key| key.id().get()) };
         let pool = Pool::default();
         let label = match find_label(&*disk, &pool, owner)? {
             Some(label) if label.shape == shape => label,
@@ -103,7 +114,7 @@ impl Ring {
                     let old_size_bytes = old.segments * old.segment_bytes;
                     tracing::warn!(reason, old_size_bytes, size_bytes, "the disk tier is emptied");
                 }
-                let is_plain = found.is_some_and(|label| label.shape.key == 0);
+                let is_plain = found.is_some_and(|label| label.shape.key.is_none());
                 remove_segments(&*disk, &pool, is_plain && key.is_some())?;
                 let label = Label { owner, id: entropy::key().max(1), shape, next_segment: 0 };
                 disk.replace(label::FILE, &label.encode())?;
@@ -173,6 +184,7 @@ impl Ring {
         self.pool.trim();
     }
 
+    /// The size of the salt and tag before each frame.
     fn envelope_bytes(&self) -> usize {
         if self.key.is_some() { ENVELOPE_BYTES } else { 0 }
     }
@@ -187,37 +199,42 @@ impl Ring {
         (format!("{SEGMENT_PREFIX}{:03}", position / segment_bytes % segments), position % segment_bytes)
     }
 
-    fn associated(&self, position: u64) -> Vec<u8> {
+    /// Binds an encrypted record to its ring and position, so that it cannot be decrypted anywhere else.
+    fn associated_data(&self, position: u64) -> Vec<u8> {
         [self.id.to_le_bytes(), position.to_le_bytes()].concat()
     }
 
-    /// Writes frames, which `fill` copies by their index. Returns the position of each intact one, and the bytes written.
+    /// Appends one frame for each of `headers`. `fill(index, buffer)` copies that frame into the buffer, and returns
+    /// whether it could.
     pub(super) fn append(
         &self,
         headers: &[FrameHeader],
         fill: impl Fn(usize, &mut [u8]) -> bool,
-    ) -> io::Result<(Vec<Option<u64>>, u64)> {
+    ) -> io::Result<Appended> {
         let mut label = self.label.lock();
         self.disk.check_folder()?;
-        let (mut positions, mut written) = (vec![None; headers.len()], 0);
-        let padded = |index: usize| self.record_bytes(&headers[index]).next_multiple_of(RECORD_ALIGN);
+        let mut positions = vec![None; headers.len()];
+        let mut written_bytes = 0;
+        let padded_bytes = |index: usize| self.record_bytes(&headers[index]).next_multiple_of(RECORD_ALIGN);
         let mut waiting =
             (0..headers.len()).filter(|it| frame_bytes(&headers[*it]) <= self.frame_bytes_max()).peekable();
+        // Each iteration packs records into one buffer, and writes it within one segment.
         while let Some(first) = waiting.peek().copied() {
-            if self.span().end + padded(first) > label.next_segment * self.shape.segment_bytes {
+            if self.span().end + padded_bytes(first) > label.next_segment * self.shape.segment_bytes {
                 self.begin_segment(&mut label)?;
             }
             let start = self.span().end;
-            let room = (label.next_segment * self.shape.segment_bytes - start).min(PIECE_BYTES.max(padded(first)));
+            let room =
+                (label.next_segment * self.shape.segment_bytes - start).min(PIECE_BYTES.max(padded_bytes(first)));
             let mut buffer = self.pool.take(size(room.next_multiple_of(self.disk.block_bytes())));
             let mut filled = 0;
-            while let Some(index) = waiting.next_if(|index| filled + padded(*index) <= room) {
-                let (record, padding) = buffer[size(filled)..][..size(padded(index))]
+            while let Some(index) = waiting.next_if(|index| filled + padded_bytes(*index) <= room) {
+                let (record, padding) = buffer[size(filled)..][..size(padded_bytes(index))]
                     .split_at_mut(size(self.record_bytes(&headers[index])));
                 padding.fill(0);
-                if self.seal(start + filled, &headers[index], record, |frame| fill(index, frame)) {
+                if self.build_record(start + filled, &headers[index], record, |frame| fill(index, frame)) {
                     positions[index] = Some(start + filled);
-                    filled += padded(index);
+                    filled += padded_bytes(index);
                 }
             }
             let length = filled.next_multiple_of(self.disk.block_bytes());
@@ -226,15 +243,17 @@ impl Ring {
             if length > 0 {
                 self.disk.write(&file, offset, &[&buffer[..size(length)]])?;
             }
-            // Only now: writes that keep failing must not go round the ring and void its values.
+            // The head moves only after a successful write. Otherwise, writes that keep failing would go round the
+            // ring and void its values.
             self.head.store(start + length, Ordering::SeqCst);
-            written += length;
+            written_bytes += length;
         }
-        Ok((positions, written))
+        Ok(Appended { positions, written_bytes })
     }
 
-    /// Fills `record` with an intact frame, or returns false.
-    fn seal(
+    /// Copies a frame into `record`, checks it against `header`, and encrypts it if the ring has a key. Returns false
+    /// if the copy or the check fails.
+    fn build_record(
         &self,
         position: u64,
         header: &FrameHeader,
@@ -247,7 +266,7 @@ impl Ring {
         }
         if let Some(key) = &self.key {
             let mut encryptor = key.encryptor();
-            envelope[SALT_BYTES..].copy_from_slice(&encryptor.encrypt(&self.associated(position), frame));
+            envelope[SALT_BYTES..].copy_from_slice(&encryptor.encrypt(&self.associated_data(position), frame));
             envelope[..SALT_BYTES].copy_from_slice(&encryptor.salt());
         }
         true
@@ -277,20 +296,21 @@ impl Ring {
         Ok(())
     }
 
-    /// Cuts `wanted` into runs for one [`read`](Self::read) each. Does not block.
+    /// Cuts `wanted` into runs of records that lie close together in one segment, so that one [`read`](Self::read)
+    /// covers each run. Returns ranges of indexes into `wanted`. Does not block.
     pub(super) fn runs(&self, wanted: &[Wanted]) -> Vec<Range<usize>> {
-        let end = |(position, header): &Wanted| position.saturating_add(self.record_bytes(header));
+        let end = |record: &Wanted| record.position.saturating_add(self.record_bytes(&record.header));
         let mut runs: Vec<Range<usize>> = Vec::new();
         for (index, next) in wanted.iter().enumerate() {
-            let fits = |run: &&mut Range<usize>| {
-                let start = wanted[run.start].0;
-                next.0.checked_sub(end(&wanted[index - 1])).is_some_and(|gap| gap <= GAP_BYTES_MAX)
+            let fits = |run: &Range<usize>| {
+                let start = wanted[run.start].position;
+                next.position.checked_sub(end(&wanted[index - 1])).is_some_and(|gap| gap <= GAP_BYTES_MAX)
                     && end(next) - start <= PIECE_BYTES
-                    && next.0 / self.shape.segment_bytes == start / self.shape.segment_bytes
+                    && next.position / self.shape.segment_bytes == start / self.shape.segment_bytes
             };
-            match runs.last_mut().filter(fits) {
-                Some(run) => run.end += 1,
-                None => runs.push(index..index + 1),
+            match runs.last_mut() {
+                Some(run) if fits(run) => run.end += 1,
+                _ => runs.push(index..index + 1),
             }
         }
         runs
@@ -298,37 +318,41 @@ impl Ring {
 
     /// Reads a run. Returns each frame that is intact and the wanted one; the others are lost for good.
     pub(super) fn read(&self, run: &[Wanted]) -> io::Result<Vec<Option<Bytes>>> {
-        let (Some((start, _)), Some((last, header))) = (run.first(), run.last()) else { return Ok(Vec::new()) };
-        let (file, offset) = self.locate(*start);
-        let mut buffer = match read_range_mut(
-            &*self.disk,
-            &self.pool,
-            &file,
-            offset..offset + (last - start) + self.record_bytes(header),
-        ) {
+        let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(Vec::new()) };
+        let start = first.position;
+        let (file, offset) = self.locate(start);
+        let end = offset + (last.position - start) + self.record_bytes(&last.header);
+        let mut buffer = match read_range_mut(&*self.disk, &self.pool, &file, offset..end) {
             Err(error) if is_data_loss(&error) => return Ok(vec![None; run.len()]),
             buffer => buffer?,
         };
-        // Only now: a record that was overwritten meanwhile could mix two payloads with an equal checksum.
+        // The span is taken after the read, because a record that was overwritten during the read
+        // could mix two payloads with an equal checksum.
         let span = self.span();
         #[cfg(any(test, feature = "sim"))]
         let span = if Mutant::RingIgnoresTail.is_active() { 0..u64::MAX } else { span };
-        let open = |(position, header): &Wanted| {
+        let mut frames: Vec<Option<Range<usize>>> = Vec::with_capacity(run.len());
+        for Wanted { position, header } in run {
             let record = size(position - start)..size(position - start + self.record_bytes(header));
-            let bytes = buffer.bytes_mut().get_mut(record.clone()).filter(|_| span.contains(position))?;
-            self.is_intact(*position, header, bytes).then(|| record.start + self.envelope_bytes()..record.end)
-        };
-        let frames: Vec<Option<Range<usize>>> = run.iter().map(open).collect();
+            if let Some(bytes) = buffer.bytes_mut().get_mut(record.clone())
+                && span.contains(position)
+                && self.decrypt_and_check(*position, header, bytes)
+            {
+                frames.push(Some(record.start + self.envelope_bytes()..record.end));
+            } else {
+                frames.push(None);
+            }
+        }
         let bytes = buffer.freeze();
         Ok(frames.into_iter().map(|frame| Some(bytes.slice(frame?))).collect())
     }
 
     /// Decrypts `record` in place, and checks its frame.
-    fn is_intact(&self, position: u64, header: &FrameHeader, record: &mut [u8]) -> bool {
+    fn decrypt_and_check(&self, position: u64, header: &FrameHeader, record: &mut [u8]) -> bool {
         let (envelope, frame) = record.split_at_mut(self.envelope_bytes());
         if let Some(key) = &self.key {
             let (salt, tag) = envelope.first_chunk().zip(envelope.last_chunk()).expect("an envelope has both");
-            if key.decryptor(salt).decrypt(0, &self.associated(position), frame, tag).is_err() {
+            if key.decryptor(salt).decrypt(0, &self.associated_data(position), frame, tag).is_err() {
                 return false;
             }
         }
@@ -353,7 +377,7 @@ fn has_checksum(frame: &[u8], header: &FrameHeader) -> bool {
 }
 
 /// The label of this node's ring, or `None` if the folder has no ring. Files whose owner is unknown count as foreign.
-fn find_label(disk: &dyn Disk, pool: &Pool, owner: (ClusterUuid, NodeId)) -> Result<Option<Label>, OpenError> {
+fn find_label(disk: &dyn Disk, pool: &Pool, owner: Owner) -> Result<Option<Label>, OpenError> {
     let foreign = |why: &str| Err(OpenError::Foreign(format!("its folder {why}")));
     let file = match read_range(disk, pool, label::FILE, 0..disk.block_bytes().max(4096)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -368,7 +392,7 @@ fn find_label(disk: &dyn Disk, pool: &Pool, owner: (ClusterUuid, NodeId)) -> Res
     };
     match Label::decode(&file) {
         Ok(label) if label.owner == owner => Ok(Some(label)),
-        Ok(Label { owner: (cluster, node), .. }) => {
+        Ok(Label { owner: Owner { cluster, node }, .. }) => {
             foreign(&format!("belongs to data node {} of cluster {cluster}", node.0))
         }
         Err(Unreadable::Version(version)) => foreign(&format!("has format {version}, which needs a newer build")),

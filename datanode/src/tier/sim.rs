@@ -1,6 +1,9 @@
 //! The ring as the simulator drives it. Requires the `sim` feature.
 
-use super::ring::Ring;
+use super::{
+    label::Owner,
+    ring::{Ring, Wanted},
+};
 use crate::journal::SimDisk;
 use bytes::Bytes;
 use quarry_encryption::DataKey;
@@ -19,7 +22,7 @@ impl SimRing {
     /// # Errors
     /// If the disk fails or is foreign.
     pub fn open(disk: &SimDisk, node: NodeId, size_bytes: u64, key: Option<Arc<DataKey>>) -> io::Result<Self> {
-        let ring = Ring::open(Arc::new(disk.clone()), (ClusterUuid([0; 16]), node), size_bytes, key);
+        let ring = Ring::open(Arc::new(disk.clone()), Owner { cluster: ClusterUuid([0; 16]), node }, size_bytes, key);
         ring.map(Self).map_err(io::Error::other)
     }
 
@@ -52,7 +55,7 @@ impl SimRing {
         headers: &[FrameHeader],
         fill: impl Fn(usize, &mut [u8]) -> bool,
     ) -> io::Result<Vec<Option<u64>>> {
-        Ok(self.0.append(headers, fill)?.0)
+        Ok(self.0.append(headers, fill)?.positions)
     }
 
     /// Returns the frame at each position, if it is intact and has this header.
@@ -60,7 +63,9 @@ impl SimRing {
     /// # Errors
     /// If the disk fails.
     pub fn read(&self, wanted: &[(u64, FrameHeader)]) -> io::Result<Vec<Option<Bytes>>> {
-        let runs = self.0.runs(wanted).into_iter().map(|run| self.0.read(&wanted[run]));
+        let wanted: Vec<Wanted> =
+            wanted.iter().map(|(position, header)| Wanted { position: *position, header: header.clone() }).collect();
+        let runs = self.0.runs(&wanted).into_iter().map(|run| self.0.read(&wanted[run]));
         Ok(runs.collect::<io::Result<Vec<_>>>()?.concat())
     }
 }

@@ -1,6 +1,9 @@
 //! The ring on a simulated disk. The simulator adds flipped bits, power cuts and old images.
 
-use super::ring::{OpenError, Ring, Wanted};
+use super::{
+    label::Owner,
+    ring::{OpenError, Ring, Wanted},
+};
 use crate::journal::{Disk as _, Mutant, SimDisk};
 use quarry_encryption::DataKey;
 use quarry_wire::{
@@ -11,7 +14,7 @@ use quarry_wire::{
 };
 use std::sync::Arc;
 
-const OWNER: (ClusterUuid, NodeId) = (ClusterUuid([1; 16]), NodeId(101));
+const OWNER: Owner = Owner { cluster: ClusterUuid([1; 16]), node: NodeId(101) };
 const SIZE: u64 = 8 * 16_384;
 
 fn open(disk: &SimDisk, key: Option<&Arc<DataKey>>) -> Ring {
@@ -41,13 +44,14 @@ fn append(ring: &Ring, number: u64) -> Wanted {
         into.copy_from_slice(&bytes);
         true
     };
-    (ring.append(std::slice::from_ref(&header), fill).unwrap().0[0].unwrap(), header)
+    let position = ring.append(std::slice::from_ref(&header), fill).unwrap().positions[0].unwrap();
+    Wanted { position, header }
 }
 
 /// `None` for a miss, and otherwise whether the bytes are right.
 fn read(ring: &Ring, wanted: &Wanted) -> Option<bool> {
     let bytes = ring.read(std::slice::from_ref(wanted)).unwrap().pop().unwrap()?;
-    Some(bytes == frame(wanted.1.version.clock.0).1)
+    Some(bytes == frame(wanted.header.version.clock.0).1)
 }
 
 #[test]
@@ -55,9 +59,9 @@ fn a_record_that_is_half_overwritten_is_lost_although_its_checksum_is_equal() {
     let disk = SimDisk::new(1);
     let ring = open(&disk, None);
     let old = append(&ring, 0);
-    (1..).find(|number| append(&ring, *number).0 == SIZE).unwrap();
+    (1..).find(|number| append(&ring, *number).position == SIZE).unwrap();
     // A read that overlaps the write may see the old header before the new payload.
-    disk.edit("segment-000", |bytes| old.1.write_to(bytes));
+    disk.edit("segment-000", |bytes| old.header.write_to(bytes));
     assert_eq!(read(&ring, &old), None);
     Mutant::inject(Some(Mutant::RingIgnoresTail));
     assert_eq!(read(&ring, &old), Some(false));
@@ -71,8 +75,8 @@ fn a_restart_keeps_every_record_and_repeats_no_position() {
     let recorded = Vec::from_iter((0..100).map(|number| append(&ring, number)));
     let restarted = open(&disk, None);
     assert_eq!((restarted.id, restarted.span().start), (ring.id, ring.span().start));
-    assert!(recorded.iter().all(|it| read(&restarted, it) == (it.0 >= ring.span().start).then_some(true)));
-    assert!(append(&restarted, 100).0 >= ring.span().end);
+    assert!(recorded.iter().all(|it| read(&restarted, it) == (it.position >= ring.span().start).then_some(true)));
+    assert!(append(&restarted, 100).position >= ring.span().end);
 }
 
 #[test]
@@ -98,7 +102,7 @@ fn a_full_file_system_makes_the_ring_smaller_and_a_foreign_one_is_left_alone() {
     let ring = open(&disk, None);
     assert!((0..100).all(|number| read(&ring, &append(&ring, number)) == Some(true)) && ring.is_full());
     let before = disk.list().unwrap();
-    let other = Ring::open(Arc::new(disk.clone()), (OWNER.0, NodeId(102)), 2 * SIZE, None);
+    let other = Ring::open(Arc::new(disk.clone()), Owner { node: NodeId(102), ..OWNER }, 2 * SIZE, None);
     assert!(matches!(other, Err(OpenError::Foreign(why)) if why.contains("data node 101")));
     assert_eq!(disk.list().unwrap(), before);
 }
@@ -113,7 +117,7 @@ fn a_file_system_that_is_too_small_is_reported_before_it_is_full() {
         ring.is_full()
     };
     assert!(is_reported_at(SIZE - 1));
-    (0..).find(|number| append(&ring, *number).0 >= SIZE / 2).unwrap();
+    (0..).find(|number| append(&ring, *number).position >= SIZE / 2).unwrap();
     assert!(is_reported_at(SIZE - 1));
     assert!(!is_reported_at(SIZE + 4096), "the ring's own files count as room");
 }
@@ -141,7 +145,7 @@ fn writes_that_keep_failing_cost_no_record() {
     let disk = SimDisk::new(1);
     let ring = open(&disk, None);
     let mut recorded = Vec::from_iter((0..100).map(|number| append(&ring, number)));
-    recorded.retain(|(position, _)| ring.span().contains(position));
+    recorded.retain(|it| ring.span().contains(&it.position));
     let (span, (header, bytes)) = (ring.span(), frame(100));
     let fill = |_, into: &mut [u8]| {
         into.copy_from_slice(&bytes);

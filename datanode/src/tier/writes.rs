@@ -1,4 +1,5 @@
-//! Appends frames to the ring, as far as the write limit allows. A failed write leaves the ring open for reads.
+//! Appends frames to the disk tier's ring, as far as the write limit allows. Spills (`calls`) and copies from another
+//! node's disk (`moves`) both end here. A failed write leaves the ring open for reads.
 
 use super::{DiskTier, metrics, wall_seconds};
 use crate::{calls::refusals, copies::own_slab::frame_bytes};
@@ -9,32 +10,41 @@ use tokio::time::Instant;
 
 /// A write is cut into operations of about this size, so that a long one does not count as slow.
 const APPEND_BYTES: u64 = 16 << 20;
+/// The position by which a reply says that a frame was not written.
+const NOT_WRITTEN: u64 = u64::MAX;
 
 impl DiskTier {
-    /// Writes the frames with these `headers`, which `fill` copies by their index.
+    /// Writes one frame for each of `headers`, and replies with their ring positions. `fill(index, buffer)` copies that
+    /// frame into the buffer, and returns whether it could.
     pub(super) async fn write(
         &self,
         headers: Vec<FrameHeader>,
         fill: impl Fn(usize, &mut [u8]) -> bool + Send + Sync + 'static,
         deadline: Instant,
     ) -> Result<v1::SpillCopiesReply, Refusal> {
-        let (ring, fill) = (self.ring()?, Arc::new(fill));
+        let ring = self.ring()?;
+        let fill = Arc::new(fill);
         let mut positions: Vec<Option<u64>> = Vec::new();
         while let Some(&FrameHeader { namespace, .. }) = headers.get(positions.len()) {
             let first = positions.len();
-            let run = leading(&headers[first..], self.allowance(namespace));
-            if run.is_empty() {
+            let batch = next_batch(&headers[first..], self.allowance(namespace));
+            if batch.is_empty() {
+                // The namespace has reached its write limit, so this frame is skipped.
                 positions.push(None);
                 continue;
             }
-            let (ring, fill) = (Arc::clone(&ring), Arc::clone(&fill));
-            let append = move || Ok(ring.append(&run, |index, into| fill(first + index, into)));
-            let (placed, written) =
-                self.operate(deadline, append).await?.map_err(|error| self.record_failure(&error))?;
-            positions.extend(placed);
-            self.record_write(namespace, written);
+            let ring = Arc::clone(&ring);
+            let fill = Arc::clone(&fill);
+            // The result is wrapped in `Ok`, because `run_io` would close the ring on an error.
+            let append = move || Ok(ring.append(&batch, |index, into| fill(first + index, into)));
+            let appended = match self.run_io(deadline, append).await? {
+                Ok(appended) => appended,
+                Err(error) => return Err(self.record_failure(&error)),
+            };
+            positions.extend(appended.positions);
+            self.record_write(namespace, appended.written_bytes);
         }
-        let positions = positions.into_iter().map(|position| position.unwrap_or(u64::MAX)).collect();
+        let positions = positions.into_iter().map(|position| position.unwrap_or(NOT_WRITTEN)).collect();
         Ok(v1::SpillCopiesReply { disk: ring.id, positions, lost: Vec::new() })
     }
 
@@ -43,7 +53,7 @@ impl DiskTier {
         let mut shared = self.shared.lock();
         shared.budget.renew(wall_seconds());
         match shared.budget.allowance(namespace) {
-            Some(bytes) if shared.stop == 0 => bytes.min(APPEND_BYTES),
+            Some(bytes) if shared.stop_id.is_none() => bytes.min(APPEND_BYTES),
             _ => APPEND_BYTES,
         }
     }
@@ -68,15 +78,16 @@ impl DiskTier {
     }
 }
 
-/// The first frames that share a namespace, until they have `bytes_max`.
-fn leading(headers: &[FrameHeader], bytes_max: u64) -> Vec<FrameHeader> {
-    let (mut run, mut bytes) = (Vec::new(), 0_u64);
+/// The first frames that share a namespace, up to and including the one that reaches `bytes_max`.
+fn next_batch(headers: &[FrameHeader], bytes_max: u64) -> Vec<FrameHeader> {
+    let mut batch = Vec::new();
+    let mut bytes = 0_u64;
     for header in headers {
         if bytes >= bytes_max || header.namespace != headers[0].namespace {
             break;
         }
         bytes = bytes.saturating_add(frame_bytes(header));
-        run.push(header.clone());
+        batch.push(header.clone());
     }
-    run
+    batch
 }

@@ -48,7 +48,7 @@ pub(crate) enum Watch {
 /// Why the poller serves an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WakeReason {
-    /// Its descriptor is ready, or work remained after its last turn.
+    /// Its descriptor is ready, or work remained after its last round.
     Ready,
     /// Only the sweep timer fired.
     Sweep,
@@ -142,9 +142,9 @@ impl Poller {
 
     fn run(&self) {
         let mut events = [MaybeUninit::uninit(); EVENTS];
-        // Endpoints that had more to do than one turn allows.
+        // Endpoints that had more to do than one round allows.
         let mut busy: Vec<Arc<Core>> = Vec::new();
-        let mut turn: Vec<(WakeReason, Arc<Core>)> = Vec::new();
+        let mut round: Vec<(WakeReason, Arc<Core>)> = Vec::new();
         let mut next_sweep = Instant::now() + SWEEP;
         let mut next_watched_sweep = Instant::now();
         loop {
@@ -164,28 +164,28 @@ impl Poller {
                     std::process::abort();
                 }
             };
-            turn.extend(busy.drain(..).map(|core| (WakeReason::Ready, core)));
+            round.extend(busy.drain(..).map(|core| (WakeReason::Ready, core)));
             {
                 let endpoints = self.endpoints.lock();
                 let ready = ready.iter().filter_map(|event| endpoints.get(&event.data.u64()).cloned());
-                turn.extend(ready.map(|core| (WakeReason::Ready, core)));
+                round.extend(ready.map(|core| (WakeReason::Ready, core)));
             }
             let now = Instant::now();
             // Sweep even if other endpoints are constantly ready.
             if now >= next_watched_sweep {
                 next_watched_sweep = now + SWEEP_WATCHED;
-                let reason = if turn.is_empty() { WakeReason::Sweep } else { WakeReason::Ready };
-                turn.extend(self.watched.lock().values().cloned().map(|core| (reason, core)));
+                let reason = if round.is_empty() { WakeReason::Sweep } else { WakeReason::Ready };
+                round.extend(self.watched.lock().values().cloned().map(|core| (reason, core)));
             }
             if now >= next_sweep {
                 next_sweep = now + SWEEP;
-                turn.clear();
-                turn.extend(self.endpoints.lock().values().cloned().map(|core| (WakeReason::Ready, core)));
-                for (_, core) in turn.iter().filter(|(_, core)| core.overdue(now)) {
+                round.clear();
+                round.extend(self.endpoints.lock().values().cloned().map(|core| (WakeReason::Ready, core)));
+                for (_, core) in round.iter().filter(|(_, core)| core.overdue(now)) {
                     core.close_overdue();
                 }
             }
-            for (reason, core) in turn.drain(..) {
+            for (reason, core) in round.drain(..) {
                 let is_done = core.serve(reason);
                 if !is_done {
                     busy.push(core);

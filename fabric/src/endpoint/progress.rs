@@ -47,7 +47,7 @@ impl Core {
         None
     }
 
-    /// Serves the endpoint on the poller thread. Returns false if work remains for another turn.
+    /// Serves the endpoint on the poller thread. Returns false if work remains for another round.
     pub(crate) fn serve(&self, reason: WakeReason) -> bool {
         self.polls.fetch_add(1, Ordering::Relaxed);
         if reason == WakeReason::Sweep {

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 const TICK: Duration = Duration::from_secs(1);
-const REQUESTS_PER_TURN_MAX: usize = 4096;
+const REQUESTS_PER_ROUND_MAX: usize = 4096;
 
 type Reply = oneshot::Sender<Result<()>>;
 pub(crate) type Request = (Operation, Reply);
@@ -50,7 +50,7 @@ pub(crate) fn run(mut log: Log, requests: &Receiver<Request>) {
         set_busy(&log, Some(now(&log)));
         let timed_out = match received {
             Ok(first) => {
-                let waiting = iter::once(first).chain(requests.try_iter()).take(REQUESTS_PER_TURN_MAX);
+                let waiting = iter::once(first).chain(requests.try_iter()).take(REQUESTS_PER_ROUND_MAX);
                 let closing = serve(&mut log, waiting);
                 if !closing.is_empty() {
                     return reply_to_all(closing, &log.checkpoint());
@@ -80,7 +80,7 @@ fn report(last: &mut Option<JournalError>, error: JournalError) {
 fn serve(log: &mut Log, requests: impl Iterator<Item = Request>) -> Vec<Reply> {
     let mut group = Group::default();
     let mut close = Vec::new();
-    // Collect first: requests that arrive during a sync then wait for the next turn and cannot starve background work.
+    // Collect first: requests that arrive during a sync then wait for the next round and cannot starve background work.
     for (operation, reply) in requests.collect::<Vec<_>>() {
         match operation {
             Operation::Append(batch, reservation) => {

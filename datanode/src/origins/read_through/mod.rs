@@ -44,7 +44,7 @@ use tonic::Status;
 
 /// Bytes of pages in memory that come from the cache. They have their own budget, so a slow origin does not delay them.
 const CACHE_BUDGET_BYTES: u32 = 16 << 20;
-/// How long a flight waits for its turn, and then for the origin. Its callers have their own deadlines.
+/// How long a flight waits for its permits, and then for the origin. Its callers have their own deadlines.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a flight waits for the cache's disk before it goes on without it.
@@ -179,8 +179,8 @@ impl ReadThrough {
         }
         let LoadedPage { bytes, crc, permits } = page?;
         // The first caller of the flight copies the page into the area, and the others find it there.
-        let mut turn = self.staging.turn(&plan, deadline).await?;
-        let delivery = match plan.answer_cached(&mut turn).await {
+        let mut page_lock = self.staging.lock_page(&plan, deadline).await?;
+        let delivery = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => delivery,
             None => plan.answer(bytes, crc).await,
         };

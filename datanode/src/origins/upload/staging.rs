@@ -35,7 +35,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// How long a part waits for its turn. A short queue keeps the connections busy between two calls.
+/// How long a part waits for its permits. A short queue keeps the connections busy between two calls.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MS: u64 = 100;
 /// How long a part keeps running after its call has replied with a retry delay.
@@ -113,7 +113,7 @@ impl Stager {
         part
     }
 
-    /// Waits `until` then for the turn of a part of `bytes`, and for the memory of one page. Returns the permits.
+    /// Acquires the permits to upload a part of `bytes` and to hold one page in memory. Gives up at `until`.
     pub(super) async fn admit(&self, namespace: &Namespace, bytes: u64, until: Instant) -> Option<impl Sized> {
         let slot = timeout_at(until, namespace.parts.acquire()).await.ok()?.ok()?;
         let share = namespace.upload_share.take(bytes.min(PAGE_PAYLOAD_BYTES), until).await.ok()?;
