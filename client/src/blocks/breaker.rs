@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(super) struct Breaker {
-    budget: Duration,
+    /// The time within which a probe must be answered to close the breaker, if there is a limit.
+    budget: Option<Duration>,
     /// The wait before each probe.
     pause: Duration,
     /// Why the breaker is open, if it is.
@@ -16,7 +17,7 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
-    pub(super) fn new(budget: Duration, pause: Duration) -> Self {
+    pub(super) fn new(budget: Option<Duration>, pause: Duration) -> Self {
         Self { budget, pause, cause: Arc::default(), prober: Mutex::default() }
     }
 
@@ -43,7 +44,8 @@ impl Breaker {
                 sleep(pause).await;
                 // The probe gets the client's full timeout, because a failover can take longer than the budget.
                 let began = Instant::now();
-                if !probe().await.is_err_and(|failure| failure.is_outage()) && began.elapsed() <= budget {
+                let is_outage = probe().await.is_err_and(|failure| failure.is_outage());
+                if !is_outage && budget.is_none_or(|budget| began.elapsed() <= budget) {
                     break;
                 }
             }

@@ -147,7 +147,8 @@ impl BlockClient {
         work: impl FnOnce(Arc<Connected>) -> F,
     ) -> Outcome {
         let Shared { link, room, jobs, stats } = &*self.0;
-        let (_running, began) = (jobs.token(), Instant::now());
+        let _running = jobs.token();
+        let began = Instant::now();
         let room = room[route as usize].try_acquire().map_err(|_| BlockError::TooManyJobs { limit: JOBS_MAX });
         let outcome = match (room, link.get()) {
             (Ok(_room), Ok(connected)) => work(connected).await,

@@ -51,6 +51,13 @@ pub(super) enum Route {
     Store,
 }
 
+/// The block parts that are transferred within one budget.
+pub(super) struct Slice<T> {
+    /// The room that they take in the window.
+    kib: u32,
+    pub(super) parts: Vec<T>,
+}
+
 pub(super) struct Guard {
     client: Client,
     namespace: Namespace,
@@ -70,9 +77,9 @@ impl Guard {
             client,
             namespace,
             budget,
-            lookups: Breaker::new(budget, LOOKUP_PROBE_PAUSE),
+            lookups: Breaker::new(Some(budget), LOOKUP_PROBE_PAUSE),
             // A store probe may take any time: in a full cache, a healthy put may wait seconds for eviction.
-            stores: Breaker::new(Duration::MAX, STORE_PROBE_PAUSE),
+            stores: Breaker::new(None, STORE_PROBE_PAUSE),
             load_window: Semaphore::new(WINDOW_KIB),
             store_window: Semaphore::new(WINDOW_KIB),
             is_fast: Default::default(),
@@ -106,23 +113,31 @@ impl Guard {
     pub(super) async fn run_slices<S, T, F: Future<Output = T>>(
         &self,
         route: Route,
-        slices: Vec<(u32, S)>,
-        step: impl Fn(S) -> F,
+        slices: Vec<Slice<S>>,
+        step: impl Fn(Vec<S>) -> F,
         mut on_result: impl FnMut(Result<T, BlockError>) -> bool,
     ) {
-        let (is_fast, step) = (&self.is_fast[route as usize], &step);
-        let run = |(kib, slice): (u32, S)| async move {
-            let timed = async { (Instant::now(), step(slice).await) };
+        let is_fast = &self.is_fast[route as usize];
+        let step = &step;
+        let run = |Slice { kib, parts }: Slice<S>| async move {
+            let timed = async { (Instant::now(), step(parts).await) };
             let (began, result) = self.run(route, kib, timed).await?;
-            if kib >= SLICE_KIB / 2 {
-                is_fast.store(began.elapsed() < self.budget / FAST_DIVISOR, Ordering::Relaxed);
+            if let Some(was_fast) = was_fast(kib, began.elapsed(), self.budget) {
+                is_fast.store(was_fast, Ordering::Relaxed);
             }
-            Ok(result)
+            Ok::<T, BlockError>(result)
         };
-        let (mut waiting, mut running, mut goes_on) = (slices.into_iter(), FuturesOrdered::new(), true);
+        let mut waiting = slices.into_iter();
+        let mut running = FuturesOrdered::new();
+        let mut goes_on = true;
         loop {
-            let width = if goes_on { 1 + usize::from(is_fast.load(Ordering::Relaxed)) } else { 0 };
-            running.extend(waiting.by_ref().take(width.saturating_sub(running.len())).map(run));
+            let width = if is_fast.load(Ordering::Relaxed) { 2 } else { 1 };
+            while goes_on
+                && running.len() < width
+                && let Some(slice) = waiting.next()
+            {
+                running.push_back(run(slice));
+            }
             let Some(result) = running.next().await else { return };
             goes_on &= on_result(result);
         }
@@ -153,7 +168,8 @@ impl Guard {
     pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> BlockError {
         let failure = put_failure(&self.client, began, error);
         if !partly && !self.client.has_path_failed_since(began) {
-            let (client, namespace) = (self.client.clone(), self.namespace.clone());
+            let client = self.client.clone();
+            let namespace = self.namespace.clone();
             self.stores.report(&failure, move || probe_store(client.clone(), namespace.clone()));
         }
         failure
@@ -175,6 +191,11 @@ impl Guard {
     }
 }
 
+/// Whether a slice of `kib` was fast enough for the next ones to overlap. `None` if it was too small to tell.
+fn was_fast(kib: u32, took: Duration, budget: Duration) -> Option<bool> {
+    if kib >= SLICE_KIB / 2 { Some(took < budget / FAST_DIVISOR) } else { None }
+}
+
 /// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
 fn put_failure(client: &Client, began: Instant, error: PutError) -> BlockError {
     let failure = BlockError::from(error);
@@ -194,17 +215,18 @@ async fn probe_store(client: Client, namespace: Namespace) -> Result<(), BlockEr
     put.map(drop).map_err(|error| put_failure(&client, began, error))
 }
 
-/// Groups `parts` into slices, in order. Returns each with its size in KiB.
-pub(super) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<(u32, Vec<T>)> {
-    let mut slices: Vec<(u32, Vec<T>)> = Vec::new();
+/// Groups `parts` into slices, in order.
+pub(super) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Slice<T>> {
+    let mut slices: Vec<Slice<T>> = Vec::new();
     for part in parts {
         let kib = u32::try_from(bytes(&part) >> 10).unwrap_or(SLICE_KIB).max(PART_KIB_MIN);
-        match slices.last_mut().filter(|(total, _)| total + kib <= SLICE_KIB) {
-            Some((total, slice)) => {
-                *total += kib;
-                slice.push(part);
-            }
-            None => slices.push((kib, vec![part])),
+        if let Some(last) = slices.last_mut()
+            && last.kib + kib <= SLICE_KIB
+        {
+            last.kib += kib;
+            last.parts.push(part);
+        } else {
+            slices.push(Slice { kib, parts: vec![part] });
         }
     }
     slices
@@ -216,7 +238,8 @@ mod tests {
 
     #[test]
     fn a_slice_has_at_most_32_mib_or_1024_parts() {
-        let lengths = |parts, bytes| Vec::from_iter(slices(vec![(); parts], |()| bytes).iter().map(|it| it.1.len()));
+        let lengths =
+            |parts, bytes| Vec::from_iter(slices(vec![(); parts], |()| bytes).iter().map(|it| it.parts.len()));
         assert_eq!((lengths(40, 2 << 20), lengths(1_025, 1)), (vec![16, 16, 8], vec![1_024, 1]));
     }
 }

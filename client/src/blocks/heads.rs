@@ -1,4 +1,6 @@
 //! Interprets the values under head keys, and reads those that are manifests.
+//!
+//! Lookups, stores and touches call [`read`] with the descriptors that they have found, to learn which blocks exist.
 
 use crate::{
     GetError, Key, Namespace, Version,
@@ -25,7 +27,8 @@ pub(super) async fn read(
     values: Vec<Resolved>,
     is_reachable: impl Fn(&ValueLocation) -> bool,
 ) -> Vec<Head> {
-    let (mut heads, mut unread) = (Vec::with_capacity(keys.len()), Vec::new());
+    let mut heads = Vec::with_capacity(keys.len());
+    let mut unread = Vec::new();
     for (index, value) in values.into_iter().enumerate() {
         heads.push(match value {
             Err(error) => Head::Failed(None, error),

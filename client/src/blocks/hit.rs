@@ -1,4 +1,7 @@
 //! A complete block that a lookup has found, and the pin or lease that keeps its parts.
+//!
+//! `search.rs` creates a hit, `locks.rs` holds it for the engine, and `load.rs` reads it. If it is only leased and
+//! waits long for its load, `late_pins.rs` replaces the lease by a pin.
 
 use super::keeper::Kept;
 use crate::{Key, read::resolve::cache::ValueLocation};

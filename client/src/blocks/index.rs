@@ -1,10 +1,13 @@
 //! Finds values at the shard leaders by `Lookup`, which also counts them as used.
 //!
 //! A cluster below state version 10 lacks that call, and gets `Pin` and `Resolve` instead.
+//!
+//! Lookups, stores and touches call [`Index::find`]. It builds the requests for each shard, sends them through
+//! `leaders.rs`, verifies the replies, and hands their pins to `keeper.rs`, which renews them.
 
 use super::{
     BlockError,
-    keeper::{Cargo, Hold, Keeper, Kept, PIN_MS, PIN_TTL},
+    keeper::{Hold, Keeper, Kept, PIN_MS, PIN_TTL, Piggyback},
     layout::Group,
     leaders::{self, Answer, Support},
 };
@@ -34,6 +37,7 @@ pub(super) const HIT_LEASE: Duration = Duration::from_millis(HIT_LEASE_MS as u64
 pub(super) enum Access {
     /// Leases manifests, and pins the other values.
     PinHeads,
+    /// Pins all values.
     PinParts,
     /// Like `PinHeads`, but the leader may lease all values, and add the parts of this group's manifests.
     LeaseHeads(Option<Group>),
@@ -75,13 +79,15 @@ struct Batch<'a> {
     indices: &'a [usize],
     /// The keys of this shard in later requests.
     following: usize,
-    cargo: Cargo<'a>,
+    piggyback: Piggyback<'a>,
 }
 
 pub(super) struct Index {
     pub(super) namespace: Namespace,
     keeper: Arc<Keeper>,
+    /// Whether the cluster has the call `Lookup`.
     lookup: Support,
+    /// Whether it has `LookupShards`, which carries the requests for several shards.
     lookup_shards: Support,
 }
 
@@ -106,6 +112,7 @@ impl Index {
         }
     }
 
+    /// Finds `keys`, and starts again if a restore changes the number of shards meanwhile.
     pub(super) async fn find(&self, keys: &[Key], access: Access) -> Result<Found, BlockError> {
         let session = self.session();
         let deadline = session.deadline()?;
@@ -123,16 +130,17 @@ impl Index {
     }
 
     async fn look_up(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, CallError> {
-        let (session, namespace) = (self.session(), self.namespace.info().id);
+        let session = self.session();
+        let namespace = self.namespace.info().id;
         let by_shard = resolve::by_shard(&session.control, namespace, keys);
         let mut batches = Vec::new();
         for (&shard, all) in &by_shard {
             for (number, indices) in (1..).zip(all.chunks(KEYS_PER_CALL_MAX)) {
                 let following = all.len().saturating_sub(number * KEYS_PER_CALL_MAX);
-                // Only an entry carries releases. A call that is unlikely to write one would just delay them.
+                // Only a log entry carries releases. A call that is unlikely to write one would just delay them.
                 let releases =
                     if matches!(access, Access::PinHeads | Access::PinParts) { PINS_PER_CALL_MAX } else { 0 };
-                batches.push(Batch { shard, indices, following, cargo: self.keeper.cargo(shard, releases) });
+                batches.push(Batch { shard, indices, following, piggyback: self.keeper.piggyback(shard, releases) });
             }
         }
         let requests = batches.iter().map(|batch| self.request(batch, keys, access, deadline)).collect();
@@ -160,9 +168,10 @@ impl Index {
                 Some(MANIFEST_BYTES)
             },
             following: u32::try_from(batch.following).unwrap_or(u32::MAX),
-            release: batch.cargo.releases.iter().map(|pin| (*pin).into()).collect(),
-            tally: batch.cargo.tally,
+            release: batch.piggyback.releases.iter().map(|pin| (*pin).into()).collect(),
+            tally: batch.piggyback.tally,
             seen: session.control.view().read().seen(),
+            // The client repeats the request if some values, but fewer than this, are still loading from disk.
             repeats_below: if leaders::may_repeat(session, deadline) { u32::MAX } else { 0 },
             were_loading: 0,
             lease_hits: access.leases_hits(),
@@ -178,10 +187,14 @@ impl Index {
         answers: Vec<(Batch<'_>, Result<Answer, CallError>)>,
         deadline: Instant,
     ) -> Result<Found, CallError> {
-        let (session, namespace) = (self.session(), self.namespace.info().id);
-        let (mut other_leases, mut parts, mut holds) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut failure, mut refused_from) = (None, None);
-        for (Batch { shard, indices, mut cargo, .. }, answer) in answers {
+        let session = self.session();
+        let namespace = self.namespace.info().id;
+        let mut other_leases = Vec::new();
+        let mut parts = Vec::new();
+        let mut holds = Vec::new();
+        let mut failure = None;
+        let mut refused_from = None;
+        for (Batch { shard, indices, mut piggyback, .. }, answer) in answers {
             let Answer { sent, reply } = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
@@ -189,9 +202,10 @@ impl Index {
                     continue;
                 }
             };
-            cargo.tally = None;
+            // The keeper sends again what is left in `piggyback`, so remove what the leader has accepted.
+            piggyback.tally = None;
             if reply.released {
-                cargo.releases.clear();
+                piggyback.releases.clear();
             }
             let refused = reply.refused_from.and_then(|at| indices.get(at as usize).copied());
             refused_from = refused_from.into_iter().chain(refused).min();
@@ -215,7 +229,9 @@ impl Index {
         }
         // From here on, an error releases the pins.
         let kept = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, parts), holds);
-        failure.map_or(Ok(()), Err)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
         kept.verify(deadline).await?;
         let mut values: Vec<Resolved> = keys.iter().map(|key| kept.resolved(key)).collect();
         for (indices, sent, reply) in other_leases {
@@ -232,7 +248,8 @@ impl Index {
     }
 
     async fn find_in_old_cluster(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, BlockError> {
-        let (session, namespace) = (self.session(), self.namespace.info().id);
+        let session = self.session();
+        let namespace = self.namespace.info().id;
         if access.finds_hits() {
             let kept = self.keeper.keep(self.namespace.pin(keys, PIN_TTL).await?, Vec::new());
             return Ok(Found {

@@ -2,6 +2,9 @@
 //!
 //! A release waits a moment for the next lookup, whose entry then carries it. The counts of hits travel the same way.
 //! A renewal lists its pins, so one that this client never learned of expires (*Nothing leaks*).
+//!
+//! `index.rs` hands each lookup's pins to the [`Keeper`], and gets a [`Kept`], which the hits share. Dropping it
+//! releases them.
 
 use crate::{CallError, Pin, session::Session};
 use futures::future::join_all;
@@ -61,7 +64,7 @@ pub(super) enum Hold {
 }
 
 /// The releases and counts that one call carries. Those that are left when it is dropped wait for another.
-pub(super) struct Cargo<'a> {
+pub(super) struct Piggyback<'a> {
     keeper: &'a Keeper,
     shard: ShardId,
     pub(super) releases: Vec<PinId>,
@@ -69,10 +72,15 @@ pub(super) struct Cargo<'a> {
 }
 
 impl Keeper {
-    /// Its task ends with the session, after a last release.
+    /// Starts the task that renews and releases pins. It ends with the session, after a last release.
     pub(super) fn start(session: &Arc<Session>, namespace: NamespaceId) -> Arc<Self> {
-        let (live, unsent, has_unsent) = Default::default();
-        let keeper = Arc::new(Self { session: Arc::clone(session), namespace, live, unsent, has_unsent });
+        let keeper = Arc::new(Self {
+            session: Arc::clone(session),
+            namespace,
+            live: Mutex::default(),
+            unsent: Mutex::default(),
+            has_unsent: Notify::new(),
+        });
         session.tasks.spawn(Arc::clone(&keeper).run());
         keeper
     }
@@ -92,12 +100,12 @@ impl Keeper {
         self.postpone(ShardId(1), &[], Some(v1::Tally { blocks, hits }));
     }
 
-    /// Takes the counts, and up to `releases` of those that wait for `shard`.
-    pub(super) fn cargo(&self, shard: ShardId, releases: usize) -> Cargo<'_> {
+    /// Takes the counts, and up to `releases` of the releases that wait for `shard`.
+    pub(super) fn piggyback(&self, shard: ShardId, releases: usize) -> Piggyback<'_> {
         let mut unsent = self.unsent.lock();
         let take = |waiting: &mut Vec<PinId>| waiting.split_off(waiting.len().saturating_sub(releases));
         let releases = unsent.releases.get_mut(&shard).map(take).unwrap_or_default();
-        Cargo { keeper: self, shard, releases, tally: unsent.tally.take() }
+        Piggyback { keeper: self, shard, releases, tally: unsent.tally.take() }
     }
 
     fn postpone(&self, shard: ShardId, releases: &[PinId], tally: Option<v1::Tally>) {
@@ -108,7 +116,8 @@ impl Keeper {
         unsent.releases.entry(shard).or_default().extend(releases);
         if let Some(v1::Tally { blocks, hits }) = tally {
             let sum = unsent.tally.get_or_insert_default();
-            (sum.blocks, sum.hits) = (sum.blocks.saturating_add(blocks), sum.hits.saturating_add(hits));
+            sum.blocks = sum.blocks.saturating_add(blocks);
+            sum.hits = sum.hits.saturating_add(hits);
         }
         self.has_unsent.notify_one();
     }
@@ -145,9 +154,14 @@ impl Keeper {
         let Unsent { releases, mut tally } = mem::take(&mut *self.unsent.lock());
         let mut calls = Vec::new();
         for (shard, pins) in &releases {
-            calls.extend(pins.chunks(PINS_PER_CALL_MAX).map(|pins| self.call(*shard, &[], pins, tally.take())));
+            for pins in pins.chunks(PINS_PER_CALL_MAX) {
+                calls.push(self.call(*shard, &[], pins, tally.take()));
+            }
         }
-        calls.extend(tally.map(|tally| self.call(ShardId(1), &[], &[], Some(tally))));
+        if tally.is_some() {
+            // No release has carried the counts, so they go to the first shard alone.
+            calls.push(self.call(ShardId(1), &[], &[], tally));
+        }
         for error in join_all(calls).await.into_iter().filter_map(Result::err) {
             tracing::debug!(%error, "pins not released, they will expire");
         }
@@ -156,7 +170,11 @@ impl Keeper {
     /// Renews all pins. A read reports one that has expired.
     async fn renew(&self) {
         let mut live = Vec::new();
-        self.live.lock().retain(|kept| kept.upgrade().map(|kept| live.push(kept)).is_some());
+        self.live.lock().retain(|kept| {
+            let Some(kept) = kept.upgrade() else { return false };
+            live.push(kept);
+            true
+        });
         let mut by_shard: BTreeMap<ShardId, Vec<PinId>> = BTreeMap::new();
         for hold in live.iter().flat_map(|kept| &kept.holds) {
             let Hold::Pins(shard, pins) = hold else { continue };
@@ -201,7 +219,8 @@ impl Keeper {
         tally: Option<v1::Tally>,
     ) -> Result<v1::KeepPinsReply, CallError> {
         let [renew, release] = [renew, release].map(|pins| pins.iter().map(|pin| (*pin).into()).collect());
-        let (owner, namespace) = (self.session.writer_bytes.clone(), self.namespace.0);
+        let owner = self.session.writer_bytes.clone();
+        let namespace = self.namespace.0;
         let request = v1::KeepPinsRequest { shard: shard.0, namespace, owner, pin_ms: PIN_MS, renew, release, tally };
         self.session.control.call_leader(shard.0, rpc::keep_pins(&request), Instant::now() + RENEWAL_PERIOD).await
     }
@@ -231,7 +250,7 @@ impl Drop for Kept {
     }
 }
 
-impl Drop for Cargo<'_> {
+impl Drop for Piggyback<'_> {
     fn drop(&mut self) {
         self.keeper.postpone(self.shard, &self.releases, self.tally);
     }

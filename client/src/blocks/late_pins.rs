@@ -2,6 +2,8 @@
 //!
 //! Most hits are loaded before that, and so cost no log entry. The pin names the parts that the lookup found, and never
 //! follows a newer manifest, so a block does not mix two writers.
+//!
+//! `lookup.rs` queues the hits for a background task. `load.rs` pins at once if a lease ends during its read.
 
 use super::{
     BlockError,

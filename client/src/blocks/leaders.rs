@@ -1,6 +1,8 @@
 //! Sends the requests of one lookup to the leaders of their shards, in one call for each meta node.
 //!
 //! A request that gets no reply in such a shared call is sent alone, and so finds its leader or learns of its refusal.
+//!
+//! `index.rs` builds the requests, calls [`send`], and verifies the answers.
 
 use crate::{CallError, Refusal, session::Session};
 use futures::future::join_all;
@@ -138,7 +140,7 @@ mod tests {
     fn the_shards_of_a_known_leader_share_a_call_up_to_its_limit_of_keys() {
         let request = |(shard, keys)| v1::LookupRequest { shard, keys: vec!["key".into(); keys], ..Default::default() };
         let requests = [(1, 4_096), (1, 5), (2, 5), (3, 4_091), (4, 5), (5, 5), (6, 5)].map(request);
-        let bundles = bundle(requests.into(), |shard| (shard < 5).then(|| (shard % 2).to_string()));
+        let bundles = bundle(requests.into(), |shard| if shard < 5 { Some((shard % 2).to_string()) } else { None });
         let indices = Vec::from_iter(bundles.iter().map(|bundle| &bundle.indices[..]));
         assert_eq!(indices, [&[0][..], &[1, 3], &[2, 4], &[5], &[6]]);
     }

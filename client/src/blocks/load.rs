@@ -1,4 +1,6 @@
 //! Reads hits into an engine's memory. A part whose lease ends before it has arrived is pinned and read again.
+//!
+//! The block client calls [`load`]. A block counts as loaded only if all its parts have arrived.
 
 use super::{
     BlockError, Outcome,
@@ -89,18 +91,24 @@ pub(super) async fn load(
         }
     }
     let mut unread = vec![0_usize; outcome.ok.len()];
-    parts.iter().for_each(|part| unread[part.block] += 1);
+    for part in &parts {
+        unread[part.block] += 1;
+    }
     let targets = Mutex::new(targets);
-    let record = |result: Result<Found, BlockError>| {
+    let record = |result: Result<Vec<PartResult>, BlockError>| {
         let Some(results) = outcome.check(result) else { return false };
-        for (block, got) in results {
-            unread[block] -= usize::from(outcome.check(got) == Some(true));
+        for PartResult { block, was_found } in results {
+            if outcome.check(was_found) == Some(true) {
+                unread[block] -= 1;
+            }
         }
         true
     };
     let step = |slice| read_slice(guard, &finder.index, slice, &targets);
     guard.run_slices(Route::Load, slices(parts, |part| part.bytes), step, record).await;
-    outcome.ok.iter_mut().zip(unread).for_each(|(is_ok, unread)| *is_ok &= unread == 0);
+    for (is_ok, unread) in outcome.ok.iter_mut().zip(unread) {
+        *is_ok &= unread == 0;
+    }
     outcome
 }
 
@@ -118,10 +126,15 @@ fn check_shape(sizes: impl Iterator<Item = usize> + Clone, hit: &Hit) -> Result<
     Err(BlockError::Invalid { why })
 }
 
-/// For each part, its block and whether it was found.
-type Found = Vec<(usize, Result<bool, BlockError>)>;
+/// The result of reading one part.
+struct PartResult {
+    /// The index of the part's block in the job.
+    block: usize,
+    was_found: Result<bool, BlockError>,
+}
 
-async fn read_slice(guard: &Guard, index: &Index, parts: Vec<Part>, targets: &Mutex<&mut Targets>) -> Found {
+/// Reads `parts`. Those whose lease ends first are pinned and read once more.
+async fn read_slice(guard: &Guard, index: &Index, parts: Vec<Part>, targets: &Mutex<&mut Targets>) -> Vec<PartResult> {
     let mut found = Vec::with_capacity(parts.len());
     let lapsed = read(guard, parts, targets, &mut found).await;
     if lapsed.is_empty() {
@@ -139,12 +152,17 @@ async fn read_slice(guard: &Guard, index: &Index, parts: Vec<Part>, targets: &Mu
     }
     let (mut lost, pinned): (Vec<Part>, Vec<Part>) = lapsed.into_iter().partition(|part| part.hit.is_leased());
     lost.extend(Box::pin(read(guard, pinned, targets, &mut found)).await);
-    found.extend(lost.iter().map(|part| (part.block, Err(BlockError::Lapsed))));
+    found.extend(lost.iter().map(|part| PartResult { block: part.block, was_found: Err(BlockError::Lapsed) }));
     found
 }
 
 /// Adds the results of `parts` to `found`, and returns instead those whose lease has ended.
-async fn read(guard: &Guard, parts: Vec<Part>, targets: &Mutex<&mut Targets>, found: &mut Found) -> Vec<Part> {
+async fn read(
+    guard: &Guard,
+    parts: Vec<Part>,
+    targets: &Mutex<&mut Targets>,
+    found: &mut Vec<PartResult>,
+) -> Vec<Part> {
     let parts = Vec::from_iter(parts.into_iter().map(|part| (part.hit.kept(), part)));
     let mut reads = Vec::new();
     for together in parts.chunk_by(|(one, _), (next, _)| Arc::ptr_eq(one, next)) {
@@ -167,7 +185,8 @@ async fn read(guard: &Guard, parts: Vec<Part>, targets: &Mutex<&mut Targets>, fo
         if kept.is_leased() && matches!(got, Err(GetError::PinOver)) {
             lapsed.push(part);
         } else {
-            found.push((part.block, got.map(|it| it.is_some()).map_err(BlockError::from)));
+            let was_found = got.map(|it| it.is_some()).map_err(BlockError::from);
+            found.push(PartResult { block: part.block, was_found });
         }
     }
     lapsed

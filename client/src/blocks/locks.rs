@@ -1,4 +1,6 @@
 //! The blocks that lookups have reported and that the engine has not unlocked yet.
+//!
+//! `lookup.rs` locks each hit here, and a block load takes it from here. A lock that the engine forgets expires.
 
 use super::{hit::Hit, keeper::Kept};
 use crate::Key;

@@ -1,6 +1,9 @@
 //! Runs lookups within their budget, and keeps their hits locked.
 //!
 //! A miss writes no log entry. A hit writes one per shard, or with `lease_hits` none unless it waits for its load.
+//!
+//! The block client calls [`Finder`] for each lookup, and `load.rs` for blocks that are not locked. `search.rs` makes
+//! the calls.
 
 use super::{
     BlockError, BlockOptions, Outcome,
@@ -34,6 +37,7 @@ const SPARSE_PINS_MAX: usize = 16;
 /// A pin with fewer locked parts than this is *sparse*. One pin of such a shard holds about twice as many.
 const DENSE_PARTS: usize = 210;
 
+/// Runs the lookups of one block client, and owns their locks.
 pub(super) struct Finder {
     pub(super) index: Arc<Index>,
     guard: Arc<Guard>,
@@ -114,7 +118,7 @@ impl Finder {
             return found;
         }
         let step = async {
-            let _turn = self.turn().await?;
+            let _permit = self.acquire_permit().await?;
             let (searched, ()) = tokio::join!(self.search(heads, group, &mut found, outcome), self.merge_pins());
             searched.map_err(|error| self.guard.report(heads, error))
         };
@@ -130,9 +134,9 @@ impl Finder {
 
     /// Waits for a permit to run a lookup. Gives up after half the budget: a lookup that started later could time out
     /// on a healthy cluster and open the breaker.
-    async fn turn(&self) -> Result<SemaphorePermit<'_>, BlockError> {
-        let turn = timeout(self.guard.budget / 2, self.running.acquire()).await;
-        Ok(turn.map_err(|_| BlockError::Queued { what: "lookups" })?.expect("the semaphore is never closed"))
+    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, BlockError> {
+        let permit = timeout(self.guard.budget / 2, self.running.acquire()).await;
+        Ok(permit.map_err(|_| BlockError::Queued { what: "lookups" })?.expect("the semaphore is never closed"))
     }
 
     /// Fills `hits`, and cuts it off at the first block that was beyond the limits of pins.

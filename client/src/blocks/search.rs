@@ -2,6 +2,8 @@
 //!
 //! The first call finds whole blocks and manifests. A manifest is derived from its descriptor if possible, and else read.
 //! A second call finds the parts, unless the leader of a single shard has already leased them in the first.
+//!
+//! `lookup.rs` runs a [`Search`], and locks the hits that it finds.
 
 use super::{
     BlockError, Outcome,
@@ -23,7 +25,7 @@ pub(super) struct Search<'a> {
     pub(super) heads: &'a [Key],
     pub(super) group: Option<Group>,
     pub(super) leases_hits: bool,
-    /// One per head. Those beyond the limits of pins are cut off.
+    /// The result, with one entry per head. Those beyond the limits of pins are cut off.
     pub(super) hits: &'a mut Vec<Option<Arc<Hit>>>,
     pub(super) outcome: &'a mut Outcome,
 }
@@ -66,6 +68,7 @@ impl Search<'_> {
         self.find_parts(&first, corrected).await
     }
 
+    /// Reconstructs a manifest from its head's key and version, if the result has the descriptor's CRC. That saves a read.
     fn derive(&self, first: &Found, position: usize) -> Option<Manifest> {
         let Ok(Some(head)) = &first.values[position] else { return None };
         if head.payload_bytes != MANIFEST_BYTES {

@@ -1,4 +1,7 @@
 //! Writes the blocks that the cluster does not have yet, and frees the parts that no manifest names.
+//!
+//! For each store job of the block client, this file inspects the head keys, writes the missing parts, and then the
+//! heads.
 
 use super::{
     BlockError, BlockKey, Outcome,
@@ -74,11 +77,16 @@ pub(super) async fn store(
     let needs = guard.run(Route::Store, 0, Box::pin(inspect(guard, index, &keys, group))).await.flatten();
     let Some(needs) = outcome.check(needs) else { return outcome };
 
-    let (mut plans, mut parts, mut known) = (Vec::new(), Vec::new(), vec![None; keys.len()]);
+    let mut plans = Vec::new();
+    let mut parts = Vec::new();
+    let mut known = vec![None; keys.len()];
     for (index, (block, need)) in blocks.into_iter().zip(needs).enumerate() {
         match (block, need) {
             (None, _) => {}
-            (Some(_), Need::Complete(manifest)) => (outcome.ok[index], known[index]) = (true, Some(manifest)),
+            (Some(_), Need::Complete(manifest)) => {
+                outcome.ok[index] = true;
+                known[index] = Some(manifest);
+            }
             (Some(Values { head, version, manifest, parts: own }), Need::Vacant { mode, old }) => {
                 plans.push(Plan { index, head: PutItem { mode, ..head }, version, manifest, parts: own.len(), old });
                 parts.extend(own.into_iter().map(|part| (part, namespace.next_version())));
@@ -96,7 +104,7 @@ pub(super) async fn store(
     let results = write(guard, namespace, heads, &mut outcome).await;
     for (plan, written) in complete.into_iter().zip(results) {
         outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
-        known[plan.index] = (written == Written::Yes).then_some(plan.manifest);
+        known[plan.index] = if written == Written::Yes { Some(plan.manifest) } else { None };
         unused.extend(match written {
             Written::Yes => plan.old,
             Written::No | Written::Preceded => plan.manifest,
@@ -118,7 +126,9 @@ pub(super) async fn store(
 async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group>) -> Result<Vec<Need>, BlockError> {
     let values = index.find(keys, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
-    let (mut needs, mut found, mut manifests) = (Vec::with_capacity(keys.len()), Vec::new(), Vec::new());
+    let mut needs = Vec::with_capacity(keys.len());
+    let mut found = Vec::new();
+    let mut manifests = Vec::new();
     for (key, head) in keys.iter().zip(heads) {
         let need = match head {
             Head::Absent => Need::Vacant { mode: PutMode::Create, old: None },
@@ -165,7 +175,7 @@ async fn write(
     let mut written = Vec::new();
     let put = |slice| async { (Instant::now(), namespace.put_versions(slice).await) };
     let slices = slices(values, |(item, _)| item.bytes.len());
-    let mut lengths = Vec::from_iter(slices.iter().map(|(_, slice)| slice.len())).into_iter();
+    let mut lengths = Vec::from_iter(slices.iter().map(|slice| slice.parts.len())).into_iter();
     let record = |result: Result<(Instant, Vec<Result<Version, PutError>>), BlockError>| {
         let length = lengths.next().expect("each slice has one result");
         let Some((began, results)) = outcome.check(result) else {

@@ -52,7 +52,8 @@ impl Prompts {
     fn insert(&mut self, prompt: Prompt) {
         let Some(next) = prompt.missing.first().cloned() else { return };
         if self.new_blocks > REMEMBERED_BLOCKS {
-            (self.old, self.new_blocks) = (mem::take(&mut self.new), 0);
+            self.old = mem::take(&mut self.new);
+            self.new_blocks = 0;
         }
         self.new_blocks += prompt.known.len() + prompt.missing.len();
         self.new.insert(next, prompt);
@@ -67,7 +68,8 @@ impl Prompts {
         prompt.missing.drain(..last.map_or(prompt.missing.len(), |last| last + 1));
         let mut due = Vec::new();
         if prompt.missing.is_empty() || prompt.known.len() > prompt.touched + prompt.touched / GROWTH_DIVISOR {
-            (due, prompt.touched) = (prompt.known.clone(), prompt.known.len());
+            due = prompt.known.clone();
+            prompt.touched = prompt.known.len();
         }
         self.insert(prompt);
         due
@@ -102,7 +104,8 @@ impl Uses {
     }
 
     pub(super) fn touch(&self, heads: Vec<Key>) {
-        let (guard, index) = (Arc::clone(&self.guard), Arc::clone(&self.index));
+        let guard = Arc::clone(&self.guard);
+        let index = Arc::clone(&self.index);
         self.spawn(async move {
             let values = index.find(&heads, Access::Inspect).await?.values;
             let found = heads::read(&index.namespace, &heads, values, |it| guard.is_readable(it)).await;

@@ -46,7 +46,7 @@ struct State {
 /// The recent speed of a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// A moving average.
+    /// The time that one MiB takes, as a moving average.
     pub(crate) per_mib: Duration,
     /// When the last operation ended, if it took longer than [`QUEUE_TIME`].
     pub(crate) late_at: Option<Instant>,
@@ -130,13 +130,13 @@ impl Operation<'_> {
                     state.limit = (state.limit / 2).max(LIMIT_MIN);
                     state.halved_at = Some(now);
                 }
-                // It would have taken even longer.
+                // The operation would have taken even longer.
                 past.max(sample)
             }
             Some(_) => return false,
         };
         let is_late = took > QUEUE_TIME;
-        state.pace = Some(Pace { per_mib, late_at: is_late.then_some(now) });
+        state.pace = Some(Pace { per_mib, late_at: if is_late { Some(now) } else { None } });
         is_late
     }
 }

@@ -6,7 +6,10 @@ use super::{
     Endpoints,
     probe::{PathError, Prober},
 };
-use crate::session::{Session, paths::Limits};
+use crate::session::{
+    Session,
+    paths::{Limits, Paths},
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::v1::{self, PathFault};
 use quarry_wire::{
@@ -20,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// The pauses between the probes of a broken path.
 const PROBE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// The range of a probe's time in a client that does not skip silent nodes. Its attempt timeout selects it.
-const PATIENT_LIMIT_MIN: Duration = Duration::from_secs(1);
-const PATIENT_LIMIT_MAX: Duration = Duration::from_secs(3);
+const DEFAULT_LIMIT_MIN: Duration = Duration::from_secs(1);
+const DEFAULT_LIMIT_MAX: Duration = Duration::from_secs(3);
 /// How often a broken path gets a new gRPC connection, and the directory is asked whether its node is still alive.
 const REVIEW_PERIOD: Duration = Duration::from_secs(4);
 /// How soon a fault is reported after it has lasted long enough, or has expired.
@@ -33,23 +36,31 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(250);
 /// Runs until the session closes. A broken path then stays broken, so that sealing does not wait for it.
 pub(crate) async fn run(session: Arc<Session>, endpoints: Arc<Endpoints>) {
     let prober = Prober::new(&session, &endpoints);
-    // Held while the meta nodes have a report, so that a close waits for its withdrawal.
+    // This token is held while the meta nodes have a report, so that a close waits for its withdrawal.
     let mut reported = None;
     let report = async {
         let mut changes = session.control.paths.changes();
-        let mut sent = (BTreeMap::new(), Instant::now());
+        let mut sent_faults = BTreeMap::new();
+        let mut sent_at = Instant::now();
         loop {
             changes.mark_unchanged();
             let faults = session.control.paths.faults();
-            let pause = if faults.is_some() { REPORT_DELAY_MAX } else { Duration::MAX };
+            let may_change_with_time = faults.is_some();
             let faults = faults.unwrap_or_default();
-            if faults != sent.0 || !faults.is_empty() && sent.1.elapsed() >= PATH_REPORT_PERIOD {
+            if faults != sent_faults || !faults.is_empty() && sent_at.elapsed() >= PATH_REPORT_PERIOD {
                 reported = Some(session.tasks.token());
                 send_report(&session, &faults, META_TIMEOUT).await;
-                reported.take_if(|_| faults.is_empty());
-                sent = (faults, Instant::now());
+                if faults.is_empty() {
+                    drop(reported.take());
+                }
+                sent_faults = faults;
+                sent_at = Instant::now();
             }
-            let _ = timeout(pause, changes.changed()).await;
+            if may_change_with_time {
+                let _ = timeout(REPORT_DELAY_MAX, changes.changed()).await;
+            } else {
+                let _ = changes.changed().await;
+            }
         }
     };
     tokio::select! {
@@ -84,8 +95,8 @@ async fn probe_suspects(session: &Session, prober: &Prober<'_>) {
 
 async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeId) {
     let paths = &session.control.paths;
-    let patient = || Limits::new(session.options.attempt_timeout.clamp(PATIENT_LIMIT_MIN, PATIENT_LIMIT_MAX));
-    let limits = paths.limits().unwrap_or_else(patient);
+    let default_limits = || Limits::new(session.options.attempt_timeout.clamp(DEFAULT_LIMIT_MIN, DEFAULT_LIMIT_MAX));
+    let limits = paths.limits().unwrap_or_else(default_limits);
     let mut pause = Duration::ZERO;
     let mut reviewed = Instant::now();
     while let Some((fault, error)) = judge(session, prober, node, limits).await {
@@ -114,18 +125,27 @@ async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeI
     paths.end_probes(node);
 }
 
-/// Runs one probe, and returns the fault that it proves. Slow is not dead: congestion or other progress excuses it.
+/// Runs one probe, and returns the fault that it proves.
 async fn judge(session: &Session, prober: &Prober<'_>, node: NodeId, limits: Limits) -> Option<(PathFault, PathError)> {
     let paths = &session.control.paths;
     let began = Instant::now();
     let deadline = began + 2 * limits.limit;
-    let patience = async {
-        sleep(limits.probe()).await;
-        while Instant::now() < deadline && paths.is_congested(node, limits) {
-            sleep(limits.pause / 4).await;
-        }
-    };
-    match prober.probe(node, deadline, limits.pause, patience).await.err()? {
+    let timed_out = probe_timeout(paths, node, limits, deadline);
+    let error = prober.probe(node, deadline, limits.pause, timed_out).await.err()?;
+    proven_fault(paths, node, began, error)
+}
+
+/// Completes when a probe has had its time. Congestion of this client's own link extends that time up to `deadline`.
+async fn probe_timeout(paths: &Paths, node: NodeId, limits: Limits, deadline: Instant) {
+    sleep(limits.probe()).await;
+    while Instant::now() < deadline && paths.is_congested(node, limits) {
+        sleep(limits.pause / 4).await;
+    }
+}
+
+/// Interprets the error of a probe. Its failed read proves nothing if another transfer has completed since it `began`.
+fn proven_fault(paths: &Paths, node: NodeId, began: Instant, error: PathError) -> Option<(PathFault, PathError)> {
+    match error {
         error @ PathError::NoReply { .. } => Some((PathFault::NoReply, error)),
         error @ PathError::NoData { .. } if !paths.has_completed_since(node, began) => Some((PathFault::NoData, error)),
         PathError::NoData { .. } | PathError::NotProbed { .. } => None,

@@ -56,9 +56,11 @@ impl Endpoints {
         let cards: BTreeSet<_> =
             join_all(records.iter().map(|it| self.cards_towards(it))).await.into_iter().flatten().collect();
         let limit = PIN_TIMEOUT + Duration::from_nanos(pool.capacity() as u64);
-        let (domains, pool) = (Arc::clone(&self.domains), Arc::clone(pool));
+        let domains = Arc::clone(&self.domains);
+        let pool = Arc::clone(pool);
         let pin = move |(provider, ip): (String, IpAddr)| {
-            let (domains, pool) = (Arc::clone(&domains), Arc::clone(&pool));
+            let domains = Arc::clone(&domains);
+            let pool = Arc::clone(&pool);
             spawn_blocking(move || domains.pin(&Provider::named(&provider)?, ip, &pool))
         };
         let pinned = timeout(limit, join_all(cards.into_iter().map(pin))).await.map_err(|_| FabricError::System {

@@ -118,7 +118,7 @@ impl<'a> Prober<'a> {
         Self { session, endpoints, idle: Mutex::default() }
     }
 
-    /// Probes `node` until `deadline`, or until `patience` completes.
+    /// Probes `node` until `deadline`, or until `timed_out` completes.
     ///
     /// A rotated read key also fails a read, so the record is then fetched again, for at most `recheck`.
     pub(crate) async fn probe(
@@ -126,13 +126,13 @@ impl<'a> Prober<'a> {
         node: NodeId,
         deadline: Instant,
         recheck: Duration,
-        patience: impl Future<Output = ()>,
+        timed_out: impl Future<Output = ()>,
     ) -> Result<(), PathError> {
-        let mut patience = pin!(patience);
+        let mut timed_out = pin!(timed_out);
         let record = tokio::select! {
             biased;
             record = self.record(node, deadline) => record?,
-            () = &mut patience => return Err(PathError::NoReply { why: NO_ANSWER.to_owned() }),
+            () = &mut timed_out => return Err(PathError::NoReply { why: NO_ANSWER.to_owned() }),
         };
         let rails = &self.endpoints.rails;
         if rails.is_unprepared(&record, true) {
@@ -147,7 +147,7 @@ impl<'a> Prober<'a> {
                 Err(OperationError::Invalid(error)) => return Err(error.into()),
                 Err(error) => error.to_string(),
             },
-            () = &mut patience => NO_ANSWER.to_owned(),
+            () = &mut timed_out => NO_ANSWER.to_owned(),
         };
         if rails.judge(node, key.rail).await {
             return Err(PathError::NotProbed {

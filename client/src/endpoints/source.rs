@@ -1,6 +1,9 @@
 //! Reads from a region or a staging area, over its rails and stripes.
+//!
+//! The read path builds a [`Source`], and then calls [`Endpoints::read`] for each operation. A read whose rail fails
+//! continues on another. Any other remote failure is recorded against the node's path.
 
-use super::{Direction, Endpoints, Way, rails::RailKey};
+use super::{Direction, EndpointId, Endpoints, rails::RailKey};
 use crate::session::paths::Traffic;
 use quarry_fabric::{
     ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait,
@@ -29,7 +32,7 @@ pub(crate) struct Source {
 
 #[derive(Clone, Debug)]
 struct ReadPath {
-    way: Way,
+    id: EndpointId,
     endpoint: Arc<ClientEndpoint>,
     address: FabricAddress,
     /// Remote address of the first byte.
@@ -66,18 +69,13 @@ impl Endpoints {
         for first in source.paths.clone() {
             let provider = first.endpoint.provider().name();
             let wanted = self.stripes(provider).div_ceil(source.width);
-            let further = if wanted > 1 { find(first.way.rail, first.key, wanted) } else { Vec::new() };
+            let further = if wanted > 1 { find(first.id.rail, first.key, wanted) } else { Vec::new() };
             for (stripe, address) in (1..).zip(further) {
-                let way = Way { stripe, ..first.way };
-                source.paths.push(ReadPath {
-                    way,
-                    endpoint: self.endpoint(way, &address, provider)?,
-                    address,
-                    ..first
-                });
+                let id = EndpointId { stripe, ..first.id };
+                source.paths.push(ReadPath { id, endpoint: self.endpoint(id, &address, provider)?, address, ..first });
             }
         }
-        source.paths.sort_by_key(|path| path.way.stripe);
+        source.paths.sort_by_key(|path| path.id.stripe);
         Ok(())
     }
 
@@ -96,9 +94,9 @@ impl Endpoints {
         address: &[u8],
         (base, key): (u64, u64),
     ) -> Result<ReadPath, FabricError> {
-        let (way, address) =
-            (Way { node, direction: Direction::Read, rail, stripe: 0 }, FabricAddress::from_bytes(address)?);
-        Ok(ReadPath { way, endpoint: self.endpoint(way, &address, provider)?, address, base, key })
+        let id = EndpointId { node, direction: Direction::Read, rail, stripe: 0 };
+        let address = FabricAddress::from_bytes(address)?;
+        Ok(ReadPath { id, endpoint: self.endpoint(id, &address, provider)?, address, base, key })
     }
 
     /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
@@ -120,7 +118,7 @@ impl Endpoints {
             let aborts = *self.aborts.lock();
             let outcome = {
                 let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
-                self.guard(path.way, &path.endpoint, read).await
+                self.supervise(path.id, &path.endpoint, read).await
             };
             let Err(error) = outcome else {
                 self.paths().record_success(source.node, Direction::Read);
@@ -129,9 +127,10 @@ impl Endpoints {
                 return Ok(());
             };
             if *self.aborts.lock() != aborts {
+                // This client has aborted the endpoint to end another read, so the node is not at fault.
                 continue;
             }
-            if !self.is_rail_at_fault(source.node, path.way.rail, &error, wait).await {
+            if !self.is_rail_at_fault(source.node, path.id.rail, &error, wait).await {
                 break error;
             }
             // The read has ended with its endpoint, so nothing from the failed rail can reach `local` any more.
@@ -139,7 +138,8 @@ impl Endpoints {
                 self.counters.failures.add(1);
                 return Err(error);
             };
-            (other, wait) = (Some(Box::new(next)), wait.restarted());
+            other = Some(Box::new(next));
+            wait = wait.restarted();
         };
         self.record_failed_read(source.node, began, &error);
         Err(error)
@@ -150,7 +150,7 @@ impl Endpoints {
         let (region, incarnation) = source.region?;
         let record = self.session.control.view().read().record(region, incarnation).cloned()?;
         let path = self.source(&record, bytes).ok()?.paths.into_iter().next()?;
-        (self.rails.has_failed(source.node, path.way.rail) != Some(true)).then_some(path)
+        (self.rails.has_failed(source.node, path.id.rail) != Some(true)).then_some(path)
     }
 
     fn record_failed_read(&self, node: NodeId, began: Instant, error: &OperationError) {

@@ -1,4 +1,7 @@
 //! The destination of a zero-copy read.
+//!
+//! `fetch/execution.rs` reads a large payload straight into the caller's buffer, or into pooled memory that becomes the
+//! value.
 
 use crate::endpoints::buffers::Buffer;
 use bytes::Bytes;

@@ -1,4 +1,7 @@
 //! The state of one key during a get.
+//!
+//! `reader.rs` creates a [`PendingGet`] for each key. Resolves, fetches and journal reads advance it until it has a
+//! result.
 
 use crate::{
     endpoints::buffers::Buffer,

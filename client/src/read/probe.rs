@@ -246,7 +246,7 @@ fn refill_requests(parts: &[Part], limit: usize) -> Vec<(usize, usize)> {
         return Vec::new();
     }
     // The page ends here at the latest.
-    let end = (keys.len() >= limit).then(|| *keys.select_nth_unstable(limit - 1).1);
+    let end = if keys.len() >= limit { Some(*keys.select_nth_unstable(limit - 1).1) } else { None };
     let is_short = |(entries, more): &Part| {
         let last = entries.last().map(|entry| &entry.key);
         *more && last.zip(end).is_none_or(|(last, end)| last < end)

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// No part begins after this time under one ticket. That leaves it half of the ticket's duration.
-const TURN: Duration = Duration::from_millis(2500);
+const TICKET_USE_MAX: Duration = Duration::from_millis(2500);
 /// How long a ticket waits for a request that carries it back, before it gets a call of its own.
 const RELEASE_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of that call. A ticket expires without it.
@@ -51,7 +51,7 @@ pub(crate) struct StagedRead<'a> {
     /// The deadline of this read and of the stream that may follow.
     pub(crate) until: Instant,
     /// How long the node may complete no read, excluding transfer time.
-    pub(crate) patience: Duration,
+    pub(crate) stall_timeout: Duration,
 }
 
 /// The start of a page, as read under earlier tickets. Any node that has the page can supply the rest.
@@ -175,9 +175,11 @@ impl StagedReader {
     ) -> Result<Option<Bytes>, ReadFailure> {
         if let Some(buffer) = into {
             partial.done = self.transfer(read, buffer.span(), partial.done).await?;
-            return (partial.done == read.len)
-                .then(|| read.check(&buffer.bytes()[..read.len]).map(|()| Bytes::new()))
-                .transpose();
+            if partial.done != read.len {
+                return Ok(None);
+            }
+            read.check(&buffer.bytes()[..read.len])?;
+            return Ok(Some(Bytes::new()));
         }
         let take = || {
             let pooled = self.values.try_take(read.len).map(|span| (Arc::new(span), true));
@@ -196,17 +198,17 @@ impl StagedReader {
         Ok(Some(if is_pooled { bytes } else { Bytes::copy_from_slice(&bytes) }))
     }
 
-    /// Reads from offset `start` on for one turn. Returns the end of the valid bytes, which lies beyond `start`.
+    /// Reads from offset `start` on under one ticket. Returns the end of the valid bytes, which lies beyond `start`.
     async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>, start: usize) -> Result<usize, ReadFailure> {
         let source = self.endpoints.staged_source(read.node, read.staged)?;
         let flow = self.endpoints.flow(read.node, read.staged.rail, Direction::Read);
         let began = Instant::now();
         let mut done = start;
-        while done < read.len && (done == start || began.elapsed() < TURN) {
+        while done < read.len && (done == start || began.elapsed() < TICKET_USE_MAX) {
             let part = flow.split(done..read.len).next().expect("bytes are left");
             let bytes = part.len();
             let local = Pieces::one(LocalBuffer::of_span(span, part)?);
-            let stall = read.patience.saturating_add(transfer_time(bytes));
+            let stall = read.stall_timeout.saturating_add(transfer_time(bytes));
             let wait = Wait::until(halfway_to(read.until)).or_stalled_for(stall);
             let operation = flow.begin(bytes);
             let outcome = self.endpoints.read(&source, 0, done as u64, bytes as u64, local, wait).await;
@@ -277,7 +279,15 @@ mod tests {
     fn staged_bytes_need_their_crc_and_a_ticket_that_counts_from_sending() {
         let staged = &v1::StagedPage { duration_ms: 5_000, ..Default::default() };
         let (sent, crc) = (Duration::from_secs(1), checksum::of(b"page"));
-        let read = StagedRead { node: NodeId(1), staged, sent, len: 4, crc, until: Instant::now(), patience: TURN };
+        let read = StagedRead {
+            node: NodeId(1),
+            staged,
+            sent,
+            len: 4,
+            crc,
+            until: Instant::now(),
+            stall_timeout: TICKET_USE_MAX,
+        };
         assert_eq!([read.check(b"page"), read.check(b"pagf")], [Ok(()), Err(ReadFailure::Mismatch)]);
         assert_eq!([5_949, 5_950].map(|now| read.is_expired(&StoppedClock(now))), [false, true]);
     }

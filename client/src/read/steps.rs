@@ -1,4 +1,4 @@
-//! Decides the next step of a batch of gets, without I/O or a clock. `mod.rs` performs the steps.
+//! Decides the next step of a batch of gets, without I/O or a clock. `reader.rs` performs the steps.
 //!
 //! | source | after all copies in memory have failed |
 //! | --- | --- |
@@ -19,8 +19,8 @@ use std::sync::Arc;
 pub(crate) enum Source {
     /// Memory only.
     Cache,
-    /// Memory or journals. Unless `is_patient`, the batch ends after one round of journal reads.
-    Durable { is_patient: bool },
+    /// Memory or journals. Unless `waits_for_holders`, the batch ends after one round of journal reads.
+    Durable { waits_for_holders: bool },
     /// The copies that a pin holds.
     Pinned { has_journals: bool },
 }
@@ -84,7 +84,9 @@ impl Steps {
         }
         match self.source {
             Source::Cache => next_for_cache(event, gets, past_deadline),
-            Source::Durable { is_patient } => self.next_for_durable(event, gets, is_patient, past_deadline),
+            Source::Durable { waits_for_holders } => {
+                self.next_for_durable(event, gets, waits_for_holders, past_deadline)
+            }
             Source::Pinned { has_journals } => self.next_for_pinned(event, gets, has_journals, past_deadline),
         }
     }
@@ -93,7 +95,7 @@ impl Steps {
         &mut self,
         event: Event,
         gets: &mut [PendingGet],
-        is_patient: bool,
+        waits_for_holders: bool,
         past_deadline: bool,
     ) -> Step {
         match event {
@@ -104,7 +106,7 @@ impl Steps {
             {
                 gets.iter_mut().for_each(|get| get.allow_resolves(1));
             }
-            Event::JournalsRead { may_repeat: true } if is_patient => {
+            Event::JournalsRead { may_repeat: true } if waits_for_holders => {
                 gets.iter_mut().for_each(|get| get.allow_resolves(RESOLVES_MAX));
             }
             Event::JournalsRead { .. } => return Step::Done,
@@ -189,7 +191,7 @@ mod tests {
     use quarry_wire::{key::Key, version::Version};
     use std::time::Duration;
 
-    const PATIENT: Source = Source::Durable { is_patient: true };
+    const DURABLE: Source = Source::Durable { waits_for_holders: true };
     const NO_NEW_KEY: Event = Event::RecordsLookedUp { allows_retry: false };
     const NEW_KEY: Event = Event::RecordsLookedUp { allows_retry: true };
     const TIME_LEFT: Event = Event::JournalsRead { may_repeat: true };
@@ -258,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_located_value_takes_one_fetch_and_no_other_step() {
-        for source in [Source::Cache, PATIENT, Source::Pinned { has_journals: true }] {
+        for source in [Source::Cache, DURABLE, Source::Pinned { has_journals: true }] {
             let mut batch = Batch::located(source);
             assert_eq!(batch.after(Event::Began), Step::Fetch);
             batch.gets[0].complete(Bytes::new(), 0);
@@ -297,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_durable_value_alternates_between_memory_and_journals_while_there_is_time() {
-        let mut batch = Batch::unresolved(PATIENT, 1);
+        let mut batch = Batch::unresolved(DURABLE, 1);
         for (round, event) in (0..).zip([Event::Began, TIME_LEFT, TIME_LEFT, TIME_LEFT]) {
             assert_eq!(batch.after(event), Step::Resolve);
             assert_eq!(batch.resolve(), Step::Fetch);
@@ -309,7 +311,7 @@ mod tests {
     #[test]
     fn a_durable_batch_that_outlasts_its_lease_stays_with_memory_while_it_makes_progress() {
         for (made_progress, step) in [(true, Step::Resolve), (false, Step::ReadJournals { round: 0 })] {
-            let mut batch = Batch::unresolved(PATIENT, 2);
+            let mut batch = Batch::unresolved(DURABLE, 2);
             assert_eq!(batch.resolve(), Step::Fetch);
             batch.gets[0].exhaust_copies(CopyError::LeaseExpired);
             batch.gets[1].complete(Bytes::new(), 0);
@@ -328,7 +330,7 @@ mod tests {
 
     #[test]
     fn an_impatient_get_of_a_value_outside_memory_reads_the_journals_once() {
-        let mut batch = Batch::unresolved(Source::Durable { is_patient: false }, 1);
+        let mut batch = Batch::unresolved(Source::Durable { waits_for_holders: false }, 1);
         assert_eq!(batch.after(Event::Began), Step::Resolve);
         assert_eq!(batch.after(Event::Resolved), Step::ReadJournals { round: 0 });
         assert_eq!(batch.after(TIME_LEFT), Step::Done);

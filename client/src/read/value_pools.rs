@@ -68,9 +68,14 @@ impl ValuePools {
 
     fn take_extra(self: &Arc<Self>, bytes: usize) -> Option<Span> {
         let mut extra = self.extra.lock();
-        let span = extra.iter_mut().find_map(|it| it.pool.try_take(bytes).inspect(|_| it.was_used = true));
-        if span.is_some() || extra.len() == EXTRA_POOLS_MAX {
-            return span;
+        for candidate in extra.iter_mut() {
+            if let Some(span) = candidate.pool.try_take(bytes) {
+                candidate.was_used = true;
+                return Some(span);
+            }
+        }
+        if extra.len() == EXTRA_POOLS_MAX {
+            return None;
         }
         let pool = Pool::new(self.first.capacity()).ok()?;
         self.endpoints.keep_pool(&pool);

@@ -550,7 +550,7 @@ impl CallPolicy<Fault> for MetaCall<'_> {
     }
 
     fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
-        (pause < remaining).then(|| self.control.begin_pause(pause))
+        if pause < remaining { Some(self.control.begin_pause(pause)) } else { None }
     }
 }
 

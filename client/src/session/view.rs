@@ -53,7 +53,7 @@ impl TryFrom<v1::Namespace> for NamespaceInfo {
             class: convert::class(it.class)?,
             copies: small("copies", it.copies)?,
             least: small("least", it.least)?,
-            quota_bytes: (it.quota_bytes > 0).then_some(it.quota_bytes),
+            quota_bytes: if it.quota_bytes > 0 { Some(it.quota_bytes) } else { None },
         })
     }
 }
@@ -240,7 +240,8 @@ impl View {
             let why = format!("expected {} shards, found {}: only a restore changes them", self.shards, reply.shards);
             return Err(CallError::Untrusted { why });
         }
-        (self.shards, self.shards_generation) = (reply.shards, Some(generation));
+        self.shards = reply.shards;
+        self.shards_generation = Some(generation);
         if let Some(changes) = reply.changes {
             self.apply_changes(changes);
         }

@@ -155,8 +155,8 @@ async fn send(
         };
         maybe_logged |= fault.is_ambiguous();
         tracing::debug!(%node, %fault, "commit attempt failed");
-        let is_hopeless = written.iter().all(|node| session.control.paths.skips(*node, Traffic::Call));
-        let step = if is_hopeless { CommitStep::Stop } else { retry::after_commit(&fault, attempt, written.len()) };
+        let are_all_skipped = written.iter().all(|node| session.control.paths.skips(*node, Traffic::Call));
+        let step = if are_all_skipped { CommitStep::Stop } else { retry::after_commit(&fault, attempt, written.len()) };
         match step {
             CommitStep::SameSlot { after } if Instant::now() + after < deadline => {
                 if after.is_zero() {

@@ -53,7 +53,7 @@ impl Frames {
     /// The buffers of `range` of these bytes.
     pub(crate) fn slice(&self, range: Range<usize>) -> Self {
         let head = self.bytes - self.lent.as_ref().map_or(0, Bytes::len);
-        let lent = self.lent.as_ref().filter(|_| range.end > head);
+        let lent = if range.end > head { self.lent.as_ref() } else { None };
         Self {
             lent: lent.map(|lent| lent.slice(range.start.saturating_sub(head)..range.end - head)),
             bytes: range.len(),

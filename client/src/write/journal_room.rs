@@ -51,6 +51,6 @@ impl JournalRoom {
 }
 
 fn no_space(refusal: &v1::NoSpace, is_final: bool) -> PutError {
-    let retry_after = (!is_final).then(|| Duration::from_millis(refusal.retry_after_ms));
+    let retry_after = if is_final { None } else { Some(Duration::from_millis(refusal.retry_after_ms)) };
     PutError::NoSpace { resource: refusal.resource.clone(), retry_after }
 }

@@ -1,4 +1,6 @@
 //! What a writer knows of its links: how many there are, and the smallest share that is worth a commit.
+//!
+//! Slab pools use both numbers to deal a large write over several slabs. A *share* is the part that goes to one slab.
 
 use crate::{endpoints::rails::Rails, session::Session, write::deal::PATHS_MAX};
 use parking_lot::Mutex;

@@ -136,7 +136,9 @@ impl Opener<'_> {
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
         let arming = self.arming;
         let granted = &grant;
-        let (rails, seat, deadline) = (&self.endpoints.rails, self.request.seat, self.deadline);
+        let rails = &self.endpoints.rails;
+        let slab_index = self.request.slab_index;
+        let deadline = self.deadline;
         let arms = statement.holders.iter().enumerate().map(|(copy, holder)| async move {
             let node = holder.region.node;
             arming.lock().insert(node);
@@ -145,7 +147,7 @@ impl Opener<'_> {
             if let Some(record) = unprepared {
                 Box::pin(rails.prepare(&record, false, deadline.min(until))).await;
             }
-            let outcome = arm(session, granted, node, rails.for_slab(node, seat + copy), until).await;
+            let outcome = arm(session, granted, node, rails.for_slab(node, slab_index + copy), until).await;
             let outcome = outcome.map(|(armed, has_rails)| {
                 rails.note(node, has_rails);
                 armed
@@ -235,7 +237,7 @@ fn refused(refusal: Refusal) -> PutError {
 async fn request_grant(
     session: &Session,
     pool_key: SlabPoolKey,
-    SlabRequest { slots, needed, width, turn, .. }: SlabRequest,
+    SlabRequest { slots, needed, width, sequence, .. }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Granted, CallError> {
@@ -254,7 +256,7 @@ async fn request_grant(
         needed_slots: needed.clamp(1, slots),
         host: session.locality.host().to_owned(),
         slabs: width,
-        turn,
+        turn: sequence,
     };
     let reply = if pool_key.terms == Terms::default() {
         session.control.command(shard, Duplicate::Harmless, |id| rpc::grant(&make(id)), deadline).await?

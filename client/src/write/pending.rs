@@ -1,4 +1,6 @@
 //! The state of one value during a put.
+//!
+//! `writer.rs` creates a [`PendingPut`] for each value, and `pipeline.rs` advances it until it has a result.
 
 use crate::{checksum::SharedSum, error::PutError, session::retry::AttemptResult, types::PutMode};
 use bytes::Bytes;

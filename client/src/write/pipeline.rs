@@ -5,7 +5,7 @@
 //! ones are in flight (`post.rs`), and the next batch is written while the previous one commits. A byte budget limits
 //! the data in flight. The batches of a dealt write (`deal.rs`) are written side by side and share that budget.
 //!
-//! Over sockets, the parts of a large batch take turns on several connections, its *stripes*. All of them end at the
+//! Over sockets, the parts of a large batch rotate over several connections, its *stripes*. All of them end at the
 //! slab's lane, so closing the lane fences them all (*Fenced writers*).
 
 use crate::{
@@ -139,7 +139,9 @@ impl PutPipeline<'_> {
         while !values.is_empty() {
             let failed = self.round(&mut values, &mut placed, &mut demand).await;
             let is_resharded = failed.is_some() && self.session.control.shards() != self.pool.key.shards;
-            if let Some(unused) = placed.take().filter(|_| is_resharded) {
+            if let Some(unused) = placed.take()
+                && is_resharded
+            {
                 frames::copy_out(&mut values, self.pool.key.slot_size as usize, unused);
             }
             let mut retries = Vec::new();
@@ -210,7 +212,7 @@ impl PutPipeline<'_> {
             let (batch, others) = rest.split_at_mut(reservation.slots.len());
             rest = others;
             let is_placed = matches!(batch[0].payload, Payload::Placed);
-            let memory = is_placed.then(|| frames::take_placed(placed, batch.len() * slot_size));
+            let memory = if is_placed { Some(frames::take_placed(placed, batch.len() * slot_size)) } else { None };
             batches.push(self.batch(&round, builder, reservation, batch, memory));
         }
         while batches.next().await.is_some() {}
@@ -232,7 +234,7 @@ impl PutPipeline<'_> {
         let mut written: Vec<WrittenPart> = Vec::new();
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
-        let mut turn = 0;
+        let mut rotation = 0;
         let is_striped = bytes >= STRIPED_BYTES_MIN;
         while done < values.len() {
             let count = frames::part_len(&values[done..], self.pool.key.slot_size);
@@ -243,7 +245,7 @@ impl PutPipeline<'_> {
             }
             let built = self.build(&round.budget, &mut values[part.clone()], &mut placed);
             match while_driving(built, &mut parts, |part| written.push(part)).await {
-                Ok((frames, permit)) => parts.push(self.write(&reservation, slot, turn, part, frames, permit)),
+                Ok((frames, permit)) => parts.push(self.write(&reservation, slot, rotation, part, frames, permit)),
                 Err(error) => {
                     for value in &mut values[done..] {
                         value.result = Some(Err(error.clone()));
@@ -252,7 +254,7 @@ impl PutPipeline<'_> {
                 }
             }
             done += count;
-            turn += usize::from(is_striped);
+            rotation += usize::from(is_striped);
         }
         // Let the next batch build while this one is in flight.
         drop((builder, placed));
@@ -289,12 +291,12 @@ impl PutPipeline<'_> {
         Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, permit))
     }
 
-    /// Writes `frames`, starting at `slot`, to every remaining holder. Consecutive turns use different stripes.
+    /// Writes `frames`, starting at `slot`, to every remaining holder. `rotation` selects the stripe.
     async fn write(
         &self,
         reservation: &Reservation,
         slot: u32,
-        turn: usize,
+        rotation: usize,
         values: Range<usize>,
         frames: Frames,
         _permit: OwnedSemaphorePermit,
@@ -313,7 +315,7 @@ impl PutPipeline<'_> {
         let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;
         let write = async |holder: &Armed| {
-            let stripe = if turn == 0 { 0 } else { turn % self.endpoints.stripes(&holder.provider) };
+            let stripe = if rotation == 0 { 0 } else { rotation % self.endpoints.stripes(&holder.provider) };
             let writer = HolderWriter {
                 session: self.session,
                 endpoints: self.endpoints,

@@ -105,8 +105,11 @@ impl HolderWriter<'_> {
     }
 
     async fn write_parts(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), WriteFailure> {
-        let flow = (frames.bytes() >= OPERATION_BYTES_MIN)
-            .then(|| self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write));
+        let flow = if frames.bytes() >= OPERATION_BYTES_MIN {
+            Some(self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write))
+        } else {
+            None
+        };
         let flow = flow.as_deref();
         let Some(parts) = flow.map(|flow| flow.split(0..frames.bytes())).filter(|parts| parts.len() > 1) else {
             return self.operation(flow, (slot, 0), frames, until, alone).await;
@@ -159,11 +162,11 @@ impl HolderWriter<'_> {
                     }
                 }
             };
-            let is_late = admitted.is_some_and(|admitted| match &outcome {
-                Ok(()) => admitted.end(None),
-                Err(WriteFailure::Operation(error)) => admitted.end(Some(error)),
-                Err(_) => false,
-            });
+            let is_late = match (admitted, &outcome) {
+                (Some(admitted), Ok(())) => admitted.end(None),
+                (Some(admitted), Err(WriteFailure::Operation(error))) => admitted.end(Some(error)),
+                _ => false,
+            };
             if is_late && slow::nodes(session, endpoints).contains(&holder.node) {
                 slab.retire();
             }

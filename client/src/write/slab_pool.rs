@@ -37,7 +37,7 @@ use tokio::{
 const IN_USE: Duration = Duration::from_millis(100);
 
 /// How long a share waits for a slab of its own before it joins a busy one. An opening counts as stalled after this time.
-const PATIENCE: Duration = Duration::from_millis(300);
+const OPENING_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Unused pools are dropped when a client has this many pools.
 const SLAB_POOLS_MAX: usize = 512;
@@ -107,15 +107,22 @@ type Opened = Shared<oneshot::Receiver<Result<(), PutError>>>;
 /// A slab that is being opened.
 #[derive(Debug)]
 struct Opening {
-    turn: u32,
+    sequence: u32,
     began: Instant,
     result: Opened,
 }
 
 #[derive(Debug)]
+struct OpenSlab {
+    /// The pool numbers its slabs in the order in which it requests them.
+    sequence: u32,
+    slab: Arc<Slab>,
+}
+
+#[derive(Debug)]
 struct State {
-    /// The open slabs, ordered by their turns.
-    slabs: VecDeque<(u32, Arc<Slab>)>,
+    /// The open slabs, ordered by their sequence numbers.
+    slabs: VecDeque<OpenSlab>,
     /// Usage since the pool was last idle. Slabs that are filled side by side count as one.
     usage: PoolUsage,
     /// Reservations since the pool was last idle.
@@ -129,9 +136,9 @@ struct State {
     /// Slots that pending puts still need.
     demand: u32,
     openings: Vec<Opening>,
-    next_turn: u32,
-    /// The turn of the slab that last took each seat.
-    seats: Vec<u32>,
+    next_sequence: u32,
+    /// For each slab index, the sequence number of the slab that last had it.
+    index_owners: Vec<u32>,
     /// The last shortage since a slab was last opened.
     last_error: Option<PutError>,
     used: Instant,
@@ -141,7 +148,10 @@ impl State {
     fn record_use(&mut self, now: Instant, idle: Duration) {
         if now.saturating_duration_since(self.used) >= idle {
             // A past burst does not predict the load after an idle period.
-            (self.usage, self.reservations, self.width, self.last_call) = (PoolUsage::default(), 0, 1, 0);
+            self.usage = PoolUsage::default();
+            self.reservations = 0;
+            self.width = 1;
+            self.last_call = 0;
         }
         self.used = self.used.max(now);
     }
@@ -152,29 +162,34 @@ impl State {
             return self.slabs.front().map(|_| (0, false));
         }
         let load = |slab: &Slab| Some(slab.slots_in_flight()).filter(|slots| *slots >= dealer.share_min);
-        let (load, index) = self.slabs.iter().enumerate().map(|(index, (_, slab))| (load(slab), index)).min()?;
+        let (load, index) =
+            self.slabs.iter().enumerate().map(|(index, OpenSlab { slab, .. })| (load(slab), index)).min()?;
         Some((index, load.is_some()))
     }
 
-    fn take_seat(&mut self, turn: u32) -> usize {
-        let is_open =
-            |turn: &u32| self.slabs.iter().any(|it| it.0 == *turn) || self.openings.iter().any(|it| it.turn == *turn);
-        let seat = self.seats.iter().position(|turn| !is_open(turn)).unwrap_or(self.seats.len());
-        self.seats.resize(self.seats.len().max(seat + 1), turn);
-        self.seats[seat] = turn;
-        seat
+    /// Gives a new slab the lowest index that no open or opening slab has. The index selects its rail.
+    fn take_slab_index(&mut self, sequence: u32) -> usize {
+        let is_open = |sequence: &u32| {
+            self.slabs.iter().any(|it| it.sequence == *sequence)
+                || self.openings.iter().any(|it| it.sequence == *sequence)
+        };
+        let slab_index =
+            self.index_owners.iter().position(|sequence| !is_open(sequence)).unwrap_or(self.index_owners.len());
+        self.index_owners.resize(self.index_owners.len().max(slab_index + 1), sequence);
+        self.index_owners[slab_index] = sequence;
+        slab_index
     }
 
     fn supply(&self, dealer: Dealer, now: Instant) -> Supply {
         let mut supply = Supply::default();
-        for (_, slab) in &self.slabs {
+        for OpenSlab { slab, .. } in &self.slabs {
             let free = slab.free_slots();
             supply.free += free;
             supply.slabs += u32::from(free > 0);
             supply.busy += u32::from(free > 0 && dealer.paths > 1 && slab.slots_in_flight() >= dealer.share_min);
         }
         for opening in &self.openings {
-            let is_stalled = now.saturating_duration_since(opening.began) >= PATIENCE;
+            let is_stalled = now.saturating_duration_since(opening.began) >= OPENING_WAIT_MAX;
             supply.stalled += u32::from(is_stalled);
             supply.opening += u32::from(!is_stalled);
         }
@@ -246,8 +261,8 @@ impl SlabPool {
             last_call: 0,
             demand: 0,
             openings: Vec::new(),
-            next_turn: 0,
-            seats: Vec::new(),
+            next_sequence: 0,
+            index_owners: Vec::new(),
             last_error: None,
             used: Instant::now(),
         };
@@ -265,7 +280,7 @@ impl SlabPool {
 
     /// Retires the slabs that use a closed lane.
     fn lane_lost(&self, is_lost: &dyn Fn(&Armed) -> bool) {
-        let slabs: Vec<_> = self.state.lock().slabs.iter().map(|(_, slab)| Arc::clone(slab)).collect();
+        let slabs: Vec<_> = self.state.lock().slabs.iter().map(|OpenSlab { slab, .. }| Arc::clone(slab)).collect();
         for slab in slabs {
             slab.lane_lost(is_lost);
         }
@@ -277,7 +292,7 @@ impl SlabPool {
         if state.demand > 0 || state.used.elapsed() < IN_USE {
             return;
         }
-        let slabs: Vec<_> = state.slabs.iter().map(|(_, slab)| Arc::clone(slab)).collect();
+        let slabs: Vec<_> = state.slabs.iter().map(|OpenSlab { slab, .. }| Arc::clone(slab)).collect();
         drop(state);
         for slab in slabs {
             slab.retire();
@@ -286,14 +301,15 @@ impl SlabPool {
 
     /// Removes a finished slab.
     fn forget(&self, slab: &Arc<Slab>) {
-        self.state.lock().slabs.retain(|(_, held)| !Arc::ptr_eq(held, slab));
+        self.state.lock().slabs.retain(|open| !Arc::ptr_eq(&open.slab, slab));
     }
 
     /// Starts to open the slabs that a call with `slots` would wait for.
     pub(crate) fn prepare(self: &Arc<Self>, pools: &Arc<SlabPools>, slots: usize) {
         let mut demand = Demand::new(self, slots);
         demand.deal(pools);
-        let (dealer, now) = (pools.dealer(self.key.slot_size), Instant::now());
+        let dealer = pools.dealer(self.key.slot_size);
+        let now = Instant::now();
         let mut state = self.state.lock();
         state.record_use(now, pools.session.options.idle);
         let shortfall = state.shortfall(dealer, state.supply(dealer, now), demand.deal.share);
@@ -329,7 +345,8 @@ impl SlabPool {
         let mut started_here = false;
         loop {
             let dealer = pools.dealer(self.key.slot_size);
-            let is_patient = demand.slots >= dealer.share_min && now < began + PATIENCE && now + PATIENCE < deadline;
+            let may_wait =
+                demand.slots >= dealer.share_min && now < began + OPENING_WAIT_MAX && now + OPENING_WAIT_MAX < deadline;
             let openings: Vec<Opened> = {
                 let mut state = self.state.lock();
                 state.record_use(now, pools.session.options.idle);
@@ -341,14 +358,14 @@ impl SlabPool {
                 started_here |= shortfall.slabs > 0;
                 self.open(pools, &mut state, shortfall, deadline);
                 let is_slab_near = supply.opening + shortfall.slabs > 0 && state.last_error.is_none();
-                if !(is_patient && is_slab_near)
+                if !(may_wait && is_slab_near)
                     && let Some(reservation) = self.reserve_now(pools, &mut state, demand, dealer, true)
                 {
                     return Ok(reservation);
                 }
                 state.openings.iter().map(|opening| opening.result.clone()).collect()
             };
-            let recheck_at = if is_patient { began } else { now } + PATIENCE;
+            let recheck_at = if may_wait { began } else { now } + OPENING_WAIT_MAX;
             let until = if dealer.paths > 1 { deadline.min(recheck_at) } else { deadline };
             match timeout_at(until, first_opened(openings)).await {
                 Ok(Ok(())) => started_here = false,
@@ -375,7 +392,7 @@ impl SlabPool {
     ) -> Option<Reservation> {
         let reservation = loop {
             let (index, _) = state.choose(dealer).filter(|(_, is_busy)| accepts_busy || !is_busy)?;
-            let slab = &state.slabs[index].1;
+            let slab = &state.slabs[index].slab;
             let reservation = slab.reserve(demand.slots.min(demand.deal.share));
             if reservation.is_none() || !slab.is_open() {
                 // The keeper task seals the finished slab.
@@ -444,11 +461,17 @@ impl SlabPool {
         let needed = shortfall.needed.min(whole);
         let slots = if state.width > 1 { slots_of_one(whole, state.width, needed) } else { whole };
         for _ in 0..shortfall.slabs {
-            let turn = state.next_turn;
-            state.next_turn = turn.wrapping_add(1);
-            let request = SlabRequest { slots, needed, width: state.width, turn, seat: state.take_seat(turn) };
+            let sequence = state.next_sequence;
+            state.next_sequence = sequence.wrapping_add(1);
+            let request = SlabRequest {
+                slots,
+                needed,
+                width: state.width,
+                sequence,
+                slab_index: state.take_slab_index(sequence),
+            };
             let (sender, receiver) = oneshot::channel();
-            state.openings.push(Opening { turn, began: Instant::now(), result: receiver.shared() });
+            state.openings.push(Opening { sequence, began: Instant::now(), result: receiver.shared() });
             let opening = Arc::clone(self).run_opening(Arc::clone(pools), request, deadline);
             pools.session.tasks.spawn(Scope::current().run(async move {
                 // A prefetch may have no waiters.
@@ -479,14 +502,14 @@ impl SlabPool {
         let opened = open::open(session, endpoints, self.key, request, deadline, &self.arming, on_shortage).await;
         links.count_paths(session, &endpoints.rails);
         let mut state = self.state.lock();
-        state.openings.retain(|opening| opening.turn != request.turn);
+        state.openings.retain(|opening| opening.sequence != request.sequence);
         let slab = opened.inspect_err(|error| tracing::debug!(%error, "a slab could not be opened"))?;
         // The last shortage is kept for later callers until a slab opens.
         state.last_error = None;
         state.usage.last = Some(slab.grant().slots.0 * request.width);
         state.used = Instant::now();
-        let index = state.slabs.partition_point(|(turn, _)| *turn < request.turn);
-        state.slabs.insert(index, (request.turn, Arc::clone(&slab)));
+        let index = state.slabs.partition_point(|open| open.sequence < request.sequence);
+        state.slabs.insert(index, OpenSlab { sequence: request.sequence, slab: Arc::clone(&slab) });
         drop(state);
         session.tasks.spawn(Arc::clone(&self).keep(Arc::clone(&pools), slab));
         Ok(())

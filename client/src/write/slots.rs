@@ -88,9 +88,9 @@ pub(crate) struct SlabRequest {
     /// The slabs that the pool fills side by side.
     pub(crate) width: u32,
     /// Counts the pool's slabs. The shard places consecutive ones on different nodes.
-    pub(crate) turn: u32,
+    pub(crate) sequence: u32,
     /// The lowest number that no other open slab of the pool has. It selects the rail.
-    pub(crate) seat: usize,
+    pub(crate) slab_index: usize,
 }
 
 /// The slot count of the next slab. It starts small, grows with use and covers the known demand, within

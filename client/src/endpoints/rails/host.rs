@@ -1,4 +1,7 @@
 //! This host's side of the rails: its addresses, its providers, and the user's choice among them.
+//!
+//! `selector.rs` asks here for the *route* to each rail of a data node, which is the local address to connect from.
+//! This file reads the host's interfaces, and `pairing.rs` chooses among them.
 
 use super::{
     HAS_CARD,
@@ -19,14 +22,14 @@ const VARIABLE: &str = "QUARRY_RAILS";
 
 #[derive(Debug)]
 pub(crate) struct LocalRails {
-    /// Empty if the client may use all addresses.
+    /// The rails that the user has named. Without any, the client may use all addresses.
     names: Vec<RailName>,
-    /// Overrides `names`.
+    /// The one local address to use, if configured. It overrides `names`.
     bind: Option<IpAddr>,
     /// Whether the configured provider is one for TCP.
     prefers_sockets: bool,
     salt: usize,
-    /// Of rails that share an interface.
+    /// Ensures that the warning about rails that share an interface is logged once.
     warned: Once,
     /// Whether each provider can bind each address.
     usable: Mutex<HashMap<(String, IpAddr), bool>>,
@@ -76,25 +79,33 @@ impl LocalRails {
         !self.names.is_empty()
     }
 
-    /// Differs between the processes of a host.
+    /// A number that differs between the processes of a host, so that they prefer different rails.
     pub(super) fn salt(&self) -> usize {
         self.salt
     }
 
     /// The local address for a node with one rail.
     pub(crate) fn address_towards(&self, provider: &str, ip: Option<IpAddr>) -> IpAddr {
-        let named = |ip| Some(self.has_names().then(|| self.pair_all(&[Remote { provider, ip }]))?.pop()??.local);
+        let named = |ip| {
+            if !self.has_names() {
+                return None;
+            }
+            let route = self.pair_all(&[Remote { provider, ip }]).pop().flatten()?;
+            Some(route.local)
+        };
         let found = self.bind.or_else(|| ip.and_then(named)).or_else(|| ip.and_then(routed_address));
         found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
-    /// Whether the user has named this host's rails, and all of them have an address. Blocks.
+    /// Whether the user has named this host's rails, and all of them have an address.
+    /// This call blocks its thread.
     pub(super) fn are_chosen_and_present(&self) -> bool {
         let interfaces = Interface::all().unwrap_or_default();
         !self.names.is_empty() && self.names.iter().all(|name| !name.select(&interfaces).is_empty())
     }
 
-    /// The route to each of `rails`, if there is one. Blocks.
+    /// The route to each of `rails`, if there is one.
+    /// This call blocks its thread.
     pub(super) fn routes(&self, rails: &[v1::Rail]) -> Vec<Option<Route>> {
         let ip = |rail: &v1::Rail| rail.ip.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let rails = Vec::from_iter(rails.iter().map(|rail| Remote { provider: &rail.provider, ip: ip(rail) }));
@@ -108,7 +119,8 @@ impl LocalRails {
     }
 
     fn pair_all(&self, rails: &[Remote<'_>]) -> Vec<Option<Route>> {
-        let (all, own) = (Interface::all().unwrap_or_default(), own_numa_node());
+        let all = Interface::all().unwrap_or_default();
+        let own = own_numa_node();
         let local = |interface: Interface| Local {
             is_far: own.is_some_and(|own| interface.numa_node().is_some_and(|node| node != own)),
             interface,
@@ -146,7 +158,8 @@ impl LocalRails {
     }
 }
 
-/// Explains the mistake if `route` is over TCP, and shares an interface of this host with another of `routes`. Blocks.
+/// Explains the mistake if `route` is over TCP, and shares an interface of this host with another of `routes`.
+/// This call blocks its thread.
 pub(super) fn route_warning(route: &Route, routes: &[Option<Route>]) -> Option<String> {
     if routes.len() < 2 || Provider::is_card_name(&route.provider) {
         return None;

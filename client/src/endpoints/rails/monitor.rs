@@ -1,8 +1,9 @@
-//! The background task that looks rails up, and probes the suspect ones until they work.
+//! The background task that fetches the rails of data nodes, and probes the suspect ones until they work.
 
 use super::{
     Job,
-    trial::{Comparison, Trial},
+    table::RailTable,
+    trial::{Comparison, RailProber},
 };
 use crate::{endpoints::Endpoints, session::Session};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
@@ -39,7 +40,7 @@ pub(crate) async fn run(session: Arc<Session>, endpoints: Arc<Endpoints>, mut jo
                 Job::Describe(node) => {
                     endpoints.rails.describe(node, Instant::now() + session.options.attempt_timeout).map(drop).boxed()
                 }
-                Job::Probe(node, rail) => probe_until_working(&session, &endpoints, node, rail).boxed(),
+                Job::Probe { node, rail } => probe_until_working(&session, &endpoints, node, rail).boxed(),
             }),
             Some(()) = running.next() => {}
         }
@@ -50,30 +51,12 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
     let known = endpoints.rails.node(node);
     let mut pause = Duration::ZERO;
     loop {
-        let comparison = {
-            let mut table = known.table();
-            match (table.failed.contains(&rail), table.lagging.remove(&rail)) {
-                (true, _) => Comparison::Strict,
-                (false, true) => Comparison::Lenient,
-                (false, false) => Comparison::None,
-            }
-        };
-        let outcome = Trial { session, endpoints, node, limit: probe_limit(session) }.run(rail, comparison).await;
+        let comparison = take_comparison(&mut known.table(), rail);
+        let outcome = RailProber { session, endpoints, node, limit: probe_limit(session) }.run(rail, comparison).await;
         let is_live = session.control.view().read().live_nodes().contains(&node);
         {
             let mut table = known.table();
-            match outcome {
-                Some(Err(why)) if table.fail(rail) => {
-                    let (ip, local) =
-                        (table.rails.get(rail as usize).map(|it| &it.ip), table.route(rail).map(|it| it.local));
-                    if table.is_wanted(rail) {
-                        tracing::warn!(%node, rail, ip, ?local, why, "a rail has failed, using the others until a probe passes");
-                    }
-                }
-                Some(Ok(())) if table.failed.remove(&rail) => tracing::info!(%node, rail, "a rail works again"),
-                _ if !is_live || table.route(rail).is_none() => _ = table.failed.remove(&rail),
-                _ => {}
-            }
+            record_probe(&mut table, node, rail, outcome, is_live);
             if !table.failed.contains(&rail) {
                 if table.lagging.contains(&rail) {
                     // The suspicion arose during this probe.
@@ -88,4 +71,44 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
         sleep(pause).await;
     }
     known.judged.send_replace(());
+}
+
+/// Decides how the next probe judges the speed of `rail`, and clears the suspicion that it lags.
+fn take_comparison(table: &mut RailTable, rail: u32) -> Comparison {
+    let was_lagging = table.lagging.remove(&rail);
+    if table.failed.contains(&rail) {
+        Comparison::Strict
+    } else if was_lagging {
+        Comparison::Lenient
+    } else {
+        Comparison::None
+    }
+}
+
+/// Marks `rail` as failed or working. The `outcome` is `None` if the probe was inconclusive.
+fn record_probe(table: &mut RailTable, node: NodeId, rail: u32, outcome: Option<Result<(), String>>, is_live: bool) {
+    match outcome {
+        Some(Err(why)) => {
+            let is_new_failure = table.fail(rail);
+            if is_new_failure {
+                let ip = table.rails.get(rail as usize).map(|it| &it.ip);
+                let local = table.route(rail).map(|it| it.local);
+                if table.is_wanted(rail) {
+                    tracing::warn!(%node, rail, ip, ?local, why, "a rail has failed, using the others until a probe passes");
+                }
+                return;
+            }
+        }
+        Some(Ok(())) => {
+            let had_failed = table.failed.remove(&rail);
+            if had_failed {
+                tracing::info!(%node, rail, "a rail works again");
+            }
+        }
+        None => {}
+    }
+    if !is_live || table.route(rail).is_none() {
+        // No probe can pass any more. Forgetting the failure ends the probes.
+        table.failed.remove(&rail);
+    }
 }

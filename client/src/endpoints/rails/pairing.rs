@@ -1,4 +1,6 @@
 //! Pairs the rails of a data node with this host's addresses, and ranks them. No I/O.
+//!
+//! `host.rs` calls [`pair`] for each rail. `table.rs` then spreads transfers over the rails of the best rank.
 
 use quarry_fabric::Interface;
 use std::net::IpAddr;
@@ -26,14 +28,16 @@ pub(crate) struct Route {
     pub(super) rank: Rank,
 }
 
-/// A client uses the working rails of the lowest rank.
+/// A client uses the working rails of the lowest rank. Each field is a drawback, and the first is the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Rank {
     /// The local interface has no link.
     is_down: bool,
-    /// TCP where there are cards, or another provider than the configured one.
+    /// The rail uses TCP where there are cards, or another provider than the configured one.
     is_fallback: bool,
+    /// The local address is outside the rail's subnet.
     pub(super) is_routed: bool,
+    /// The local card is attached to another NUMA node.
     is_far: bool,
 }
 
@@ -69,6 +73,7 @@ pub(super) fn pair(rails: &[Remote<'_>], number: usize, host: &Host<'_>) -> Opti
     if let Some(own) = having(ip) {
         return Some(route(own, false));
     }
+    // Picks among `locals` by the rail's position among its siblings, the rails that compete for those addresses.
     let by_position = |mut locals: Vec<&Local>, is_sibling: &dyn Fn(&Remote<'_>) -> bool, is_routed| {
         let siblings =
             |rails: &[Remote<'_>]| rails.iter().filter(|it| it.provider == provider && is_sibling(it)).count();

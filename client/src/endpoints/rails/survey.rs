@@ -1,9 +1,12 @@
 //! Tests all rails of all data nodes on request.
+//!
+//! The client offers this as a diagnosis of its host's network. The results go to the caller, whereas `monitor.rs` acts
+//! on those of its own probes.
 
 use super::{
     HAS_CARD, Route,
     host::route_warning,
-    trial::{Comparison, Trial},
+    trial::{Comparison, RailProber},
 };
 use crate::{
     endpoints::{Endpoints, probe::PathProbe},
@@ -32,12 +35,14 @@ pub struct RailProbe {
 
 pub(crate) async fn probe_all(session: &Session, endpoints: &Endpoints, limit: Duration) -> Vec<RailProbe> {
     let nodes = session.control.view().read().live_nodes();
-    let probes = stream::iter(nodes).map(|node| probe_node(Trial { session, endpoints, node, limit }));
+    let probes = stream::iter(nodes).map(|node| probe_node(RailProber { session, endpoints, node, limit }));
     probes.buffered(PathProbe::CONCURRENT_MAX).concat().await
 }
 
-async fn probe_node(trial: Trial<'_>) -> Vec<RailProbe> {
-    let (trial, node, known) = (&trial, trial.node, &trial.endpoints.rails);
+async fn probe_node(trial: RailProber<'_>) -> Vec<RailProbe> {
+    let trial = &trial;
+    let node = trial.node;
+    let known = &trial.endpoints.rails;
     known.describe(node, Instant::now() + trial.limit).await;
     let (rails, routes) = known.with(node, |table| (table.rails.clone(), table.routes.clone()));
     let routes = &routes;
@@ -51,6 +56,7 @@ async fn probe_node(trial: Trial<'_>) -> Vec<RailProbe> {
         };
         RailProbe { node, rail, address: described.ip, outcome }
     };
+    // The result omits the rails that the user's choice excludes, and those that need a card which this host lacks.
     let shares_subnet = |route: &Option<Route>| route.as_ref().is_some_and(|route| !route.rank.is_routed);
     let has_left_out_others = known.local.are_chosen_and_present() && routes.iter().any(shares_subnet);
     let is_for_this_host = |(rail, described): &(u32, v1::Rail)| {

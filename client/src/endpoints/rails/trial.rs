@@ -3,7 +3,7 @@
 //! A wrong MTU or a bad cable often harms only one direction. Reads come from the first region, and are discarded. Writes
 //! go to memory that the node keeps for them; an older node has none.
 
-use super::{NodeRails, RailKey};
+use super::{RailKey, selector::NodeRails};
 use crate::{
     endpoints::{Direction, Endpoints, probe::PROBE_BYTES},
     session::Session,
@@ -25,17 +25,20 @@ const COMPARISON_LIMIT: Duration = Duration::from_secs(4);
 /// How a rail's speed is judged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Comparison {
+    /// The speed is not judged.
     None,
+    /// The rail may take [`SLOWER_MAX`] times as long as another.
     Lenient,
-    /// With half the allowance, so that a rail near the limit does not come and go.
+    /// The rail gets half of that time, so that a rail near the limit does not come and go.
     Strict,
 }
 
-pub(super) struct Trial<'a> {
+/// Probes the rails of one data node.
+pub(super) struct RailProber<'a> {
     pub(super) session: &'a Session,
     pub(super) endpoints: &'a Endpoints,
     pub(super) node: NodeId,
-    /// For a call, and for a small transfer on a new connection.
+    /// The timeout for a call, and for a small transfer on a new connection.
     pub(super) limit: Duration,
 }
 
@@ -46,11 +49,15 @@ struct Targets {
     write: Option<v1::ProbeTarget>,
 }
 
-impl Trial<'_> {
-    /// `None` says nothing about the rail: the node is silent, its keys have changed, or the rail is only congested.
+impl RailProber<'_> {
+    /// Probes `rail`, and returns whether it works or why not. A rail that is only congested works.
+    ///
+    /// Returns `None` if the probe is inconclusive, because the node is silent or its keys are unknown or have changed.
     pub(super) async fn run(&self, rail: u32, comparison: Comparison) -> Option<Result<(), String>> {
         let began = Instant::now();
-        self.describe().await?;
+        if !self.describe().await {
+            return None;
+        }
         if self.endpoints.rails.with(self.node, |table| Some(table.rails.get(rail as usize)?.is_down))? {
             return Some(Err("the node sees no link".to_owned()));
         }
@@ -60,25 +67,23 @@ impl Trial<'_> {
         };
         let [read, write] = connection.reach(Instant::now() + self.limit).await;
         let has_moved = |it| self.endpoints.last_completion(self.node, rail, it).is_some_and(|at| at > began);
-        // Transfers in one direction congest the other too, but then neither probe passes.
-        let failure = match (read, write) {
-            (Ok(()), Ok(())) => None,
-            (Err(_), Err(_)) if has_moved(Direction::Read) || has_moved(Direction::Write) => None,
-            (Err(error), _) if !has_moved(Direction::Read) => Some(format!("a read failed: {error}")),
-            (_, Err(error)) if !has_moved(Direction::Write) => Some(format!("a write failed: {error}")),
-            _ => None,
-        };
+        let failure = proven_failure(read, write, has_moved);
         let failure = match failure {
             None if comparison != Comparison::None => self.compare(&connection, comparison).await,
             failure => failure,
         };
         let Some(why) = failure else { return Some(Ok(())) };
-        self.describe().await?;
-        self.targets(rail).is_some_and(|now| now == connection.targets).then_some(Err(why))
+        if !self.describe().await {
+            return None;
+        }
+        // A key that has changed meanwhile would also explain the failure.
+        let has_same_keys = self.targets(rail).is_some_and(|now| now == connection.targets);
+        if has_same_keys { Some(Err(why)) } else { None }
     }
 
-    async fn describe(&self) -> Option<()> {
-        self.endpoints.rails.describe(self.node, Instant::now() + self.limit).await.then_some(())
+    /// Fetches the node's rails and keys again. Returns whether the node has answered.
+    async fn describe(&self) -> bool {
+        self.endpoints.rails.describe(self.node, Instant::now() + self.limit).await
     }
 
     fn targets(&self, rail: u32) -> Option<Targets> {
@@ -104,7 +109,7 @@ impl Trial<'_> {
         let rail = own.targets.read.rail;
         let other = self.endpoints.rails.with(self.node, |table| {
             let rank = |rail| table.route(rail).map(|route| route.rank);
-            let mut working = table.working().0.into_iter();
+            let mut working = table.working().rails.into_iter();
             working.find(|other| *other != rail && rank(*other) == rank(rail) && !table.probed.contains(other))
         })?;
         let reference = self.connect(self.targets(other)?).ok()?;
@@ -115,7 +120,7 @@ impl Trial<'_> {
         let allowance = async {
             reference.exchange(began + COMPARISON_LIMIT).await.ok()?;
             let took = began.elapsed();
-            let allowed = LAG_MIN.max(took * SLOWER_MAX) / if comparison == Comparison::Strict { 2 } else { 1 };
+            let allowed = allowed_time(took, comparison);
             sleep_until(began + allowed).await;
             Some(format!(
                 "it is far slower than rail {other}, which took {took:.0?} for what it has not moved in {allowed:.0?}"
@@ -127,6 +132,29 @@ impl Trial<'_> {
             why = allowance => why,
         }
     }
+}
+
+/// Returns why a rail has failed, given the `read` and the `write` of its probe. An error proves only congestion if
+/// other data `has_moved` in its direction during the probe.
+fn proven_failure(
+    read: Result<(), OperationError>,
+    write: Result<(), OperationError>,
+    has_moved: impl Fn(Direction) -> bool,
+) -> Option<String> {
+    // Transfers in one direction congest the other too, but then neither probe passes.
+    match (read, write) {
+        (Ok(()), Ok(())) => None,
+        (Err(_), Err(_)) if has_moved(Direction::Read) || has_moved(Direction::Write) => None,
+        (Err(error), _) if !has_moved(Direction::Read) => Some(format!("a read failed: {error}")),
+        (_, Err(error)) if !has_moved(Direction::Write) => Some(format!("a write failed: {error}")),
+        _ => None,
+    }
+}
+
+/// How long a rail may take for the bytes that another rail has moved in `reference`.
+fn allowed_time(reference: Duration, comparison: Comparison) -> Duration {
+    let allowed = LAG_MIN.max(reference * SLOWER_MAX);
+    if comparison == Comparison::Strict { allowed / 2 } else { allowed }
 }
 
 /// An endpoint for each direction, because a transfer that fails closes its endpoint.

@@ -16,7 +16,7 @@ use crate::{
             parts::{Part, Parts},
             plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
             records::FailedRegions,
-            schedule::{Schedule, Turn},
+            schedule::{ReadPermit, Schedule},
             stripes::STRIPED_BYTES_MIN,
         },
         payload_target::PayloadTarget,
@@ -133,8 +133,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             schedule.widen(region.node, source.as_ref().map_or(1, |source| source.width));
         }
         let schedule = Mutex::new(schedule);
-        let first_turns = from_fn(|| schedule.lock().start());
-        let mut workers: FuturesUnordered<_> = first_turns.map(|turn| self.work(&schedule, turn)).collect();
+        let first_permits = from_fn(|| schedule.lock().start());
+        let mut workers: FuturesUnordered<_> = first_permits.map(|permit| self.work(&schedule, permit)).collect();
         while workers.next().await.is_some() {}
     }
 
@@ -150,19 +150,19 @@ impl<'e, 'a> Execution<'e, 'a> {
         self.late.into_inner()
     }
 
-    /// One worker: executes runs for as long as the schedule has a turn for it.
-    async fn work(&self, schedule: &Mutex<Schedule>, first: Turn) {
+    /// One worker: executes runs for as long as the schedule has a permit for it.
+    async fn work(&self, schedule: &Mutex<Schedule>, first: ReadPermit) {
         // The worker's reusable part of the read window.
         let mut window = None;
         let mut next = Some(first);
-        while let Some(turn) = next {
+        while let Some(permit) = next {
             let began = Instant::now();
-            let posting = Posting { slot: turn.slot, wait: Wait::until };
+            let posting = Posting { slot: permit.slot, wait: Wait::until };
             // A hedge must not give up a lease that the first read may still meet.
-            let latency = if self.is_hedge { Duration::ZERO } else { turn.latency };
-            let was_read = self.execute(&self.plan.runs[turn.run], &mut window, posting, latency).await;
+            let latency = if self.is_hedge { Duration::ZERO } else { permit.latency };
+            let was_read = self.execute(&self.plan.runs[permit.run], &mut window, posting, latency).await;
             let mut schedule = schedule.lock();
-            schedule.finish(turn, was_read.then(|| began.elapsed()));
+            schedule.finish(permit, if was_read { Some(began.elapsed()) } else { None });
             next = schedule.start();
         }
     }
@@ -200,7 +200,10 @@ impl<'e, 'a> Execution<'e, 'a> {
             return Some(CopyError::LeaseExpired);
         }
         let has_failed = run.has_fallback && self.batch.failed.lock().contains_key(&self.plan.regions[run.region]);
-        has_failed.then(|| self.unreachable(run, &"another read from this region has just failed"))
+        if has_failed {
+            return Some(self.unreachable(run, &"another read from this region has just failed"));
+        }
+        None
     }
 
     /// Reads whole frames into the window and copies their payloads out.
@@ -306,7 +309,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             biased;
             read = self.post_parts(run, parts, posting) => {
                 read?;
-                let (took, mut hedging) = (began.elapsed(), hedging.lock());
+                let took = began.elapsed();
+                let mut hedging = hedging.lock();
                 if is_hedged.load(Ordering::Relaxed) {
                     hedging.record_loss(run.bytes, took);
                 }

@@ -39,10 +39,17 @@ pub(crate) struct HedgePolicy {
     /// After how long a read of up to one MiB is late.
     unit_delay: Duration,
     budget_bytes: u64,
-    /// The start and the length of each slow node's avoidance.
-    slow: BTreeMap<NodeId, (Instant, Duration)>,
+    /// The nodes that have lost to a hedge, and have completed no read since.
+    slow: BTreeMap<NodeId, Avoidance>,
     /// How many reads in flight at each node are late, or nearly so.
     overdue: BTreeMap<NodeId, u32>,
+}
+
+/// The time in which reads prefer other holders to a slow node.
+#[derive(Debug)]
+struct Avoidance {
+    since: Instant,
+    period: Duration,
 }
 
 impl HedgePolicy {
@@ -74,7 +81,9 @@ impl HedgePolicy {
     /// Charges hedges of these sizes to the budget, if it covers them all.
     pub(crate) fn admit(&mut self, sizes: impl IntoIterator<Item = u64>) -> bool {
         let charge = sizes.into_iter().map(|bytes| bytes.max(CHARGE_BYTES_MIN)).sum();
-        self.budget_bytes.checked_sub(charge).map(|left| self.budget_bytes = left).is_some()
+        let Some(left) = self.budget_bytes.checked_sub(charge) else { return false };
+        self.budget_bytes = left;
+        true
     }
 
     /// Records that a read completed before its hedge. The delay doubles, but not beyond what this read took.
@@ -88,15 +97,17 @@ impl HedgePolicy {
 
     /// Records that a hedge completed before the read from `node`.
     pub(crate) fn record_win(&mut self, node: NodeId, now: Instant) {
-        let (since, period) = self.slow.entry(node).or_insert((now, AVOIDANCE.first));
+        let Avoidance { since, period } =
+            self.slow.entry(node).or_insert(Avoidance { since: now, period: AVOIDANCE.first });
         // Concurrent reads are late together and count once.
         if now >= *since + *period {
-            (*since, *period) = (now, AVOIDANCE.after(*period));
+            *since = now;
+            *period = AVOIDANCE.after(*period);
         }
     }
 
     pub(crate) fn slow_nodes(&self, now: Instant) -> impl Iterator<Item = NodeId> {
-        self.slow.iter().filter(move |(_, (since, period))| now < *since + *period).map(|(node, _)| *node)
+        self.slow.iter().filter(move |(_, it)| now < it.since + it.period).map(|(node, _)| *node)
     }
 }
 

@@ -52,7 +52,8 @@ impl Parts {
 }
 
 fn part(span: &Arc<Span>, range: Range<usize>, header: usize) -> Result<Part, FabricError> {
-    let (offset, bytes) = ((header + range.start) as u64, range.len() as u64);
+    let offset = (header + range.start) as u64;
+    let bytes = range.len() as u64;
     Ok(Part { offset, bytes, local: Pieces::one(LocalBuffer::of_span(span, range)?) })
 }
 

@@ -260,11 +260,13 @@ impl Plan {
 fn pick<R: Ord>(copies: impl Iterator<Item = usize>, rank: impl Fn(usize) -> R, spread: u64) -> Option<(usize, bool)> {
     let mut best = None;
     // One bit for each copy of the best rank.
-    let (mut ties, mut count) = (0u32, 0);
+    let mut ties = 0u32;
+    let mut count = 0;
     for copy in copies {
         let rank = Some(rank(copy));
         if best.is_none() || rank < best {
-            (best, ties) = (rank, 1 << copy);
+            best = rank;
+            ties = 1 << copy;
         } else if rank == best {
             ties |= 1 << copy;
         }

@@ -1,7 +1,9 @@
 //! Decides which run of a plan starts next, so that all its nodes send at once. No I/O and no clock.
 //!
-//! The path with the fewest reads in flight goes first, and ties take turns from a random start. Each path has its own
+//! The path with the fewest reads in flight goes first, and ties rotate from a random start. Each path has its own
 //! limit, so a slow or silent node delays only its own runs.
+//!
+//! A *run* is a range of adjacent frames that one read fetches. `execution.rs` takes a permit here for each.
 
 use quarry_wire::ids::NodeId;
 use std::{ops::Range, time::Duration};
@@ -20,12 +22,20 @@ const QUEUED: Duration = Duration::from_millis(250);
 /// The runs of one plan that wait or are in flight.
 #[derive(Debug)]
 pub(crate) struct Schedule {
-    /// The node, the index and the bytes of each run, in this order.
-    runs: Vec<(NodeId, usize, u64)>,
+    /// The runs, ordered by node.
+    runs: Vec<ScheduledRun>,
     paths: Vec<Path>,
     /// The path that wins the next tie.
     cursor: usize,
     reads: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct ScheduledRun {
+    node: NodeId,
+    /// Index into the plan's runs.
+    run: usize,
+    bytes: u64,
 }
 
 /// The reads from one node.
@@ -44,7 +54,7 @@ struct Path {
 
 /// Permission to read one run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct ReadPermit {
     /// Index into the plan's runs.
     pub(crate) run: usize,
     /// The lowest number that no other read on this path has. It selects the stripe.
@@ -58,10 +68,10 @@ pub(crate) struct Turn {
 impl Schedule {
     /// Takes the node and the bytes of each run.
     pub(crate) fn new(runs: impl Iterator<Item = (NodeId, u64)>, random: u64) -> Self {
-        let mut runs: Vec<_> = runs.enumerate().map(|(run, (node, bytes))| (node, run, bytes)).collect();
+        let mut runs: Vec<_> = runs.enumerate().map(|(run, (node, bytes))| ScheduledRun { node, run, bytes }).collect();
         runs.sort_unstable();
         let mut paths: Vec<Path> = Vec::new();
-        for of_node in runs.chunk_by(|one, two| one.0 == two.0) {
+        for of_node in runs.chunk_by(|one, two| one.node == two.node) {
             let start = paths.last().map_or(0, |path| path.waiting.end);
             paths.push(Path {
                 width: 1,
@@ -77,13 +87,13 @@ impl Schedule {
 
     /// Notes that `node` is read over `rails` links.
     pub(crate) fn widen(&mut self, node: NodeId, rails: usize) {
-        for path in self.paths.iter_mut().filter(|path| rails > 1 && self.runs[path.waiting.start].0 == node) {
+        for path in self.paths.iter_mut().filter(|path| rails > 1 && self.runs[path.waiting.start].node == node) {
             path.width = path.width.max(u32::try_from(rails).unwrap_or(READS_MAX));
         }
     }
 
     /// Starts the next run. Returns `None` if none waits, or if a read must end first.
-    pub(crate) fn start(&mut self) -> Option<Turn> {
+    pub(crate) fn start(&mut self) -> Option<ReadPermit> {
         if self.reads == READS_MAX {
             return None;
         }
@@ -91,20 +101,20 @@ impl Schedule {
         let ready = (0..count).map(|step| (self.cursor + step) % count).filter(|it| self.is_ready(&self.paths[*it]));
         let index = ready.min_by_key(|it| self.paths[*it].slots.count_ones())?;
         let path = &mut self.paths[index];
-        let (_, run, bytes) = self.runs[path.waiting.next()?];
+        let ScheduledRun { run, bytes, .. } = self.runs[path.waiting.next()?];
         let slot = path.slots.trailing_ones() as usize;
         path.slots |= 1 << slot;
         path.bytes += bytes;
         self.reads += 1;
         self.cursor = (index + 1) % count;
-        Some(Turn { run, slot, latency: path.latency, path: index, bytes })
+        Some(ReadPermit { run, slot, latency: path.latency, path: index, bytes })
     }
 
-    /// Ends a turn. `latency` is `None` if it read nothing.
-    pub(crate) fn finish(&mut self, turn: Turn, latency: Option<Duration>) {
-        let path = &mut self.paths[turn.path];
-        path.slots &= !(1 << turn.slot);
-        path.bytes -= turn.bytes;
+    /// Takes a permit back. `latency` is `None` if its run read nothing.
+    pub(crate) fn finish(&mut self, permit: ReadPermit, latency: Option<Duration>) {
+        let path = &mut self.paths[permit.path];
+        path.slots &= !(1 << permit.slot);
+        path.bytes -= permit.bytes;
         path.latency = latency.unwrap_or(path.latency);
         self.reads -= 1;
     }
@@ -130,22 +140,22 @@ mod tests {
         Schedule::new((0..nodes).flat_map(|node| repeat_n((NodeId(node), bytes), each)), random)
     }
 
-    fn start_all(schedule: &mut Schedule) -> Vec<Turn> {
+    fn start_all(schedule: &mut Schedule) -> Vec<ReadPermit> {
         from_fn(|| schedule.start()).collect()
     }
 
     #[test]
     fn runs_are_interleaved_from_a_random_node_up_to_the_limit_of_each_path() {
-        let runs: Vec<_> = start_all(&mut schedule(3, 10, BLOCK, 4)).iter().map(|turn| turn.run).collect();
+        let runs: Vec<_> = start_all(&mut schedule(3, 10, BLOCK, 4)).iter().map(|permit| permit.run).collect();
         assert_eq!(runs, [10, 20, 0, 11, 21, 1, 12, 22, 2, 13, 23, 3]);
     }
 
     #[test]
     fn one_node_gets_eight_reads_of_any_size_until_its_link_has_a_queue() {
         let mut schedule = schedule(1, 20, 4 << 20, 0);
-        let turns = start_all(&mut schedule);
-        assert!(turns.iter().map(|turn| turn.slot).eq(0..8));
-        schedule.finish(turns[5], Some(QUEUED / 2));
+        let permits = start_all(&mut schedule);
+        assert!(permits.iter().map(|permit| permit.slot).eq(0..8));
+        schedule.finish(permits[5], Some(QUEUED / 2));
         let next = schedule.start().unwrap();
         assert_eq!((next.slot, next.latency), (5, QUEUED / 2));
         schedule.finish(next, Some(QUEUED));
@@ -156,20 +166,20 @@ mod tests {
     fn silent_nodes_do_not_delay_the_runs_of_another() {
         let mut schedule = schedule(8, 100, 4096, 0);
         let mut healthy = start_all(&mut schedule);
-        healthy.retain(|turn| turn.path == 7);
+        healthy.retain(|permit| permit.path == 7);
         let mut read = 0;
-        while let Some(turn) = healthy.pop() {
-            schedule.finish(turn, Some(Duration::ZERO));
+        while let Some(permit) = healthy.pop() {
+            schedule.finish(permit, Some(Duration::ZERO));
             read += 1;
-            healthy.extend(start_all(&mut schedule).into_iter().filter(|turn| turn.path == 7));
+            healthy.extend(start_all(&mut schedule).into_iter().filter(|permit| permit.path == 7));
         }
         assert_eq!(read, 100);
     }
 
     #[test]
     fn a_large_cluster_sends_from_a_bounded_number_of_nodes_at_once() {
-        let turns = start_all(&mut schedule(128, 2, BLOCK, 100));
-        assert!(turns.iter().map(|turn| turn.path).eq((100..128).chain(0..4)));
+        let permits = start_all(&mut schedule(128, 2, BLOCK, 100));
+        assert!(permits.iter().map(|permit| permit.path).eq((100..128).chain(0..4)));
     }
 
     proptest! {
@@ -182,9 +192,9 @@ mod tests {
             let (mut running, mut done) = (start_all(&mut schedule), Vec::new());
             // As in an execution, each read that ends starts at most one other.
             while !running.is_empty() {
-                let turn = running.swap_remove(random % running.len());
-                schedule.finish(turn, Some(QUEUED * u32::from(turn.run.is_multiple_of(2))));
-                done.push(turn.run);
+                let permit = running.swap_remove(random % running.len());
+                schedule.finish(permit, Some(QUEUED * u32::from(permit.run.is_multiple_of(2))));
+                done.push(permit.run);
                 running.extend(schedule.start());
             }
             done.sort_unstable();

@@ -58,7 +58,8 @@ impl Stripes {
     /// Stops using a region's stripes, so that a retry needs only the first endpoint of a rail.
     pub(crate) fn forget(&self, region: RegionId) {
         for (_, known) in self.regions.lock().range_mut((region, 0)..=(region, u32::MAX)) {
-            (known.addresses, known.since) = (Vec::new(), Instant::now());
+            known.addresses = Vec::new();
+            known.since = Instant::now();
         }
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct PageRead<'a> {
     /// Lies within the page. `None` for all of it.
     pub(crate) range: Option<Range<u64>>,
     /// How long the holder may take for its reply, and then pause in its transfer.
-    pub(crate) patience: Duration,
+    pub(crate) stall_timeout: Duration,
     /// The end of this holder's share of the time.
     pub(crate) until: Instant,
     /// The end of the call. A read by RDMA may outlast the share, because other holders can continue it.
@@ -43,7 +43,7 @@ pub(crate) struct PageRead<'a> {
 
 impl PageRead<'_> {
     /// Returns the verified bytes, or no bytes if it has read them `into` a buffer, which only a whole page may have.
-    /// After an error that buffer holds only what `partial` says. Returns `None` after a turn that has extended it.
+    /// After an error that buffer holds only what `partial` says. Returns `None` if only a further part has arrived.
     pub(crate) async fn read(
         &self,
         partial: &mut Partial,
@@ -93,8 +93,8 @@ impl PageRead<'_> {
                 return Ok(Staged::Failed);
             }
             // A dead fabric must leave the stream half of this holder's time.
-            let patience = self.patience.min(self.until.saturating_duration_since(Instant::now()) / 2);
-            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.deadline, patience };
+            let stall_timeout = self.stall_timeout.min(self.until.saturating_duration_since(Instant::now()) / 2);
+            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.deadline, stall_timeout };
             return Ok(self.staged.read(&read, partial, into).await);
         }
         *partial = Partial::default();
@@ -106,7 +106,10 @@ impl PageRead<'_> {
         let mut owned = vec![0; len];
         self.receive(first, &mut stream, &mut owned, crc).await?;
         // An older holder ignores the range.
-        let kept = self.range.as_ref().filter(|_| is_whole).map_or(0..len, |it| index(it.start)..index(it.end));
+        let kept = match &self.range {
+            Some(range) if is_whole => index(range.start)..index(range.end),
+            _ => 0..len,
+        };
         Ok(Staged::Done(Bytes::from(owned).slice(kept)))
     }
 
@@ -139,7 +142,7 @@ impl PageRead<'_> {
     }
 
     fn next_deadline(&self) -> Instant {
-        self.until.min(Instant::now() + self.patience)
+        self.until.min(Instant::now() + self.stall_timeout)
     }
 
     async fn check_signature(&self, first: &v1::PagePart, range: Option<(Range<u64>, u32)>) -> Result<(), CopyError> {

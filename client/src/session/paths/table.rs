@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const READ_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
 const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(32));
 /// A path that is broken for a shorter time is not reported.
-const BRIEF: Duration = Duration::from_secs(2);
+const LASTING_FAULT_MIN: Duration = Duration::from_secs(2);
 /// A node is probed when its reads have lost to their hedges for this long.
 const LOST_RACES_MAX: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -28,6 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The times that follow from a limit on the wait for a silent node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
+    /// The silence limit: how long a node may stay silent before its path counts as broken.
     pub(crate) limit: Duration,
     /// The longest wait that starts no probe, and the pause after a probe that passed.
     pub(crate) pause: Duration,
@@ -53,11 +54,11 @@ pub(super) struct PathTable {
     pub(super) last_failure: Option<Instant>,
     /// The nodes that are probed or wait for it.
     pub(super) suspects: BTreeSet<NodeId>,
-    /// The suspects that wait.
+    /// The suspects whose probes have not started yet.
     pub(super) unprobed: Vec<NodeId>,
-    broken: BTreeMap<NodeId, (PathFault, Instant)>,
-    failing: BTreeMap<(NodeId, Direction), Strikes>,
-    slow: BTreeMap<(NodeId, Direction), Strikes>,
+    broken: BTreeMap<NodeId, BrokenPath>,
+    failing: BTreeMap<(NodeId, Direction), FailureSeries>,
+    slow: BTreeMap<(NodeId, Direction), FailureSeries>,
     /// When each node last completed a transfer.
     completed: BTreeMap<NodeId, Instant>,
     /// When each node last passed a probe.
@@ -68,22 +69,38 @@ pub(super) struct PathTable {
     losing: BTreeMap<NodeId, Instant>,
 }
 
+/// A path that has failed its last probe.
+#[derive(Clone, Copy, Debug)]
+struct BrokenPath {
+    /// The fault that the last probe found.
+    fault: PathFault,
+    /// When the first probe failed.
+    since: Instant,
+}
+
 /// A series of failures, and the backoff that follows the last.
 #[derive(Clone, Copy, Debug)]
-struct Strikes {
-    /// Transfers that fail within one backoff count once.
+struct FailureSeries {
+    /// The number of failures. Transfers that fail within one backoff count once.
     count: u32,
+    /// When the last transfer failed.
     last: Instant,
+    /// When the backoff ends.
     until: Instant,
-    /// A retry on a path that is still bad has failed by then.
+    /// When the series stops being reported. A retry on a path that is still bad has failed by then.
     remembered_until: Instant,
 }
 
-impl Strikes {
+impl FailureSeries {
     fn after(earlier: Option<Self>, direction: Direction, now: Instant) -> Self {
-        let count = earlier.map_or(1, |it| it.count.saturating_add(u32::from(now >= it.until)));
-        let period = if direction == Direction::Read { READ_BACKOFF } else { WRITE_BACKOFF }.delay(count - 1);
-        Self { count, last: now, until: now + period, remembered_until: now + period + 3 * BRIEF }
+        let count = match earlier {
+            None => 1,
+            Some(series) if now < series.until => series.count,
+            Some(series) => series.count.saturating_add(1),
+        };
+        let backoff = if direction == Direction::Read { READ_BACKOFF } else { WRITE_BACKOFF };
+        let period = backoff.delay(count - 1);
+        Self { count, last: now, until: now + period, remembered_until: now + period + 3 * LASTING_FAULT_MIN }
     }
 
     fn is_repeated(&self, now: Instant) -> bool {
@@ -92,22 +109,24 @@ impl Strikes {
 }
 
 impl PathTable {
-    /// Since when `traffic` to `node` is hopeless.
+    /// Returns since when `traffic` to `node` should fail at once, or `None` if it should be tried.
     pub(super) fn skipped_since(&self, node: NodeId, traffic: Traffic, now: Instant) -> Option<Instant> {
         let broken = self.broken.get(&node);
         let Traffic::Transfer(direction) = traffic else {
-            return broken.filter(|(fault, _)| *fault == PathFault::NoReply).map(|(_, since)| *since);
+            return broken.filter(|path| path.fault == PathFault::NoReply).map(|path| path.since);
         };
         let slow = self.slow.get(&(node, direction)).filter(|it| now < it.until);
-        broken.map(|(_, since)| *since).or_else(|| slow.map(|it| it.last))
+        broken.map(|path| path.since).or_else(|| slow.map(|it| it.last))
     }
 
+    /// The nodes whose reads are skipped, and since when.
     pub(super) fn unreadable(&self, now: Instant) -> BTreeMap<NodeId, Instant> {
         let nodes = self.broken.keys().chain(self.slow.keys().map(|(node, _)| node));
         let since = |node| self.skipped_since(node, Traffic::Transfer(Direction::Read), now);
         nodes.filter_map(|node| Some((*node, since(*node)?))).collect()
     }
 
+    /// The nodes to use only if no other will do: those whose paths are broken, failing or slow.
     pub(super) fn avoided(&self, direction: Direction, now: Instant) -> BTreeSet<NodeId> {
         let least = if direction == Direction::Read { self.read_avoidance } else { Duration::ZERO };
         let backoffs = self.failing.iter().chain(&self.slow);
@@ -117,41 +136,51 @@ impl PathTable {
 
     /// The lasting or repeated faults. `None` if there is none, and no path is broken.
     pub(super) fn faults(&self, now: Instant) -> Option<BTreeMap<NodeId, PathFault>> {
-        let writes = self.failing.iter().filter(|((_, of), it)| *of == Direction::Write && it.is_repeated(now));
-        let slow = self.slow.iter().filter(|(_, it)| it.is_repeated(now));
-        let broken = self.broken.iter().filter(|(_, (_, since))| now - *since >= BRIEF);
-        // Of two faults of a node, the later one in this order explains the other.
-        let mut faults: BTreeMap<_, _> = writes.map(|((node, _), _)| (*node, PathFault::NoWrites)).collect();
-        faults.extend(slow.map(|((node, _), _)| (*node, PathFault::Slow)));
-        faults.extend(broken.map(|(node, (fault, _))| (*node, *fault)));
-        (!faults.is_empty() || !self.broken.is_empty()).then_some(faults)
+        // A later loop overwrites the fault from an earlier one, because its fault explains the other.
+        let mut faults = BTreeMap::new();
+        for (&(node, direction), series) in &self.failing {
+            if direction == Direction::Write && series.is_repeated(now) {
+                faults.insert(node, PathFault::NoWrites);
+            }
+        }
+        for (&(node, _), series) in &self.slow {
+            if series.is_repeated(now) {
+                faults.insert(node, PathFault::Slow);
+            }
+        }
+        for (&node, path) in &self.broken {
+            if now - path.since >= LASTING_FAULT_MIN {
+                faults.insert(node, path.fault);
+            }
+        }
+        if faults.is_empty() && self.broken.is_empty() { None } else { Some(faults) }
     }
 
     pub(super) fn record_success(&mut self, node: NodeId, direction: Direction, now: Instant) {
         self.completed.insert(node, now);
-        self.forgive(node, direction);
+        self.clear_failures(node, direction);
     }
 
     pub(super) fn has_completed_since(&self, node: NodeId, start: Instant) -> bool {
         self.completed.get(&node).is_some_and(|at| *at >= start)
     }
 
-    pub(super) fn forgive(&mut self, node: NodeId, direction: Direction) {
+    pub(super) fn clear_failures(&mut self, node: NodeId, direction: Direction) {
         self.failing.remove(&(node, direction));
     }
 
     pub(super) fn record_failure(&mut self, node: NodeId, direction: Direction, now: Instant) {
         let earlier = self.failing.get(&(node, direction)).copied();
-        self.failing.insert((node, direction), Strikes::after(earlier, direction, now));
+        self.failing.insert((node, direction), FailureSeries::after(earlier, direction, now));
         if direction == Direction::Write {
             self.last_failure = Some(now);
         }
     }
 
-    /// A slow path also completes transfers, so only time ends its series.
+    /// Marks a path as slow. Such a path also completes transfers, so only time ends its series.
     pub(super) fn record_slow(&mut self, node: NodeId, direction: Direction, now: Instant) {
         let earlier = self.slow.get(&(node, direction)).copied().filter(|it| now < it.remembered_until);
-        self.slow.insert((node, direction), Strikes::after(earlier, direction, now));
+        self.slow.insert((node, direction), FailureSeries::after(earlier, direction, now));
         self.last_failure = Some(now);
     }
 
@@ -165,31 +194,32 @@ impl PathTable {
         }
     }
 
-    /// Returns whether the path worked until now.
+    /// Records a failed probe. Returns whether the path worked until now.
     pub(super) fn record_broken(&mut self, node: NodeId, fault: PathFault, now: Instant) -> bool {
         match self.broken.entry(node) {
             Entry::Occupied(mut entry) => {
-                entry.get_mut().0 = fault;
+                entry.get_mut().fault = fault;
                 false
             }
             Entry::Vacant(entry) => {
-                entry.insert((fault, now));
+                entry.insert(BrokenPath { fault, since: now });
                 self.last_failure = Some(now);
                 true
             }
         }
     }
 
-    /// Returns whether the path was broken until now. That explains its failed transfers, so their backoffs end.
+    /// Records a passed probe, and returns whether the path was broken until now.
+    /// That explains its failed transfers, so their backoffs end.
     ///
-    /// An overloaded link fails a short probe and recovers as soon as it is skipped. With `damps`, it counts as slow.
-    pub(super) fn record_working(&mut self, node: NodeId, damps: bool, now: Instant) -> bool {
+    /// An overloaded link fails a short probe and recovers as soon as it is skipped. With `marks_slow`, it counts as slow.
+    pub(super) fn record_working(&mut self, node: NodeId, marks_slow: bool, now: Instant) -> bool {
         self.passed.insert(node, now);
-        let Some((_, since)) = self.broken.remove(&node) else { return false };
+        let Some(BrokenPath { since, .. }) = self.broken.remove(&node) else { return false };
         self.failing.retain(|(failing, _), _| *failing != node);
-        if now - since >= BRIEF {
+        if now - since >= LASTING_FAULT_MIN {
             self.slow.retain(|(slow, _), _| *slow != node);
-        } else if damps {
+        } else if marks_slow {
             self.record_slow(node, Direction::Write, now);
         }
         true
@@ -198,11 +228,13 @@ impl PathTable {
     /// Returns whether `node` is a new suspect.
     pub(super) fn suspect(&mut self, node: NodeId) -> bool {
         let is_new = self.suspects.insert(node);
-        self.unprobed.extend(is_new.then_some(node));
+        if is_new {
+            self.unprobed.push(node);
+        }
         is_new
     }
 
-    /// Returns whether `node` should be probed.
+    /// Records that a hedge completed before a read from `node`. Returns whether `node` should be probed.
     pub(super) fn record_lost_race(&mut self, node: NodeId, now: Instant) -> bool {
         let since = self.losing.get(&node).copied().filter(|since| !self.has_completed_since(node, *since));
         self.losing.insert(node, since.unwrap_or(now));
