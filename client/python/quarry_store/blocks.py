@@ -8,7 +8,6 @@ Blocks that are stored with a `group`, such as a model's name, can be cleared to
 """
 
 import logging
-import math
 import os
 import select
 import time
@@ -66,14 +65,14 @@ class _ErrorLog:
 
     def __init__(self) -> None:
         self.count = 0
-        self._warned = -math.inf
+        self._warned_at: float | None = None
 
     def record(self, error: QuarryError | None) -> None:
         if error is None:
             return
         self.count += 1
-        if time.monotonic() - self._warned >= _WARNING_INTERVAL:
-            self._warned = time.monotonic()
+        if self._warned_at is None or time.monotonic() - self._warned_at >= _WARNING_INTERVAL:
+            self._warned_at = time.monotonic()
             log_aside(logging.WARNING, "Quarry error, counted as a cache miss (%d so far): %s", self.count, error)
 
 

@@ -50,7 +50,8 @@ class QuarryCallback(TrainerCallback):
         if keep_every is not None and (keep_every < 0 or keep_last is None):
             raise InvalidArgumentError(f"keep_every needs keep_last and must not be negative, found {keep_every}")
         self._run = run
-        self._keep_last, self._keep_every = keep_last, keep_every
+        self._keep_last = keep_last
+        self._keep_every = keep_every
         self._settings = (persist_every, ttl_of(ttl, hold), copies)
         self._timeout = timeout
         self._saved: int | None = None
@@ -68,7 +69,8 @@ class QuarryCallback(TrainerCallback):
         ranks = Ranks()
 
         def fetch(checkpoint: Checkpoint) -> Path:
-            folder, local = Folder.of(self._run, checkpoint, self._timeout), _local_folder(args, checkpoint.step)
+            folder = Folder.of(self._run, checkpoint, self._timeout)
+            local = _local_folder(args, checkpoint.step)
             ranks.on_each(lambda: _download(folder, local) if is_first_of_host else None)
             return local
 
@@ -83,14 +85,17 @@ class QuarryCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         # Another `train` may reach the same step with other weights.
-        self._saved, self._is_skipped = None, False
+        self._saved = None
+        self._is_skipped = False
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         step = state.global_step
         # The Trainer saves twice if its last step also ends an epoch.
         if step == self._saved:
             return
-        folder, local, ranks = Folder.of(self._run, step, self._timeout), _local_folder(args, step), Ranks()
+        folder = Folder.of(self._run, step, self._timeout)
+        local = _local_folder(args, step)
+        ranks = Ranks()
         # This is also the barrier after which all ranks have written their files. Their states may differ.
         save, best = ranks.on_first(lambda: (_begin(folder), _best_step(vars(state))))
         options = put_options(folder, step, *self._settings)
@@ -116,7 +121,8 @@ class QuarryCallback(TrainerCallback):
             self._prune()
 
         ranks.on_first(commit)
-        self._saved, self._is_skipped = step, options.get("upload") == "never"
+        self._saved = step
+        self._is_skipped = options.get("upload") == "never"
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self._saved is None or not self._is_skipped or Ranks().rank != 0:
@@ -186,7 +192,8 @@ def _download(folder: Folder, local: Path) -> None:
         raise ObjectNotFoundError(f"{folder.url} was deleted")
     try:
         index = json.loads(data)
-        save, names = index["folder"], index["files"]
+        save = index["folder"]
+        names = index["files"]
     except (ValueError, LookupError, TypeError):
         raise InvalidArgumentError(f"{folder.url} was not saved by this callback") from None
     for name in names:

@@ -48,7 +48,9 @@ class QuarryL2Adapter(L2AdapterInterface):
         self._client = BlockClient.from_config(settings, others=["salt"], lease_hits=True)
         export(self._client)
         self._client.register(l1)
-        self._stores, self._lookups, self._loads = Tasks(), Tasks(), Tasks()
+        self._stores = Tasks()
+        self._lookups = Tasks()
+        self._loads = Tasks()
 
     def get_store_event_fd(self) -> int:
         return self._stores.fileno()
@@ -144,7 +146,8 @@ def _memory(chunk: MemoryObj) -> memoryview:
 
 def _padded(chunk: MemoryObj) -> memoryview:
     """The bytes to store. A load asks for the whole buffer, whose unused end still holds other requests' data."""
-    memory, used = _memory(chunk), chunk.get_size()
+    memory = _memory(chunk)
+    used = chunk.get_size()
     if used < len(memory):
         ctypes.memset(chunk.data_ptr + used, 0, len(memory) - used)
     return memory

@@ -169,7 +169,11 @@ class QuarryStorage(HiCacheStorage):
             needed = {(_KV, page) for page in hashes[:length]}
             needed |= {(str(it.name), hashes[page]) for it in transfers for page in needed_pages(it, length)}
             last = [it for it in transfers if it.indices_from_pool != PoolName.KV]
-            self._locks.hold({page: locked.pop(page) for page in needed}, transfers, last)
+            # The pages that stay in `locked` are unlocked below.
+            held = {}
+            for page in needed:
+                held[page] = locked.pop(page)
+            self._locks.hold(held, transfers, last)
             return PoolTransferResult(length, {name: pages for name, pages in hits.items() if pages}, restorable)
         finally:
             self.client.unlock([key for keys in locked.values() for key in keys])
@@ -211,10 +215,12 @@ class QuarryStorage(HiCacheStorage):
             return [[False] * len(transfer.keys or ()) for transfer in transfers]
         batches = [_Batch(self._pools[str(transfer.name)], transfer) for transfer in transfers]
         if is_load:
-            scope, job = self._keys.scope(), self.client.load
+            scope = self._keys.scope()
+            job = self.client.load
         else:
             hashes = next((batch.hashes for batch in batches if batch.hashes), [])
-            scope, job = self._keys.scope_of_store(hashes), self.client.store
+            scope = self._keys.scope_of_store(hashes)
+            job = self.client.store
         keys = [key for batch in batches for key in batch.pool.keys(scope.prefix, batch.hashes)]
         blocks = [block for batch in batches for block in batch.blocks]
         ok = iter(job(keys, blocks, group=scope.group).wait().ok if keys else ())
@@ -230,7 +236,8 @@ class _Batch:
     """The pages of one transfer."""
 
     def __init__(self, pool: Pool, transfer: PoolTransfer) -> None:
-        self.pool, self.slots = pool, transfer.host_indices
+        self.pool = pool
+        self.slots = transfer.host_indices
         self.hashes: Sequence[str] = transfer.keys or []
         self.blocks = pool.blocks(len(self.hashes), self.slots) if self.hashes else []
 

@@ -52,7 +52,7 @@ class _Request:
     """The lookups of a waiting request."""
 
     answers: dict[OffloadKey, LookupResult] = field(default_factory=dict)
-    """RETRY while the lookup is unfinished. Each HIT owns one lock."""
+    """An answer is RETRY while its lookup is unfinished. Each HIT owns one lock."""
     loads: Counter[OffloadKey] = field(default_factory=Counter)
     """How often each chunk was loaded."""
 
@@ -118,7 +118,7 @@ class QuarryTier(Tier):
         load = self.client.load(self._names(job_metadata.keys), self._chunks(job_metadata))
         request = self._requests.get(job_metadata.req_context.req_id, _Request())
         # The load now holds the pins. Its keys miss unless it succeeds, so a failed load is not repeated.
-        self._give_up(request, job_metadata.keys)
+        self._unlock_as_misses(request, job_metadata.keys)
         self._submit(load, partial(self._finish_load, request, job_metadata))
 
     @contained(lambda tier, job_metadata: tier._fail(job_metadata))
@@ -137,7 +137,7 @@ class QuarryTier(Tier):
         # evict the start of their own prefix.
         for request, key in self._step_hits:
             if request.answers.get(key) is LookupResult.HIT:
-                self._give_up(request, [key])
+                self._unlock_as_misses(request, [key])
         self._step_hits.clear()
         for request_id in (*context.new_req_ids, *context.preempted_req_ids):
             self._forget(request_id)
@@ -232,9 +232,9 @@ class QuarryTier(Tier):
 
     def _forget(self, request_id: str) -> None:
         if request := self._requests.pop(request_id, None):
-            self._give_up(request, request.answers)
+            self._unlock_as_misses(request, request.answers)
 
-    def _give_up(self, request: _Request, keys: Iterable[OffloadKey]) -> None:
+    def _unlock_as_misses(self, request: _Request, keys: Iterable[OffloadKey]) -> None:
         """Turns answers into misses and releases their locks."""
         misses = dict.fromkeys(keys, LookupResult.MISS)
         self.client.unlock(self._names(key for key in misses if request.answers.get(key) is LookupResult.HIT))

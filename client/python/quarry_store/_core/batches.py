@@ -58,7 +58,8 @@ def checked(keys: Sequence[Key], results: Sequence[T | QuarryError]) -> list[T]:
         return cast("list[T]", results)
     kind = BatchUnavailableError if all(isinstance(error, UnavailableError) for error in errors) else BatchError
     batch = kind(f"{errors[0].args[0]} ({len(errors)} of {len(keys)} items failed)")
-    batch.key, batch.results = errors[0].key, results
+    batch.key = errors[0].key
+    batch.results = results
     batch.retryable = all(error.retryable for error in errors)
     raise batch from errors[0]
 

@@ -16,7 +16,8 @@ class Workers:
     """Up to `count` threads for one submitter. They end after `close`."""
 
     def __init__(self, count: int, name: str) -> None:
-        self._count, self._name = count, name
+        self._count = count
+        self._name = name
         self._started = 0
         self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
 

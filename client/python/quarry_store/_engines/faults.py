@@ -1,7 +1,6 @@
 """Keeps an adapter's exceptions away from a running engine, which would end on them."""
 
 import logging
-import math
 import time
 from collections.abc import Callable
 from functools import wraps
@@ -24,7 +23,8 @@ def contained(
     """
 
     def decorate(method: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
-        count, logged_at = 0, -math.inf
+        count = 0
+        logged_at: float | None = None
 
         @wraps(method)
         def call(*arguments: Parameters.args, **options: Parameters.kwargs) -> Result:
@@ -33,7 +33,7 @@ def contained(
                 return method(*arguments, **options)
             except Exception as error:
                 count += 1
-                if time.monotonic() - logged_at >= _LOG_INTERVAL:
+                if logged_at is None or time.monotonic() - logged_at >= _LOG_INTERVAL:
                     logged_at = time.monotonic()
                     message = "Quarry's adapter failed in %s, counted as a miss (%d so far)"
                     log_aside(logging.ERROR, message, method.__qualname__, count, error=error)

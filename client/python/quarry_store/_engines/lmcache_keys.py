@@ -43,7 +43,7 @@ class Keys:
         self._is_serialized = serde is not None
         if serde is not None:
             self._suffix.append(_describe_serde(serde))
-        # Only the prefetch thread writes it.
+        # Only the prefetch thread writes the layouts.
         self._layouts: OrderedDict[tuple[str, int, int], str] = OrderedDict()
 
     def record_layouts(self, keys: "list[ObjectKey]", layouts: "Mapping[int, MemoryLayoutDesc]") -> None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from ..blocks import Job, Queue
 from .faults import contained
 
-# Far above the number of concurrent requests, because a request whose result is dropped would never end.
+# The limit is far above the number of concurrent requests: a request whose result is dropped would never end.
 _RESULTS_MAX = 65536
 
 
@@ -25,12 +25,19 @@ class Result(NamedTuple):
     size_bytes: int
 
 
+class _Submitted(NamedTuple):
+    """The queue returns this with the outcome of a task's job."""
+
+    task_id: int
+    size_bytes: int
+
+
 class Tasks:
     """The tasks of one kind: lookups, loads or stores."""
 
     def __init__(self) -> None:
         self._ids = itertools.count()
-        self._queue: Queue[tuple[int, int]] = Queue()
+        self._queue: Queue[_Submitted] = Queue()
         self._lock = threading.Lock()
         self._results: OrderedDict[int, Result] = OrderedDict()
 
@@ -66,7 +73,7 @@ class Tasks:
         work = prepare()
         if work is None:
             return False
-        self._queue.submit(work.job, (task_id, work.size_bytes))
+        self._queue.submit(work.job, _Submitted(task_id, work.size_bytes))
         return True
 
     # A running job still uses its buffers, so it cannot be reported as a miss. The signal makes LMCache ask again.

@@ -119,7 +119,8 @@ _logger = logging.getLogger("quarry_store")
 
 def configuration_digest() -> str:
     """Hashes the description of this process's configuration, and logs it so that two servers can be compared."""
-    arguments, model = get_context().resolved_server_args_dict(), process_model_config()
+    arguments = get_context().resolved_server_args_dict()
+    model = process_model_config()
     # This is the model's configuration after overrides and `--decrypted-config-file`.
     fields = _without_length(plain(model.hf_config))
     description = {

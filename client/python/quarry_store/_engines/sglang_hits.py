@@ -34,10 +34,11 @@ def restorable_lengths(transfer: PoolTransfer, found: Sequence[bool]) -> list[in
     if transfer.hit_policy != PoolHitPolicy.TRAILING_PAGES:
         step = _group(transfer) if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS else 1
         return [step * (index + 1) for index in range(leading(found))]
-    lengths, run = [], 0
+    lengths = []
+    found_in_a_row = 0
     for length, is_found in enumerate(found, start=1):
-        run = run + 1 if is_found else 0
-        if run >= min(length, _window(transfer)):
+        found_in_a_row = found_in_a_row + 1 if is_found else 0
+        if found_in_a_row >= min(length, _window(transfer)):
             lengths.append(length)
     return lengths
 

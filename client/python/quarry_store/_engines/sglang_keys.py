@@ -34,7 +34,8 @@ class Keys:
     """The keys of one rank."""
 
     def __init__(self, config: HiCacheStorageConfig, kv_pool: HostKVCache) -> None:
-        self._config, self._model = config, get_model()
+        self._config = config
+        self._model = get_model()
         self._configuration = configuration_digest()
         self._server = _Server.current()
         self._content = _content() if self._server.version == UNVERSIONED else {}
@@ -42,7 +43,9 @@ class Keys:
 
     def scope(self) -> Scope:
         """The scope of the pages that the server computes now."""
-        config, model, version = self._config, self._model, self._server.version
+        config = self._config
+        model = self._model
+        version = self._server.version
         weights = [model.revision, version]
         content = self._content if version == UNVERSIONED else {}
         identity = {

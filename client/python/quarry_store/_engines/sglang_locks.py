@@ -31,7 +31,8 @@ class Locks:
     """The hits of one backend that are not yet loaded. Threads may share it."""
 
     def __init__(self, client: BlockClient, lock_ttl: float) -> None:
-        self._client, self._lock_ttl = client, lock_ttl
+        self._client = client
+        self._lock_ttl = lock_ttl
         self._hits: list[_Hit] = []
         self._mutex = threading.Lock()
 
@@ -65,7 +66,10 @@ class Locks:
                 own = hit.keys.keys() & remaining
                 remaining -= own
                 if own:
-                    self._client.unlock([key for page in own for key in hit.keys.pop(page)])
+                    keys = []
+                    for page in own:
+                        keys += hit.keys.pop(page)
+                    self._client.unlock(keys)
                 if is_complete or is_cut_short or not hit.keys:
                     ended.append(hit)
             self._end(ended)

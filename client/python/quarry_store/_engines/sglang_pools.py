@@ -78,6 +78,7 @@ class Pool:
         return bool(self.page_bytes == stated == host.get_data_page(0).nbytes)
 
     def _spans(self, pages: int, slots: torch.Tensor) -> list[tuple[int, int]]:
+        """Returns the address and the size of each buffer of these pages."""
         self._check(pages, slots)
         if self.blocks_per_page == 1:
             addresses, sizes = self.host.get_page_buffer_meta(slots)

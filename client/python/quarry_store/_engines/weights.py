@@ -22,7 +22,8 @@ class Weights:
         self._outdated: tuple[str, ...] = ()
         self._is_updating = False
         self._holds_old_kv = False
-        self._tag = self._warned_tag = ""
+        self._tag = ""
+        self._warned_tag: str | None = None
 
     def begin_update(self, version: str) -> None:
         """The weights of `version` are about to change. A failed update may change them too."""

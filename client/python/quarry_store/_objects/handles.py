@@ -144,7 +144,8 @@ def put_file(
         status = os.fstat(descriptor)
         if not S_ISREG(status.st_mode):
             raise InvalidArgumentError("put_file needs a regular file or memfd: use put for a stream")
-        size, start = status.st_size, operator.index(offset)
+        size = status.st_size
+        start = operator.index(offset)
         end = size if length is None else start + operator.index(length)
         if not 0 <= start <= end <= size:
             raise InvalidArgumentError(f"the file has {size} bytes, found offset {offset} and length {length}")
@@ -222,7 +223,8 @@ def delete(
     With `if_version`, or `if_etag` for an object without a version, any other object raises `ConflictError`.
     """
     terms = Terms(timeout=timeout, include_origin_only=include_origin_only, cluster_only=cluster_only)
-    terms.if_version, terms.if_etag = if_version, if_etag
+    terms.if_version = if_version
+    terms.if_etag = if_etag
     with about(key):
         return (yield from step(self._native.with_options(terms).delete(key)))
 
@@ -369,7 +371,8 @@ class Objects(_Base):
         `cluster_only` does not ask the origin, and so works while that is down. Each of the origin's objects that
         Quarry cannot read causes a `RuntimeWarning`.
         """
-        native, after = self._native.with_options(Terms(timeout=timeout, cluster_only=cluster_only)), None
+        native = self._native.with_options(Terms(timeout=timeout, cluster_only=cluster_only))
+        after = None
         while True:
             entries, left_out, after = native.list(prefix, after).wait()
             _warn_of(left_out)

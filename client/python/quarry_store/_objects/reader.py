@@ -64,7 +64,8 @@ class Cursor:
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
         self.position = 0
-        self._window, self._window_bytes = range(0), b""
+        self._window = range(0)
+        self._window_bytes = b""
 
     def seek(self, offset: int, whence: int) -> int:
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.opened.stat.size}.get(whence)
@@ -106,7 +107,8 @@ class Cursor:
         return length
 
     def release(self) -> None:
-        self._window, self._window_bytes = range(0), b""
+        self._window = range(0)
+        self._window_bytes = b""
 
     def _load(self, span: range) -> Steps[None]:
         """Reads little after a seek. While reads are sequential, the window doubles and ends between pages."""

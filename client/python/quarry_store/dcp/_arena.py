@@ -3,21 +3,30 @@
 import mmap
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from .._core.link import Link
+from .._native import Client
 
 HALF_BYTES = 24 << 20
 """One half receives a batch while the other is copied to its tensors."""
 
-_idle: WeakKeyDictionary[Link, list[tuple[object, memoryview]]] = WeakKeyDictionary()
-"""The arenas that no load is using, each with the connection that has registered it."""
+
+class _Arena(NamedTuple):
+    registered_by: Client
+    memory: memoryview
+
+
+_idle: WeakKeyDictionary[Link, list[_Arena]] = WeakKeyDictionary()
+"""The arenas that no load is using."""
 
 
 @contextmanager
 def arena(link: Link) -> Iterator[memoryview]:
     """Lends registered memory of two halves. Later loads reuse it, so an RDMA card pins it once."""
-    client, idle = link.client(), _idle.setdefault(link, [])
+    client = link.client()
+    idle = _idle.setdefault(link, [])
     try:
         owner, memory = idle.pop()
     except IndexError:
@@ -29,6 +38,6 @@ def arena(link: Link) -> Iterator[memoryview]:
     try:
         yield memory
     except Exception:
-        idle.append((client, memory))
+        idle.append(_Arena(client, memory))
         raise
-    idle.append((client, memory))
+    idle.append(_Arena(client, memory))

@@ -79,7 +79,8 @@ def find_elements(head: memoryview, tail: memoryview, length: int) -> Elements |
     """Locates the elements from both ends of an archive. Returns `None` if only `load` can decode it."""
     # The untouched middle of the mapping takes no memory.
     with mmap.mmap(-1, length) as file:
-        file[: len(head)], file[-len(tail) :] = head, tail
+        file[: len(head)] = head
+        file[-len(tail) :] = tail
         try:
             tensor = torch.load(file, map_location="meta", weights_only=True)
             offset = tensor.untyped_storage()._checkpoint_offset

@@ -45,7 +45,8 @@ class Load:
         self._is_batched = _resolves_in_batches(planner)
         self._found: dict[Any, Elements | None] = {}
         self._halves = [arena[:HALF_BYTES], arena[HALF_BYTES:]]
-        self._previous, self._batch = _Batch(), _Batch()
+        self._previous = _Batch()
+        self._batch = _Batch()
         self._bytes = self._buffered_bytes = 0
 
     def run(self, items: list[ReadItem]) -> None:
@@ -83,7 +84,8 @@ class Load:
         stored = torch.empty(elements.shape, dtype=elements.dtype, device="meta")
         if elements.offset + stored.nbytes > info.length:
             raise IntegrityError(f"the archive of {item.storage_index.fqn} is shorter than its tensor")
-        wanted, base = _narrow(stored, item), info.offset + elements.offset
+        wanted = _narrow(stored, item)
+        base = info.offset + elements.offset
         if self._is_batched:
             self._add_target(item, info.relative_path, base, wanted)
         elif wanted.nbytes > PIECE_BYTES:

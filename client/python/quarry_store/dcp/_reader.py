@@ -47,7 +47,8 @@ class QuarryReader(FolderStorage, StorageReader):
         return metadata
 
     def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool) -> None:
-        self._infos, self._save_id = metadata.storage_data, metadata.storage_meta.save_id
+        self._infos = metadata.storage_data
+        self._save_id = metadata.storage_meta.save_id
 
     def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
         return replace(plan, storage_data=(self.checkpoint_id, self._save_id))

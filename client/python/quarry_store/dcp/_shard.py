@@ -3,7 +3,7 @@
 from collections import deque
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 
@@ -17,9 +17,14 @@ from . import _format
 from ._folder import Folder
 
 _PAGES_IN_FLIGHT = 16
-"""As many as the client sends at once. Its frames for them take 64 MiB."""
+"""The client sends this many pages at once. Its frames for them take 64 MiB."""
 _BUFFERS_MAX = 8
 """The buffers for pages that do not lie within one plain tensor."""
+
+
+class _PageWrite(NamedTuple):
+    future: Future[int]
+    buffer_to_reuse: memoryview | None
 
 
 class Shard:
@@ -29,7 +34,7 @@ class Shard:
         self.size = 0
         self._put = complete(folder.objects._create(folder.key(name), options))
         self._threads = Workers(_PAGES_IN_FLIGHT, "quarry-save")
-        self._in_flight: deque[tuple[Future[int], memoryview | None]] = deque()
+        self._in_flight: deque[_PageWrite] = deque()
         self._free: list[memoryview] = []
         self._buffer_count = 0
         self._page: memoryview | None = None
@@ -79,7 +84,8 @@ class Shard:
         # Queued pages keep the threads busy while the oldest one is slow.
         if len(self._in_flight) == 2 * _PAGES_IN_FLIGHT:
             self._wait_for_oldest()
-        self._in_flight.append((self._threads.submit(partial(complete, self._put.write_page(number, data))), buffer))
+        future = self._threads.submit(partial(complete, self._put.write_page(number, data)))
+        self._in_flight.append(_PageWrite(future, buffer))
 
     def _wait_for_oldest(self) -> None:
         future, buffer = self._in_flight.popleft()

@@ -72,7 +72,8 @@ class QuarryWriter(FolderStorage, StorageWriter):
         folder = self._folder.moved(checkpoint_id) if checkpoint_id else self._folder
         if folder != self._folder and "upload" in self._options:
             raise InvalidArgumentError("with persist_every, each step needs its own writer: leave checkpoint_id out")
-        self._folder, self._save_id = folder, str(uuid.uuid4())
+        self._folder = folder
+        self._save_id = str(uuid.uuid4())
 
     def storage_meta(self) -> StorageMeta:
         return StorageMeta(checkpoint_id=self.checkpoint_id, save_id=self._save_id)

@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from .._core.calls import Blocking, Steps, complete
 from .._object_stat import ObjectStat
@@ -28,6 +28,13 @@ T = TypeVar("T")
 _logger = logging.getLogger("quarry_store")
 
 
+class _Missing(NamedTuple):
+    """The shards that a waiting `.metadata` names, and that this process has not yet seen."""
+
+    metadata_version: str | None
+    shards: list[str]
+
+
 @dataclass
 class _Copy:
     """This process's share of the copy into one folder."""
@@ -38,8 +45,7 @@ class _Copy:
     """The version of the marker, if this process has put it."""
     waiting: Entry | None = None
     """The `.metadata` that this process has left waiting."""
-    missing: tuple[str | None, list[str]] = (None, [])
-    """The version of the waiting `.metadata`, and the shards that were not yet seen."""
+    missing: _Missing | None = None
 
     def exclusively(self, steps: Steps[T]) -> Steps[T]:
         # A blocking acquire could not be cancelled. Each step of the holder has a deadline.
@@ -60,7 +66,8 @@ def _copy_of(entry: Entry) -> _Copy:
 
 def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     """Like `_checkpoints.prepare`, for a shard or `.metadata`."""
-    copy, marker = _copy_of(entry), entry.sibling(METADATA)
+    copy = _copy_of(entry)
+    marker = entry.sibling(METADATA)
 
     def steps() -> Steps[PutOptions]:
         # The marker was put over a leftover of an earlier attempt, and the right file comes only now.
@@ -129,15 +136,15 @@ def _complete(marker: Entry, options: PutOptions, copy: _Copy) -> Steps[None]:
     waiting = marker.sibling(WAITING).in_cluster
     if not (stat := (yield from waiting.stat())):
         return
-    if copy.missing[0] != stat.version:
-        copy.missing = stat.version, [*parts_in((yield from _read(waiting, stat)))]
+    if copy.missing is None or copy.missing.metadata_version != stat.version:
+        copy.missing = _Missing(stat.version, [*parts_in((yield from _read(waiting, stat)))])
     # Each shard is found once, so the work grows with their number and not with its square.
-    missing = copy.missing[1]
+    missing = copy.missing.shards
     while missing:
         if not (yield from _outage.stat_for_write(marker.sibling(missing[-1]))):
             return
         missing.pop()
-    copy.missing = None, []
+    copy.missing = None
     if not (content := (yield from _read(waiting, stat))):
         return
     options = options | {"content_type": stat.content_type, "metadata": stat.metadata, "if_absent": True}

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Generic, Literal, Self, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 from .._core.calls import Blocking, Steps, step
 from .._core.link import Link
@@ -28,9 +28,15 @@ REOPEN_AFTER = 5.0
 
 _KEY_BYTES_MAX = 512
 
+
+class _OpenNamespace(NamedTuple):
+    objects: AsyncObjects
+    opened_at: float
+
+
 # Libraries create a file system per URL and set of options. Those of one cluster share a connection.
 _links: dict[Settings, Link] = {}
-_namespaces: dict[tuple[Settings, str], tuple[AsyncObjects, float]] = {}
+_namespaces: dict[tuple[Settings, str], _OpenNamespace] = {}
 
 
 def namespace_names(settings: Settings) -> Steps[list[str]]:
@@ -54,14 +60,15 @@ class Entry:
     @classmethod
     def at(cls, settings: Settings, path: str, cluster_only: bool) -> Steps[Self]:
         name, _, key = path.partition("/")
-        objects, opened_at = _namespaces.get((settings, name), (None, 0.0))
-        if objects is None or time.monotonic() - opened_at > REOPEN_AFTER:
+        namespace = _namespaces.get((settings, name))
+        if namespace is None or time.monotonic() - namespace.opened_at > REOPEN_AFTER:
             link = _links.setdefault(settings, Link(settings))
             client = yield Blocking(link.client)
             with _translated(settings, path):
                 objects = AsyncObjects((yield from step(client.objects(name, None))), link)
-            _namespaces[settings, name] = objects, time.monotonic()
-        return cls(settings, objects, key, cluster_only)
+            namespace = _OpenNamespace(objects, time.monotonic())
+            _namespaces[settings, name] = namespace
+        return cls(settings, namespace.objects, key, cluster_only)
 
     @property
     def path(self) -> str:

@@ -1,4 +1,4 @@
-"""The operations of the file system."""
+"""The file system that fsspec creates for `quarry://` URLs. It maps each of fsspec's operations to calls on objects."""
 
 import asyncio
 import errno
@@ -67,8 +67,10 @@ class QuarryFileSystem(AsyncFileSystem):
         batch_size: int = 16,
         **options: Any,
     ) -> None:
-        self._cluster, self._cluster_only = cluster, cluster_only
-        self._replace_checkpoints, self._prune_timeout = replace_checkpoints, float(prune_timeout)
+        self._cluster = cluster
+        self._cluster_only = cluster_only
+        self._replace_checkpoints = replace_checkpoints
+        self._prune_timeout = float(prune_timeout)
         self._connection = cast(
             Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
         )
@@ -371,12 +373,12 @@ class QuarryFileSystem(AsyncFileSystem):
             warn_of_folder(rpath)
 
         async def download(pair: Pair) -> None:
-            if is_marker(pair[0]) and plan.order != "any":
-                await complete_async(_checkpoints.check_source(await self._entry(pair[0])))
+            if is_marker(pair.source) and plan.order != "any":
+                await complete_async(_checkpoints.check_source(await self._entry(pair.source)))
             with callback.branched(*pair) as child:
                 await self._get_file(*pair, callback=child)
-            if not recursive and os.path.isdir(pair[1]):
-                warn_of_folder(pair[0])
+            if not recursive and os.path.isdir(pair.target):
+                warn_of_folder(pair.source)
             callback.relative_update(1)
 
         await self._markers_last(download, plan.pairs, options.get("batch_size"))
@@ -397,7 +399,8 @@ class QuarryFileSystem(AsyncFileSystem):
                 if is_called_by(TORCHTITAN):
                     _saves.note_resume(entry)
             return file
-        start, put_options = b"", self._put_options(options, mode == "xb")
+        start = b""
+        put_options = self._put_options(options, mode == "xb")
         if mode == "ab":
             start, put_options = complete(_writing.read_for_append(entry, put_options))
         if is_called_by(TORCH):
@@ -483,7 +486,8 @@ class QuarryFileSystem(AsyncFileSystem):
 
         `plan` has the call's other files, if the caller copies the markers last.
         """
-        source, target = await self._entry(path1), await self._entry(path2)
+        source = await self._entry(path1)
+        target = await self._entry(path2)
         try:
             opened = await complete_async(source.open())
         except (FileNotFoundError, IsADirectoryError):
@@ -527,13 +531,13 @@ class QuarryFileSystem(AsyncFileSystem):
             try:
                 stat = await self._cp_file(*pair, plan=None if plan.order == "any" else plan, **options)
                 if not stat and not recursive:
-                    warn_of_folder(pair[0])
+                    warn_of_folder(pair.source)
             except FileNotFoundError as error:
                 # Only a source that has vanished is skipped, not a target's missing namespace or shard.
-                if not skips_missing or error.filename != pair[0]:
+                if not skips_missing or error.filename != pair.source:
                     raise
                 if on_error is None:
-                    _rules.warn(f"{pair[0]} is not copied, because it has vanished")
+                    _rules.warn(f"{pair.source} is not copied, because it has vanished")
 
         watches = await self._watch_targets(plan)
         await self._markers_last(copy, plan.pairs)
@@ -543,11 +547,13 @@ class QuarryFileSystem(AsyncFileSystem):
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> None:
         """Copies, and then deletes exactly what it has copied. A source that has changed raises `ConflictError`."""
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
         if source == target:
             return
         if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
-            draft, marker = await self._entry(source), await self._entry(target)
+            draft = await self._entry(source)
+            marker = await self._entry(target)
             return await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
         plan = await plan_copy(self, path1, path2, recursive, maxdepth)
         if not plan.pairs:
@@ -562,9 +568,9 @@ class QuarryFileSystem(AsyncFileSystem):
 
         async def copy(pair: Pair) -> None:
             if stat := await self._cp_file(*pair, plan=plan, **options):
-                copied[pair[0]] = stat
+                copied[pair.source] = stat
             elif not recursive:
-                _rules.warn(f"{pair[0]} is not moved, because a folder needs recursive=True")
+                _rules.warn(f"{pair.source} is not moved, because a folder needs recursive=True")
 
         async def secure(pair: Pair) -> None:
             if message := await complete_async(_rules.secure_copy(*await self._entries(pair))):
@@ -573,7 +579,7 @@ class QuarryFileSystem(AsyncFileSystem):
         source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
         target_watches = await self._watch_targets(plan)
         await self._markers_last(copy, plan.pairs)
-        await self._each(secure, [pair for pair in plan.pairs if pair[0] in copied])
+        await self._each(secure, [pair for pair in plan.pairs if pair.source in copied])
         if messages:
             _rules.warn(min(messages))
         await self._delete([*copied], copied)
@@ -594,10 +600,10 @@ class QuarryFileSystem(AsyncFileSystem):
     async def _markers_last(
         self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair], at_once: int | None = None
     ) -> None:
-        await self._each(transfer, [pair for pair in pairs if not is_marker(pair[1])], at_once)
+        await self._each(transfer, [pair for pair in pairs if not is_marker(pair.target)], at_once)
         # One by one and in the order of their steps, since a run takes the last save for its newest.
-        markers = [pair for pair in pairs if is_marker(pair[1])]
-        await self._each(transfer, sorted(markers, key=lambda pair: step_of(self._parent(pair[1])) or 0), 1)
+        markers = [pair for pair in pairs if is_marker(pair.target)]
+        await self._each(transfer, sorted(markers, key=lambda pair: step_of(self._parent(pair.target)) or 0), 1)
 
     # Deletes
 

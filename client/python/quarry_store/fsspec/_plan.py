@@ -8,7 +8,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from glob import has_magic
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem
@@ -18,9 +18,15 @@ from .._native import Objects, Rules
 from ._names import DRAFT, WAITING, is_marker
 from ._rules import warn
 
-Pair: TypeAlias = tuple[str, str]
 Order: TypeAlias = Literal["markers last", "any"]
 """How the files of a checkpoint arrive: in one call that sorts them, or one by one."""
+
+
+class Pair(NamedTuple):
+    """The two paths of one file's transfer."""
+
+    source: str
+    target: str
 
 
 class Plan:
@@ -61,7 +67,7 @@ async def plan_copy(fs: AsyncFileSystem, source: Any, target: Any, recursive: bo
         # The trailing slash names a folder.
         target = fs._strip_protocol(target) + "/" * target.endswith("/")
     await AsyncFileSystem._copy(recorder, source, target, recursive, maxdepth=maxdepth)
-    plan = await _without_folders(fs, [(fs._strip_protocol(a), fs._strip_protocol(b)) for a, b in recorder.pairs])
+    plan = await _without_folders(fs, [Pair(fs._strip_protocol(a), fs._strip_protocol(b)) for a, b in recorder.pairs])
     _warn_of_missing(fs, source, {*plan.targets, *plan.folders})
     _refuse_clash([(a, await _object(fs, a), await _object(fs, b)) for a, b in plan.pairs])
     return plan
@@ -82,7 +88,8 @@ async def plan_get(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
 
 
 async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Plan:
-    recorder, local = _Recorder(fs), LocalFileSystem()
+    recorder = _Recorder(fs)
+    local = LocalFileSystem()
 
     async def find(path: str, maxdepth: int | None) -> list[str]:
         return list(local.find(path, maxdepth))
@@ -94,7 +101,7 @@ async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
     else:
         selected = local.expand_path(source, recursive=recursive, maxdepth=maxdepth)
     await AsyncFileSystem._put(recorder, source, target, recursive, maxdepth=maxdepth)
-    plan = Plan([(a, fs._strip_protocol(b)) for a, b in recorder.pairs])
+    plan = Plan([Pair(a, fs._strip_protocol(b)) for a, b in recorder.pairs])
     _warn_of_missing(local, source, {*selected})
     _refuse_clash([(a, a, await _object(fs, b)) for a, b in plan.pairs])
     for path in sorted({*selected} - folders_above(plan.targets) - plan.targets.keys()):
@@ -160,7 +167,7 @@ async def _without_folders(fs: AsyncFileSystem, pairs: list[Pair]) -> Plan:
             files.add(path)
 
     await fs._each(add_if_file, folders)
-    return Plan([pair for pair in pairs if pair[0] in files], folders)
+    return Plan([pair for pair in pairs if pair.source in files], folders)
 
 
 async def _object(fs: AsyncFileSystem, path: str) -> tuple[Objects, str]:
@@ -189,6 +196,6 @@ class _Recorder:
         return getattr(self._fs, name)
 
     async def _put_file(self, source: str, target: str, **_: Any) -> None:
-        self._pairs.append((os.fspath(source), os.fspath(target)))
+        self._pairs.append(Pair(os.fspath(source), os.fspath(target)))
 
     _get_file = _cp_file = _put_file

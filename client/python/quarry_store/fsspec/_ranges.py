@@ -21,7 +21,8 @@ def plan(spans: Sequence[range]) -> list[Read]:
     reads = [Read(span, [index]) for index, span in enumerate(spans) if len(span) >= PAGE_BYTES]
     merged: list[Read] = []
     for _, index in sorted((span.start, index) for index, span in enumerate(spans) if 0 < len(span) < PAGE_BYTES):
-        span, last = spans[index], merged[-1] if merged else None
+        span = spans[index]
+        last = merged[-1] if merged else None
         if last and span.start - last.span.stop <= GAP_BYTES_MAX and span.stop - last.span.start <= MERGED_BYTES_MAX:
             last.serves.append(index)
             merged[-1] = Read(range(last.span.start, max(last.span.stop, span.stop)), last.serves)

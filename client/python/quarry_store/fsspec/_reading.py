@@ -21,7 +21,8 @@ class ReadFile(AbstractBufferedFile):
         self._version = options.get("version")
         self._cursors: dict[int, Cursor] = {}
         self.details = entry.details(self._cursor.opened.stat)
-        cache_type, cache_options = options.get("cache_type") or "none", options.get("cache_options")
+        cache_type = options.get("cache_type") or "none"
+        cache_options = options.get("cache_options")
         # The base class pickles `version` with its other keyword arguments.
         super().__init__(
             fs, entry.path, "rb", block_size, True, cache_type, cache_options, self.size, version=self._version
@@ -47,8 +48,10 @@ class ReadFile(AbstractBufferedFile):
     def readinto(self, buffer: Any) -> int:
         if self.closed or self.cache.name != "none":
             return int(super().readinto(buffer))
-        view, cursor = memoryview(buffer).cast("B"), self._cursor
-        cursor.position, done = self.loc, 0
+        view = memoryview(buffer).cast("B")
+        cursor = self._cursor
+        cursor.position = self.loc
+        done = 0
         with self._entry.errors():
             while length := complete(cursor.read_some(view[done:])):
                 done += length

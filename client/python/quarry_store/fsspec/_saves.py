@@ -10,6 +10,7 @@ import sys
 import warnings
 from contextlib import suppress
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from .._core.calls import Steps
 from .._object_stat import ObjectStat
@@ -23,13 +24,19 @@ from ._names import METADATA, SAVED_SHARD, STOCK_SHARD, is_marker, parts_in, ren
 _REPLACE_TIMEOUT = 600.0
 """How long the new `.metadata` waits for the origin to delete the old one, in seconds."""
 
-_loads: Memory[tuple[int, datetime]] = Memory()
-"""For each run, the step that torchtitan has loaded last in this process, and when."""
+
+class _Load(NamedTuple):
+    step: int
+    loaded_at: datetime
+
+
+_loads: Memory[_Load] = Memory()
+"""For each run, torchtitan's last load in this process."""
 
 
 def note_resume(marker: Entry) -> None:
     if (step := step_of(marker.parent.key)) is not None:
-        _loads.set(marker.parent.parent, (step, datetime.now(UTC)))
+        _loads.set(marker.parent.parent, _Load(step, datetime.now(UTC)))
 
 
 def begin(folder: Entry) -> Steps[None]:
@@ -40,7 +47,9 @@ def begin(folder: Entry) -> Steps[None]:
     yield from _copies.drop_waiting(folder.child(METADATA))
     distributed = sys.modules["torch.distributed"]
     rank, size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
-    for stat in stats if rank == 0 else ():
+    if rank != 0:
+        return
+    for stat in stats:
         match = SAVED_SHARD.fullmatch(stat.key.removeprefix(folder.prefix))
         if match and int(match["rank"]) >= size and _checkpoints.is_local(stat):
             with suppress(ConflictError):
@@ -94,13 +103,13 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
     yield from draft.delete(opened.stat)
     try:
         if named and marker.name == METADATA:
-            yield from _sweep(marker.parent, named, replaces)
+            yield from _delete_unused_shards(marker.parent, named, replaces)
     except (QuarryError, OSError) as error:
         message = f"{marker.parent.path} is complete, but shards of an earlier save remain in it: {error}"
         warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
-def _sweep(folder: Entry, named: set[str], replaces: bool) -> Steps[None]:
+def _delete_unused_shards(folder: Entry, named: set[str], replaces: bool) -> Steps[None]:
     cluster_only = folder.cluster_only or not replaces
     _, stats = yield from handles.list_folder(folder.objects, folder.prefix, cluster_only=cluster_only)
     found = {stat.key.removeprefix(folder.prefix): stat for stat in stats}
@@ -114,8 +123,9 @@ def _sweep(folder: Entry, named: set[str], replaces: bool) -> Steps[None]:
 
 def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | None]:
     """The folder's `.metadata`, if the job has gone back behind it: it existed when an earlier step was loaded."""
-    step, load = step_of(entry.parent.key), _loads.get(entry.parent.parent)
-    rolled_back_at = load[1] if load and step is not None and load[0] < step else None
+    step = step_of(entry.parent.key)
+    load = _loads.get(entry.parent.parent)
+    rolled_back_at = load.loaded_at if load and step is not None and load.step < step else None
     if not may_replace and not rolled_back_at:
         return None
     marker = yield from _outage.stat_for_write(entry.sibling(METADATA))

@@ -75,7 +75,9 @@ class Draft:
 
     def __init__(self, entry: Entry, sink: Put | bytearray, end: Callable[[bytes], Steps[object]] | None) -> None:
         """`end` gets the bytes that have waited, or none after a put."""
-        self.entry, self._sink, self._end = entry, sink, end
+        self.entry = entry
+        self._sink = sink
+        self._end = end
 
     @classmethod
     def begin(cls, entry: Entry, options: PutOptions, order: Order, parts: Parts = NO_PARTS) -> Steps[Self]:
@@ -153,7 +155,9 @@ class WriteFile(io.BufferedIOBase):
     _state: Literal["open", "written", "published", "discarded", "failed"] = "discarded"
 
     def __init__(self, fs: Any, draft: Draft, autocommit: bool, start: bytes = b"") -> None:
-        self.fs, self.path, self.autocommit = fs, draft.entry.path, autocommit
+        self.fs = fs
+        self.path = draft.entry.path
+        self.autocommit = autocommit
         self._draft = draft
         self._buffer = bytearray(start)
         self._size = len(start)
@@ -256,7 +260,8 @@ class CompressedFile(io.BufferedIOBase):
     """Closes a compressor and then its file. fsspec leaves the latter to garbage collection."""
 
     def __init__(self, compressor: Any, file: WriteFile) -> None:
-        self._compressor, self._file = compressor, file
+        self._compressor = compressor
+        self._file = file
 
     @property
     def closed(self) -> bool:
