@@ -1,8 +1,9 @@
 //! Collects the holders' attestations of one part of a commit.
 
 use super::{
-    CONFIRM_MAX, CONFIRM_SHARE, Commit, ConfirmResult, Coordinator,
+    Coordinator,
     confirm::{ConfirmError, EntryRefusal},
+    coordinator::{CONFIRM_MAX, CONFIRM_SHARE, Commit, ConfirmResult},
 };
 use bytes::Bytes;
 use futures::future::join_all;

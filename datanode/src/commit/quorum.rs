@@ -7,7 +7,7 @@
 //! coordinator waits and finally tells the writer to retry, because the shard would record its refusal permanently.
 //! A holder whose disk hangs refuses instead.
 
-use super::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
+use super::coordinator::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
 use futures::{FutureExt as _, future::Either};
 use quarry_proto::{
     call_id::CallId,

@@ -1,7 +1,7 @@
 //! Appends frames to the disk tier's ring, as far as the write limit allows. Spills (`calls`) and copies from another
 //! node's disk (`moves`) both end here. A failed write leaves the ring open for reads.
 
-use super::{DiskTier, metrics, wall_seconds};
+use super::{DiskTier, disk_tier::wall_seconds, metrics};
 use crate::{calls::refusals, copies::own_slab::frame_bytes};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{frame::FrameHeader, ids::NamespaceId};

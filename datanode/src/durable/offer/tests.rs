@@ -1,10 +1,17 @@
-use super::*;
+use super::{
+    dialogue::{BACKOFF, INVENTORY_INTERVAL, OFFER_AFTER_MAX, WAITING_MAX},
+    *,
+};
+use crate::memory::claims::NodeTime;
 use quarry_wire::{
     frame::FrameKind,
-    ids::{GrantId, NamespaceId, SlotIndex, WriterId},
+    ids::{GrantId, NamespaceId, ShardId, SlotIndex, WriterId},
     key::Key,
+    limits::{PAGE_BYTES, REPORT_BYTES_MAX},
+    page::{Content, Page, PageName},
     version::{HybridClock, Version},
 };
+use std::{collections::BTreeSet, time::Duration};
 
 const SHARD: ShardId = ShardId(1);
 const CONTENT: Content = Content { kind: FrameKind::Value, payload_bytes: 1, payload_crc: 2 };

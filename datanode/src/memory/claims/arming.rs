@@ -1,6 +1,10 @@
 //! Arming a grant: admitting it, and choosing its lane.
 
-use super::{ArmPlan, Claim, Claims, Closing, Lane, LaneId, NodeTime, RailId, State, refusal::ArmRefusal};
+use super::{
+    ArmPlan, Claims, Closing, LaneId, NodeTime, RailId,
+    refusal::ArmRefusal,
+    table::{Claim, Lane, State},
+};
 use quarry_wire::{
     grant::{Class, Grant, GrantHolder},
     ids::{GrantId, RegionId, SlotIndex, Token, WriterId},

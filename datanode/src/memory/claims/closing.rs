@@ -1,8 +1,9 @@
 //! Closing claims and lanes: by their writer, by time, and to fence them for a newer grant.
 
 use super::{
-    CLOSED_KEPT, Claim, Claims, Closing, Doubt, ExtentClaims, FAST_REUSE, FenceSet, LaneId, NodeTime, State, overlap,
+    Claims, Closing, LaneId, NodeTime,
     refusal::{ArmRefusal, ConfirmRefusal},
+    table::{CLOSED_KEPT, Claim, Doubt, ExtentClaims, FAST_REUSE, FenceSet, State, overlap},
 };
 use quarry_wire::{
     grant::Class,

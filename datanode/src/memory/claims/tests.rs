@@ -1,10 +1,22 @@
-use super::*;
+use super::{
+    table::{CLOSED_KEPT, overlap},
+    *,
+};
 use proptest::prelude::*;
 use quarry_wire::{
-    grant::{Class, Purpose},
-    ids::{Generation, NamespaceId, Ordinal, RegionId, ShardId},
-    limits::LANES_MAX,
-    units::{SlotCount, SlotSize},
+    grant::{Class, Grant, GrantHolder, Purpose},
+    ids::{
+        ExtentIndex, Generation, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, RegionId, RegionIndex,
+        ShardId, SlotIndex, Token, WriterId,
+    },
+    limits::{LANE_LIFE_MAX, LANES_MAX},
+    units::{Offset, SlotCount, SlotSize},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
 };
 
 const NODE: NodeId = NodeId(4);

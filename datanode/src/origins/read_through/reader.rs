@@ -1,0 +1,240 @@
+//! Answers clients' reads of an origin's metadata and pages, which `origins/service.rs` routes here. It tries the
+//! caches first, and sends the origin one request for all concurrent callers. That shared request is a *flight*.
+
+use super::{
+    flights::Flights,
+    metadata::{MetadataCache, MissMark, Requested},
+    page_cache::{PageCache, PageId},
+};
+use crate::{
+    durable::{budget::ByteBudget, chunks},
+    journal,
+    origins::{
+        failure::{OriginCallError, send},
+        messages,
+        metrics::{self, Lookup, Operation},
+        namespaces::{Namespace, Namespaces, Scope},
+    },
+    staging::{Delivery, PageKey, Staging},
+};
+use bytes::Bytes;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use parking_lot::Mutex;
+use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
+use quarry_proto::{objects, refusal::Refusal, v1};
+use quarry_wire::{ids::NamespaceId, object::ObjectKey};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tonic::Status;
+
+/// Bytes of pages in memory that come from the cache. They have their own budget, so a slow origin does not delay them.
+const CACHE_BUDGET_BYTES: u32 = 16 << 20;
+/// How long a flight waits for its permits, and then for the origin. Its callers have their own deadlines.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a flight waits for the cache's disk before it goes on without it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) type PageStream = BoxStream<'static, Result<v1::OriginPagePart, Status>>;
+
+/// A page in memory. It is charged to its budgets until the last caller has it.
+#[derive(Clone)]
+struct LoadedPage {
+    bytes: Bytes,
+    crc: u32,
+    permits: Arc<[OwnedSemaphorePermit]>,
+}
+
+/// Reads origins for clients.
+pub(crate) struct ReadThrough {
+    metadata: Mutex<MetadataCache<(Scope, ObjectKey)>>,
+    pages: Arc<PageCache>,
+    staging: Arc<Staging>,
+    heads: Flights<(Scope, ObjectKey, MissMark), HeadReply>,
+    loads: Flights<PageId, LoadedPage>,
+    origin_budget: ByteBudget,
+    cache_budget: ByteBudget,
+}
+
+impl ReadThrough {
+    /// `origin_budget_bytes` limits the pages in memory that come from origins.
+    pub(crate) fn new(pages: Arc<PageCache>, staging: Arc<Staging>, origin_budget_bytes: u32) -> Self {
+        Self {
+            metadata: Mutex::default(),
+            pages,
+            staging,
+            heads: Flights::default(),
+            loads: Flights::default(),
+            origin_budget: ByteBudget::new(origin_budget_bytes),
+            cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
+        }
+    }
+
+    pub(crate) async fn stat(
+        self: &Arc<Self>,
+        namespaces: &Namespaces,
+        request: v1::StatOriginRequest,
+        deadline: Instant,
+    ) -> Result<v1::LookReply, OriginCallError> {
+        let key = objects::key(&request.key)?;
+        let mark = messages::mark(request.mark)?;
+        let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
+        if request.fresh {
+            return self.fresh_head(&namespace, key, mark).await.map(messages::head_reply);
+        }
+        if let Some(head) = self.cached_head(&namespace, &key, mark) {
+            return Ok(messages::head_reply(head));
+        }
+        let flight = (namespace.scope, key.clone(), mark);
+        let head = Arc::clone(self).head(namespace, key, mark);
+        let (head, is_shared) = self.heads.join(flight.clone(), |running| *running == flight, head, deadline).await;
+        if is_shared {
+            metrics::metadata_lookup(Lookup::Shared);
+        }
+        head.map(messages::head_reply)
+    }
+
+    fn cached_head(&self, namespace: &Namespace, key: &ObjectKey, mark: MissMark) -> Option<HeadReply> {
+        let key = (namespace.scope, key.clone());
+        let caller = Requested { at: Instant::now(), mark };
+        let (object, origin_ms) = self.metadata.lock().get(&key, caller, namespace.revalidate_after)?;
+        metrics::metadata_lookup(Lookup::Hit);
+        Some(HeadReply { object: Some(object), at: OriginTime(origin_ms) })
+    }
+
+    async fn head(
+        self: Arc<Self>,
+        namespace: Arc<Namespace>,
+        key: ObjectKey,
+        mark: MissMark,
+    ) -> Result<HeadReply, OriginCallError> {
+        // Another flight may have ended since the caller missed the cache.
+        if let Some(head) = self.cached_head(&namespace, &key, mark) {
+            return Ok(head);
+        }
+        self.fresh_head(&namespace, key, mark).await
+    }
+
+    async fn fresh_head(
+        &self,
+        namespace: &Namespace,
+        key: ObjectKey,
+        mark: MissMark,
+    ) -> Result<HeadReply, OriginCallError> {
+        metrics::metadata_lookup(Lookup::Miss);
+        let queued_until = Instant::now() + QUEUE_TIMEOUT;
+        let origin = namespace.client.get(queued_until).await?;
+        let _permit = namespace.admit_lookup(queued_until).await?;
+        let requested = Requested { at: Instant::now(), mark };
+        let head = send(Operation::Head, requested.at + REQUEST_TIMEOUT, origin.head(&key)).await?;
+        self.metadata.lock().record((namespace.scope, key), requested, head.object.as_ref(), head.at.0);
+        Ok(head)
+    }
+
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        namespaces: &Namespaces,
+        request: v1::ReadOriginRequest,
+        deadline: Instant,
+    ) -> Result<PageStream, OriginCallError> {
+        let key = objects::key(&request.key)?;
+        let options = request.options.unwrap_or_default();
+        self.staging.release(&options.released);
+        let layout = objects::layout(request.length)?;
+        messages::check_token("etag", &request.etag)?;
+        if request.page >= layout.pages() {
+            return Err(Refusal::malformed("page", format_args!("below {}", layout.pages()), request.page).into());
+        }
+        let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
+        let range = layout.page(request.page);
+        let offset = range.start;
+        let bytes = range.end - range.start;
+        let scope = namespace.scope;
+        let etag = request.etag;
+        let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
+        let plan = self.staging.plan(PageKey::Origin { scope, key, etag, offset, bytes }, &options, deadline).await?;
+        if let Some(delivery) = plan.answer_cached(&mut None).await {
+            metrics::page_lookup(Lookup::Hit);
+            return Ok(into_stream(delivery, (), deadline));
+        }
+        let load = Arc::clone(self).load(namespace, id.clone());
+        let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, deadline).await;
+        if is_shared {
+            metrics::page_lookup(Lookup::Shared);
+        }
+        let LoadedPage { bytes, crc, permits } = page?;
+        // The first caller of the flight copies the page into the area, and the others find it there.
+        let mut page_lock = self.staging.lock_page(&plan, deadline).await?;
+        let delivery = match plan.answer_cached(&mut page_lock).await {
+            Some(delivery) => delivery,
+            None => plan.answer(bytes, crc).await,
+        };
+        Ok(into_stream(delivery, permits, deadline))
+    }
+
+    async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
+        if let Some(page) = self.load_cached(&id).await? {
+            metrics::page_lookup(Lookup::Hit);
+            return Ok(page);
+        }
+        metrics::page_lookup(Lookup::Miss);
+        let page = self.fetch(&namespace, &id).await?;
+        let cache = Arc::clone(&self.pages);
+        let stored = page.clone();
+        let write = spawn_blocking(move || {
+            let _permits = stored.permits;
+            cache.write(id, &stored.bytes, stored.crc);
+        });
+        // The flight lasts until the page is cached, so that the next caller finds one or the other.
+        drop(timeout(DISK_TIMEOUT, write).await);
+        Ok(page)
+    }
+
+    async fn load_cached(&self, id: &PageId) -> Result<Option<LoadedPage>, Refusal> {
+        let Some(page) = self.pages.find(id) else { return Ok(None) };
+        let permit = self.cache_budget.take(id.bytes, Instant::now() + QUEUE_TIMEOUT).await?;
+        // The allocator keeps freed memory per thread, and there are many more blocking threads than workers.
+        let buffer = Vec::with_capacity(usize::try_from(id.bytes).expect("a page fits in memory"));
+        let cache = Arc::clone(&self.pages);
+        let id = id.clone();
+        let read = spawn_blocking(move || {
+            let bytes = cache.read(&id, page, buffer)?;
+            Some(LoadedPage { bytes, crc: page.crc, permits: Arc::new([permit]) })
+        });
+        Ok(timeout(DISK_TIMEOUT, read).await.ok().and_then(Result::ok).flatten())
+    }
+
+    async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, OriginCallError> {
+        let queued_until = Instant::now() + QUEUE_TIMEOUT;
+        let origin = namespace.client.get(queued_until).await?;
+        let share = namespace.read_share.take(id.bytes, queued_until).await?;
+        let permit = self.origin_budget.take(id.bytes, queued_until).await?;
+        let read = origin.read(&id.key, &id.etag, id.offset..id.offset + id.bytes);
+        let bytes = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).await.inspect_err(|error| {
+            if error.kind == FailureKind::Changed {
+                self.metadata.lock().changed(&(id.scope, id.key.clone()), &id.etag);
+            }
+        })?;
+        metrics::read(bytes.len() as u64);
+        if bytes.len() as u64 != id.bytes {
+            let why = format!("the origin sent {} bytes of a page of {}", bytes.len(), id.bytes);
+            return Err(OriginError { kind: FailureKind::Unavailable, why }.into());
+        }
+        Ok(LoadedPage { crc: journal::checksum(&bytes), bytes, permits: Arc::new([share, permit]) })
+    }
+}
+
+/// `permits` are dropped once the bytes are sent.
+fn into_stream(delivery: Delivery, permits: impl Send + 'static, deadline: Instant) -> PageStream {
+    let Delivery { page_crc: crc, range_crc, bytes, staged } = delivery;
+    let (chunk, rest) = chunks::split(bytes, permits, deadline);
+    let rest = rest.map_ok(|chunk| v1::OriginPagePart { chunk, ..Default::default() });
+    stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk, range_crc, staged })]).chain(rest).boxed()
+}

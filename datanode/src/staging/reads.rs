@@ -1,0 +1,258 @@
+//! Chooses how the read of a page is answered: with a ticket for a buffer of the staging area, which the client then
+//! reads by RDMA, or with a stream of the bytes. The readers of the journal and of origins call it.
+
+use super::{
+    PageKey,
+    area::{Area, Held},
+    metrics::{self, Lookup},
+    table::{TICKET_DURATION, TICKETS_MAX, Ticket},
+};
+use crate::{
+    calls::refusals,
+    journal,
+    memory::{claims::RailId, readers::StagingAccess, store::Store},
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quarry_fabric::Memory;
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::limits::STREAMED_BYTES_MAX;
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{
+    sync::{Mutex as AsyncMutex, OwnedMutexGuard},
+    task::spawn_blocking,
+    time::{Instant, timeout_at},
+};
+
+/// How long pages are streamed after the area could not be registered.
+const REGISTER_PAUSE: Duration = Duration::from_secs(10);
+
+/// Answers reads of pages, from the area where it can.
+pub(crate) struct Staging {
+    /// `None` if the node has no area.
+    area: Option<Arc<Area>>,
+    store: Arc<Store>,
+    /// When the last registration failed. Locked during a registration.
+    registration: Arc<AsyncMutex<Option<Instant>>>,
+    /// One lock for each page that a request is bringing into the area, so that the page is read only once.
+    page_locks: Mutex<BTreeMap<PageKey, Weak<AsyncMutex<()>>>>,
+}
+
+/// How one request is answered.
+pub(crate) struct ReadPlan {
+    key: PageKey,
+    page_bytes: usize,
+    range: Option<Range<usize>>,
+    received: Instant,
+    /// Set if the read goes through the area.
+    area: Option<Arc<Area>>,
+    /// Set if the reader gets a ticket.
+    access: Option<StagingAccess>,
+}
+
+/// The answer to a read.
+pub(crate) struct Delivery {
+    pub(crate) page_crc: u32,
+    /// Set if only a range was requested.
+    pub(crate) range_crc: Option<u32>,
+    /// The bytes to stream. Empty if they are staged.
+    pub(crate) bytes: Bytes,
+    pub(crate) staged: Option<v1::StagedPage>,
+}
+
+impl Staging {
+    pub(crate) fn new(memory: Option<Arc<Memory>>, store: Arc<Store>) -> Self {
+        metrics::register();
+        let area = memory.map(|memory| Arc::new(Area::new(memory)));
+        Self { area, store, registration: Arc::default(), page_locks: Mutex::default() }
+    }
+
+    pub(crate) fn release(&self, tickets: &[u64]) {
+        if let Some(area) = self.area.as_ref()
+            && !tickets.is_empty()
+        {
+            let mut table = area.table.lock();
+            tickets.iter().take(TICKETS_MAX).for_each(|ticket| table.release(Ticket(*ticket)));
+        }
+    }
+
+    /// Checks a request for the page `key`, and chooses how to answer it.
+    pub(crate) async fn plan(
+        &self,
+        key: PageKey,
+        options: &v1::ReadOptions,
+        deadline: Instant,
+    ) -> Result<ReadPlan, Refusal> {
+        let received = Instant::now();
+        let (PageKey::Journal { bytes: page_bytes, .. } | PageKey::Origin { bytes: page_bytes, .. }) = key;
+        let range = requested_range(options, page_bytes)?;
+        let is_small = range.as_ref().map_or(page_bytes, |range| range.len() as u64) <= STREAMED_BYTES_MAX;
+        let access = match &self.area {
+            // A card may take long to register, and the stream needs time too.
+            Some(area) if options.by_rdma && !is_small => {
+                let until = received + deadline.saturating_duration_since(received) / 2;
+                timeout_at(until, self.access(&area.memory, self.store.rails().choose(&[options.rail])))
+                    .await
+                    .ok()
+                    .flatten()
+            }
+            _ => None,
+        };
+        // A small range is streamed, but its page is cached for the next range.
+        let uses_area = access.is_some() || (is_small && range.is_some());
+        let area = if uses_area { self.area.clone() } else { None };
+        Ok(ReadPlan { key, page_bytes: length(page_bytes), range, received, area, access })
+    }
+
+    /// Waits until no other request is bringing the same page into the area.
+    pub(crate) async fn lock_page(
+        &self,
+        plan: &ReadPlan,
+        deadline: Instant,
+    ) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
+        if plan.area.is_none() {
+            return Ok(None);
+        }
+        let page_lock = {
+            let mut page_locks = self.page_locks.lock();
+            page_locks.get(&plan.key).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let page_lock = Arc::default();
+                page_locks.retain(|_, page_lock| page_lock.strong_count() > 0);
+                page_locks.insert(plan.key.clone(), Arc::downgrade(&page_lock));
+                page_lock
+            })
+        };
+        let page_lock = timeout_at(deadline, page_lock.lock_owned()).await;
+        page_lock.map(Some).map_err(|_| refusals::not_ready("the page was not read before the deadline", 100))
+    }
+
+    /// How peers read the area in this epoch. The first read of an epoch registers it, so an unused area pins nothing.
+    async fn access(&self, memory: &Arc<Memory>, rail: RailId) -> Option<StagingAccess> {
+        if let Some(access) = self.store.staging_access(rail) {
+            return Some(access);
+        }
+        let mut failed = Arc::clone(&self.registration).lock_owned().await;
+        let access = self.store.staging_access(rail);
+        if access.is_some() || failed.is_some_and(|at| at.elapsed() < REGISTER_PAUSE) {
+            return access;
+        }
+        let store = Arc::clone(&self.store);
+        let memory = Arc::clone(memory);
+        let register = move || {
+            if let Err(error) = store.register_staging(&memory, rail) {
+                tracing::warn!(%error, "the staging area cannot be registered, so pages are streamed");
+                *failed = Some(Instant::now());
+            }
+            store.staging_access(rail)
+        };
+        spawn_blocking(register).await.ok()?
+    }
+}
+
+impl ReadPlan {
+    /// The requested range, unless it is the whole page.
+    pub(crate) fn range(&self) -> Option<Range<u64>> {
+        self.range.as_ref().map(|range| range.start as u64..range.end as u64)
+    }
+
+    /// Answers from the area, if it has the page. In that case it releases `page_lock` before it copies.
+    pub(crate) async fn answer_cached(&self, page_lock: &mut Option<OwnedMutexGuard<()>>) -> Option<Delivery> {
+        let area = self.area.as_ref()?;
+        let held = area.hold(&self.key)?;
+        *page_lock = None;
+        let (range_crc, bytes) = match self.range.clone() {
+            None => (None, Bytes::new()),
+            Some(range) => {
+                let shared = Arc::clone(area);
+                let page_bytes = self.page_bytes;
+                let is_copied = self.access.is_none();
+                let verify = move || shared.verify_range(held.placed, page_bytes, &range, is_copied);
+                let Some((crc, bytes)) = spawn_blocking(verify).await.ok().flatten() else {
+                    let mut table = area.table.lock();
+                    table.discard(&self.key);
+                    table.release(held.ticket);
+                    return None;
+                };
+                (Some(crc), bytes.into())
+            }
+        };
+        metrics::looked_up(Lookup::Hit);
+        Some(Delivery { page_crc: held.placed.crc, range_crc, bytes, staged: self.hand_over(area, held) })
+    }
+
+    /// Answers with a `page` that was just read and verified, and keeps it in the area if there is room.
+    pub(crate) async fn answer(&self, page: Bytes, page_crc: u32) -> Delivery {
+        let mut staged = None;
+        if let Some(area) = &self.area {
+            let shared = Arc::clone(area);
+            let key = self.key.clone();
+            let page = page.clone();
+            let held = spawn_blocking(move || shared.insert(&key, &page, page_crc)).await.ok().flatten();
+            metrics::looked_up(if held.is_some() { Lookup::Miss } else { Lookup::Full });
+            staged = held.and_then(|held| self.hand_over(area, held));
+        }
+        let wanted = page.slice(self.wanted());
+        let range_crc = if self.range.is_some() { Some(journal::checksum(&wanted)) } else { None };
+        Delivery { page_crc, range_crc, bytes: if staged.is_some() { Bytes::new() } else { wanted }, staged }
+    }
+
+    /// Gives the ticket to the reader, or releases it if the bytes are streamed.
+    fn hand_over(&self, area: &Area, held: Held) -> Option<v1::StagedPage> {
+        let Some(access) = &self.access else {
+            area.table.lock().release(held.ticket);
+            return None;
+        };
+        metrics::offered(self.wanted().len());
+        // The reader counts from sending, so a slow disk or origin would otherwise use up the duration.
+        let duration = held.issued - self.received + TICKET_DURATION;
+        Some(v1::StagedPage {
+            ticket: held.ticket.0,
+            duration_ms: u64::try_from(duration.as_millis()).expect("a call lasts at most a minute"),
+            provider: access.provider.clone(),
+            address: access.address.as_bytes().to_vec().into(),
+            start: access.base + (held.placed.offset + self.wanted().start) as u64,
+            read_key: access.key,
+            rail: access.rail.0,
+        })
+    }
+
+    fn wanted(&self) -> Range<usize> {
+        self.range.clone().unwrap_or(0..self.page_bytes)
+    }
+}
+
+fn requested_range(options: &v1::ReadOptions, page_bytes: u64) -> Result<Option<Range<usize>>, Refusal> {
+    let Some(v1::PageRange { offset, bytes }) = options.range else { return Ok(None) };
+    match offset.checked_add(bytes) {
+        Some(end) if bytes > 0 && end <= page_bytes => Ok(Some(length(offset)..length(end))),
+        _ => Err(Refusal::malformed(
+            "range",
+            format_args!("a part of the page's {page_bytes} bytes"),
+            format_args!("{bytes} bytes at {offset}"),
+        )),
+    }
+}
+
+fn length(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("a page fits in memory")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_that_is_empty_or_leaves_its_page_is_refused() {
+        let check = |offset, bytes| {
+            let options = v1::ReadOptions { range: Some(v1::PageRange { offset, bytes }), ..Default::default() };
+            requested_range(&options, 10).ok()
+        };
+        assert_eq!(check(3, 7), Some(Some(3..10)));
+        assert_eq!([check(3, 8), check(3, 0), check(u64::MAX, 2)], [None, None, None]);
+    }
+}
