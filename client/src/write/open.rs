@@ -148,10 +148,10 @@ impl Opener<'_> {
                 Box::pin(rails.prepare(&record, false, deadline.min(until))).await;
             }
             let outcome = arm(session, granted, node, rails.for_slab(node, slab_index + copy), until).await;
-            let outcome = outcome.map(|(armed, has_rails)| {
-                rails.note(node, has_rails);
-                armed
-            });
+            if let Ok((_, has_rails)) = &outcome {
+                rails.note(node, *has_rails);
+            }
+            let outcome = outcome.map(|(armed, _)| armed);
             arming.lock().remove(&node);
             outcome
         });

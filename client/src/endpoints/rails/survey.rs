@@ -39,11 +39,11 @@ pub(crate) async fn probe_all(session: &Session, endpoints: &Endpoints, limit: D
     probes.buffered(PathProbe::CONCURRENT_MAX).concat().await
 }
 
-async fn probe_node(trial: RailProber<'_>) -> Vec<RailProbe> {
-    let trial = &trial;
-    let node = trial.node;
-    let known = &trial.endpoints.rails;
-    known.describe(node, Instant::now() + trial.limit).await;
+async fn probe_node(prober: RailProber<'_>) -> Vec<RailProbe> {
+    let prober = &prober;
+    let node = prober.node;
+    let known = &prober.endpoints.rails;
+    known.describe(node, Instant::now() + prober.limit).await;
     let (rails, routes) = known.with(node, |table| (table.rails.clone(), table.routes.clone()));
     let routes = &routes;
     let probe = |(rail, described): (u32, v1::Rail)| async move {
@@ -51,7 +51,7 @@ async fn probe_node(trial: RailProber<'_>) -> Vec<RailProbe> {
             None => Err("this host has no address that reaches it".to_owned()),
             Some(route) if let Some(why) = route_warning(route, routes) => Err(format!("on this host, {why}")),
             Some(_) => {
-                trial.run(rail, Comparison::Lenient).await.unwrap_or_else(|| Err("it could not be probed".to_owned()))
+                prober.run(rail, Comparison::Lenient).await.unwrap_or_else(|| Err("it could not be probed".to_owned()))
             }
         };
         RailProbe { node, rail, address: described.ip, outcome }

@@ -1,8 +1,8 @@
 //! Reads located values over the fabric: plans a round of reads, executes it, and repeats for the copies that failed.
 //!
-//! `fetcher.rs` runs the rounds. `plan.rs` chooses the copies, `schedule.rs` orders their reads, and `execution.rs` performs
-//! them, cut up by `parts.rs` and spread by `stripes.rs`. `hedge.rs` decides when to read a second copy, and `records.rs`
-//! finds a new read key after a failure.
+//! `fetcher.rs` runs the rounds. `plan.rs` chooses the copies, `schedule.rs` orders their reads, and `execution.rs`
+//! performs them, cut up by `parts.rs` and spread by `stripes.rs`. `hedge.rs` decides when to read a second copy, and
+//! `records.rs` finds a new read key after a failure.
 
 pub(crate) mod execution;
 mod fetcher;

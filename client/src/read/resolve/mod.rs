@@ -1,7 +1,7 @@
 //! Resolves keys to verified descriptors.
 //!
-//! `batcher.rs` joins concurrent resolves, and `requests.rs` sends them to the shards. `proof.rs` and `signatures.rs` verify
-//! the replies, and `cache.rs` keeps the descriptors until their leases end.
+//! `batcher.rs` joins concurrent resolves, and `requests.rs` sends them to the shards. `proof.rs` and `signatures.rs`
+//! verify the replies, and `cache.rs` keeps the descriptors until their leases end.
 
 pub(crate) mod batcher;
 pub(crate) mod cache;
