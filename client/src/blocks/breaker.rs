@@ -1,4 +1,7 @@
 //! A circuit breaker. After an outage has cost one job its budget, later jobs fail at once until a probe succeeds.
+//!
+//! `guard.rs` keeps one for lookups and one for stores. See `docs/internals/slow-nodes.md` for all rules about slow and
+//! failed nodes.
 
 use super::BlockError;
 use parking_lot::Mutex;
@@ -51,5 +54,54 @@ impl Breaker {
             }
             *cause.lock() = None;
         })));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CallError;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn outage() -> BlockError {
+        CallError::Deadline { last: String::new() }.into()
+    }
+
+    /// Opens a breaker that pauses 100 ms, answers its probes with `replies` after their delays, and checks when it closes.
+    async fn assert_closes_at(ms: u32, budget: Option<Duration>, replies: Vec<(Duration, Result<(), BlockError>)>) {
+        let breaker = Breaker::new(budget, 100 * MS);
+        let replies = Mutex::new(replies.into_iter());
+        breaker.report(&outage(), move || {
+            let (delay, reply) = replies.lock().next().unwrap();
+            async move {
+                sleep(delay).await;
+                reply
+            }
+        });
+        // A second outage must not replace the running probes.
+        breaker.report(&outage(), || async { Ok(()) });
+        sleep((ms - 1) * MS).await;
+        assert!(matches!(breaker.check(), Err(BlockError::Skipped { .. })));
+        sleep(2 * MS).await;
+        assert!(breaker.check().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_outage_opens_the_breaker() {
+        let breaker = Breaker::new(None, MS);
+        breaker.report(&BlockError::Limited, || async { Ok(()) });
+        assert!(breaker.check().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_probe_that_is_answered_within_the_budget_closes_the_breaker() {
+        let replies = vec![(10 * MS, Err(outage())), (501 * MS, Ok(())), (500 * MS, Ok(()))];
+        assert_closes_at(110 + 601 + 600, Some(500 * MS), replies).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_budget_even_a_late_refusal_closes_the_breaker() {
+        assert_closes_at(60_100, None, vec![(60_000 * MS, Err(BlockError::Limited))]).await;
     }
 }

@@ -3,6 +3,9 @@
 //! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
 //! Circuit breakers for lookups and stores fail calls at once during an outage. A bad path to a data node is no outage:
 //! the client skips it, so only that node's blocks miss. Loads need only data nodes, and so have no breaker.
+//!
+//! Lookups, block loads and stores run their steps through the [`Guard`]. See `docs/internals/slow-nodes.md` for all
+//! rules about slow and failed nodes.
 
 use super::{BlockError, BlockKey, breaker::Breaker};
 use crate::{
@@ -241,5 +244,11 @@ mod tests {
         let lengths =
             |parts, bytes| Vec::from_iter(slices(vec![(); parts], |()| bytes).iter().map(|it| it.parts.len()));
         assert_eq!((lengths(40, 2 << 20), lengths(1_025, 1)), (vec![16, 16, 8], vec![1_024, 1]));
+    }
+
+    #[test]
+    fn slices_overlap_after_a_large_one_took_under_a_quarter_of_its_budget() {
+        let judge = |kib, ms| was_fast(kib, Duration::from_millis(ms), Duration::from_secs(1));
+        assert_eq!([judge(16_384, 249), judge(16_384, 250), judge(16_383, 1)], [Some(true), Some(false), None]);
     }
 }

@@ -3,6 +3,9 @@
 //! Only completions show that a path works, so a slow path needs small operations and few of them at once. The *limit*
 //! of a flow is what its path moves in [`QUEUE_TIME`]. It bounds the bytes in flight and sets the size of operations.
 //! Fast paths reach the maximum within a few operations, and then carry whole pages.
+//!
+//! Writes and staged reads call it around each large operation. See `docs/internals/slow-nodes.md` for all rules about
+//! slow and failed nodes.
 
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, OperationError, Wait};
@@ -226,5 +229,16 @@ mod tests {
         assert_eq!(began.elapsed(), QUEUE_TIME);
         flow.admit(MIB, began + HOUR).await;
         assert_eq!(began.elapsed(), 3 * QUEUE_TIME);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_operation_is_late_after_500_ms_and_a_prompt_one_clears_that() {
+        let flow = Flow::default();
+        for (ms, is_late) in [(501, true), (500, false)] {
+            let operation = flow.begin(MIB);
+            advance(Duration::from_millis(ms)).await;
+            assert_eq!(operation.end(None), is_late);
+            assert_eq!(flow.pace().unwrap().late_at.is_some(), is_late);
+        }
     }
 }

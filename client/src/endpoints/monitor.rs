@@ -1,6 +1,9 @@
 //! The background task that probes suspect paths until they work, and reports the faulty ones to the meta nodes.
 //!
 //! A client without failures sends nothing. Reports only inform `raft-admin health` and a metric.
+//!
+//! Each client runs one, which takes its suspects from `session/paths`. See `docs/internals/slow-nodes.md` for all
+//! rules about slow and failed nodes.
 
 use super::{
     Endpoints,
@@ -149,5 +152,48 @@ fn proven_fault(paths: &Paths, node: NodeId, began: Instant, error: PathError) -
         error @ PathError::NoReply { .. } => Some((PathFault::NoReply, error)),
         error @ PathError::NoData { .. } if !paths.has_completed_since(node, began) => Some((PathFault::NoData, error)),
         PathError::NoData { .. } | PathError::NotProbed { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::paths::Direction;
+
+    const NODE: NodeId = NodeId(1);
+    const MS: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_ends_two_pauses_before_the_limit_unless_the_link_is_congested() {
+        let (paths, limits, other) = (Paths::default(), Limits::new(800 * MS), NodeId(2));
+        paths.skip_after(limits.limit);
+        let began = Instant::now();
+        probe_timeout(&paths, NODE, limits, began + 1_600 * MS).await;
+        assert_eq!(began.elapsed(), 600 * MS);
+
+        // Another node has a late write, and counts as working for 800 ms after its last success.
+        for (deadline_ms, expected_ms) in [(1_600, 800), (700, 700)] {
+            let began = Instant::now();
+            paths.record_success(other, Direction::Write);
+            tokio::select! {
+                () = probe_timeout(&paths, NODE, limits, began + deadline_ms * MS) => {}
+                never = paths.pace_write(other, Duration::ZERO) => match never {},
+            }
+            assert_eq!(began.elapsed(), expected_ms * MS);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_completed_transfer_excuses_a_failed_read_but_not_a_missing_reply() {
+        let (paths, began) = (Paths::default(), Instant::now());
+        let errors = [
+            PathError::NoReply { why: String::new() },
+            PathError::NoData { fabric: String::new(), why: String::new() },
+            PathError::NotProbed { why: String::new() },
+        ];
+        let faults = || errors.clone().map(|error| proven_fault(&paths, NODE, began, error).map(|(fault, _)| fault));
+        assert_eq!(faults(), [Some(PathFault::NoReply), Some(PathFault::NoData), None]);
+        paths.record_success(NODE, Direction::Read);
+        assert_eq!(faults(), [Some(PathFault::NoReply), None, None]);
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Neither would do alone. A firewall may pass only gRPC, and an RDMA card serves reads for a frozen process. The read
 //! uses an endpoint of its own, so that it neither queues behind transfers nor ends them. Its bytes are discarded.
+//!
+//! `monitor.rs` probes the suspects, and `Client::probe_paths` all nodes. See `docs/internals/slow-nodes.md` for all
+//! rules about slow and failed nodes.
 
 use super::{Endpoints, provider::NotReady, rails::RailKey};
 use crate::session::{Session, retry::Fault};

@@ -1,7 +1,9 @@
 //! Runs one write, and supervises every transfer so that it ends early on a skipped path or a failed rail.
 //!
-//! `write/post.rs` calls [`Endpoints::write`], and `source.rs` has its reads supervised here. A transfer that stalls or is
-//! slow makes its rail a suspect, which `rails/monitor.rs` then probes.
+//! `write/post.rs` calls [`Endpoints::write`], and `source.rs` has its reads supervised here. A transfer that stalls
+//! or is slow makes its rail a suspect, which `rails/monitor.rs` then probes.
+//!
+//! See `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 use super::{Direction, EndpointId, Endpoints, rails};
 use crate::session::paths::Traffic;
@@ -177,4 +179,18 @@ const SLOWEST_BYTES_PER_SECOND: u64 = 32 << 20;
 /// How long `bytes` may take on the slowest fabric.
 pub(crate) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rail_seems_slow_beyond_eight_times_the_best_or_if_it_stalls_without_a_reference() {
+        let ms = |ms| Some(Duration::from_millis(ms));
+        assert_eq!([80, 81].map(|own| seems_slow(ms(own), ms(10), None)), [false, true]);
+        assert_eq!([80, 81].map(|stall| seems_slow(ms(1), ms(10), ms(stall))), [false, true]);
+        assert_eq!([None, ms(250)].map(|stall| seems_slow(ms(900), None, stall)), [false, true]);
+        assert!(!seems_slow(None, ms(10), None));
+    }
 }

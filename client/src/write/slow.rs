@@ -2,6 +2,9 @@
 //!
 //! A slow node has not failed: its writes finish, and readers still use it. But a dealt write waits for its slowest
 //! share. Congestion slows all paths alike and singles out no node.
+//!
+//! `open.rs` asks before a grant, and `post.rs` after a late write. See `docs/internals/slow-nodes.md` for all rules
+//! about slow and failed nodes.
 
 use crate::{
     endpoints::{Direction, Endpoints, flow::Pace},
@@ -63,5 +66,15 @@ mod tests {
         assert_eq!(outliers(earlier.clone()), [NodeId(1)]);
         advance(AVOIDED_FOR).await;
         assert_eq!(outliers(earlier), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_is_slow_beyond_four_times_the_median_until_ten_seconds_have_passed() {
+        assert_eq!(outliers(late(&[100, 400, 100, 100])), []);
+        let paces = late(&[100, 401, 100, 100]);
+        advance(Duration::from_millis(9_999)).await;
+        assert_eq!(outliers(paces.clone()), [NodeId(1)]);
+        advance(Duration::from_millis(1)).await;
+        assert_eq!(outliers(paces), []);
     }
 }

@@ -1,4 +1,7 @@
 //! The background task that fetches the rails of data nodes, and probes the suspect ones until they work.
+//!
+//! Each client runs one, and `selector.rs` sends it the jobs. Transfers leave a rail that fails its probe. See
+//! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 use super::{
     Job,
@@ -110,5 +113,52 @@ fn record_probe(table: &mut RailTable, node: NodeId, rail: u32, outcome: Option<
     if !is_live || table.route(rail).is_none() {
         // No probe can pass any more. Forgetting the failure ends the probes.
         table.failed.remove(&rail);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::endpoints::rails::pairing::{Rank, Route};
+    use std::net::Ipv4Addr;
+
+    const NODE: NodeId = NodeId(1);
+
+    /// Two equal rails, of which rail 0 has failed a probe.
+    fn one_failed_rail() -> RailTable {
+        let route = Route { provider: "tcp".to_owned(), local: Ipv4Addr::LOCALHOST.into(), rank: Rank::default() };
+        let mut table = RailTable::default();
+        table.routes.resize(2, Some(route));
+        record_probe(&mut table, NODE, 0, Some(Err(String::new())), true);
+        table
+    }
+
+    #[test]
+    fn a_failed_rail_is_unused_until_it_passes_a_strict_probe() {
+        let mut table = one_failed_rail();
+        record_probe(&mut table, NODE, 0, None, true);
+        assert_eq!(table.working().rails, [1]);
+        assert_eq!(take_comparison(&mut table, 0), Comparison::Strict);
+        record_probe(&mut table, NODE, 0, Some(Ok(())), true);
+        assert_eq!(table.working().rails, [0, 1]);
+    }
+
+    #[test]
+    fn the_last_rail_never_fails_and_the_failures_of_a_dead_node_are_forgotten() {
+        let mut table = one_failed_rail();
+        record_probe(&mut table, NODE, 1, Some(Err(String::new())), true);
+        assert_eq!(table.working().rails, [1]);
+        record_probe(&mut table, NODE, 0, None, false);
+        assert!(table.failed.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lagging_rail_is_compared_at_most_every_five_seconds() {
+        let mut table = RailTable::default();
+        for (ms, expected) in [(0, Comparison::Lenient), (4_999, Comparison::None), (1, Comparison::Lenient)] {
+            tokio::time::advance(Duration::from_millis(ms)).await;
+            table.mark_lagging(0);
+            assert_eq!(take_comparison(&mut table, 0), expected);
+        }
     }
 }

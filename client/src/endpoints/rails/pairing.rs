@@ -30,6 +30,7 @@ pub(crate) struct Route {
 
 /// A client uses the working rails of the lowest rank. Each field is a drawback, and the first is the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[cfg_attr(test, derive(Default))]
 pub(super) struct Rank {
     /// The local interface has no link.
     is_down: bool,

@@ -2,6 +2,9 @@
 //!
 //! A wrong MTU or a bad cable often harms only one direction. Reads come from the first region, and are discarded. Writes
 //! go to memory that the node keeps for them; an older node has none.
+//!
+//! `monitor.rs` and `survey.rs` run these probes. See `docs/internals/slow-nodes.md` for all rules about slow and
+//! failed nodes.
 
 use super::{RailKey, selector::NodeRails};
 use crate::{
@@ -23,7 +26,7 @@ const COMPARED_BYTES: u64 = REGION_BYTES_MIN;
 const COMPARISON_LIMIT: Duration = Duration::from_secs(4);
 
 /// How a rail's speed is judged.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
     /// The speed is not judged.
     None,
@@ -199,4 +202,29 @@ impl Connection {
 fn zeros(bytes: u64) -> Result<LocalBuffer, FabricError> {
     let bytes = usize::try_from(bytes).expect("a probe is small");
     Ok(LocalBuffer::new(&Memory::allocate(bytes)?, 0..bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rail_may_take_eight_times_as_long_as_another_and_four_times_to_recover() {
+        let allowed = |comparison| [1, 50].map(|ms| allowed_time(Duration::from_millis(ms), comparison).as_millis());
+        assert_eq!(allowed(Comparison::Lenient), [100, 400]);
+        assert_eq!(allowed(Comparison::Strict), [50, 200]);
+    }
+
+    #[test]
+    fn moving_data_excuses_a_failure_in_its_direction_or_in_both() {
+        let fails = |read: Result<(), OperationError>, write: Result<(), OperationError>| {
+            let moving = [None, Some(Direction::Read), Some(Direction::Write)];
+            moving.map(|moved| proven_failure(read.clone(), write.clone(), |it| Some(it) == moved).is_some())
+        };
+        let late = || Err(OperationError::Deadline);
+        assert_eq!(fails(Ok(()), Ok(())), [false; 3]);
+        assert_eq!(fails(late(), Ok(())), [true, false, true]);
+        assert_eq!(fails(Ok(()), late()), [true, true, false]);
+        assert_eq!(fails(late(), late()), [true, false, false]);
+    }
 }

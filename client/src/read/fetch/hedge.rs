@@ -8,6 +8,9 @@
 //!
 //! Under congestion all reads are late, and hedges would add to the cause. No hedge therefore goes to a node that has an
 //! overdue read itself, and a hedge that loses raises the estimate at once.
+//!
+//! `execution.rs` records each read here, and starts the hedges. See `docs/internals/slow-nodes.md` for all rules about
+//! slow and failed nodes.
 
 use parking_lot::Mutex;
 use quarry_wire::{backoff::Backoff, ids::NodeId};

@@ -6,6 +6,8 @@
 //! A client that [skips silent nodes](crate::Client::skip_silent_nodes) does more. It probes while it waits, it ends
 //! the waits on a broken or slow path, and it skips even the last copy of a value. `table.rs` makes the decisions.
 //! `tracker.rs` shares them among the client's tasks.
+//!
+//! See `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 mod table;
 mod tracker;

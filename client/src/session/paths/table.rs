@@ -7,6 +7,9 @@
 //! | slow, in one direction | a transfer that lagged far behind those of other nodes | a backoff ends |
 //!
 //! A probe cannot end a backoff: writes use other ports, and a slow link carries a probe as soon as it is idle.
+//!
+//! `tracker.rs` passes in the events and the time. Traffic on a *skipped* path fails at once, and an *avoided* node is
+//! used only if no other will do. See `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 use super::{Direction, Traffic};
 use quarry_proto::v1::PathFault;
@@ -365,5 +368,26 @@ mod tests {
         assert!(!table.record_lost_race(NODE, at(0)));
         table.record_success(NODE, Read, at(1));
         assert_eq!([2_000, 3_999, 4_000].map(|ms| table.record_lost_race(NODE, at(ms))), [false, false, true]);
+    }
+
+    #[test]
+    fn the_backoff_doubles_up_to_16_s_for_reads_and_32_s_for_writes() {
+        for (direction, periods) in [(Read, [2, 4, 8, 16, 16, 16]), (Write, [2, 4, 8, 16, 32, 32])] {
+            let (mut table, at, mut now) = (PathTable::default(), clock(), 0);
+            for seconds in periods {
+                table.record_failure(NODE, direction, at(now));
+                now += seconds * 1_000;
+                assert_eq!([now - 1, now].map(|ms| table.avoided(direction, at(ms)).len()), [1, 0]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_longer_read_avoidance_outlasts_the_backoff_until_the_failures_are_cleared() {
+        let (mut table, at) = (PathTable { read_avoidance: 5_000 * MS, ..PathTable::default() }, clock());
+        table.record_failure(NODE, Read, at(0));
+        assert_eq!([4_999, 5_000].map(|ms| table.avoided(Read, at(ms)).len()), [1, 0]);
+        table.clear_failures(NODE, Read);
+        assert!(table.avoided(Read, at(1)).is_empty());
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Transfers and calls record their results here, and ask whether a node is *skipped* (they fail at once) or *avoided*
 //! (they prefer another node). `endpoints/monitor.rs` takes the suspects from here, and records its probes.
+//!
+//! See `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 use super::{Direction, Limits, Traffic, table::PathTable};
 use parking_lot::Mutex;
