@@ -111,9 +111,9 @@ async fn propose_all(directory: &Hosted<Directory>, commands: Vec<DirectoryComma
 
 /// Per node: the extent that `shard` can get without eviction (from a donor or in transit), and the number of extents
 /// that it already holds there.
-pub(crate) fn expected_extents(groups: &Groups, shard: &HostedShard) -> BTreeMap<NodeId, (IncomingExtent, u32)> {
+pub(crate) fn expected_extents(groups: &Groups, shard: ShardId) -> BTreeMap<NodeId, (IncomingExtent, u32)> {
     let all = shard_memory(&groups.shards);
-    expected_extents_of(shard.id, &all, &groups.lent_to().in_transit(&all))
+    expected_extents_of(shard, &all, &groups.lent_to().in_transit(&all))
 }
 
 /// The pure part of [`expected_extents`]. `in_transit` holds the size of each node's largest extent in transit.
@@ -132,15 +132,15 @@ fn expected_extents_of(
 }
 
 /// Whether other shards may still free memory for `shard` on one of `nodes`, so that a shortage is not terminal.
-pub(crate) fn may_be_freed(groups: &Groups, shard: &HostedShard, nodes: &BTreeSet<NodeId>, may_evict: bool) -> bool {
+pub(crate) fn may_be_freed(groups: &Groups, shard: ShardId, nodes: &BTreeSet<NodeId>, may_evict: bool) -> bool {
     if nodes.is_empty() {
         return false;
     }
     let all = shard_memory(&groups.shards);
-    let Some(own) = all.iter().find(|it| it.shard == shard.id) else { return false };
+    let Some(own) = all.iter().find(|it| it.shard == shard) else { return false };
     let has = |it: &ShardMemory, node: &NodeId| it.nodes.get(node).copied().unwrap_or_default();
     nodes.iter().any(|node| {
-        let others = all.iter().filter(|other| other.shard != shard.id).map(|other| (other, has(other, node)));
+        let others = all.iter().filter(|other| other.shard != shard).map(|other| (other, has(other, node)));
         incoming_extent(own, &all, *node).is_some()
             || others.into_iter().any(|(other, held)| {
                 held.reclaimable > 0
@@ -165,7 +165,7 @@ pub(crate) async fn request_extents(
         let needs_extent = |node: NodeId| !state.wants(node, bytes) && !state.has_place_on(node, bytes, &draining);
         nodes.iter().copied().filter(|node| needs_extent(*node)).collect()
     });
-    want(shard, nodes, bytes, deadline).await
+    want(&shard.hosted, nodes, bytes, deadline).await
 }
 
 /// Requests an extent on each of `nodes`, where loads of durable values found no room outside the memory reserved for
@@ -181,21 +181,21 @@ pub(crate) async fn request_extents_for_loads(
     bytes: u64,
 ) -> Result<(), Refusal> {
     let lendable = groups.lendable();
-    let expected = expected_extents(groups, shard);
+    let expected = expected_extents(groups, shard.id);
     let own = shard.reclaim.memory(&shard.hosted);
     nodes.retain(|node| {
         let held = own.nodes.get(node).copied().unwrap_or_default();
         held.wanted < Some(bytes) && (held.extents == 0 || lendable.contains_key(node) || expected.contains_key(node))
     });
-    want(shard, nodes, bytes, Instant::now() + EXTENT_PROPOSAL_TIMEOUT).await
+    want(&shard.hosted, nodes, bytes, Instant::now() + EXTENT_PROPOSAL_TIMEOUT).await
 }
 
-async fn want(shard: &HostedShard, nodes: Vec<NodeId>, bytes: u64, deadline: Instant) -> Result<(), Refusal> {
+async fn want(replica: &Hosted<Shard>, nodes: Vec<NodeId>, bytes: u64, deadline: Instant) -> Result<(), Refusal> {
     if nodes.is_empty() {
         return Ok(());
     }
     let deadline = deadline.min(Instant::now() + EXTENT_PROPOSAL_TIMEOUT);
-    shard.hosted.propose(ShardCommand::Want { nodes, bytes }, deadline).await.map(|_| ())
+    replica.propose(ShardCommand::Want { nodes, bytes }, deadline).await.map(|_| ())
 }
 
 /// Waits until one of `nodes` has room for a slot of `bytes`. Returns false on timeout.

@@ -320,7 +320,7 @@ impl SimMeta {
         if let Some(testimony) = &testimony {
             service::durability::positions::judge(shard, testimony, &report.offered, deadline).await?;
         }
-        service::answer_report(shard, report, deadline).await
+        service::answer_report(&shard.hosted, report, deadline).await
     }
 
     /// Reads a shard as its leader, with a lease of at most `wanted`.

@@ -2,11 +2,14 @@
 
 use crate::{
     calls::refusals::unexpected_outcome, config::MetaConfig, datanodes::attestations, groups::Groups,
-    shard::HostedShard,
+    replica::hosted::Hosted,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quarry_meta_state::shard::{Attested, CommitEntry, Covers, Publish, ShardCommand, ShardOutcome};
+use quarry_meta_state::{
+    Shard,
+    shard::{Attested, CommitEntry, Covers, Publish, ShardCommand, ShardOutcome},
+};
 use quarry_proto::{
     convert,
     refusal::Refusal,
@@ -106,14 +109,14 @@ impl Holders {
     /// Publishes `entries` with the valid attestations among `replies`. Returns the number of accepted entries.
     pub(crate) async fn publish(
         &self,
-        shard: &HostedShard,
+        shard: &Hosted<Shard>,
         grant: &Grant,
         entries: Vec<CommitEntry>,
         replies: &[v1::MoveCopiesReply],
         deadline: Instant,
     ) -> Result<usize, Refusal> {
         let publish = self.verified(grant, entries, replies, deadline).await;
-        let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
+        let done = shard.propose(ShardCommand::Publish(publish), deadline).await?;
         let ShardOutcome::Publish(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
         for refusal in outcomes.iter().filter_map(|outcome| outcome.err()) {
             tracing::debug!(grant = %grant.id, %refusal, "copy not published");

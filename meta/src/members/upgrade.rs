@@ -16,7 +16,7 @@ use crate::{
     folder::disk,
     groups::Groups,
     members::peers::{fetch_status, peer_deadline},
-    replica::hosted::PROPOSAL_TIMEOUT,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
     shard::HostedShard,
 };
 use futures::future::join_all;
@@ -211,19 +211,19 @@ impl Upgrader {
     }
 
     /// Raises `shard` to version 7, unless it has that version. Raising it requires its leadership.
-    pub(crate) async fn ensure_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
-        if is_durable_enabled(shard) {
+    pub(crate) async fn ensure_durable(&self, replica: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {
+        if is_durable_enabled(replica) {
             return Ok(());
         }
-        shard.hosted.leads()?;
+        replica.leads()?;
         // Boxed, because this rare step would otherwise enlarge the future of every caller.
-        Box::pin(self.enable_durable(shard, deadline)).await
+        Box::pin(self.enable_durable(replica, deadline)).await
     }
 
-    async fn enable_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
+    async fn enable_durable(&self, replica: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {
         self.enter(Upgrade::DurableValues, deadline).await?;
         let command = ShardCommand::Durable(DurableCommand::Enable);
-        shard.hosted.propose(command, deadline).await.map(drop).map_err(refusals::not_proposed)
+        replica.propose(command, deadline).await.map(drop).map_err(refusals::not_proposed)
     }
 
     /// Tells `shard` that `namespace` holds objects, unless it knows. The directory must have the namespace's policy.
@@ -263,10 +263,10 @@ impl Upgrader {
         let shard = &self.groups.shards[index];
         let mut directory_status = self.groups.directory.watch();
         let mut shard_status = shard.hosted.watch();
-        while !is_durable_enabled(shard) {
+        while !is_durable_enabled(&shard.hosted) {
             if self.groups.directory.read(has_durable_namespace) {
                 self.exclude_older_builds(Upgrade::DurableValues).await;
-                if let Err(refusal) = self.ensure_durable(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                if let Err(refusal) = self.ensure_durable(&shard.hosted, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
                     sleep(refusals::RETRY).await;
                 }
@@ -325,7 +325,8 @@ fn in_use(groups: &Groups) -> Option<Upgrade> {
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
         return Some(Upgrade::Objects);
     }
-    let has_durable = groups.shards.iter().any(is_durable_enabled) || groups.directory.read(has_durable_namespace);
+    let has_durable = groups.shards.iter().any(|shard| is_durable_enabled(&shard.hosted))
+        || groups.directory.read(has_durable_namespace);
     has_durable.then_some(Upgrade::DurableValues)
 }
 
@@ -340,8 +341,8 @@ pub(crate) fn is_finished(groups: &Groups) -> bool {
         && groups.shards.iter().all(|shard| shard.hosted.read(|state| state.has_entered(StateVersion::NEWEST)))
 }
 
-fn is_durable_enabled(shard: &HostedShard) -> bool {
-    shard.hosted.read(Shard::is_durable_enabled)
+fn is_durable_enabled(replica: &Hosted<Shard>) -> bool {
+    replica.read(Shard::is_durable_enabled)
 }
 
 fn has_durable_namespace(directory: &Directory) -> bool {

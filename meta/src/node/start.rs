@@ -5,7 +5,8 @@ use crate::{
     calls::gate::Gate,
     config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig},
     copies::{
-        drain::DrainPlanner, loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner,
+        context::CopyContext, drain::DrainPlanner, loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner,
+        replenish::ReplenishPlanner, tier::TierJobs,
     },
     datanodes::{detector::Detector, holders::Holders, liveness::NodeLiveness},
     error::MetaError,
@@ -327,12 +328,10 @@ fn spawn_memory_tasks(
     tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
     let may_evict = config.eviction.low > 0;
     tasks.spawn(reclaimer::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
-    let move_planner =
-        Arc::new(MovePlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
-    let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&move_planner)));
     for index in 0..groups.shards.len() {
-        tasks.spawn(Arc::clone(&evictor).run(index));
-        tasks.spawn(Arc::clone(&move_planner).compact(index));
+        let move_planner = Arc::new(MovePlanner::new(CopyContext::new(config, groups, liveness, holders, index)));
+        tasks.spawn(Evictor::new(config.eviction, Arc::clone(groups), index, Arc::clone(&move_planner)).run());
+        tasks.spawn(move_planner.compact());
     }
 }
 
@@ -346,21 +345,15 @@ fn spawn_copy_tasks(
     tasks: &mut JoinSet<()>,
 ) {
     for index in 0..groups.shards.len() {
-        let load_planner =
-            LoadPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
-        tasks.spawn(Arc::new(load_planner).run());
-        let tier = Arc::new(crate::copies::tier::TierJobs::new(config, groups, liveness, holders, index));
+        let context = CopyContext::new(config, groups, liveness, holders, index);
+        tasks.spawn(Arc::new(LoadPlanner::new(context.clone())).run());
+        let tier = Arc::new(TierJobs::new(context.clone()));
         tasks.spawn(Arc::clone(&tier).run_spills());
         tasks.spawn(Arc::clone(&tier).run_moves());
         tasks.spawn(tier.run_loads());
-        let replenish_planner =
-            ReplenishPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
-        let repair_planner =
-            RepairPlanner::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
-        tasks.spawn(repair_planner.run(replenish_planner));
-        let drain_planner =
-            DrainPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
-        tasks.spawn(Arc::new(drain_planner).run());
+        let replenish_planner = ReplenishPlanner::new(context.clone());
+        tasks.spawn(RepairPlanner::new(repair, context.clone()).run(replenish_planner));
+        tasks.spawn(Arc::new(DrainPlanner::new(context)).run());
     }
 }
 

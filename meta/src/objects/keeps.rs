@@ -75,7 +75,8 @@ impl Keeps {
                 });
                 call.send(channel, Some(deadline)).await
             };
-            let reply = self.leaders.call(shard, keep_named(shard, names, terms, deadline), remote, deadline).await;
+            let reply =
+                self.leaders.call(&shard.hosted, keep_named(shard, names, terms, deadline), remote, deadline).await;
             let reply = reply.map_err(|why| {
                 refusals::not_ready(
                     format!("{} has not reported on the named objects: {why}", shard.id),
@@ -114,7 +115,7 @@ impl Keeps {
         let home = self.groups.shard(home).map_err(|it| it.to_string())?;
         let remote =
             |channel| async move { rpc::check_keeper(&keeper_message(keeper)).send(channel, Some(deadline)).await };
-        let reply = self.leaders.call(home, check_keeper(home, keeper, deadline), remote, deadline).await?;
+        let reply = self.leaders.call(&home.hosted, check_keeper(home, keeper, deadline), remote, deadline).await?;
         while reply.ended && Instant::now() < deadline && shard.hosted.read(|state| state.lists_keeper(keeper)) {
             shard
                 .propose_object(ObjectCommand::Release(keeper.clone()), deadline)

@@ -1,7 +1,8 @@
 //! Calls from the leader of one shard to the leader of another, which may be this node.
 
-use crate::{config::MetaConfig, shard::HostedShard};
+use crate::{config::MetaConfig, replica::hosted::Hosted};
 use parking_lot::Mutex;
+use quarry_meta_state::Shard;
 use quarry_proto::refusal::Refusal;
 use quarry_trust::{Dialer, Expect};
 use quarry_wire::ids::NodeId;
@@ -24,12 +25,12 @@ impl Leaders {
     /// Runs `local` if this node leads `shard`, and otherwise `remote` on a channel to its leader.
     pub(super) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        shard: &HostedShard,
+        replica: &Hosted<Shard>,
         local: impl Future<Output = Result<T, Refusal>>,
         remote: impl FnOnce(Channel) -> F,
         deadline: Instant,
     ) -> Result<T, String> {
-        let (leader, address) = shard.hosted.group.status().leader.ok_or("it has no known leader")?;
+        let (leader, address) = replica.group.status().leader.ok_or("it has no known leader")?;
         let leader = NodeId(leader.0);
         if leader == self.config.node {
             return local.await.map_err(|it| it.to_string());

@@ -162,7 +162,7 @@ impl Markers {
             call.send(channel, Some(deadline)).await
         };
         let local = persist_named(shard, namespace, names, urge, deadline);
-        let reply = self.leaders.call(shard, local, remote, deadline).await?;
+        let reply = self.leaders.call(&shard.hosted, local, remote, deadline).await?;
         Ok(match reply.outcome.ok_or("the reply has no outcome")? {
             Reported::Uploaded(_) => NamedStatus::Uploaded,
             Reported::Waiting(text) => NamedStatus::Waiting(Detail::new(text)),

@@ -1,12 +1,13 @@
 //! Request validation and refusals that several handlers share.
 
 use crate::{
-    calls::{refusals, refusals::not_bootstrapped},
+    calls::refusals::{self, not_bootstrapped},
     groups::Groups,
+    replica::hosted::Hosted,
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Directory, RequestId,
+    Directory, RequestId, Shard,
     directory::{Namespace, nodes::NodeRefusal},
     shard::durable::Terms,
 };
@@ -16,7 +17,7 @@ use quarry_proto::{
     v1,
 };
 use quarry_wire::{
-    ids::{NamespaceId, NodeId},
+    ids::{NamespaceId, NodeId, ShardId},
     key::Key,
     limits::{COPIES_MAX, HOLD_MAX, KEY_BYTES_MAX, KEYS_PER_CALL_MAX, PIN_MAX, VERSION_AHEAD_MAX},
     object::PageKey,
@@ -40,14 +41,14 @@ pub(crate) fn parse_u8(field: &str, number: u32) -> Result<u8, Refusal> {
 /// Parses a key and checks that it belongs to this shard.
 pub(crate) fn key_of_shard(
     groups: &Groups,
-    shard: &HostedShard,
+    shard: ShardId,
     namespace: NamespaceId,
     bytes: &[u8],
 ) -> Result<Key, Refusal> {
     let key = convert::key(bytes)?;
     let expected = key.shard(namespace, groups.shard_count());
-    if expected != shard.id {
-        return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));
+    if expected != shard {
+        return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.0 }));
     }
     Ok(key)
 }
@@ -65,7 +66,7 @@ pub(crate) fn keys_of_shard(
     shard.check_history(namespace)?;
     let mut parsed = Vec::with_capacity(keys.len());
     for bytes in keys {
-        parsed.push(key_of_shard(groups, shard, namespace, bytes)?);
+        parsed.push(key_of_shard(groups, shard.id, namespace, bytes)?);
     }
     Ok(parsed)
 }
@@ -134,9 +135,8 @@ pub(crate) fn check_readable(directory: &Directory, namespace: NamespaceId, keys
 }
 
 /// Tells a client to upgrade if it has missed the pages of a multipart object. It would report them as lost.
-pub(crate) fn check_part_tables(shard: &HostedShard, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
-    let object =
-        shard.hosted.read(|state| keys.iter().find_map(|key| state.read_without_table(namespace, key)).cloned());
+pub(crate) fn check_part_tables(replica: &Hosted<Shard>, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
+    let object = replica.read(|state| keys.iter().find_map(|key| state.read_without_table(namespace, key)).cloned());
     object.map_or(Ok(()), |object| {
         let expected = format_args!("a release that reads the multipart object {} (upgrade it)", object.key);
         Err(Refusal::malformed("client", expected, "an older one"))

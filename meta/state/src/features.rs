@@ -18,6 +18,16 @@ pub enum StateVersion {
 impl StateVersion {
     /// The version of a new cluster.
     pub const NEWEST: Self = Self::V11;
+
+    /// The number by which messages name this version.
+    #[must_use]
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::V9 => 9,
+            Self::V10 => 10,
+            Self::V11 => 11,
+        }
+    }
 }
 
 /// A behaviour that older builds lack.
@@ -39,6 +49,12 @@ pub enum Feature {
     Multipart,
     /// The records of objects have fields that version 8 does not store.
     ObjectExtras,
+    /// An object can be a marker, which names other objects.
+    Markers,
+    /// A delete can require that the object has a certain version.
+    ConditionalDeletes,
+    /// An object that only the origin has can be deleted.
+    OriginDeletes,
     /// An object that has vanished from its origin is uploaded again.
     VanishedObjects,
     /// Pages move between journals to even them out.
@@ -80,6 +96,9 @@ impl Feature {
             | Self::Overwrites
             | Self::Multipart
             | Self::ObjectExtras
+            | Self::Markers
+            | Self::ConditionalDeletes
+            | Self::OriginDeletes
             | Self::VanishedObjects
             | Self::PageMoves
             | Self::History => StateVersion::V9,

@@ -2,7 +2,7 @@
 //! room for it.
 
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     config::MetaConfig,
     datanodes::liveness::NodeLiveness,
     groups::Groups,
@@ -11,14 +11,14 @@ use crate::{
     metrics,
     objects::evict_for_quota,
     replica::{
-        grants,
-        grants::{GrantError, GrantPlanRequest, sign},
+        grants::{self, GrantError, GrantPlanRequest, sign},
+        hosted::Hosted,
     },
     service::{
         messages,
         validate::{check_not_deleted, holds_objects, request_id},
     },
-    shard::{HostedShard, homes::SharedSurvey},
+    shard::{HostedShard, homes::SharedSurvey, reclaim::ReclaimState},
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
@@ -121,7 +121,7 @@ impl Allocator {
         shard.check_history(NamespaceId(request.namespace))?;
         self.groups.directory.read(|directory| check_not_deleted(directory, NamespaceId(request.namespace)))?;
         shard.catch_up(request.seen, deadline).await?;
-        self.keep_holders_apart(shard, &mut request, terms);
+        self.keep_holders_apart(&shard.hosted, &mut request, terms);
         let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
         let grant_request = GrantRequest {
             request: request_id(request.request, 0)?,
@@ -195,7 +195,7 @@ impl Allocator {
         contents: Contents,
         is_full_cache: bool,
     ) -> Result<Option<Placement>, Refusal> {
-        let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(shard));
+        let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(&shard.hosted));
         // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
         let uses_home_set = survey.survey.has_several_links() || is_full_cache && survey.survey.nodes.len() > 1;
         if !uses_home_set {
@@ -208,8 +208,8 @@ impl Allocator {
     }
 
     /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.
-    fn members(&self, shard: &HostedShard) -> BTreeMap<NodeId, Member> {
-        let mut members = shard.hosted.read(Shard::members);
+    fn members(&self, replica: &Hosted<Shard>) -> BTreeMap<NodeId, Member> {
+        let mut members = replica.read(Shard::members);
         self.groups.directory.read(|directory| {
             for region in directory.regions().filter(|it| it.state.up).map(|it| it.state.region) {
                 let Some((member, node)) = members.get_mut(&region.node).zip(directory.node(region.node)) else {
@@ -225,8 +225,8 @@ impl Allocator {
     }
 
     /// Makes the request avoid one node of each pair that cannot reach each other.
-    fn keep_holders_apart(&self, shard: &HostedShard, request: &mut v1::GrantRequest, terms: Terms) {
-        let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
+    fn keep_holders_apart(&self, replica: &Hosted<Shard>, request: &mut v1::GrantRequest, terms: Terms) {
+        let policy = replica.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
         let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
         let usable = || {
             let unusable = self.liveness.unusable_nodes(&self.groups.directory, &request.avoid);
@@ -241,13 +241,13 @@ impl Allocator {
     }
 
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
-    fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
-        self.config.eviction.low > 0 && shard.supports(Feature::ColdEviction)
+    fn evicts_cold_slabs(&self, replica: &Hosted<Shard>) -> bool {
+        self.config.eviction.low > 0 && replica.read(|state| state.supports(Feature::ColdEviction))
     }
 
     /// How far a `cache` writer may run ahead. One that does not state its need gets what it requests.
     fn advance(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<Option<Advance>, Refusal> {
-        if request.needed_slots == 0 || !self.evicts_cold_slabs(shard) {
+        if request.needed_slots == 0 || !self.evicts_cold_slabs(&shard.hosted) {
             return Ok(None);
         }
         let pace = shard.eviction.pace(shard.hosted.log_now()?);
@@ -271,7 +271,7 @@ impl Allocator {
                 None => Err(refusals::not_ready(format!("the directory replica lacks {namespace}"), refusals::RETRY)),
             })?;
         }
-        self.upgrader.ensure_durable(shard, deadline).await?;
+        self.upgrader.ensure_durable(&shard.hosted, deadline).await?;
         let for_pages = matches!(contents, Contents::Pages { .. });
         let mut candidates = self.journals.candidates(shard, policy, slot_size, for_pages, deadline).await?;
         if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
@@ -364,7 +364,7 @@ impl Allocator {
                 Box::pin(free_quota(shard, shortage, terms, deadline)).await?;
             }
             let (produced, applied) = feed_positions();
-            let bounds = self.bounds(shard, unreachable);
+            let bounds = self.bounds(&shard.reclaim, unreachable);
             let plan_request = GrantPlanRequest {
                 meta: self.config.node,
                 request: grant_request.clone(),
@@ -395,7 +395,7 @@ impl Allocator {
                     }
                     if let GrantError::Memory(no_space @ v1::NoSpace { terminal: false, .. }) = &mut refusal
                         && terms.is_none()
-                        && self.evicts_cold_slabs(shard)
+                        && self.evicts_cold_slabs(&shard.hosted)
                     {
                         let until = *eviction_deadline.get_or_insert_with(|| wait_end(EVICTION_TIMEOUT, deadline));
                         if wait_for_eviction(shard, shortage, &bounds, until).await {
@@ -453,7 +453,7 @@ impl Allocator {
         let full_nodes = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
         lending::request_extents(shard, &full_nodes, bytes, deadline).await?;
         let lendable = self.groups.lendable();
-        let mut expected = lending::expected_extents(&self.groups, shard);
+        let mut expected = lending::expected_extents(&self.groups, shard.id);
         if shard.hosted.read(Shard::is_evicting) {
             // Its own cold slabs are free sooner than a donor's extent.
             expected.clear();
@@ -476,8 +476,8 @@ impl Allocator {
     ) -> v1::NoSpace {
         let full_nodes = shard.hosted.read(|state| state.lacks_place(grant_request.slot_size.0.into(), avoid));
         let is_expected =
-            || lending::expected_extents(&self.groups, shard).keys().any(|node| full_nodes.contains(node));
-        if shortage.terminal && lending::may_be_freed(&self.groups, shard, &full_nodes, self.config.eviction.low > 0)
+            || lending::expected_extents(&self.groups, shard.id).keys().any(|node| full_nodes.contains(node));
+        if shortage.terminal && lending::may_be_freed(&self.groups, shard.id, &full_nodes, self.config.eviction.low > 0)
             || !shortage.terminal && is_expected()
         {
             (shortage.terminal, shortage.retry_after_ms) = (false, millis(refusals::RETRY));
@@ -487,10 +487,10 @@ impl Allocator {
     }
 
     /// The planner's constraints: nodes and extents to avoid, and memory that can still be lent.
-    fn bounds(&self, shard: &HostedShard, unreachable: &[u64]) -> Bounds {
+    fn bounds(&self, reclaim: &ReclaimState, unreachable: &[u64]) -> Bounds {
         Bounds {
             avoid: self.liveness.unusable_nodes(&self.groups.directory, unreachable),
-            draining_extents: shard.reclaim.draining(),
+            draining_extents: reclaim.draining(),
             lendable: self.groups.lendable(),
             eviction_disabled: self.config.eviction.low == 0,
             cap_slab_size: true,

@@ -18,10 +18,10 @@ use super::{
     resolve::{add_directory_changes, build_reply, readable},
 };
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     config::SHARDS_MAX,
     groups::Groups,
-    replica::grants::REPLANS_MAX,
+    replica::{grants::REPLANS_MAX, hosted::Hosted},
     service::{
         messages::millis_u32,
         validate::{check_namespace, keys_of_shard, pin_duration},
@@ -164,7 +164,7 @@ pub(crate) async fn lookup(
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
     let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
-    // A block is useless without those before it, so earlier keys count as used later, and are evicted last. This call
+    // A block is useless without those before it, so earlier slabs count as used later, and are evicted last. This call
     // leaves one millisecond for each key of the prompt that follows in further calls.
     let following_keys = request.following.min(u16::MAX.into());
     let used = shard.hosted.log_now()?.after(Duration::from_millis(following_keys.into()));
@@ -358,7 +358,7 @@ pub(crate) async fn keep_pins(
 ) -> Result<v1::KeepPinsReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    check_version(shard)?;
+    check_version(&shard.hosted)?;
     let command = KeepPins {
         owner: convert::writer_id(&request.owner)?,
         duration: pin_duration("pin_ms", request.pin_ms)?,
@@ -390,13 +390,13 @@ fn group_tag(bytes: &[u8]) -> Result<Option<GroupTag>, Refusal> {
     bytes.try_into().map(Some).map_err(|_| Refusal::malformed("group_tag", "0 or 6 bytes", bytes.len()))
 }
 
-fn check_version(shard: &HostedShard) -> Result<(), Refusal> {
-    if shard.supports(Feature::Lookup) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
+fn check_version(replica: &Hosted<Shard>) -> Result<(), Refusal> {
+    if replica.read(|state| state.supports(Feature::Lookup)) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
 /// Checks that the shard supports lookups, and that `namespace` is of the class `cache`.
 fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> Result<(), Refusal> {
-    check_version(shard)?;
+    check_version(&shard.hosted)?;
     match shard.hosted.read(|state| state.namespace(namespace).map(|_| state.is_durable(namespace))) {
         Some(false) => Ok(()),
         Some(true) => Err(Refusal::malformed("namespace", "one of class cache", "a durable one")),

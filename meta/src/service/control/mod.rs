@@ -295,7 +295,7 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = 0;
     for item in request.items {
-        let key = key_of_shard(groups, shard, namespace, &item.key)?;
+        let key = key_of_shard(groups, shard.id, namespace, &item.key)?;
         let expected = item.expected.map(Version::try_from).transpose()?;
         let size = key.as_bytes().len() + DELETE_KEY_OVERHEAD;
         if parts.is_empty() || bytes + size > DELETE_PART_BYTES {

@@ -10,9 +10,9 @@
 
 use super::resolve::{add_directory_changes, build_reply};
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     groups::Groups,
-    replica::{grants::request_refused, proposer::AppliedCommand},
+    replica::{grants::request_refused, hosted::Hosted, proposer::AppliedCommand},
     service::{
         messages::millis_u32,
         validate::{check_readable, key_of_shard, pin_duration, request_id},
@@ -57,7 +57,7 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
         return Err(refusals::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
     }
     let keys: Result<Vec<Key>, Refusal> =
-        request.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
+        request.keys.iter().map(|key| key_of_shard(groups, shard.id, namespace, key)).collect();
     let keys = keys?;
     let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
     if bytes > PIN_KEY_BYTES_MAX {
@@ -72,7 +72,7 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     }
     let disk_timeout = deadline.saturating_duration_since(Instant::now()) / 4;
     shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
-    let done = match confirm_miss(shard, &command, deadline).await? {
+    let done = match confirm_miss(&shard.hosted, &command, deadline).await? {
         Some(missed) => missed,
         None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,
     };
@@ -111,13 +111,13 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
 
 /// The outcome that `command` would have, if none of its keys exists and a majority confirms that.
 async fn confirm_miss(
-    shard: &HostedShard,
+    replica: &Hosted<Shard>,
     command: &PinRequest,
     deadline: Instant,
 ) -> Result<Option<AppliedCommand<ShardOutcome>>, Refusal> {
     let PinRequest { request, namespace, ref keys, duration, .. } = *command;
     let is_miss = |state: &Shard| !state.has_outcome(request) && !keys.iter().any(|key| state.has(namespace, key));
-    if keys.is_empty() || !shard.hosted.read(is_miss) {
+    if keys.is_empty() || !replica.read(is_miss) {
         return Ok(None);
     }
     let missed = |state: &Shard, now: LogTime| {
@@ -128,7 +128,7 @@ async fn confirm_miss(
         let pinned = Pinned { pin: None, term, keys: vec![Err(PinMiss::NotFound); keys.len()] };
         Some(AppliedCommand { at: state.log_time(), outcome: ShardOutcome::Pin(Ok(pinned)) })
     };
-    shard.hosted.read_linearized(deadline, missed).await
+    replica.read_linearized(deadline, missed).await
 }
 
 /// Loads the values that have a confirmed page but no copy in memory, as far as memory allows.

@@ -197,7 +197,7 @@ fn entries(
     let mut entries = Vec::with_capacity(messages.len());
     for message in messages {
         let key = match namespace {
-            Some(namespace) => key_of_shard(groups, shard, namespace, &message.key)?,
+            Some(namespace) => key_of_shard(groups, shard.id, namespace, &message.key)?,
             None => convert::key(&message.key)?,
         };
         let clock = HybridClock(message.clock);

@@ -77,7 +77,7 @@ pub(crate) async fn resolve(
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-        check_part_tables(shard, namespace, &keys)?;
+        check_part_tables(&shard.hosted, namespace, &keys)?;
     }
     if !request.stale && request.lease_ms > 0 {
         shard.count_lookup(namespace, &reply);

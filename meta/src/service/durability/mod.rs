@@ -75,7 +75,7 @@ impl DurabilityService {
         if found.iter().all(Option::is_none) {
             // Any hit proves that the namespace exists, so only a complete miss needs this check.
             groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-            check_part_tables(shard, namespace, &keys)?;
+            check_part_tables(&shard.hosted, namespace, &keys)?;
         }
         let now = shard.hosted.log_now()?;
         let item = |(key, found): (&Key, Option<Located>)| match found {

@@ -1,10 +1,9 @@
 //! `ListOrphans` and `DecideOrphans`: the versions that journals hold but a restored shard does not know.
 
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     groups::Groups,
     service::{control::probe::at_one_index, validate::key_of_shard},
-    shard::HostedShard,
 };
 use quarry_meta_state::{
     Shard,
@@ -33,7 +32,7 @@ pub(crate) async fn list(
     deadline: Instant,
 ) -> Result<v1::ListOrphansReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
-    let after = request.after.map(|id| parse(groups, shard, id)).transpose()?;
+    let after = request.after.map(|id| parse(groups, shard.id, id)).transpose()?;
     let read = |state: &Shard| state.orphans(after).take(LISTED_MAX).map(|it| message(state, it)).collect();
     Ok(v1::ListOrphansReply { orphans: at_one_index(groups, shard, None, deadline, read).await? })
 }
@@ -55,7 +54,8 @@ pub(crate) async fn decide(
     if count > ORPHANS_PER_CALL_MAX {
         return Err(refusals::too_large("orphans", ORPHANS_PER_CALL_MAX, count));
     }
-    let versions: Vec<_> = request.orphans.into_iter().map(|id| parse(groups, shard, id)).collect::<Result<_, _>>()?;
+    let versions: Vec<_> =
+        request.orphans.into_iter().map(|id| parse(groups, shard.id, id)).collect::<Result<_, _>>()?;
     versions.iter().try_for_each(|id| shard.check_history(id.namespace))?;
     let doubt = |state: &Shard, id| if decision == OrphanDecision::Adopt { foreign_refusal(state, id) } else { None };
     let read = |state: &Shard| (state.is_durable_enabled(), versions.iter().map(|id| doubt(state, id)).collect());
@@ -99,7 +99,7 @@ fn foreign_refusal(state: &Shard, id: &VersionId) -> Option<String> {
     }
 }
 
-fn parse(groups: &Groups, shard: &HostedShard, id: v1::OrphanId) -> Result<VersionId, Refusal> {
+fn parse(groups: &Groups, shard: ShardId, id: v1::OrphanId) -> Result<VersionId, Refusal> {
     let namespace = NamespaceId(id.namespace);
     let key = key_of_shard(groups, shard, namespace, &id.key)?;
     Ok(VersionId { namespace, key, version: required("version", id.version)?.try_into()? })

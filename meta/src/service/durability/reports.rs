@@ -2,10 +2,10 @@
 
 use super::positions;
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     groups::Groups,
     members::upgrade::Upgrader,
-    shard::HostedShard,
+    replica::hosted::Hosted,
 };
 use quarry_meta_state::{
     Shard,
@@ -42,7 +42,7 @@ pub(crate) async fn report_pages(
     shard.hosted.leads()?;
     let testimony = request.position.take().map(|position| positions::testimony(node, position)).transpose()?;
     let report = parse(request)?;
-    upgrader.ensure_durable(shard, deadline).await?;
+    upgrader.ensure_durable(&shard.hosted, deadline).await?;
     // This comes first, because a rolled-back shard may never reach the feed position that the node has seen.
     if let Some(testimony) = &testimony {
         positions::judge(shard, testimony, &report.offered, deadline).await?;
@@ -51,7 +51,7 @@ pub(crate) async fn report_pages(
     if let Some(command) = shard.page_moves.command(&report) {
         shard.hosted.propose(command, deadline).await?;
     }
-    let Ok(verdicts) = answer(shard, report, deadline).await? else {
+    let Ok(verdicts) = answer(&shard.hosted, report, deadline).await? else {
         return Ok(v1::ReportPagesReply { stale: true, ..Default::default() });
     };
     let verdicts = verdicts.into_iter().map(|it| verdict(it).into()).collect();
@@ -65,17 +65,17 @@ pub(crate) async fn report_pages(
 }
 
 pub(crate) async fn answer(
-    shard: &HostedShard,
+    replica: &Hosted<Shard>,
     report: Report,
     deadline: Instant,
 ) -> Result<Result<Vec<Verdict>, StaleReport>, Refusal> {
     // The local check spares the reports of an inventory a quorum round before their proposal.
-    if shard.hosted.read(|state| state.answer_unlogged(&report).is_some())
-        && let Some(answer) = shard.hosted.read_linearized(deadline, |state, _| state.answer_unlogged(&report)).await?
+    if replica.read(|state| state.answer_unlogged(&report).is_some())
+        && let Some(answer) = replica.read_linearized(deadline, |state, _| state.answer_unlogged(&report)).await?
     {
         return Ok(answer);
     }
-    match shard.hosted.propose(ShardCommand::Durable(DurableCommand::Report(report)), deadline).await?.outcome {
+    match replica.propose(ShardCommand::Durable(DurableCommand::Report(report)), deadline).await?.outcome {
         ShardOutcome::Durable(DurableOutcome::Report(answer)) => Ok(answer),
         other => Err(unexpected_outcome(&other)),
     }

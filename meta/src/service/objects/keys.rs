@@ -1,15 +1,15 @@
 //! The keys that not every origin can hold, and those of folders. Both need state version 10, and older clients must not
 //! meet them in a listing.
 
-use crate::shard::HostedShard;
-use quarry_meta_state::{Feature, shard::objects::ObjectTerms};
+use crate::replica::hosted::Hosted;
+use quarry_meta_state::{Feature, Shard, shard::objects::ObjectTerms};
 use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadMode};
 
 /// Refuses a key for a command that the replicas of older builds could not decode. Clients rely on the field `key`,
 /// with which those builds refuse it too.
-pub(super) fn check_version(shard: &HostedShard, key: &ObjectKey) -> Result<(), Refusal> {
-    if key.is_portable() || shard.supports(Feature::AnyObjectKey) {
+pub(super) fn check_version(replica: &Hosted<Shard>, key: &ObjectKey) -> Result<(), Refusal> {
+    if key.is_portable() || replica.read(|state| state.supports(Feature::AnyObjectKey)) {
         return Ok(());
     }
     Err(Cause::Key.refusal("one that every origin can hold, before raft-admin finish-upgrade", key))

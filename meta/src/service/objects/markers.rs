@@ -1,9 +1,10 @@
 //! The calls about the lists of markers.
 
-use super::{ObjectsService, records::check_version_9, refused, sessions::propose_for_session};
+use super::{ObjectsService, records::require_feature, refused, sessions::propose_for_session};
 use crate::{
     calls::refusals,
     objects::{KeepTerms, Urge, check_keeper, keep_named, persist_named},
+    replica::hosted::Hosted,
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -26,9 +27,9 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::NameObjectsReply, Refusal> {
         let (shard, object) = self.session(required("session", session)?, &caller, "NameObjects")?;
-        check_version_9(shard, "put a marker")?;
+        require_feature(&shard.hosted, Feature::Markers, "put a marker")?;
         let names = objects::named(objects)?;
-        names.iter().try_for_each(|(key, _)| super::keys::check_version(shard, key))?;
+        names.iter().try_for_each(|(key, _)| super::keys::check_version(&shard.hosted, key))?;
         let found: u64 = names.iter().map(named_bytes).sum();
         if found > NAMED_BYTES_PER_CALL_MAX {
             let what = "named objects".to_owned();
@@ -70,12 +71,12 @@ impl ObjectsService {
     /// Keeps what the due markers among `objects` name. A marker's next round reports an object that has expired.
     pub(super) async fn keep_for_markers(
         &self,
-        shard: &HostedShard,
+        replica: &Hosted<Shard>,
         objects: &[ObjectId],
         deadline: Instant,
     ) -> Result<(), Refusal> {
         for id in objects {
-            let Some(record) = shard.hosted.read(|state| state.object_version(id).cloned()) else { continue };
+            let Some(record) = replica.read(|state| state.object_version(id).cloned()) else { continue };
             let Some(keeper) = record.keeper() else { continue };
             let names: Vec<Named> = record.extras.named.starting_at(0).cloned().collect();
             let terms = KeepTerms { namespace: id.namespace, keeper: Some(&keeper), missing_counts: false };
@@ -93,7 +94,7 @@ impl ObjectsService {
         let [key] = &marker.keys[..] else { return Err(Refusal::malformed("keys", "one key", marker.keys.len())) };
         let namespace = NamespaceId(marker.namespace);
         let (shard, _) = self.enter(marker.shard, namespace, marker.seen, deadline).await?;
-        let key = self.key(shard, namespace, key)?;
+        let key = self.key(shard.id, namespace, key)?;
         let read = |state: &Shard, _| state.object(namespace, &key).filter(|it| it.manifest.is_some()).cloned();
         let Some(record) = shard.hosted.read_linearized(deadline, read).await? else {
             return Ok(v1::ListNamedReply::default());

@@ -100,11 +100,11 @@ impl ObjectsService {
     }
 
     /// Parses a key and checks that it belongs to `shard`.
-    fn key(&self, shard: &HostedShard, namespace: NamespaceId, bytes: &[u8]) -> Result<ObjectKey, Refusal> {
+    fn key(&self, shard: ShardId, namespace: NamespaceId, bytes: &[u8]) -> Result<ObjectKey, Refusal> {
         let key = quarry_proto::objects::record_key(bytes)?;
         let expected = key.shard(namespace, self.groups.shard_count());
-        if expected != shard.id {
-            return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));
+        if expected != shard {
+            return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.0 }));
         }
         Ok(key)
     }

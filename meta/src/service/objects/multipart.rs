@@ -75,7 +75,7 @@ impl ObjectsService {
         let (shard, id) = self.parse_upload(required("session", session)?, deadline).await?;
         let (number, step) = match part {
             None => (0, MultipartStep::DropPart(first_page)),
-            Some((number, part, digests)) if supports(shard, Feature::PartAttempts, deadline).await? => {
+            Some((number, part, digests)) if supports(&shard.hosted, Feature::PartAttempts, deadline).await? => {
                 (number, MultipartStep::RecordLaterPart(number, part, digests, comparison))
             }
             Some((number, part, _)) => (number, MultipartStep::RecordPart(number, part)),
@@ -116,9 +116,9 @@ impl ObjectsService {
             None => Condition::Any,
         };
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
-        super::overwrite::yield_to_upload(shard, &id, deadline).await;
+        super::overwrite::yield_to_upload(&shard.hosted, &id, deadline).await;
         // An older shard has reported no attempt, so a completion that names one there matches no part.
-        let step = if supports(shard, Feature::PartAttempts, deadline).await? {
+        let step = if supports(&shard.hosted, Feature::PartAttempts, deadline).await? {
             MultipartStep::CompleteWith(completion, terms)
         } else {
             MultipartStep::Complete(completion)
@@ -142,7 +142,7 @@ impl ObjectsService {
                 let what = "object".to_owned();
                 return Err(Refusal::TooLarge(v1::TooLarge { what, limit: OBJECT_BYTES_MAX, found }));
             }
-            _ => return publish_reply(shard, done),
+            _ => return publish_reply(&shard.objects, done),
         };
         Ok(v1::PublishObjectReply { outcome: Some(Published::WrongPart(wrong_part)), applied_ms: done.at.0 })
     }
@@ -227,8 +227,8 @@ impl ObjectsService {
         let version = Version::try_from(required("version", session.version)?)?;
         let namespace = NamespaceId(session.namespace);
         let (shard, _) = self.enter(session.shard, namespace, None, deadline).await?;
-        let key = self.key(shard, namespace, &session.key)?;
-        keys::check_version(shard, &key)?;
+        let key = self.key(shard.id, namespace, &session.key)?;
+        keys::check_version(&shard.hosted, &key)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
 }

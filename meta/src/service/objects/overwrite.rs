@@ -4,7 +4,7 @@ use super::{
     ObjectsService,
     sessions::{KeyCheck, not_checked},
 };
-use crate::{datanodes::holders::reply_deadline, shard::HostedShard};
+use crate::{datanodes::holders::reply_deadline, replica::hosted::Hosted, shard::HostedShard};
 use quarry_meta_state::{
     Feature, Shard,
     shard::objects::{Condition, ObjectCommand, ObjectId, ObjectRecord, Overwrite},
@@ -94,7 +94,7 @@ const fn pause_left(now: LogTime) -> Duration {
 /// During a pause, delays the publish of `object` until the object that it replaces is uploaded. An overwrite cancels
 /// the upload, so the origin would otherwise get no version of a key that is overwritten all the time. From state version 10
 /// the shard lets that upload finish, so only markers need the pause.
-pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, deadline: Instant) {
+pub(super) async fn yield_to_upload(replica: &Hosted<Shard>, object: &ObjectId, deadline: Instant) {
     let may_finish = |record: &ObjectRecord| {
         let is_small = record.manifest.as_ref().is_some_and(|it| it.length <= SINGLE_REQUEST_BYTES_MAX);
         is_small && record.wants_upload() && record.failures == 0
@@ -107,9 +107,9 @@ pub(super) async fn yield_to_upload(shard: &HostedShard, object: &ObjectId, dead
             || !state.object(object.namespace, &object.key).is_some_and(|record| needs_pause(record))
     };
     let now = Instant::now();
-    let left = shard.hosted.log_now().map_or(Duration::ZERO, pause_left);
+    let left = replica.log_now().map_or(Duration::ZERO, pause_left);
     if !left.is_zero() {
-        shard.hosted.wait_for(now + left.min(deadline.saturating_duration_since(now) / 2), may_publish).await;
+        replica.wait_for(now + left.min(deadline.saturating_duration_since(now) / 2), may_publish).await;
     }
 }
 

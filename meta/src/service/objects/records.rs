@@ -7,12 +7,13 @@ use super::{
     overwrite, refused,
 };
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
+    replica::hosted::Hosted,
     service::{
         messages,
         validate::{list_bounds, request_id},
     },
-    shard::HostedShard,
+    shard::{HostedShard, objects::ObjectWork},
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
@@ -111,7 +112,7 @@ impl ObjectsService {
         let due = [stopped, pending].concat();
         keys.shard.objects.request(due.iter().cloned());
         // A marker's first round may wait in its queue, and the reply promises that no TTL ends the upload.
-        Box::pin(self.keep_for_markers(keys.shard, &due, deadline)).await?;
+        Box::pin(self.keep_for_markers(&keys.shard.hosted, &due, deadline)).await?;
         self.stat_keys(&keys, deadline).await
     }
 
@@ -125,8 +126,8 @@ impl ObjectsService {
         let mut keys = required("keys", request.keys)?;
         keys.keys.extend(request.only.as_ref().map(|only| only.key.clone()));
         let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
-        keys.iter().try_for_each(|key| keys::check_version(shard, key))?;
-        let found = request.found.map(|found| admit_found(shard, found, &caller)).transpose()?;
+        keys.iter().try_for_each(|key| keys::check_version(&shard.hosted, key))?;
+        let found = request.found.map(|found| admit_found(&shard.hosted, found, &caller)).transpose()?;
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
         let command = match (found, request.only, &keys[..]) {
             (None, None, _) => ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() },
@@ -136,7 +137,7 @@ impl ObjectsService {
             }
             (None, Some(only), [key]) => {
                 let version = Version::try_from(required("version", only.version)?)?;
-                check_version_9(shard, "delete an object on a condition")?;
+                require_feature(&shard.hosted, Feature::ConditionalDeletes, "delete an object on a condition")?;
                 ObjectCommand::DeleteIf { request: request_id, object: id(key, version), is_found: false }
             }
             _ => return Err(Refusal::malformed("keys", "one key with `found` or `only`", keys.len())),
@@ -176,7 +177,7 @@ impl ObjectsService {
                 && bytes < LIST_BYTES
                 && let Some(record) = found.next()
             {
-                let entry = info(shard, record, now);
+                let entry = info(&shard.objects, record, now);
                 bytes += LISTED_OVERHEAD + entry.key.len() + entry.content_type.len() + entry.detail.len();
                 bytes += entry.etag.len() + record.extras.metadata.bytes() + PAIR_OVERHEAD * entry.metadata.len();
                 bytes += entry.digests.iter().map(|(name, it)| name.len() + it.len() + PAIR_OVERHEAD).sum::<usize>();
@@ -193,7 +194,7 @@ impl ObjectsService {
         }
         let namespace = NamespaceId(request.namespace);
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
-        let keys = request.keys.iter().map(|key| self.key(shard, namespace, key)).collect::<Result<_, _>>()?;
+        let keys = request.keys.iter().map(|key| self.key(shard.id, namespace, key)).collect::<Result<_, _>>()?;
         Ok(Keys { shard, namespace, keys, seen: request.seen })
     }
 
@@ -203,7 +204,7 @@ impl ObjectsService {
             let describe = |record: &ObjectRecord| v1::ObjectInfo {
                 refusal: shard.objects.refused_deletes.get(&record.id),
                 lost_page: state.lost_page(&record.id),
-                ..info(shard, record, now)
+                ..info(&shard.objects, record, now)
             };
             let item = |key| Item { info: state.object(namespace, key).map(|record| describe(record)) };
             let mark = miss_mark(&self.mark_secret, shard.id, state.removals().into());
@@ -215,23 +216,26 @@ impl ObjectsService {
     }
 }
 
-/// Refuses what needs state version 9 while the cluster can still roll back.
-pub(super) fn check_version_9(shard: &HostedShard, purpose: &str) -> Result<(), Refusal> {
-    if shard.supports(Feature::ObjectExtras) {
+/// Refuses the call unless the shard's state version has `feature`. The refusal names `purpose`, such as "put a
+/// marker".
+pub(super) fn require_feature(replica: &Hosted<Shard>, feature: Feature, purpose: &str) -> Result<(), Refusal> {
+    if replica.read(|state| state.supports(feature)) {
         return Ok(());
     }
-    let expected = format_args!("9 to {purpose} (raft-admin finish-upgrade)");
+    let version = feature.since().number();
+    let expected = format_args!("{version} to {purpose} (raft-admin finish-upgrade)");
     Err(Cause::StateVersion.refusal(expected, "an older one"))
 }
 
 /// Whether the shard supports `feature`. A new leader may not have applied the entry that adds it, so "no" needs a read.
-pub(super) async fn supports(shard: &HostedShard, feature: Feature, deadline: Instant) -> Result<bool, Refusal> {
-    Ok(shard.supports(feature) || shard.hosted.read_linearized(deadline, |state, _| state.supports(feature)).await?)
+pub(super) async fn supports(replica: &Hosted<Shard>, feature: Feature, deadline: Instant) -> Result<bool, Refusal> {
+    Ok(replica.read(|state| state.supports(feature))
+        || replica.read_linearized(deadline, |state, _| state.supports(feature)).await?)
 }
 
 /// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.
-fn admit_found(shard: &HostedShard, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
-    check_version_9(shard, "delete an object that only the origin has")?;
+fn admit_found(replica: &Hosted<Shard>, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
+    require_feature(replica, Feature::OriginDeletes, "delete an object that only the origin has")?;
     let version = found.version.map(Version::try_from).transpose()?.unwrap_or_else(|| foreign_version(&found.etag));
     // Judged by the version, so that a writer cannot pass a foreign one as Quarry's.
     if version.clock.0 == 0 {
@@ -241,7 +245,7 @@ fn admit_found(shard: &HostedShard, found: v1::OriginObject, caller: &Caller) ->
 }
 
 /// Describes a manifest or tombstone at the leader's clock `now`.
-pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> v1::ObjectInfo {
+pub(crate) fn info(work: &ObjectWork, record: &ObjectRecord, now: LogTime) -> v1::ObjectInfo {
     let common = v1::ObjectInfo {
         key: record.id.key.to_string().into(),
         version: Some(record.id.version.into()),
@@ -267,7 +271,7 @@ pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
         hold_left_ms: manifest.hold_end.map(|end| millis(end.since(now))),
         uploaded_bytes: match manifest.state {
             UploadState::Uploaded => manifest.length,
-            UploadState::Uploading => shard.objects.staged_bytes(&record.id),
+            UploadState::Uploading => work.staged_bytes(&record.id),
             _ => 0,
         },
         ..common

@@ -4,16 +4,16 @@ use super::{
     ObjectsService, keys,
     markers::announced,
     overwrite,
-    records::{check_version_9, info, supports},
+    records::{info, require_feature, supports},
     refused,
 };
 use crate::{
-    calls::{refusals, refusals::unexpected_outcome},
+    calls::refusals::{self, unexpected_outcome},
     datanodes::holders::reply_deadline,
     objects::{Cause, OriginError},
     replica::proposer::AppliedCommand,
     service::validate::{check_not_deleted, check_version, copies, request_id},
-    shard::HostedShard,
+    shard::{HostedShard, objects::ObjectWork},
 };
 use quarry_meta_state::{
     Feature, Shard,
@@ -80,7 +80,7 @@ impl ObjectsService {
         extra.overwrite = overwrite::requested(&request, overwrites)?;
         let is_plain = extra == ExtraTerms::default();
         if !is_plain {
-            check_version_9(shard, "put an object with these options")?;
+            require_feature(&shard.hosted, Feature::ObjectExtras, "put an object with these options")?;
         }
         let mut terms = keys::admit(&object.key, object_terms(request, &policy)?, extra.multipart, &policy)?;
         let unchecked =
@@ -114,7 +114,7 @@ impl ObjectsService {
                 Some(refusal) => (refusal, false),
             },
             Err(ObjectRefusal::VersionMismatch(found)) => (Opened::Mismatch(overwrite::mismatch(found)), false),
-            Err(ObjectRefusal::Exists(record)) => (Opened::Exists(info(shard, &record, done.at)), false),
+            Err(ObjectRefusal::Exists(record)) => (Opened::Exists(info(&shard.objects, &record, done.at)), false),
             Err(refusal) => return Err(refused(refusal, done.at)),
         };
         Ok(v1::OpenObjectReply { outcome: Some(outcome), applied_ms: done.at.0, unchecked, knows_options: true })
@@ -147,7 +147,7 @@ impl ObjectsService {
             let record = state.object(object.namespace, &object.key).cloned();
             let terms = if record.is_none() { asked.map(overwrite::expecting_origin) } else { asked };
             let outcome = match state.admit_put(object, upload, terms) {
-                Err(ObjectRefusal::Exists(record)) => Some(Opened::Exists(info(shard, &record, now))),
+                Err(ObjectRefusal::Exists(record)) => Some(Opened::Exists(info(&shard.objects, &record, now))),
                 Err(ObjectRefusal::VersionMismatch(found)) => Some(Opened::Mismatch(overwrite::mismatch(found))),
                 // An earlier attempt of this call has opened the session, perhaps unchecked. Its terms must stay.
                 _ => state.session_end(object).map(|end| Opened::TtlMs(millis(end.since(now)))),
@@ -221,15 +221,15 @@ impl ObjectsService {
             return Err(keys::folder_with_bytes());
         }
         let digests = objects::digests(&digests)?;
-        overwrite::yield_to_upload(shard, &object, deadline).await;
+        overwrite::yield_to_upload(&shard.hosted, &object, deadline).await;
         let namespace = object.namespace;
-        let command = if !digests.is_empty() && supports(shard, Feature::Digests, deadline).await? {
+        let command = if !digests.is_empty() && supports(&shard.hosted, Feature::Digests, deadline).await? {
             ObjectCommand::PublishWith { object, length, checksum, digests }
         } else {
             ObjectCommand::Publish { object, length, checksum }
         };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
-        publish_reply(shard, done)
+        publish_reply(&shard.objects, done)
     }
 
     /// Parses a session of the caller, in a shard that this node leads.
@@ -241,7 +241,7 @@ impl ObjectsService {
     ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let (shard, object) = self.own_session(session, caller, method)?;
         shard.hosted.leads()?;
-        keys::check_version(shard, &object.key)?;
+        keys::check_version(&shard.hosted, &object.key)?;
         shard.check_history(object.namespace)?;
         self.groups.directory.read(|directory| check_not_deleted(directory, object.namespace))?;
         Ok((shard, object))
@@ -258,24 +258,24 @@ impl ObjectsService {
         caller.is_writer(version.writer, method)?;
         let shard = self.groups.shard(ShardId(session.shard))?;
         let namespace = NamespaceId(session.namespace);
-        let key = self.key(shard, namespace, &session.key)?;
+        let key = self.key(shard.id, namespace, &session.key)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
 }
 
 /// Converts the result of a publish or a completion.
 pub(super) fn publish_reply(
-    shard: &HostedShard,
+    work: &ObjectWork,
     done: AppliedCommand<ObjectResult>,
 ) -> Result<v1::PublishObjectReply, Refusal> {
     use published::Outcome;
     let outcome = match done.outcome {
         Ok(ObjectOutcome::Published(record)) => {
-            shard.objects.request(record.due_at.map(|_| record.id.clone()));
-            Outcome::Published(info(shard, &record, done.at))
+            work.request(record.due_at.map(|_| record.id.clone()));
+            Outcome::Published(info(work, &record, done.at))
         }
         Ok(other) => return Err(unexpected_outcome(&other)),
-        Err(ObjectRefusal::Exists(record)) => Outcome::Exists(info(shard, &record, done.at)),
+        Err(ObjectRefusal::Exists(record)) => Outcome::Exists(info(work, &record, done.at)),
         Err(ObjectRefusal::VersionMismatch(found)) => Outcome::Mismatch(overwrite::mismatch(found)),
         Err(ObjectRefusal::Ended) => Outcome::Ended(published::Ended {}),
         Err(ObjectRefusal::WrongPage(number)) => Outcome::WrongPage(number),

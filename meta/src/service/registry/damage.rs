@@ -32,7 +32,7 @@ pub(crate) async fn check_copy(
     let namespace = NamespaceId(request.namespace);
     let copy = CheckedCopy {
         namespace,
-        key: key_of_shard(groups, shard, namespace, &request.key)?,
+        key: key_of_shard(groups, shard.id, namespace, &request.key)?,
         version: required("version", request.version)?.try_into()?,
         region,
         incarnation: required("incarnation", request.incarnation)?.into(),
