@@ -403,7 +403,7 @@ impl Directory {
             while commands.len() < max {
                 let ranked = candidates.iter_mut().filter_map(|candidate| Some((candidate.rank(prelent)?, candidate)));
                 let Some((_, candidate)) = ranked.min_by_key(|(rank, _)| *rank) else { break };
-                let least = candidate.held.wanted.filter(|_| candidate.in_transit == 0).unwrap_or(0);
+                let least = if candidate.in_transit == 0 { candidate.held.wanted.unwrap_or(0) } else { 0 };
                 let mut large = unlent.iter_mut().filter(|(bytes, _)| *bytes >= least);
                 match large.find_map(|(bytes, extents)| Some((extents.next()?, *bytes))) {
                     Some((extent, bytes)) => {

@@ -270,12 +270,13 @@ fn put<T>(held: &mut Vec<T>, at: usize, one: T, is_last: bool) -> Option<Vec<T>>
         held.reserve_exact(NODE_STEP);
     }
     held.insert(at, one);
-    (held.len() > NODE_MAX).then(|| {
-        let in_order = is_last && at + 1 == held.len();
-        let right = held.split_off(if in_order { at } else { held.len() / 2 });
-        held.shrink_to_fit();
-        right
-    })
+    if held.len() <= NODE_MAX {
+        return None;
+    }
+    let in_order = is_last && at + 1 == held.len();
+    let right = held.split_off(if in_order { at } else { held.len() / 2 });
+    held.shrink_to_fit();
+    Some(right)
 }
 
 enum Inserted<K, V> {

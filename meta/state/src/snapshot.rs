@@ -146,7 +146,7 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     };
     sink.out.write_all(&version.to_le_bytes())?;
     sink.out.write_all(&[machine.code()])?;
-    let written = match (cold, state.extensions()) {
+    let mut written = match (cold, state.extensions()) {
         (Some(cold), _) => postcard::serialize_with_flavor(&(state, cold), &mut sink),
         (None, (None, _)) => postcard::serialize_with_flavor(state, &mut sink),
         (None, (Some(durable), None)) => postcard::serialize_with_flavor(&(state, durable), &mut sink),
@@ -154,10 +154,16 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
             postcard::serialize_with_flavor(&(state, durable, objects), &mut sink)
         }
     };
-    let append = |()| fields_10.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, &mut sink));
-    let written = written.and_then(append);
-    let append = |()| fields_11.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, &mut sink));
-    let written = written.and_then(append);
+    if written.is_ok()
+        && let Some(fields) = fields_10
+    {
+        written = postcard::serialize_with_flavor(&fields, &mut sink);
+    }
+    if written.is_ok()
+        && let Some(fields) = fields_11
+    {
+        written = postcard::serialize_with_flavor(&fields, &mut sink);
+    }
     if let Some(error) = sink.failed {
         return Err(error);
     }

@@ -81,8 +81,12 @@ impl Directory {
             Some(lending) => self.extents.insert(extent, lending),
             None => self.extents.remove(&extent),
         };
-        old.inspect(|old| self.memory.remove(extent, old.shard));
-        lending.inspect(|new| self.memory.add(extent, new.shard));
+        if let Some(old) = old {
+            self.memory.remove(extent, old.shard);
+        }
+        if let Some(new) = lending {
+            self.memory.add(extent, new.shard);
+        }
         old
     }
 

@@ -53,7 +53,8 @@ impl Directory {
         }
         let changed = self.touch(Topic::Node(id), Some(stored.changed));
         let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
-        (stored.labels, stored.changed) = (labels, changed);
+        stored.labels = labels;
+        stored.changed = changed;
         Ok(changed)
     }
 }

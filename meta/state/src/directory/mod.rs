@@ -342,7 +342,8 @@ impl snapshot::Stored for Directory {
     type Version11 = ();
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
-        (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
+        let durable = if self.is_objects_enabled() { Some(&()) } else { None };
+        (durable, self.object_policies.as_ref())
     }
 
     fn extended(self, (): (), object_policies: Option<Self::Objects>) -> Self {

@@ -168,7 +168,10 @@ impl Directory {
     /// The namespace with this ID, unless it is deleted.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.namespaces.get(&id).filter(|_| self.deleted_namespace(id).is_none()).map(|stored| &stored.namespace)
+        if self.deleted_namespace(id).is_some() {
+            return None;
+        }
+        self.namespaces.get(&id).map(|stored| &stored.namespace)
     }
 
     /// The namespace with this name.

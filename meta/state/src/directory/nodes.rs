@@ -170,10 +170,10 @@ impl Directory {
         if self.is_retired(id) {
             return Err(NodeRefusal::Retired { node: id });
         }
-        let known = self.is_certified(id, Role::DataNode);
-        let Some(stored) = self.nodes.get(&id).filter(|_| known) else {
+        if !self.is_certified(id, Role::DataNode) {
             return Err(NodeRefusal::UnknownNode { node: id });
-        };
+        }
+        let stored = self.nodes.get(&id).ok_or(NodeRefusal::UnknownNode { node: id })?;
         if stored.standing == standing {
             return Ok(stored.changed);
         }
@@ -182,7 +182,8 @@ impl Directory {
         }
         let changed = self.touch(Topic::Node(id), Some(stored.changed));
         let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
-        (stored.standing, stored.changed) = (standing, changed);
+        stored.standing = standing;
+        stored.changed = changed;
         if standing == Standing::Decommissioned {
             let up: Vec<_> = self.regions_of(id).filter(|it| it.state.up).map(|it| it.state.region).collect();
             for region in up {

@@ -47,9 +47,13 @@ pub struct Member {
 }
 
 impl Member {
-    /// How long an unread value survives here.
+    /// How long an unread value survives here. A node that has room, or has never evicted, keeps it forever.
     fn retention(&self) -> Duration {
-        self.victim_age.filter(|_| self.free <= self.capacity / ROOM_DIVISOR).unwrap_or(Duration::MAX)
+        let is_full = self.free <= self.capacity / ROOM_DIVISOR;
+        match self.victim_age {
+            Some(age) if is_full => age,
+            Some(_) | None => Duration::MAX,
+        }
     }
 
     fn weight(&self) -> u64 {
@@ -123,9 +127,17 @@ impl Cycle {
         let position = turn.number.wrapping_mul(turn.copies.into()).wrapping_add(shift);
         let start = position.checked_rem(self.turns.len() as u64).and_then(|at| usize::try_from(at).ok());
         let (last, first) = self.turns.split_at(start.unwrap_or(0));
-        let mut seen = BTreeSet::new();
-        let distinct = first.iter().chain(last).copied().filter(|node| seen.insert(*node));
-        distinct.take(self.members.min(PREFERRED_MAX)).collect()
+        let wanted = self.members.min(PREFERRED_MAX);
+        let mut order = Vec::with_capacity(wanted);
+        for node in first.iter().chain(last) {
+            if order.len() == wanted {
+                break;
+            }
+            if !order.contains(node) {
+                order.push(*node);
+            }
+        }
+        order
     }
 }
 
@@ -155,14 +167,15 @@ fn home_set(mut nodes: Vec<Entry<'_>>, seed: u64, homes: usize) -> Vec<Entry<'_>
 /// Orders the members so that neighbours have different addresses and zones.
 fn interleaved(mut members: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
     members.sort_by_key(|(node, _)| *node);
-    let (mut by_address, mut by_zone) = (BTreeMap::new(), BTreeMap::new());
-    let rank = |(node, member): Entry<'_>| {
+    let mut by_address = BTreeMap::new();
+    let mut by_zone = BTreeMap::new();
+    let mut ranks = BTreeMap::new();
+    for &(node, member) in &members {
         let at_address = *by_address.entry(member.address.clone()).and_modify(|count| *count += 1).or_insert(0_u32);
         let zone = (at_address, member.zone.clone());
         let in_zone = *by_zone.entry(zone).and_modify(|count| *count += 1).or_insert(0_u32);
-        (node, (at_address, in_zone))
-    };
-    let ranks: BTreeMap<NodeId, (u32, u32)> = members.iter().copied().map(rank).collect();
+        ranks.insert(node, (at_address, in_zone));
+    }
     members.sort_by_key(|&(node, member)| (ranks[&node], member.zone.as_str()));
     members
 }
@@ -259,7 +272,8 @@ mod tests {
         let mut survey = full(8, 1);
         for node in 0..8 {
             let member = member(&mut survey, node);
-            (member.address, member.zone) = ((node / 2).to_string(), (node / 4).to_string());
+            member.address = (node / 2).to_string();
+            member.zone = (node / 4).to_string();
         }
         assert_eq!(holders(&survey, Some(1), 0..8, 1), [0, 4, 2, 6, 1, 5, 3, 7]);
         assert!(survey.has_several_links());

@@ -273,7 +273,9 @@ impl snapshot::Stored for Shard {
     type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
-        (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
+        let durable = if self.durable.enabled { Some(&self.durable) } else { None };
+        let objects = if self.objects.enabled { Some(&self.objects) } else { None };
+        (durable, objects)
     }
 
     fn extended(self, durable: Durable, objects: Option<Objects>) -> Self {
@@ -281,9 +283,10 @@ impl snapshot::Stored for Shard {
     }
 
     fn cold_extension(&self) -> Option<impl Serialize> {
-        self.has_entered(StateVersion::V9).then(|| {
-            (&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras())
-        })
+        if !self.has_entered(StateVersion::V9) {
+            return None;
+        }
+        Some((&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras()))
     }
 
     fn cold_extended(self, (durable, objects, cold, history, purges, extras): Self::Cold) -> Self {
@@ -291,7 +294,10 @@ impl snapshot::Stored for Shard {
     }
 
     fn extension_10(&self) -> Option<impl Serialize> {
-        self.has_version_10.then(|| (self.objects.stored_digests(), self.objects.stored_replaced(), &self.tier))
+        if !self.has_version_10 {
+            return None;
+        }
+        Some((self.objects.stored_digests(), self.objects.stored_replaced(), &self.tier))
     }
 
     fn extended_10(self, (digests, replaced, tier): Self::Version10) -> Self {
@@ -304,7 +310,10 @@ impl snapshot::Stored for Shard {
     }
 
     fn extension_11(&self) -> Option<Self::Version11> {
-        self.has_version_11.then(|| (self.objects.stored_keeps(), self.overwritten_slabs()))
+        if !self.has_version_11 {
+            return None;
+        }
+        Some((self.objects.stored_keeps(), self.overwritten_slabs()))
     }
 
     fn extended_11(mut self, (keeps, overwritten): Self::Version11) -> Self {

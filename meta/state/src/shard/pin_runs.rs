@@ -93,18 +93,26 @@ impl Shard {
         let taken = if is_term(duration) { self.runs_within_limits(owner, &runs) } else { 0 };
         let is_current = |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| it.copies(value.slot) > 0);
         let values: Vec<ValueRef> = runs[..taken].iter().flat_map(|run| run.values()).filter(is_current).collect();
-        let pin = (!values.is_empty()).then(|| self.hold(owner, self.now.after(duration), values));
+        let pin = if values.is_empty() { None } else { Some(self.hold(owner, self.now.after(duration), values)) };
         PinnedRuns { pin, runs: u32::try_from(taken).expect("a command has few runs") }
     }
 
-    /// Returns the pins to renew that have ended.
-    pub(super) fn keep_pins(&mut self, KeepPins { owner, duration, mut renew, release }: KeepPins) -> Vec<PinId> {
+    /// Releases and renews pins. Returns those that it could not renew.
+    pub(super) fn keep_pins(&mut self, KeepPins { owner, duration, renew, release }: KeepPins) -> Vec<PinId> {
         self.enter_version_10();
         for pin in release {
             self.release(owner, pin);
         }
-        renew.retain(|pin| !is_term(duration) || self.extend(owner, *pin, duration).is_none());
-        renew
+        if !is_term(duration) {
+            return renew;
+        }
+        let mut ended = Vec::new();
+        for pin in renew {
+            if self.extend(owner, pin, duration).is_none() {
+                ended.push(pin);
+            }
+        }
+        ended
     }
 
     /// How many leading `runs` a lookup may pin now.
@@ -118,14 +126,23 @@ impl Shard {
         // The other half remains for the pins that cannot be cut short.
         let mut slots_left = (PINNED_SLOTS_MAX / 2).saturating_sub(self.pin_totals.slots).min(KEYS_PER_CALL_MAX as u64);
         let mut counted = BTreeSet::new();
-        let admit = |run: &SlotRun| {
-            slots_left = slots_left.checked_sub(run.count.into())?;
-            if counted.insert(run.slab) && !self.has_pinned_values(run.slab) {
-                bytes_left = bytes_left.checked_sub(self.occupied_bytes(run.slab))?;
+        for (admitted, run) in runs.iter().enumerate() {
+            let slots = u64::from(run.count);
+            if slots > slots_left {
+                return admitted;
             }
-            Some(())
-        };
-        runs.iter().map_while(admit).count()
+            slots_left -= slots;
+            // A slab counts once, however many of its slots are pinned.
+            let is_first_run_of_slab = counted.insert(run.slab);
+            if is_first_run_of_slab && !self.has_pinned_values(run.slab) {
+                let bytes = self.occupied_bytes(run.slab);
+                if bytes > bytes_left {
+                    return admitted;
+                }
+                bytes_left -= bytes;
+            }
+        }
+        runs.len()
     }
 
     /// The slot and the payload length of the current value of `key`.

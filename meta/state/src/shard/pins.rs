@@ -74,12 +74,15 @@ impl Shard {
         let mut values = Vec::new();
         let mut keys = Vec::with_capacity(requested.keys.len());
         for key in &requested.keys {
-            keys.push(self.find_to_pin(requested.namespace, key).map(|(value, version)| {
-                values.push(value);
-                version
-            }));
+            match self.find_to_pin(requested.namespace, key) {
+                Ok((value, version)) => {
+                    values.push(value);
+                    keys.push(Ok(version));
+                }
+                Err(miss) => keys.push(Err(miss)),
+            }
         }
-        let pin = (!values.is_empty()).then(|| self.hold(requested.owner, term.until, values));
+        let pin = if values.is_empty() { None } else { Some(self.hold(requested.owner, term.until, values)) };
         let pinned = Pinned { pin, term, keys };
         self.requests.record(requested.request, RequestOutcome::Pin(pinned.clone()));
         Ok(pinned)

@@ -331,17 +331,18 @@ impl Planner<'_> {
 
     /// Finds locations on `least` to `most` nodes, lowering `requested.slots` to fit. Empty if not even one slot fits.
     fn fitting(&self, requested: &mut GrantRequest, least: u8, most: u8) -> Vec<Proposed> {
-        let enough = |places: &Vec<Proposed>| places.len() >= usize::from(least);
-        let places = Some(self.slab_places(requested, usize::from(most))).filter(enough);
-        places.unwrap_or_else(|| {
-            let one = u64::from(requested.slot_size.0);
-            let mut largest: Vec<u64> = self.rooms().map(|room| self.largest_slab(&room, one)).collect();
-            largest.sort_unstable_by_key(|bytes| Reverse(*bytes));
-            let on_all = usize::from(least).checked_sub(1).and_then(|last| largest.get(last)).copied().unwrap_or(0);
-            let slots = u32::try_from(on_all / one).unwrap_or(u32::MAX).min(requested.slots.0);
-            requested.slots = SlotCount(slots.max(1));
-            Some(self.slab_places(requested, usize::from(most))).filter(enough).unwrap_or_default()
-        })
+        let places = self.slab_places(requested, usize::from(most));
+        if places.len() >= usize::from(least) {
+            return places;
+        }
+        let one = u64::from(requested.slot_size.0);
+        let mut largest: Vec<u64> = self.rooms().map(|room| self.largest_slab(&room, one)).collect();
+        largest.sort_unstable_by_key(|bytes| Reverse(*bytes));
+        let on_all = usize::from(least).checked_sub(1).and_then(|last| largest.get(last)).copied().unwrap_or(0);
+        let slots = u32::try_from(on_all / one).unwrap_or(u32::MAX).min(requested.slots.0);
+        requested.slots = SlotCount(slots.max(1));
+        let places = self.slab_places(requested, usize::from(most));
+        if places.len() >= usize::from(least) { places } else { Vec::new() }
     }
 
     /// Locations for the requested slab, on nodes where it is within the size cap.
@@ -353,10 +354,14 @@ impl Planner<'_> {
 
     /// The space of `node`, unless the planner must not use it.
     fn room(&self, node: NodeId) -> Option<Room<'_>> {
-        let space = self.shard.open_space(node).filter(|_| !self.avoid.contains(&node))?;
+        if self.avoid.contains(&node) {
+            return None;
+        }
+        let space = self.shard.open_space(node)?;
         let taken = self.taken.get(&node).copied().unwrap_or(0);
-        let (lent, bytes, unused) =
-            (space.totals.lent, space.totals.free - taken, self.shard.unused.of_node(node) + taken);
+        let lent = space.totals.lent;
+        let bytes = space.totals.free - taken;
+        let unused = self.shard.unused.of_node(node) + taken;
         let mut room = Room { node, space, lent, bytes, unused };
         for held in self.shard.indexed_among(node, self.draining) {
             room.lent -= held.bytes;
@@ -475,7 +480,7 @@ impl Planner<'_> {
             can_evict.then_some(at)
         };
         // Grants of the same entry are not in the state yet.
-        let planned = || (self.grants > 0).then(|| self.at.after(shard.settings.quarantine));
+        let planned = || if self.grants > 0 { Some(self.at.after(shard.settings.quarantine)) } else { None };
         released.or_else(ended).or_else(evicted).or_else(planned).map(|free_at| free_at.since(self.at))
     }
 }

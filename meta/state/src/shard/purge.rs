@@ -120,7 +120,7 @@ impl Shard {
         let batch = self.list(namespace, b"", after).zip(0..PURGE_BATCH);
         let keys: Vec<Key> = batch.map(|(listed, _)| listed.key.clone()).collect();
         let dropped = keys.len() as u64;
-        let after = keys.last().filter(|_| dropped == PURGE_BATCH).cloned();
+        let after = if dropped == PURGE_BATCH { keys.last().cloned() } else { None };
         for key in keys {
             self.remove_value(&(namespace, key));
         }

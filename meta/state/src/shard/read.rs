@@ -121,7 +121,7 @@ impl SignedBatch<'_> {
     #[must_use]
     pub fn path(&self, leaf: u32) -> Option<Vec<Hash>> {
         let leaf = leaf as usize;
-        (leaf < self.leaves.len()).then(|| merkle::path(self.leaves, leaf))
+        if leaf < self.leaves.len() { Some(merkle::path(self.leaves, leaf)) } else { None }
     }
 }
 
@@ -265,7 +265,7 @@ impl Shard {
     /// The namespace with this ID, as of the shard's feed position, unless it is deleted.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.namespaces.get(&id).filter(|_| !self.is_deleted(id))
+        if self.is_deleted(id) { None } else { self.namespaces.get(&id) }
     }
 
     /// The region with this ID, as of the shard's feed position.
@@ -332,7 +332,8 @@ fn merged<'a>(
     first: impl Iterator<Item = Listed<'a>>,
     second: impl Iterator<Item = Listed<'a>>,
 ) -> impl Iterator<Item = Listed<'a>> {
-    let (mut first, mut second) = (first.peekable(), second.peekable());
+    let mut first = first.peekable();
+    let mut second = second.peekable();
     std::iter::from_fn(move || {
         let Some(key) = first.peek().map(|listed| listed.key) else { return second.next() };
         second.next_if(|listed| listed.key == key);

@@ -455,7 +455,8 @@ fn mixed_size_churn_always_finds_space_and_leaks_nothing() {
         longest = longest.max(waited);
         // One writer in ten crashes and abandons its grant.
         let commit = random.below(10) > 0;
-        for slot in (0..grant.slots.0).filter(|_| commit) {
+        let committed_slots = if commit { grant.slots.0 } else { 0 };
+        for slot in 0..committed_slots {
             let name = format!("k{}", random.below(20_000));
             let mut entry = entry(slot, &name, round + 1, Mode::Replace);
             entry.payload_bytes = u64::from(size.0) - 192;

@@ -357,7 +357,7 @@ impl World {
         for (extent, shard, lend) in self.directory.extents() {
             for holder in &self.shards {
                 let held = holder.held(extent);
-                let expected = (shard == Some(holder.id())).then_some(lend);
+                let expected = if shard == Some(holder.id()) { Some(lend) } else { None };
                 assert_eq!(held, expected, "{extent} at {}", holder.id());
             }
         }

@@ -465,7 +465,7 @@ impl History {
                 let found = self.bench.shard.resolve(SPACE, &name_of);
                 let mut entry = commit_entry((slot, name, clock.unwrap_or(3), 0));
                 // Without `clock`, move the real current value.
-                let place = self.bench.shard.place_of(SPACE, &name_of).filter(|_| clock.is_none());
+                let place = if clock.is_none() { self.bench.shard.place_of(SPACE, &name_of) } else { None };
                 if let (Some(found), None) = (found, clock) {
                     (entry.version, entry.payload_bytes, entry.payload_crc) =
                         (found.version, found.payload_bytes, found.payload_crc);

@@ -302,13 +302,16 @@ pub(in crate::shard) fn most_slots_in<'a>(
 ) -> usize {
     let by_bytes = (bytes / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
     let mut room = MOVE_ENTRIES_BYTES;
-    let fits = |key: &&Key| {
-        let bytes = MOVE_ENTRY_BYTES + key.as_bytes().len();
-        let fits = bytes <= room;
-        room = room.saturating_sub(bytes);
-        fits
-    };
-    keys.take(usize::try_from(by_bytes).unwrap_or(usize::MAX)).take_while(fits).count()
+    let mut slots = 0;
+    for key in keys.take(usize::try_from(by_bytes).unwrap_or(usize::MAX)) {
+        let entry_bytes = MOVE_ENTRY_BYTES + key.as_bytes().len();
+        if entry_bytes > room {
+            break;
+        }
+        room -= entry_bytes;
+        slots += 1;
+    }
+    slots
 }
 
 pub(in crate::shard) fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {

@@ -230,7 +230,12 @@ impl Shard {
         let planner = Planner { shard: self, meta, at, limits, rooms: self.room() };
         let Backlog { groups, skipped } = backlog;
         groups.retain(|group, values| !values.is_empty() && group.copies < self.cache_copies(group.namespace));
-        groups.iter_mut().find_map(|(group, values)| planner.step(group, values, skipped))
+        for (group, values) in groups {
+            if let Some(step) = planner.step(group, values, skipped) {
+                return Some(step);
+            }
+        }
+        None
     }
 
     /// The copies that a `cache` namespace wants; 0 for any other namespace.
@@ -303,7 +308,7 @@ impl Planner<'_> {
         }
         values.extend(movable.iter().rev().map(|(place, _)| *place));
         if !full.is_empty() {
-            return (!movable.is_empty()).then_some(Step::Borrow { nodes: full, slot_size });
+            return if movable.is_empty() { None } else { Some(Step::Borrow { nodes: full, slot_size }) };
         }
 
         let by_job = (self.limits.job_bytes / u64::from(slot_size.0)).max(1);

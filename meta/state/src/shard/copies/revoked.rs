@@ -64,12 +64,10 @@ impl Shard {
             revoked.copies.retain(|copy| batches.contains(&copy.batch));
             // A durable value stays readable from its journals, so it is never deleted.
             let has_valid_copy = revoked.copies.len() < copies || self.is_durable(revoked.namespace);
-            (!revoked.copies.is_empty()).then(|| RevokedValue {
-                place,
-                revoked,
-                has_valid_copy,
-                is_pinned: self.is_pinned(place),
-            })
+            if revoked.copies.is_empty() {
+                return None;
+            }
+            Some(RevokedValue { place, revoked, has_valid_copy, is_pinned: self.is_pinned(place) })
         };
         self.values.iter().filter_map(|(.., value)| affected(&value)).collect()
     }

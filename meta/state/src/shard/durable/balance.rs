@@ -92,7 +92,10 @@ impl MovedPages {
             pages.entry(source).or_default().push(page.clone());
         }
         let Report { node, incarnation, sequence, .. } = *report;
-        let moved = (!pages.is_empty()).then_some(Self { node, incarnation, sequence, pages })?;
+        if pages.is_empty() {
+            return None;
+        }
+        let moved = Self { node, incarnation, sequence, pages };
         Some(ShardCommand::Cold(ColdCommand::MovePages(moved)))
     }
 }

@@ -231,7 +231,9 @@ impl Catalog {
         *self.stored.entry(key.0).or_default() += value.quota_bytes(&key.1);
         self.listed.add(key, value);
         self.hold_ends.extend(value.hold_end.map(|end| (end, key.clone())));
-        self.lost.extend(value.is_lost().then(|| key.clone()));
+        if value.is_lost() {
+            self.lost.insert(key.clone());
+        }
         self.unuploaded.count_if_page(key, value, true);
     }
 

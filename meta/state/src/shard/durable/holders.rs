@@ -91,7 +91,7 @@ impl Shard {
 
     /// The pages that `node` must forget. There are none while the shard has lost history.
     pub fn orders(&self, node: NodeId) -> impl Iterator<Item = &PageName> {
-        let holder = self.durable.holders.get(&node).filter(|_| !self.has_lost_history());
+        let holder = if self.has_lost_history() { None } else { self.durable.holders.get(&node) };
         holder.into_iter().flat_map(|holder| holder.orders.keys())
     }
 

@@ -107,7 +107,10 @@ impl Shard {
                 DurableOutcome::Done
             }
             DurableCommand::DecideOrphans { decision, versions } => {
-                let outcomes = versions.iter().map(|id| self.decide_orphan(id, decision)).collect();
+                let mut outcomes = Vec::with_capacity(versions.len());
+                for id in &versions {
+                    outcomes.push(self.decide_orphan(id, decision));
+                }
                 self.forget_names_if_decided();
                 DurableOutcome::DecideOrphans(outcomes)
             }

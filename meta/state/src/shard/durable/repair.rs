@@ -57,7 +57,7 @@ impl Shard {
         let mut due: BTreeMap<usize, BTreeSet<&Spread>> = BTreeMap::new();
         for (spread, _) in self.durable.catalog.spreads() {
             let has_target = room.keys().any(|node| spread.copies.iter().all(|copy| copy.0 != *node));
-            if let Some(copies) = self.copies_if_due(spread, limits).filter(|_| has_target) {
+            if has_target && let Some(copies) = self.copies_if_due(spread, limits) {
                 due.entry(copies).or_default().insert(spread);
             }
         }

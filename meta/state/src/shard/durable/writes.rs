@@ -74,7 +74,9 @@ impl Shard {
     /// The position of `node` among the holders of the page's grant, if the grant awaits its attestation of the page.
     pub(super) fn awaited_holder(&self, node: NodeId, name: &PageName) -> Option<usize> {
         let id = name.grant.sequence;
-        self.durable.writes.get(&id).filter(|_| name.grant.shard == self.id)?;
+        if name.grant.shard != self.id || !self.durable.writes.contains_key(&id) {
+            return None;
+        }
         let holder = self.slabs[&id].grant.holders.iter().position(|holder| holder.region.node == node)?;
         self.awaits_attestation(id, holder, name.slot).then_some(holder)
     }

@@ -131,7 +131,8 @@ impl Queue {
             self.young.pop();
             self.push(slab, part_of(slab));
         }
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while (bytes < depth.bytes || taken.len() < depth.slabs)
             && bytes + self.old_bytes >= depth.reserve
             && let Some(Reverse(queued)) = self.old.pop()
@@ -146,7 +147,7 @@ impl Queue {
             }
         }
         let is_whole = self.old.is_empty() || bytes + self.old_bytes < depth.reserve;
-        let rest = (!is_whole).then_some(Rest { bytes: self.old_bytes, after: bytes });
+        let rest = if is_whole { None } else { Some(Rest { bytes: self.old_bytes, after: bytes }) };
         let mut slabs = Vec::from_iter(taken.iter().map(Old::slab));
         if is_whole {
             slabs.extend(self.old.iter().map(|it| it.0.slab()).chain(self.young.iter().map(|it| it.0.1)));

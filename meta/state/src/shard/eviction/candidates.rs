@@ -126,7 +126,8 @@ impl Shard {
     fn new_bytes(&self, windows: &BTreeMap<Scope, Window>) -> BTreeMap<NamespaceId, u64> {
         let is_whole = |scope| windows.get(&scope).is_some_and(|window| window.rest.is_none());
         let whole = self.index.nodes().filter(|(node, _)| is_whole(Scope::Node(*node)));
-        let (seen, lent) = (whole.map(|(_, space)| space.totals.lent).sum::<u64>(), self.lent_bytes().max(1));
+        let seen = whole.map(|(_, space)| space.totals.lent).sum::<u64>();
+        let lent = self.lent_bytes().max(1);
         let share = |namespace, bytes: u64| {
             let seen = if is_whole(Scope::Namespace(namespace)) { lent } else { seen };
             u64::try_from(u128::from(bytes / NEW_DIVISOR) * u128::from(seen) / u128::from(lent)).unwrap_or(u64::MAX)
@@ -144,7 +145,8 @@ impl Shard {
             return None;
         }
         let bytes = (0..slab.slots.len()).map(|holder| slab.copy_bytes(holder)).collect();
-        let (id, last_used) = (slab.grant.id.sequence, slab.first_use());
+        let id = slab.grant.id.sequence;
+        let last_used = slab.first_use();
         Some(Candidate { id, last_used, wait: Duration::ZERO, is_new: false, slab, bytes, scopes })
     }
 }

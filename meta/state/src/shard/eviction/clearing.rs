@@ -41,7 +41,8 @@ struct Extent<'a> {
 fn put(ranges: &mut Ranges, start: u64, bytes: u64, slot: u64) -> (u64, Range<u64>) {
     ranges.put(start, bytes);
     let (from, length) = ranges.run(start).expect("the span was just added");
-    let (before, after) = (start - from, from + length - start - bytes);
+    let before = start - from;
+    let after = from + length - start - bytes;
     (length / slot - before / slot - after / slot, from..from + length)
 }
 
@@ -63,8 +64,10 @@ impl<'a> Clearing<'a> {
             Entry::Occupied(known) => Some(known.into_mut()),
             Entry::Vacant(new) => {
                 let is_usable = self.usable.contains_key(&id.region.node) && !self.draining.contains(&id);
-                let clear =
-                    self.shard.extents.get(&id).filter(|_| is_usable && self.shard.is_up(id))?.free_by(self.time);
+                if !is_usable || !self.shard.is_up(id) {
+                    return None;
+                }
+                let clear = self.shard.extents.get(&id)?.free_by(self.time);
                 Some(new.insert(Extent { reach: clear.clone(), clear, waiting: BTreeMap::new() }))
             }
         }
@@ -93,7 +96,10 @@ impl<'a> Clearing<'a> {
         let mut victims: BTreeMap<Ordinal, &Candidate<'_>> = BTreeMap::new();
         for (id, start, bytes) in slab.slab.spans_of_copies() {
             let slot = self.slot;
-            let Some(extent) = lacks.contains(&id.region.node).then(|| self.extent(id)).flatten() else { continue };
+            if !lacks.contains(&id.region.node) {
+                continue;
+            }
+            let Some(extent) = self.extent(id) else { continue };
             extent.waiting.insert(start, slab);
             let (gained, range) = put(&mut extent.reach, start, bytes, slot);
             if gained > 0 {

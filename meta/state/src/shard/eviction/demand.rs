@@ -71,16 +71,20 @@ impl Shard {
         let mut slabs = Vec::from_iter(self.recent_grants().map(|it| (u64::from(it.slot_size.0), it.slab_bytes())));
         slabs.sort_unstable();
         let mut left = slabs.iter().map(|(_, bytes)| bytes).sum::<u64>().div_ceil(2);
-        let median = slabs.iter().find(|(_, bytes)| {
+        let mut median = None;
+        for (slot, bytes) in &slabs {
             left = left.saturating_sub(*bytes);
-            left == 0
-        });
+            if left == 0 {
+                median = Some(*slot);
+                break;
+            }
+        }
         let largest = slabs.last().map(|(slot, _)| *slot).max(wanted.map(|size| size.0.into())).unwrap_or(1);
         let slab = slabs.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        Demand { typical: median.map_or(largest, |(slot, _)| *slot), largest, slab }
+        Demand { typical: median.unwrap_or(largest), largest, slab }
     }
 
-    /// Newest first.
+    /// The grants of the latest slabs, newest first.
     fn recent_grants(&self) -> impl Iterator<Item = &Grant> {
         let newest = self.slabs.before(&self.next_grant().sequence);
         iter::successors(newest, |(id, _)| self.slabs.before(id)).take(RECENT_SLABS).map(|(_, slab)| &slab.grant)

@@ -18,7 +18,11 @@ use quarry_wire::{
 impl Shard {
     pub(in crate::shard) fn evict(&mut self, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
         let release = SlotRelease::Quarantine(self.now.max(self.horizon).after(self.settings.quarantine));
-        victims.iter().map(|victim| self.evict_slab(*victim, release)).collect()
+        let mut outcomes = Vec::with_capacity(victims.len());
+        for victim in victims {
+            outcomes.push(self.evict_slab(*victim, release));
+        }
+        outcomes
     }
 
     pub(in crate::shard) fn evict_slab(

@@ -126,7 +126,11 @@ impl<'a> Plan<'a> {
         self.chosen.insert(victim.id);
         for (node, bytes) in victim.on_nodes() {
             let Some(supply) = self.nodes.get_mut(&node) else { continue };
-            *if victim.wait <= REACTION { &mut supply.soon } else { &mut supply.later } += bytes;
+            if victim.wait <= REACTION {
+                supply.soon += bytes;
+            } else {
+                supply.later += bytes;
+            }
         }
     }
 
@@ -148,7 +152,8 @@ impl<'a> Plan<'a> {
     /// ones would not outlast their leases.
     fn depth(&self, supply: &Supply, targets: &[Target]) -> Depth {
         let lacks = |target: &Target| {
-            let ([low, high], usable) = (self.watermarks(*target, supply), supply.usable[target.index]);
+            let [low, high] = self.watermarks(*target, supply);
+            let usable = supply.usable[target.index];
             if usable < low { high.saturating_sub(usable) } else { 0 }
         };
         let low = targets.iter().map(|target| self.watermarks(*target, supply)[0]).max().unwrap_or(0);
@@ -163,7 +168,10 @@ impl<'a> Plan<'a> {
         for target in &round.targets {
             self.evict_cold(*target, candidates);
             // Until the leases of earlier leaders have ended, no slab is cold, however deep it lies.
-            unserved.extend(mem::take(&mut self.lacking).into_iter().filter(|_| round.is_settled).map(Scope::Node));
+            let lacking = mem::take(&mut self.lacking);
+            if round.is_settled {
+                unserved.extend(lacking.into_iter().map(Scope::Node));
+            }
             self.evict_leased(*target, candidates);
             unserved.extend(mem::take(&mut self.lacking).into_iter().map(Scope::Node));
         }
@@ -309,9 +317,13 @@ impl Shard {
         ages.fill(self, depths.keys().copied(), pace.now, &uses);
         let mut windows: BTreeMap<Scope, Window> = BTreeMap::new();
         loop {
-            windows.extend(depths.iter().map(|(scope, it)| (*scope, ages.window(self, *scope, *it, pace.now, &uses))));
-            for (node, supply) in plan.nodes.iter_mut().filter(|_| round.is_settled) {
-                supply.unlisted = windows[&Scope::Node(*node)].rest.map_or(0, |rest| rest.bytes);
+            for (scope, depth) in &depths {
+                windows.insert(*scope, ages.window(self, *scope, *depth, pace.now, &uses));
+            }
+            if round.is_settled {
+                for (node, supply) in &mut plan.nodes {
+                    supply.unlisted = windows[&Scope::Node(*node)].rest.map_or(0, |rest| rest.bytes);
+                }
             }
             let candidates = self.candidates_by_wait(&windows, pace.now, REACTION, &uses);
             let (victims, unserved) = plan.clone().run(&round, &candidates);
@@ -358,7 +370,11 @@ impl Shard {
                 supply.soon -= held.free.total();
             }
             for range in self.resting_on(node, draining).flat_map(|held| held.quarantined.values()) {
-                *if range.until <= soon { &mut supply.soon } else { &mut supply.later } += range.bytes;
+                if range.until <= soon {
+                    supply.soon += range.bytes;
+                } else {
+                    supply.later += range.bytes;
+                }
             }
             nodes.insert(node, supply);
         }
@@ -369,7 +385,8 @@ impl Shard {
             supply.pace = Pace { now: pace.now, bytes_per_second, unmet_bytes: share(pace.unmet_bytes) };
         }
         let is_short = need.shortages.iter().any(|shortage| self.lacks_quota(*shortage).is_none());
-        let (chosen, lacking) = Default::default();
+        let chosen = BTreeSet::new();
+        let lacking = BTreeSet::new();
         Plan { shard: self, most: self.watermarks_now(need), soon, draining, nodes, is_short, chosen, lacking }
     }
 }

@@ -147,7 +147,8 @@ impl Shard {
 
     /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
     fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
-        let (slot, none) = (u64::from(slot_size.0).max(1), BTreeSet::new());
+        let slot = u64::from(slot_size.0).max(1);
+        let none = BTreeSet::new();
         for (node, room) in rooms {
             room.contiguous += self.slot_bytes_now(*node, slot, &none, u64::MAX);
             room.contiguous += self.slot_bytes_gained(*node, slot, &none, AFTER_QUARANTINE);
@@ -231,7 +232,8 @@ impl Shard {
         candidates: &[Candidate<'_>],
     ) -> (BTreeSet<Ordinal>, BTreeSet<Scope>) {
         let watermarks = self.watermarks_now(need);
-        let (mut chosen, mut unserved) = (BTreeSet::new(), BTreeSet::new());
+        let mut chosen = BTreeSet::new();
+        let mut unserved = BTreeSet::new();
         for namespace in near_quota {
             unserved.extend(self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen));
         }
@@ -331,8 +333,11 @@ impl Shard {
     /// The namespace's remaining quota in this shard and the headroom that `watermark` requires; `None` without a
     /// quota.
     pub(in crate::shard) fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<(u64, u64)> {
+        let (limit, _) = self.quota_of(namespace)?;
         // Eviction frees no quota of a durable namespace.
-        let (limit, _) = self.quota_of(namespace).filter(|_| !self.is_durable(namespace))?;
+        if self.is_durable(namespace) {
+            return None;
+        }
         let used = self.used.get(&namespace).copied().unwrap_or(0);
         let share = u128::from(limit) * u128::from(watermark) / 1000;
         Some((limit.saturating_sub(used), u64::try_from(share).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
@@ -388,7 +393,8 @@ impl Shard {
         }
         let freed_on = |node: NodeId| freed.range(extents_of(node));
         let none = BTreeSet::new();
-        let (mut missing, mut lacking) = (usize::from(namespace.policy.least.max(1)), Vec::new());
+        let mut missing = usize::from(namespace.policy.least.max(1));
+        let mut lacking = Vec::new();
         for (node, space) in self.open_nodes() {
             let has_room = incoming.get(&node).is_some_and(|largest| *largest >= bytes)
                 || space.largest_range() >= bytes
@@ -403,7 +409,8 @@ impl Shard {
                 return Vec::new();
             }
         }
-        let (mut options, mut unserved) = (Vec::new(), Vec::new());
+        let mut options = Vec::new();
+        let mut unserved = Vec::new();
         for node in lacking {
             let is_own = |it: &&Candidate<'_>| it.serves(Scope::Node(node)) && !chosen.contains(&it.id);
             let freed = freed_on(node).map(|(extent, free)| (*extent, free.clone())).collect();

@@ -7,7 +7,7 @@
 
 use super::{quarantine::Deadline, space::Extent};
 use crate::{
-    directory::{FeedChange, FeedEntry, FeedSlice, Labels, RegionState, Standing},
+    directory::{FeedChange, FeedSlice, Labels, RegionState, Standing},
     ids::{extents_in, extents_of, regions_of},
     lending::{NodeMemory, ShardMemory},
     shard::{
@@ -33,15 +33,15 @@ impl Shard {
     #[must_use]
     pub fn first_part(&self, mut slice: FeedSlice) -> FeedSlice {
         let mut slots = 0;
-        let is_last = |entry: &FeedEntry| {
+        for (index, entry) in slice.entries.iter().enumerate() {
             if let FeedChange::Region(state) = &entry.change {
                 slots += self.occupancy.slots_in(state.region);
             }
-            slots >= VOIDED_SLOTS_MAX
-        };
-        if let Some(last) = slice.entries.iter().position(is_last).filter(|last| last + 1 < slice.entries.len()) {
-            slice.to = slice.entries[last].number;
-            slice.entries.truncate(last + 1);
+            if slots >= VOIDED_SLOTS_MAX && index + 1 < slice.entries.len() {
+                slice.to = entry.number;
+                slice.entries.truncate(index + 1);
+                break;
+            }
         }
         slice
     }

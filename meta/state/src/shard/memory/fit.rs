@@ -92,7 +92,7 @@ impl Shard {
 
     /// The space of `node`, if new slabs may be allocated there.
     pub(in crate::shard) fn open_space(&self, node: NodeId) -> Option<&NodeSpace> {
-        self.index.node(node).filter(|_| !self.drained.contains(&node))
+        if self.drained.contains(&node) { None } else { self.index.node(node) }
     }
 
     /// The nodes on which new slabs may be allocated.

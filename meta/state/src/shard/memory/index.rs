@@ -173,7 +173,8 @@ impl SpaceIndex {
 impl Shard {
     /// Records a region's state. The caller discards the contents of an incarnation that has ended.
     pub(in crate::shard) fn set_region(&mut self, state: RegionState) {
-        let (region, node) = (state.region, state.region.node);
+        let region = state.region;
+        let node = state.region.node;
         let was_up = self.regions.insert(region, state).is_some_and(|old| old.up);
         if !was_up && !state.up {
             return;
@@ -270,7 +271,8 @@ impl Shard {
         if !self.is_up(id) {
             return;
         }
-        let (held, space) = (&self.extents[&id], self.index.node_mut(id.region));
+        let held = &self.extents[&id];
+        let space = self.index.node_mut(id.region);
         space.totals.replace(old, new);
         let ranges =
             |ranges: [(u64, u64); 2]| ranges.into_iter().filter(|it| it.1 > 0).map(|it| FreeRange::new(id, it));

@@ -15,12 +15,15 @@ use quarry_wire::ids::{NodeId, Ordinal, RegionId};
 
 /// Slots by state: granted, committed and pinned.
 type ByState = [u64; 3];
+const GRANTED: usize = 0;
+const COMMITTED: usize = 1;
+const PINNED: usize = 2;
 
 fn count(counts: &mut ByState, slot: Slot) {
     match slot {
-        Slot::Granted => counts[0] += 1,
-        Slot::Committed { .. } => counts[1] += 1,
-        Slot::Pinned { .. } => counts[2] += 1,
+        Slot::Granted => counts[GRANTED] += 1,
+        Slot::Committed { .. } => counts[COMMITTED] += 1,
+        Slot::Pinned { .. } => counts[PINNED] += 1,
         Slot::Gone => {}
     }
 }
@@ -97,16 +100,18 @@ impl Shard {
     ) {
         let slab = &mut **self.slabs.get_mut(&id).expect("the changed slots' slab exists");
         let row = &mut *slab.slots[holder];
-        let (mut ended, mut begun) = (ByState::default(), ByState::default());
+        let mut ended = ByState::default();
+        let mut begun = ByState::default();
         for slot in slots {
             let old = std::mem::replace(&mut row[*slot as usize], new);
             count(&mut ended, old);
             count(&mut begun, new);
             replaced(old);
         }
-        let (region, slot_bytes) = (slab.grant.holders[holder].region, u64::from(slab.grant.slot_size.0));
+        let region = slab.grant.holders[holder].region;
+        let slot_bytes = u64::from(slab.grant.slot_size.0);
         self.occupancy.0.get_mut(&region).expect("the index has every slab").replace(ended, begun, slot_bytes);
-        self.unused.remove(region.node, slab.grant.namespace, ended[0] * slot_bytes);
+        self.unused.remove(region.node, slab.grant.namespace, ended[GRANTED] * slot_bytes);
     }
 
     /// The slabs with a holder on one of `nodes`, in the order of their grants.
@@ -135,10 +140,12 @@ impl Shard {
         }
         for (region, InRegion { slots, bytes, .. }) in &self.occupancy.0 {
             add(*region, &|of| {
-                (of.granted_slots, of.granted_bytes) = (of.granted_slots + slots[0], of.granted_bytes + bytes[0]);
-                (of.committed_slots, of.committed_bytes) =
-                    (of.committed_slots + slots[1], of.committed_bytes + bytes[1]);
-                (of.pinned_slots, of.pinned_bytes) = (of.pinned_slots + slots[2], of.pinned_bytes + bytes[2]);
+                of.granted_slots += slots[GRANTED];
+                of.granted_bytes += bytes[GRANTED];
+                of.committed_slots += slots[COMMITTED];
+                of.committed_bytes += bytes[COMMITTED];
+                of.pinned_slots += slots[PINNED];
+                of.pinned_bytes += bytes[PINNED];
             });
         }
         space

@@ -120,7 +120,10 @@ impl Extent {
         let bytes = extent_bytes(region_bytes);
         let start = u64::from(index.0).checked_mul(bytes)?;
         let fits = bytes > 0 && start.checked_add(bytes)? <= region_bytes;
-        fits.then(|| Self { lend, start, bytes, free: Ranges::of(start, bytes), quarantined: Map::new() })
+        if !fits {
+            return None;
+        }
+        Some(Self { lend, start, bytes, free: Ranges::of(start, bytes), quarantined: Map::new() })
     }
     pub(in crate::shard) fn is_inside(&self, start: u64, bytes: u64) -> bool {
         start >= self.start && start.checked_add(bytes).is_some_and(|end| end <= self.start + self.bytes)

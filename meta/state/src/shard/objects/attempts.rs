@@ -53,7 +53,8 @@ impl Shard {
         let own = part.pages.first_page;
         let mut inherited_name = None;
         if let Some(old) = session.attempts.recorded(number) {
-            let (other, name) = (old.pages.first_page, session.extras_of(number).attempt(&old));
+            let other = old.pages.first_page;
+            let name = session.extras_of(number).attempt(&old);
             let is_twin = (old.pages.length, old.checksum) == (part.pages.length, part.checksum);
             let is_equal = is_twin && (other == own || comparison == Comparison::Equals(other));
             if is_twin && !is_equal && ![Comparison::Skipped, Comparison::Differs(other)].contains(&comparison) {
@@ -66,7 +67,7 @@ impl Shard {
                 self.drop_attempt(session, own);
                 return Ok(ObjectOutcome::PartNamed(old, name));
             }
-            inherited_name = is_equal.then_some(name);
+            inherited_name = if is_equal { Some(name) } else { None };
         }
         let extras = PartExtras { digests, inherited_name };
         let name = extras.attempt(&part);
@@ -81,7 +82,10 @@ impl Shard {
 
     /// *The later attempt stays*: from state version 10 on, the first page of a part never decreases.
     pub(super) fn check_attempts_step(&self, before: &Self) -> Result<(), Violation> {
-        for old in before.objects.sessions.by_put().values().filter(|_| before.supports(Feature::PartAttempts)) {
+        if !before.supports(Feature::PartAttempts) {
+            return Ok(());
+        }
+        for old in before.objects.sessions.by_put().values() {
             let Some(new) = self.objects.sessions.get(&old.id) else { continue };
             let stays = |(number, old): (u32, RecordedPart)| {
                 new.attempts.recorded(number).is_none_or(|new| new.pages.first_page >= old.pages.first_page)

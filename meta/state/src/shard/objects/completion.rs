@@ -49,13 +49,14 @@ impl Completion {
     pub fn with_terms(parts: &[NamedPart], digests: Digests) -> Option<(Self, CompletionTerms)> {
         let is_valid = parts.is_sorted_by(|earlier, later| earlier.number < later.number)
             && parts.iter().all(|part| (1..=PARTS_MAX).contains(&part.number));
-        is_valid.then(|| {
-            let chosen = PartNumbers::of(parts.iter());
-            let by_attempt = PartNumbers::of(parts.iter().filter(|part| part.attempt.is_some()));
-            let digests = if by_attempt == chosen { digests } else { Digests::new() };
-            let completion = Self { chosen, hash: hash(parts.iter().copied()), condition: Condition::Any };
-            (completion, CompletionTerms { by_attempt, digests })
-        })
+        if !is_valid {
+            return None;
+        }
+        let chosen = PartNumbers::of(parts.iter());
+        let by_attempt = PartNumbers::of(parts.iter().filter(|part| part.attempt.is_some()));
+        let digests = if by_attempt == chosen { digests } else { Digests::new() };
+        let completion = Self { chosen, hash: hash(parts.iter().copied()), condition: Condition::Any };
+        Some((completion, CompletionTerms { by_attempt, digests }))
     }
 
     pub(super) fn numbers(&self) -> impl Iterator<Item = u32> {
@@ -66,7 +67,7 @@ impl Completion {
     pub(super) fn names(&self, terms: Option<&CompletionTerms>, parts: impl Iterator<Item = NamedPart>) -> bool {
         let name = |part: NamedPart| {
             let is_by_attempt = terms.is_some_and(|terms| terms.by_attempt.contains(part.number));
-            NamedPart { attempt: part.attempt.filter(|_| is_by_attempt), ..part }
+            if is_by_attempt { part } else { NamedPart { attempt: None, ..part } }
         };
         hash(parts.map(name)) == self.hash
     }

@@ -24,7 +24,7 @@ pub struct Stated {
 impl Stated {
     /// `None` without a digest.
     pub(super) fn of_put(digests: Digests) -> Option<Arc<Self>> {
-        (!digests.is_empty()).then(|| Arc::new(Self { digests, ..Self::default() }))
+        if digests.is_empty() { None } else { Some(Arc::new(Self { digests, ..Self::default() })) }
     }
 
     pub(super) fn of_upload(digests: Digests, parts: Vec<CompletedPart>) -> Arc<Self> {

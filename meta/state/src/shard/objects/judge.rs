@@ -98,8 +98,10 @@ impl ObjectRecord {
     #[must_use]
     pub fn judge_absent(&self, sent_at: LogTime, origin_ms: u64, rules: &OriginRules) -> Option<ObjectCommand> {
         let is_safe = self.has_pages() || self.leases.wait(rules, origin_ms, sent_at).is_zero();
-        (self.state() == Some(UploadState::Uploaded) && is_safe)
-            .then(|| ObjectCommand::Vanished { object: self.id.clone(), revision: self.revision })
+        if self.state() != Some(UploadState::Uploaded) || !is_safe {
+            return None;
+        }
+        Some(ObjectCommand::Vanished { object: self.id.clone(), revision: self.revision })
     }
 
     /// The command that follows a HEAD which did not find the object.

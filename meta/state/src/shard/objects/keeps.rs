@@ -94,7 +94,7 @@ impl Shard {
             return record.keeper();
         }
         let is_due = self.supports(Feature::Keeps) && self.session_terms(marker)?.upload == UploadMode::Auto;
-        is_due.then(|| Keeper { marker: marker.clone(), revision: PUBLISHED })
+        if is_due { Some(Keeper { marker: marker.clone(), revision: PUBLISHED }) } else { None }
     }
 
     /// The keepers that objects of this shard list, each once.

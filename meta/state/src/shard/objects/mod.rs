@@ -151,7 +151,11 @@ impl Shard {
             }
             ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
             ObjectCommand::EndUpload { object, end } => {
-                self.end_upload(&object, end).map(|()| self.end_if_released(&object)).map(done)
+                let ended = self.end_upload(&object, end);
+                if ended.is_ok() {
+                    self.end_if_released(&object);
+                }
+                ended.map(done)
             }
             ObjectCommand::TakeLease { object, request, not_after_ms } => {
                 self.take_lease(&object, &request, not_after_ms).map(ObjectOutcome::Leased)
@@ -161,7 +165,11 @@ impl Shard {
                 self.defer(&object, revision, after, detail).map(done)
             }
             ObjectCommand::Settle { object, revision } => {
-                self.settle_object(&object, revision).map(|()| self.end_if_released(&object)).map(done)
+                let settled = self.settle_object(&object, revision);
+                if settled.is_ok() {
+                    self.end_if_released(&object);
+                }
+                settled.map(done)
             }
             ObjectCommand::Evict(objects) => {
                 objects.iter().for_each(|object| self.evict_pages(object));
@@ -177,7 +185,8 @@ impl Shard {
             }
             ObjectCommand::DeleteIf { request, object: ObjectId { namespace, key, version }, is_found } => {
                 self.cold.since.get_or_insert(self.now);
-                self.delete_objects(request, namespace, &[key], is_found.then_some(version), Some(version))
+                let found = if is_found { Some(version) } else { None };
+                self.delete_objects(request, namespace, &[key], found, Some(version))
             }
             ObjectCommand::OpenWith { request, object, terms, extra } => {
                 self.cold.since.get_or_insert(self.now);

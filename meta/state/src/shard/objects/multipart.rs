@@ -168,8 +168,8 @@ impl Shard {
             return Ok(*old);
         }
         let first = part.pages.first_page;
-        let end = attempts.open.get(&first).copied().filter(|_| (1..=PARTS_MAX).contains(&number));
-        if !end.is_some_and(|end| self.has_part(id, first..end, &part)) {
+        let end = attempts.open.get(&first).copied();
+        if !(1..=PARTS_MAX).contains(&number) || !end.is_some_and(|end| self.has_part(id, first..end, &part)) {
             return Err(ObjectRefusal::WrongPart(number));
         }
         if extras == PartExtras::default() {
@@ -303,7 +303,10 @@ impl Shard {
     /// that ignores part tables asks for such a key. `None` for an uploaded object, which it reads from the origin.
     #[must_use]
     pub fn read_without_table(&self, namespace: NamespaceId, key: &Key) -> Option<&ObjectId> {
-        let page = self.holds_objects(namespace).then(|| PageKey::parse(key))??;
+        if !self.holds_objects(namespace) {
+            return None;
+        }
+        let page = PageKey::parse(key)?;
         let record = self.objects.table.owner_of(&(namespace, page.anchor, page.version))?;
         let is_needed = record.extras.parts.is_some() && record.state() != Some(UploadState::Uploaded);
         (is_needed && page.number < PART_PAGES_START).then_some(&record.id)

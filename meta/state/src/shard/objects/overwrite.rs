@@ -96,8 +96,9 @@ impl Shard {
             return if needs_record { Err(ObjectRefusal::VersionMismatch(None)) } else { Ok(()) };
         };
         let live = record.manifest.as_ref().map(|_| record.id.version);
-        let may_replace = match condition.filter(|_| record.id.version != id.version) {
+        let may_replace = match condition {
             None => false,
+            Some(_) if record.id.version == id.version => false,
             Some(Condition::Version(expected) | Condition::Found(expected)) => {
                 return if live == Some(expected) { Ok(()) } else { Err(ObjectRefusal::VersionMismatch(live)) };
             }
@@ -146,7 +147,10 @@ impl Shard {
         let (namespace, anchor, _) = id.put();
         let sessions = self.objects.sessions.by_put().range((namespace, anchor, Version::default())..);
         let void = |session: &Session| {
-            let overwrite = session.extra.overwrite.filter(|_| session.id.key == id.key)?;
+            if session.id.key != id.key {
+                return None;
+            }
+            let overwrite = session.extra.overwrite?;
             let Condition::Found(version) = overwrite.condition else { return None };
             let mut session = session.clone();
             session.extra.overwrite = Some(Overwrite { condition: Condition::Version(version), ..overwrite });

@@ -25,7 +25,7 @@ impl Shard {
                 return Purged { after: None, ..purged };
             };
             purged.after = Some(record.id.key.clone().into());
-            let pages = record.page_map().filter(|_| record.has_pages()).map_or(0, |it| it.pages());
+            let pages = if record.has_pages() { record.page_map().map_or(0, |it| it.pages()) } else { 0 };
             visited += 1 + u64::from(pages);
             if record.is_only_copy() && !reach.unuploaded {
                 purged.kept += 1;

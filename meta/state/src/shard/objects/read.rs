@@ -158,7 +158,10 @@ impl Shard {
         // A proper prefix of the first page's key precedes all pages of the object, and follows those of earlier ones.
         let before = Key::new(key.as_bytes().split_last()?.1).ok()?;
         let lost = PageKey::parse(self.durable.catalog.next_lost(id.namespace, before)?)?;
-        let number = ((lost.anchor, lost.version) == (first.anchor, first.version)).then_some(lost.number)?;
+        if lost.anchor != first.anchor || lost.version != first.version {
+            return None;
+        }
+        let number = lost.number;
         self.multipart_pages(id).map_or(Some(number), |map| map.index(number))
     }
 

@@ -120,7 +120,10 @@ impl ObjectRecord {
 
     /// Forgets the attempts so far.
     pub(super) fn restart(&mut self, now: LogTime) {
-        (self.since, self.due_at, self.failures, self.detail) = (now, None, 0, Detail::default());
+        self.since = now;
+        self.due_at = None;
+        self.failures = 0;
+        self.detail = Detail::default();
     }
 
     /// Ends any backoff. A record that is due already keeps its place in the queue.

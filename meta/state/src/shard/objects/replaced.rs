@@ -92,7 +92,8 @@ impl Shard {
         if !record.may_finish(self.now) {
             let is_uploaded = record.state() == Some(UploadState::Uploaded);
             self.objects.counters.uploads += u64::from(is_uploaded);
-            self.hand_over(&record.id, before.filter(|_| is_uploaded).map(|before| before.since));
+            let since = if is_uploaded { before.map(|before| before.since) } else { None };
+            self.hand_over(&record.id, since);
         }
         record
     }
@@ -110,8 +111,9 @@ impl Shard {
             ObjectRecord::clone(self.object(id.namespace, &id.key).expect("a replaced version has a successor"));
         next.extras.inherited = Inherited::of(Some(&replaced), next.inherited_clock()).map(Box::new);
         next.exposed |= next.has_unsettled();
-        (next.since, next.due_at, next.detail) =
-            (behind_since.unwrap_or(next.since), Some(self.now), Detail::default());
+        next.since = behind_since.unwrap_or(next.since);
+        next.due_at = Some(self.now);
+        next.detail = Detail::default();
         self.extend_hold(next);
     }
 

@@ -18,7 +18,8 @@ impl Shard {
         let records = self.objects.table.records().clone();
         for record in records.values().filter(|it| it.state() != Some(UploadState::Never) || it.has_inheritance()) {
             let mut record = ObjectRecord::clone(record);
-            (record.exposed, record.leases.restored_at) = (true, Some(self.now));
+            record.exposed = true;
+            record.leases.restored_at = Some(self.now);
             if record.is_abandoned() || record.wants_upload() {
                 record.make_due(self.now);
             }
@@ -47,7 +48,8 @@ impl Shard {
         }
         for record in self.objects.table.records().values() {
             let mut record = ObjectRecord::clone(record);
-            (record.since, record.due_at) = (shift(record.since), record.due_at.map(shift));
+            record.since = shift(record.since);
+            record.due_at = record.due_at.map(shift);
             if let Some(manifest) = &mut record.manifest {
                 manifest.hold_end = manifest.hold_end.map(shift);
             }

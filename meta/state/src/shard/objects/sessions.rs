@@ -212,8 +212,11 @@ impl Shard {
     /// # Errors
     /// `TooLarge`, `WrongPage`, `WrongChecksum` or `UnconfirmedPage`. Only the publish itself finds other refusals.
     pub fn check_publish(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<(), ObjectRefusal> {
-        let session = self.objects.sessions.get(id).filter(|_| self.admit_publish(id).is_ok());
-        session.map_or(Ok(()), |session| self.manifest_of(session, length, checksum).map(drop))
+        let Some(session) = self.objects.sessions.get(id) else { return Ok(()) };
+        if self.admit_publish(id).is_err() {
+            return Ok(());
+        }
+        self.manifest_of(session, length, checksum).map(drop)
     }
 
     /// Checks the key for the session `id`. One that has ended replaces nothing.
@@ -255,7 +258,7 @@ impl Shard {
             id: id.clone(),
             revision: 0,
             since: self.now,
-            due_at: (manifest.state == UploadState::Pending).then_some(self.now),
+            due_at: if manifest.state == UploadState::Pending { Some(self.now) } else { None },
             manifest: Some(manifest),
             failures: 0,
             detail: Detail::default(),
@@ -348,8 +351,8 @@ impl Shard {
     ) -> impl Iterator<Item = (&ValueKey, &Value)> {
         let catalog = &self.durable.catalog;
         let put = id.put();
-        let all = table.is_none().then(|| catalog.pages_of(put)).into_iter().flatten();
+        let all = if table.is_none() { Some(catalog.pages_of(put)) } else { None };
         let parts = table.into_iter().flat_map(|table| table.parts()).filter_map(PartPages::numbers);
-        all.chain(parts.flat_map(move |numbers| catalog.pages_in(put, numbers)))
+        all.into_iter().flatten().chain(parts.flat_map(move |numbers| catalog.pages_in(put, numbers)))
     }
 }

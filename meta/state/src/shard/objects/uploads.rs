@@ -57,7 +57,8 @@ impl Shard {
         let retry = |record: &mut ObjectRecord, state, after, detail| {
             record.manifest_mut().state = state;
             record.failures = record.failures.saturating_add(1);
-            (record.due_at, record.detail) = (Some(self.now.after(after)), detail);
+            record.due_at = Some(self.now.after(after));
+            record.detail = detail;
         };
         match end {
             UploadEnd::Uploaded { etag } => {
@@ -173,12 +174,14 @@ impl ObjectRecord {
     /// Gives up the upload. If one has begun, the leader must still abort it and check for a late commit.
     pub(super) fn abandon(&mut self, state: UploadState, detail: Detail, now: LogTime) {
         self.enter(state, now);
-        (self.due_at, self.detail) = (self.exposed.then_some(now), detail);
+        self.due_at = if self.exposed { Some(now) } else { None };
+        self.detail = detail;
     }
 
     pub(super) const fn drop_pages(&mut self) {
         let manifest = self.manifest_mut();
-        (manifest.has_pages, manifest.hold_end) = (false, None);
+        manifest.has_pages = false;
+        manifest.hold_end = None;
     }
 }
 

@@ -284,9 +284,13 @@ impl Queue {
 /// The slabs after `after`, until they have `slots_max` slots.
 fn leading(state: &Shard, after: Option<Ordinal>, slots_max: u32) -> Vec<Ordinal> {
     let mut slots = 0;
-    let has_room = |(_, count): &(Ordinal, u32)| {
+    let mut slabs = Vec::new();
+    for (id, count) in state.slabs_after(after) {
+        if slots >= slots_max {
+            break;
+        }
         slots += count;
-        slots - count < slots_max
-    };
-    state.slabs_after(after).take_while(has_room).map(|(id, _)| id).collect()
+        slabs.push(id);
+    }
+    slabs
 }

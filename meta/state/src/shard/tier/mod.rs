@@ -235,7 +235,8 @@ impl Shard {
     }
 
     fn follow_disk(&mut self, report: DiskReport) {
-        let (node, (end, next)) = (report.node, self.tier.follow(report));
+        let node = report.node;
+        let (end, next) = self.tier.follow(report);
         let is_replaced = self.disk_of(node) != report.id;
         if self.tier.disks.is_empty() {
             self.enter_markers();

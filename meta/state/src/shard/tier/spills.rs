@@ -90,6 +90,15 @@ impl SpilledFrame {
     }
 }
 
+/// A holder that could spill a slab. The planner chooses the greatest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RankedHolder {
+    is_stopping: bool,
+    /// This rank shifts from slab to slab, which spreads the writes over the holders.
+    rotation: u64,
+    node: NodeId,
+}
+
 impl Shard {
     /// The slabs that follow `after` in the order of their grants, each with its number of slots.
     pub fn slabs_after(&self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
@@ -111,12 +120,17 @@ impl Shard {
         let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
             let node = holder.region.node;
-            let target = targets.get(&node).filter(|it| it.takes(namespace) && self.is_present(holder))?;
-            let has_work = may_get_values || self.wanted_slots(slab, index, targets, writing).next().is_some();
-            // The holders of a slab take turns.
-            has_work.then_some(((target.is_stopping, (id.number + index as u64) % grant.holders.len() as u64), node))
+            let target = targets.get(&node)?;
+            if !target.takes(namespace) || !self.is_present(holder) {
+                return None;
+            }
+            if !may_get_values && self.wanted_slots(slab, index, targets, writing).next().is_none() {
+                return None;
+            }
+            let rotation = (id.number + index as u64) % grant.holders.len() as u64;
+            Some(RankedHolder { is_stopping: target.is_stopping, rotation, node })
         });
-        let (_, node) = holders.max()?;
+        let node = holders.max()?.node;
         Some(Unspilled {
             grant: grant.id,
             node,
@@ -138,7 +152,8 @@ impl Shard {
                 Some((slab, slab.grant.holders.iter().position(|holder| holder.region.node == node)?))
             });
         found.into_iter().flat_map(move |(slab, index)| {
-            let (namespace, holder) = (slab.grant.namespace, &slab.grant.holders[index]);
+            let namespace = slab.grant.namespace;
+            let holder = &slab.grant.holders[index];
             self.wanted_slots(slab, index, targets, writing).filter_map(move |(slot, record)| {
                 let Record { ref key, version, kind, payload_bytes, payload_crc, .. } = *record;
                 let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
@@ -160,10 +175,11 @@ impl Shard {
         targets: &'a SpillTargets,
         writing: Writing,
     ) -> impl Iterator<Item = (SlotIndex, &'a Record)> {
-        let limit = targets.get(&slab.grant.holders[holder].region.node).map_or(0, |target| target.frame_bytes_max);
+        let target = targets.get(&slab.grant.holders[holder].region.node);
         slab.records.iter().filter(move |(slot, record)| {
+            let frame_bytes = record.payload_bytes + header_bytes(record.key.as_bytes().len()) as u64;
             matches!(slab.slot(holder, *slot), Some(Slot::Committed { .. }))
-                && record.payload_bytes + header_bytes(record.key.as_bytes().len()) as u64 <= limit
+                && target.is_some_and(|target| frame_bytes <= target.frame_bytes_max)
                 && self.writing_of(slab, record, targets) == Some(writing)
         })
     }

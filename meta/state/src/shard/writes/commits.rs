@@ -138,7 +138,10 @@ impl Shard {
             let place = grant.holders.iter().position(|holder| holder.region.node == attested.node);
             let Some(holder) = place.filter(|place| self.is_present(&grant.holders[*place])) else { continue };
             let made = leaves(grant, &grant.holders[holder], &publish.entries, &attested.covers);
-            let Some(made) = made.filter(|_| nodes.insert(attested.node)) else { continue };
+            let Some(made) = made else { continue };
+            if !nodes.insert(attested.node) {
+                continue;
+            }
             let mut leaf_of = vec![None; publish.entries.len()];
             for (leaf, (entry, _)) in (0..).zip(&made) {
                 leaf_of[*entry] = Some(leaf);
@@ -183,7 +186,8 @@ impl Shard {
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
         let value = (slab.grant.namespace, entry.key.clone());
-        let (holders, purpose) = (slab.slots.len(), slab.grant.purpose);
+        let holders = slab.slots.len();
+        let purpose = slab.grant.purpose;
         if outcome == Ok(Committed::Applied) {
             if purpose == Purpose::Write {
                 self.supersede_on_disk(&value, entry);

@@ -22,7 +22,10 @@ impl Shard {
             }
             None => {}
         }
-        let outcomes: Vec<_> = keys.iter().map(|key| self.delete_one(namespace, key)).collect();
+        let mut outcomes = Vec::with_capacity(keys.len());
+        for key in keys {
+            outcomes.push(self.delete_one(namespace, key));
+        }
         self.requests.record(request, RequestOutcome::Delete(outcomes.clone()));
         Ok(outcomes)
     }
@@ -32,10 +35,12 @@ impl Shard {
         if shard != self.id {
             return Err(DeleteRefusal::WrongShard { expected: shard, found: self.id });
         }
+        if self.holds_objects(namespace) {
+            return Err(DeleteRefusal::NotFound);
+        }
         // A value whose disk is away must not return with it.
         let on_disk = || Some(self.tier.entries.get(&(namespace, target.key.clone()))?.version);
-        let version = self.version(namespace, &target.key).or_else(on_disk).filter(|_| !self.holds_objects(namespace));
-        let version = version.ok_or(DeleteRefusal::NotFound)?;
+        let version = self.version(namespace, &target.key).or_else(on_disk).ok_or(DeleteRefusal::NotFound)?;
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });
         }

@@ -513,7 +513,7 @@ impl Shard {
     #[must_use]
     pub fn grant(&self, grant: GrantId) -> Option<GrantView<'_>> {
         let slab = self.slabs.get(&grant.sequence)?;
-        (slab.grant.id == grant && slab.phase != Phase::Forgotten).then(|| slab.view())
+        if slab.grant.id == grant && slab.phase != Phase::Forgotten { Some(slab.view()) } else { None }
     }
 
     /// The granted, committed and pinned bytes of each namespace that has any, all copies counted.

@@ -49,7 +49,7 @@ impl Record {
             key: key.clone(),
             version: *version,
             payload_bytes: *payload_bytes,
-            other: (outcome != Ok(Committed::Applied)).then(|| Box::new(outcome)),
+            other: if outcome == Ok(Committed::Applied) { None } else { Some(Box::new(outcome)) },
             payload_crc: *payload_crc,
             slot: u16::try_from(slot.0).expect("SLOTS_PER_SLAB_MAX fits in 16 bits"),
             kind: *kind,

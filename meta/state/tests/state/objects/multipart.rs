@@ -304,7 +304,9 @@ fn in_any_order_of_steps_the_last_recorded_attempts_form_the_object_and_nothing_
                 let part = store.attempt(&id, [0, 1, LENGTH, PAGE, PAGE + 1][roll(5)]);
                 open.insert(part.pages.first_page);
                 sent.push(MultipartStep::RecordPart([1, 2, 3, PARTS_MAX][roll(4)], part));
-                sent.extend((roll(3) == 0).then_some(MultipartStep::DropPart(part.pages.first_page)));
+                if roll(3) == 0 {
+                    sent.push(MultipartStep::DropPart(part.pages.first_page));
+                }
                 continue;
             }
             let step = sent[roll(sent.len())].clone();
@@ -318,7 +320,12 @@ fn in_any_order_of_steps_the_last_recorded_attempts_form_the_object_and_nothing_
             let _ = store.step(&id, step);
             assert_eq!(store.shard.recorded_parts(&id).unwrap().collect::<BTreeMap<_, _>>(), recorded);
         }
-        let parts: Vec<_> = recorded.into_iter().filter(|_| roll(4) > 0).collect();
+        let mut parts = Vec::new();
+        for part in recorded {
+            if roll(4) > 0 {
+                parts.push(part);
+            }
+        }
         match roll(6) {
             0 => _ = store.step(&id, MultipartStep::Abort).unwrap(),
             1 => {

@@ -81,8 +81,14 @@ impl History {
         let (any, _) = self.pick(&self.puts.clone());
         let current = self.store.shard.object(SPACE, &any.key).map(|record| record.id.clone());
         let due = self.store.shard.due_uploads(SPACE).find(|it| it.id.key == any.key).map(|it| it.id.clone());
-        let current = due.filter(|_| self.roll(2) == 0).or(current);
-        current.filter(|_| self.roll(5) > 0).unwrap_or(any)
+        let current = if due.is_some() && self.roll(2) == 0 { due } else { current };
+        if let Some(current) = current
+            && self.roll(5) > 0
+        {
+            current
+        } else {
+            any
+        }
     }
 
     fn step(&mut self) {
@@ -153,11 +159,11 @@ impl History {
     }
 
     fn head(&mut self, id: &ObjectId) {
-        let (kind, seen) =
-            (self.pick(&[OriginKind::Folder, OriginKind::S3]), (self.roll(4) == 0).then(|| uploaded(id)));
+        let kind = self.pick(&[OriginKind::Folder, OriginKind::S3]);
+        let seen = if self.roll(4) == 0 { Some(uploaded(id)) } else { None };
         let Some(record) = self.store.shard.object_version(id) else { return };
         let at = self.store.at;
-        let vanished = record.judge_absent(LogTime(at), at, &rules(kind)).filter(|_| seen.is_none());
+        let vanished = if seen.is_none() { record.judge_absent(LogTime(at), at, &rules(kind)) } else { None };
         if let NextStep::Propose(command) =
             vanished.map_or_else(|| self.store.judge(id, kind, at, seen), NextStep::Propose)
         {

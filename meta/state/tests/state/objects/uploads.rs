@@ -177,7 +177,7 @@ fn an_expired_object_is_watched_until_its_commit_has_landed_or_cannot_land() {
         assert!(store.record(&id).needs_abort());
         store.head(&id, Azure, 5_000, None);
         assert_eq!(store.record(&id).due_at, Some(LogTime(store.at + 60_000)));
-        store.head(&id, Azure, 1_860_000, lands.then(|| uploaded(&id)));
+        store.head(&id, Azure, 1_860_000, if lands { Some(uploaded(&id)) } else { None });
         assert_eq!(store.state(&id), if lands { UploadState::Uploaded } else { UploadState::Expired });
         assert_eq!(store.shard.due_checks(SPACE).count(), 0);
         store.remove(&id);

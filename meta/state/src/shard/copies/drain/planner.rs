@@ -187,7 +187,8 @@ impl Planner<'_> {
     /// The next values that can still move, each with the number looked up until then, and that number in the end.
     fn next_values(&self, sources: &[Source]) -> (Vec<(Movable, usize)>, usize) {
         let most = usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
-        let (mut values, mut seen) = (Vec::new(), 0);
+        let mut values = Vec::new();
+        let mut seen = 0;
         for source in sources.iter().rev() {
             if seen == most || seen as u64 * self.slot() >= MERGE_BYTES {
                 break;
@@ -301,8 +302,10 @@ impl Planner<'_> {
     /// Takes the coldest slabs on `targets` from `victims`, each for values that are hotter than it.
     fn colder_slabs(&self, targets: &BTreeSet<NodeId>, sources: &[Source], victims: &mut Vec<Recency>) -> Vec<GrantId> {
         let most = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
-        let (mut chosen, mut elsewhere) = (Batch::default(), Vec::new());
-        let (mut needed, mut freed) = (0, 0);
+        let mut chosen = Batch::default();
+        let mut elsewhere = Vec::new();
+        let mut needed = 0;
+        let mut freed = 0;
         for source in sources.iter().rev() {
             needed += source.slots.len() as u64 * self.slot();
             while freed < needed
@@ -366,7 +369,8 @@ impl Planner<'_> {
         let draining = &self.limits.draining_extents;
         let usable = self.shard.slot_bytes_now(node, self.slot(), draining, u64::MAX);
         let slots = (usable + self.shard.slot_bytes_gained(node, self.slot(), draining, time)) / self.slot();
-        let (room, Limits { configured, watermarks, .. }) = (self.room(node), self.limits);
+        let room = self.room(node);
+        let Limits { configured, watermarks, .. } = self.limits;
         let keeps_headroom = self.shard.settings.shards == 1 || self.shard.is_written();
         let reserve = if self.can_borrow(node) || self.shard.is_drained(node) {
             0

@@ -80,7 +80,7 @@ impl History {
             cluster: Cluster::new(NODES.len() as u64, 2),
             journals: NODES.map(|node| (node, Journal::default())).into(),
             clock: 0,
-            term: seed.is_multiple_of(2).then_some(0),
+            term: if seed.is_multiple_of(2) { Some(0) } else { None },
             puts: Vec::new(),
             applied: BTreeSet::new(),
             transfers: Vec::new(),

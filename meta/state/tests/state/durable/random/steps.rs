@@ -82,7 +82,9 @@ impl History {
             self.cluster.testify(held, &journal.pages.values().collect::<Vec<_>>());
         }
         let next = self.cluster.receive(node, journal.positions.last());
-        journal.positions.extend(next.filter(|_| age == 0 && !is_reply_lost));
+        if age == 0 && !is_reply_lost {
+            journal.positions.extend(next);
+        }
         Some(())
     }
 
@@ -99,13 +101,22 @@ impl History {
             self.clock += 1;
             let page = page(&grant, slot, self.one_of(&KEYS), self.clock);
             let holders = grant.holders.iter().map(|holder| holder.region.node.0);
-            let attesting: Vec<u64> = holders.filter(|_| self.below(12) > 0).collect();
+            let mut attesting = Vec::new();
+            for node in holders {
+                if self.below(12) > 0 {
+                    attesting.push(node);
+                }
+            }
             for node in &attesting {
                 self.journal(*node).pages.insert(page.name.clone(), page.clone());
             }
             self.puts.push(Put { grant: grant.clone(), terms, page, attesting });
         }
-        (self.below(2) == 0).then(|| self.cluster.seal(&grant, fill))
+        if self.below(2) != 0 {
+            return None;
+        }
+        self.cluster.seal(&grant, fill);
+        Some(())
     }
 
     /// Publishes most attestations of a recent put, possibly not for the first time.
