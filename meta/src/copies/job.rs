@@ -1,16 +1,13 @@
-//! The steps that moves, loads and replenishing share: grant a slab, have its holders fill it, publish their copies.
+//! The steps that moves, loads, drains and replenishing share: grant a slab, have its holders fill it, and publish
+//! their copies.
 //!
 //! The leader keeps no state of a job. After a failure the grant expires, and the values stay as they were.
 
 use crate::{
     calls::refusals::unexpected_outcome,
-    config::MetaConfig,
-    datanodes::{
-        holders,
-        holders::{CallError, Holders},
-    },
+    copies::context::CopyContext,
+    datanodes::holders::{self, CallError},
     replica::grants::{is_stale_plan, sign},
-    shard::HostedShard,
 };
 use bytes::Bytes;
 use quarry_meta_state::shard::{CommitEntry, ShardCommand, ShardOutcome};
@@ -55,10 +52,11 @@ impl CopyJob {
     /// [`Refusal`] if this node no longer leads or the proposal fails.
     pub(super) async fn propose(
         kind: &'static str,
-        shard: &HostedShard,
+        context: &CopyContext,
         command: ShardCommand,
         deadline: Instant,
     ) -> Result<Result<Self, NoSlab>, Refusal> {
+        let shard = context.shard();
         match shard.hosted.propose(command, deadline).await?.outcome {
             ShardOutcome::Grant(Ok(grant)) => Ok(Ok(Self { kind, grant })),
             ShardOutcome::Grant(Err(refusal)) => {
@@ -74,14 +72,12 @@ impl CopyJob {
     /// The job publishes even without replies: every slot then has an outcome, which ends the grant.
     pub(super) async fn run<F: Future<Output = Vec<HolderResult>>>(
         &self,
-        config: &MetaConfig,
-        holders: &Holders,
-        shard: &HostedShard,
+        context: &CopyContext,
         entries: Vec<CommitEntry>,
         deadline: Instant,
         call_holders: impl FnOnce(Bytes, Instant) -> F,
     ) -> Finished {
-        let signed = Bytes::from(sign(config, self.grant.clone()));
+        let signed = Bytes::from(sign(&context.config, self.grant.clone()));
         let mut replies = Vec::new();
         let mut has_failed_holder = false;
         for result in call_holders(signed, holders::reply_deadline(deadline)).await {
@@ -93,7 +89,8 @@ impl CopyJob {
                 }
             }
         }
-        let published = holders.publish(shard, &self.grant, entries, &replies, deadline).await;
+        let published =
+            context.holders.publish(&context.shard().hosted, &self.grant, entries, &replies, deadline).await;
         Finished { has_failed_holder, published }
     }
 }

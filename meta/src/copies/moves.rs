@@ -9,13 +9,17 @@
 
 use crate::{
     calls::refusals,
-    config::MetaConfig,
-    copies::job::{CopyJob, HolderResult, JOB_TIMEOUT, NoSlab},
-    datanodes::{holders::Holders, liveness::NodeLiveness},
-    groups::Groups,
+    copies::{
+        context::CopyContext,
+        job::{CopyJob, HolderResult, JOB_TIMEOUT, NoSlab},
+    },
+    datanodes::holders::Holders,
     metrics,
-    replica::{grants::REPLANS_MAX, hosted::PROPOSAL_TIMEOUT},
-    shard::HostedShard,
+    replica::{
+        grants::REPLANS_MAX,
+        hosted::{Hosted, PROPOSAL_TIMEOUT},
+    },
+    shard::slab_leases::SlabLeases,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -33,7 +37,7 @@ use quarry_wire::{
     ids::{ExtentId, NodeId, Ordinal},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// Maximum slot bytes moved per round, counting every copy.
 const ROUND_BYTES: u64 = 16 << 20;
@@ -50,22 +54,14 @@ pub(crate) struct Moved {
     pub(crate) bytes: u64,
 }
 
-/// Moves values between slabs, for compaction and ahead of eviction.
+/// Moves the values of one shard between slabs, for compaction and ahead of eviction.
 pub(crate) struct MovePlanner {
-    config: Arc<MetaConfig>,
-    groups: Arc<Groups>,
-    liveness: Arc<NodeLiveness>,
-    holders: Arc<Holders>,
+    context: CopyContext,
 }
 
 impl MovePlanner {
-    pub(crate) const fn new(
-        config: Arc<MetaConfig>,
-        groups: Arc<Groups>,
-        liveness: Arc<NodeLiveness>,
-        holders: Arc<Holders>,
-    ) -> Self {
-        Self { config, groups, liveness, holders }
+    pub(crate) const fn new(context: CopyContext) -> Self {
+        Self { context }
     }
 
     /// Moves `values` to slabs outside the `excluded` extents, until about `bytes_max` slot bytes have moved or the
@@ -75,30 +71,31 @@ impl MovePlanner {
     /// [`Refusal`] if this node no longer leads or a proposal fails.
     pub(crate) async fn move_values(
         &self,
-        shard: &HostedShard,
         mut values: Vec<SlotRef>,
         excluded: &BTreeSet<ExtentId>,
         bytes_max: u64,
         deadline: Instant,
     ) -> Result<Moved, Refusal> {
-        let Ok(_guard) = timeout_at(deadline, shard.moves.job.lock()).await else {
+        let shard = self.context.shard();
+        let Some(_guard) = shard.moves.lock_until(deadline).await else {
             return Err(refusals::not_ready("another move is in progress", refusals::RETRY));
         };
         let mut moved = Moved::default();
         let mut replans = 0;
         while !values.is_empty() && moved.bytes < bytes_max && Instant::now() < deadline {
             let at = shard.hosted.log_now()?;
-            let avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+            let avoid = self.context.unusable_nodes();
             let next = values.len().min(CANDIDATES_MAX);
             let excluded = excluded | &shard.reclaim.draining();
-            let plan =
-                shard.hosted.read(|state| state.plan_move(self.config.node, at, &values[..next], &excluded, &avoid));
+            let plan = shard
+                .hosted
+                .read(|state| state.plan_move(self.context.config.node, at, &values[..next], &excluded, &avoid));
             let Some(plan) = plan else {
                 values.drain(..next);
                 continue;
             };
             let until = deadline.min(Instant::now() + JOB_TIMEOUT);
-            let job = match CopyJob::propose("move", shard, plan.command.clone(), until).await? {
+            let job = match CopyJob::propose("move", &self.context, plan.command.clone(), until).await? {
                 Ok(job) => job,
                 Err(NoSlab::StalePlan) if replans < REPLANS_MAX => {
                     replans += 1;
@@ -106,11 +103,11 @@ impl MovePlanner {
                 }
                 Err(_) => break,
             };
-            let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
+            let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(source_slot).collect();
             values.retain(|value| !taken.contains(value));
-            inherit_use(shard, &job.grant, &plan);
+            inherit_use(&shard.hosted, &shard.leases, &job.grant, &plan);
             let bytes_per_value = u64::from(job.grant.slot_size.0) * job.grant.holders.len() as u64;
-            let count = self.run_job(shard, &job, plan, until).await?;
+            let count = self.run_job(&job, plan, until).await?;
             moved.values += count;
             moved.bytes += count as u64 * bytes_per_value;
         }
@@ -121,43 +118,42 @@ impl MovePlanner {
     }
 
     /// Sends the copy requests to the holders and publishes their attestations. Returns the number of moved values.
-    async fn run_job(
-        &self,
-        shard: &HostedShard,
-        job: &CopyJob,
-        plan: PlannedMove,
-        deadline: Instant,
-    ) -> Result<usize, Refusal> {
+    async fn run_job(&self, job: &CopyJob, plan: PlannedMove, deadline: Instant) -> Result<usize, Refusal> {
         let PlannedMove { entries, from, .. } = plan;
         let call_holders = |signed: Bytes, reply_deadline| {
             join_all(job.grant.holders.iter().map(|holder| {
                 let node = holder.region.node;
                 let entries = copies_to_move(node, &entries, &from);
-                move_at(&self.holders, node, v1::MoveCopiesRequest { grant: signed.clone(), entries }, reply_deadline)
+                move_at(
+                    &self.context.holders,
+                    node,
+                    v1::MoveCopiesRequest { grant: signed.clone(), entries },
+                    reply_deadline,
+                )
             }))
         };
-        job.run(&self.config, &self.holders, shard, entries.clone(), deadline, call_holders).await.published
+        job.run(&self.context, entries.clone(), deadline, call_holders).await.published
     }
 
     /// Compacts sparse extents of one shard while this node leads it. Runs until dropped.
-    pub(crate) async fn compact(self: Arc<Self>, index: usize) {
-        let shard = &self.groups.shards[index];
+    pub(crate) async fn compact(self: Arc<Self>) {
+        let shard = self.context.shard();
         let mut stuck: BTreeSet<ExtentId> = BTreeSet::new();
         let mut retry_stuck_at = Instant::now() + STUCK_BACKOFF;
         loop {
-            sleep(self.config.compact_every).await;
+            sleep(self.context.config.compact_every).await;
             if retry_stuck_at <= Instant::now() {
                 stuck.clear();
                 retry_stuck_at = Instant::now() + STUCK_BACKOFF;
             }
-            if shard.hosted.leads().is_err() {
+            if self.context.leader_term().is_none() {
                 continue;
             }
             // If eviction is enabled, it frees a contiguous range sooner than compaction.
-            let wanted = Some(shard.moves.take_shortage());
-            let wanted = wanted.filter(|bytes| *bytes > 0 && self.config.eviction.low == 0);
+            let shortage = shard.moves.take_shortage();
+            let wanted = if self.context.config.eviction.low == 0 { shortage } else { None };
             let reclaim_nodes = shard.reclaim.compacting();
-            let avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+            let avoid = self.context.unusable_nodes();
             let draining_extents = shard.reclaim.draining();
             let request = CompactionRequest { wanted, reclaim_nodes, avoid, stuck: stuck.clone(), draining_extents };
             let state: Shard = shard.hosted.frozen();
@@ -189,11 +185,11 @@ impl MovePlanner {
 }
 
 /// Gives the slab of a move the age and the leases of its sources.
-pub(super) fn inherit_use(shard: &HostedShard, grant: &Grant, plan: &PlannedMove) {
-    let sources: BTreeSet<Ordinal> = plan.entries.iter().filter_map(origin).map(|it| it.grant.sequence).collect();
-    let first_use = shard.hosted.read(|state| sources.iter().map(|source| state.first_use(*source)).max());
-    shard.leases.touch(&[grant.id.sequence], first_use.unwrap_or_default());
-    shard.leases.inherit(grant.id.sequence, sources);
+pub(super) fn inherit_use(replica: &Hosted<Shard>, leases: &SlabLeases, grant: &Grant, plan: &PlannedMove) {
+    let sources: BTreeSet<Ordinal> = plan.entries.iter().filter_map(source_slot).map(|it| it.grant.sequence).collect();
+    let first_use = replica.read(|state| sources.iter().map(|source| state.first_use(*source)).max());
+    leases.touch(&[grant.id.sequence], first_use.unwrap_or_default());
+    leases.inherit(grant.id.sequence, sources);
 }
 
 /// Calls `FetchCopies` at a new holder. `copies` names the frames in the memory of `source`.
@@ -220,7 +216,8 @@ pub(super) async fn move_at(
     call.await.map_err(|why| (node, why))
 }
 
-fn origin(entry: &CommitEntry) -> Option<SlotRef> {
+/// The slot that the value of `entry` leaves.
+fn source_slot(entry: &CommitEntry) -> Option<SlotRef> {
     match entry.mode {
         Mode::Move { from } => Some(from),
         Mode::Create | Mode::Replace | Mode::Compare { .. } => None,

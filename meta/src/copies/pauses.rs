@@ -1,4 +1,5 @@
-//! Pauses data nodes whose jobs fail, with exponential backoff.
+//! Pauses data nodes whose jobs fail, with exponential backoff. The driver of the copy tasks and the schedule of repair
+//! report each result here, and start no job on a paused node.
 
 use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::{collections::BTreeMap, time::Duration};
@@ -6,17 +7,22 @@ use tokio::time::Instant;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 
-/// The end and the length of each failing node's latest pause.
+/// The latest pause of each failing node.
 #[derive(Default)]
-pub(crate) struct NodePauses(BTreeMap<NodeId, (Instant, Duration)>);
+pub(crate) struct NodePauses(BTreeMap<NodeId, Pause>);
+
+struct Pause {
+    until: Instant,
+    length: Duration,
+}
 
 impl NodePauses {
     /// Pauses `node`. Failures during a pause come from jobs that started earlier, so they do not lengthen it.
     pub(crate) fn record_failure(&mut self, node: NodeId, now: Instant) {
-        let (until, pause) = self.0.entry(node).or_insert((now, Duration::ZERO));
-        if *until <= now {
-            *pause = BACKOFF.after(*pause);
-            *until = now + *pause;
+        let pause = self.0.entry(node).or_insert(Pause { until: now, length: Duration::ZERO });
+        if pause.until <= now {
+            pause.length = BACKOFF.after(pause.length);
+            pause.until = now + pause.length;
         }
     }
 
@@ -26,7 +32,7 @@ impl NodePauses {
 
     /// The nodes that get no job now.
     pub(crate) fn paused(&self, now: Instant) -> impl Iterator<Item = NodeId> {
-        self.0.iter().filter(move |(_, (until, _))| now < *until).map(|(node, _)| *node)
+        self.0.iter().filter(move |(_, pause)| now < pause.until).map(|(node, _)| *node)
     }
 }
 

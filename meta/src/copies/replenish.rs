@@ -7,20 +7,15 @@
 //! for room or for a node are not scanned again.
 
 use crate::{
-    config::MetaConfig,
     copies::{
+        context::CopyContext,
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
         moves,
         moves::copies_to_move,
         pacer::Pacer,
     },
-    datanodes::{
-        holders::{CallError, Holders},
-        liveness::NodeLiveness,
-    },
-    groups::Groups,
+    datanodes::holders::CallError,
     lending, metrics,
-    shard::HostedShard,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, future::try_join_all};
@@ -34,8 +29,8 @@ use quarry_meta_state::{
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_raft::Term;
 use quarry_wire::{backoff::Backoff, grant::Grant, ids::NodeId};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout_at};
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::Instant;
 
 /// Minimum pause between two scans.
 const SCAN_PAUSE: Duration = Duration::from_secs(1);
@@ -46,46 +41,39 @@ const PAUSE_FACTOR: u32 = 50;
 
 /// Restores the cache copies of one shard.
 pub(crate) struct ReplenishPlanner {
-    config: Arc<MetaConfig>,
-    groups: Arc<Groups>,
-    liveness: Arc<NodeLiveness>,
-    holders: Arc<Holders>,
+    context: CopyContext,
     backlog: Backlog,
     scans: ScanSchedule,
     next_plan: Instant,
 }
 
 impl ReplenishPlanner {
-    pub(crate) fn new(
-        config: Arc<MetaConfig>,
-        groups: Arc<Groups>,
-        liveness: Arc<NodeLiveness>,
-        holders: Arc<Holders>,
-    ) -> Self {
+    pub(crate) fn new(context: CopyContext) -> Self {
         let now = Instant::now();
         let backlog = Backlog::default();
         let scans = ScanSchedule::new(now);
-        Self { config, groups, liveness, holders, backlog, scans, next_plan: now }
+        Self { context, backlog, scans, next_plan: now }
     }
 
     /// Runs at most one job or scan. Returns true if more work may be ready at once.
-    pub(crate) async fn round(&mut self, shard: &HostedShard, pacer: &Pacer) -> bool {
-        match self.step(shard, pacer).await {
+    pub(crate) async fn round(&mut self, pacer: &Pacer) -> bool {
+        match self.step(pacer).await {
             Ok(true) => true,
             // A scan waits until the backlog is empty or blocked, which keeps the total work linear.
-            Ok(false) => self.scan_if_due(shard).await,
+            Ok(false) => self.scan_if_due().await,
             Err(refusal) => {
-                tracing::debug!(shard = shard.id.0, %refusal, "cache copies not restored");
+                tracing::debug!(shard = self.context.shard().id.0, %refusal, "cache copies not restored");
                 self.backlog.record_skipped();
                 false
             }
         }
     }
 
-    async fn scan_if_due(&mut self, shard: &HostedShard) -> bool {
-        let Ok(term) = shard.hosted.leads() else { return false };
+    async fn scan_if_due(&mut self) -> bool {
+        let shard = self.context.shard();
+        let Some(term) = self.context.leader_term() else { return false };
         let began = Instant::now();
-        let cause = (term, shard.hosted.read(Shard::copy_losses));
+        let cause = ScanCause { term, copy_losses: shard.hosted.read(Shard::copy_losses) };
         if !self.scans.is_due(began, cause, self.backlog.has_skipped()) {
             return false;
         }
@@ -97,22 +85,25 @@ impl ReplenishPlanner {
     }
 
     /// Plans and executes one step. Returns false if the backlog is empty or blocked.
-    async fn step(&mut self, shard: &HostedShard, pacer: &Pacer) -> Result<bool, Refusal> {
+    async fn step(&mut self, pacer: &Pacer) -> Result<bool, Refusal> {
         if self.backlog.is_empty() || Instant::now() < self.next_plan {
             return Ok(false);
         }
-        let Ok(guard) = timeout_at(Instant::now() + JOB_TIMEOUT, shard.moves.job.lock()).await else {
+        // The guard borrows the shard while `run_job` changes `self`, so it borrows from a clone.
+        let context = self.context.clone();
+        let shard = context.shard();
+        let Some(guard) = shard.moves.lock_until(Instant::now() + JOB_TIMEOUT).await else {
             return Ok(false);
         };
         let began = Instant::now();
         let at = shard.hosted.log_now()?;
-        let limits = self.limits(shard, pacer);
+        let limits = self.limits(pacer);
         let deadline = began + JOB_TIMEOUT;
         // A plan may discard many outdated values, so it uses a copy and does not block applies.
-        let step = shard.hosted.frozen().plan_replenish(self.config.node, at, &mut self.backlog, &limits);
+        let step = shard.hosted.frozen().plan_replenish(self.context.config.node, at, &mut self.backlog, &limits);
         match step {
             Some(Step::Copy(job)) => {
-                let bytes = self.run_job(shard, &job, deadline).await?;
+                let bytes = self.run_job(&job, deadline).await?;
                 drop(guard);
                 // The bytes are charged after the job, because a plan goes stale while it waits.
                 pacer.admit(bytes).await;
@@ -130,17 +121,18 @@ impl ReplenishPlanner {
         }
     }
 
-    fn limits(&self, shard: &HostedShard, pacer: &Pacer) -> Limits {
-        let nodes: Vec<NodeId> = self.groups.directory.read(|directory| directory.nodes().map(|it| it.id).collect());
-        let lendable = self.groups.lendable();
+    fn limits(&self, pacer: &Pacer) -> Limits {
+        let nodes: Vec<NodeId> =
+            self.context.groups.directory.read(|directory| directory.nodes().map(|it| it.id).collect());
+        let lendable = self.context.groups.lendable();
         let borrowable = lendable.iter().filter(|(node, bytes)| self.can_spare_extent(**node, **bytes));
         let mut limits = Limits::default();
-        limits.watermarks = self.config.eviction;
+        limits.watermarks = self.context.config.eviction;
         limits.job_bytes = pacer.job_bytes();
-        limits.avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+        limits.avoid = self.context.unusable_nodes();
         // The builds that report a journal also serve `Replenish`.
-        limits.capable = nodes.into_iter().filter(|node| self.liveness.journal(*node).is_some()).collect();
-        limits.draining_extents = shard.reclaim.draining();
+        limits.capable = nodes.into_iter().filter(|node| self.context.liveness.journal(*node).is_some()).collect();
+        limits.draining_extents = self.context.shard().reclaim.draining();
         limits.borrowable = borrowable.map(|(node, _)| *node).collect();
         limits.lendable = (*lendable).clone();
         limits
@@ -149,17 +141,17 @@ impl ReplenishPlanner {
     /// Whether `node` keeps an unlent extent after all pending requests and one more. A request that finds none would
     /// make another shard evict.
     fn can_spare_extent(&self, node: NodeId, extent_bytes: u64) -> bool {
-        let is_waiting = |shard: &&HostedShard| {
-            shard.reclaim.memory(&shard.hosted).nodes.get(&node).is_some_and(|memory| memory.wanted.is_some())
-        };
-        let pending = self.groups.shards.iter().filter(is_waiting).count() as u64;
+        let memories = self.context.groups.shards.iter().map(|shard| shard.reclaim.memory(&shard.hosted));
+        let pending =
+            memories.filter(|memory| memory.nodes.get(&node).is_some_and(|it| it.wanted.is_some())).count() as u64;
         let unlent = |it: &Directory| it.regions_of(node).map(|own| it.unlent_bytes(own.state.region)).sum::<u64>();
-        self.groups.directory.read(unlent) > (pending + 1) * extent_bytes
+        self.context.groups.directory.read(unlent) > (pending + 1) * extent_bytes
     }
 
     /// Grants, copies and publishes. Returns the size of the granted slab in bytes.
-    async fn run_job(&mut self, shard: &HostedShard, job: &Job, deadline: Instant) -> Result<u64, Refusal> {
-        let granted = match CopyJob::propose("replenish", shard, job.plan.command.clone(), deadline).await? {
+    async fn run_job(&mut self, job: &Job, deadline: Instant) -> Result<u64, Refusal> {
+        let shard = self.context.shard();
+        let granted = match CopyJob::propose("replenish", &self.context, job.plan.command.clone(), deadline).await? {
             Ok(granted) => granted,
             Err(NoSlab::StalePlan) => {
                 self.backlog.put_back(job);
@@ -170,7 +162,7 @@ impl ReplenishPlanner {
                 return Ok(0);
             }
         };
-        moves::inherit_use(shard, &granted.grant, &job.plan);
+        moves::inherit_use(&shard.hosted, &shard.leases, &granted.grant, &job.plan);
         let call_holders = |signed, reply_deadline| {
             self.copy(&granted.grant, signed, job, reply_deadline).map(|result| match result {
                 Ok(replies) => replies.into_iter().map(Ok).collect(),
@@ -178,7 +170,7 @@ impl ReplenishPlanner {
             })
         };
         let entries = job.plan.entries.clone();
-        let finished = granted.run(&self.config, &self.holders, shard, entries, deadline, call_holders).await;
+        let finished = granted.run(&self.context, entries, deadline, call_holders).await;
         if finished.has_failed_holder {
             self.backlog.skip_similar(job);
         }
@@ -205,7 +197,8 @@ impl ReplenishPlanner {
         let copies_at =
             |node| v1::MoveCopiesRequest { grant: signed.clone(), entries: copies_to_move(node, entries, from) };
 
-        let fetched = moves::fetch_at(&self.holders, job.target, job.source, copies_at(job.source), deadline).await?;
+        let fetched =
+            moves::fetch_at(&self.context.holders, job.target, job.source, copies_at(job.source), deadline).await?;
         if fetched.attested.is_empty() {
             return Ok(Vec::new());
         }
@@ -218,7 +211,7 @@ impl ReplenishPlanner {
             let omitted = &omitted;
             message.entries.retain(|copy| !omitted.contains(&copy.slot));
             calls.push(async move {
-                let reply = moves::move_at(&self.holders, node, message, deadline).await?;
+                let reply = moves::move_at(&self.context.holders, node, message, deadline).await?;
                 let refused = refused_of_all(grant.slots.0, omitted, &reply.refused);
                 Ok(v1::MoveCopiesReply { refused, ..reply })
             });
@@ -236,8 +229,12 @@ fn refused_of_all(count: u32, omitted: &BTreeSet<u32>, refused: &[u32]) -> Vec<u
     refused.chain(omitted).copied().collect()
 }
 
-/// The leader's term and [`Shard::copy_losses`]. A change of either calls for a scan.
-type ScanCause = (Term, u64);
+/// A change of either field calls for a scan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ScanCause {
+    term: Term,
+    copy_losses: u64,
+}
 
 /// Decides when to scan.
 struct ScanSchedule {
@@ -276,19 +273,19 @@ mod tests {
 
     #[test]
     fn a_shard_is_scanned_again_only_after_a_loss_or_an_election() {
-        let (start, cause) = (Instant::now(), (Term(1), 0));
+        let (start, cause) = (Instant::now(), ScanCause { term: Term(1), copy_losses: 0 });
         let mut scans = ScanSchedule::new(start);
         assert!(scans.is_due(start, cause, false));
         scans.record(start, cause, Duration::ZERO);
         assert!(!scans.is_due(start + 100 * RETRY.max, cause, false));
-        for changed in [(Term(1), 1), (Term(2), 0)] {
+        for changed in [ScanCause { term: Term(1), copy_losses: 1 }, ScanCause { term: Term(2), copy_losses: 0 }] {
             assert!(!scans.is_due(start, changed, false) && scans.is_due(start + SCAN_PAUSE, changed, false));
         }
     }
 
     #[test]
     fn retries_without_gain_back_off() {
-        let (start, cause) = (Instant::now(), (Term(1), 0));
+        let (start, cause) = (Instant::now(), ScanCause { term: Term(1), copy_losses: 0 });
         let mut scans = ScanSchedule::new(start);
         let mut seconds = Vec::new();
         for second in 0..1200 {

@@ -1,18 +1,18 @@
 //! The values that callers want back from disk, and the order in which they load. All callers of a key share one load.
+//! Lookups, resolves and pins add keys, and the task in `copies/tier/loads.rs` serves them.
 //!
 //! Under overload, a plain queue serves only callers that are about to leave. Callers with time left therefore go first,
 //! in the order of their arrival and each from its first key, which is the head of a prompt.
 
+use super::pending_loads::PendingLoads;
 use parking_lot::Mutex;
 use quarry_wire::{ids::NamespaceId, key::Key};
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// A load may start for this long after its caller has left, so that the value is there for the next one.
 const WANTED_FOR: Duration = Duration::from_secs(5);
-/// Maximum keys that are queued or loading. Further keys are not loaded.
-const PENDING_MAX: usize = 16_384;
 /// Maximum keys per batch. Looking them up blocks applies.
 const BATCH_KEYS_MAX: usize = 512;
 
@@ -21,7 +21,9 @@ const BATCH_KEYS_MAX: usize = 512;
 pub(crate) enum Caller {
     /// More than half of its wait is left.
     Early,
+    /// It still waits, but half of its wait is over.
     Late,
+    /// It has stopped waiting.
     Gone,
 }
 
@@ -41,14 +43,16 @@ pub(crate) struct DiskLoads {
 
 #[derive(Default)]
 struct State {
-    pending: BTreeMap<(NamespaceId, Key), Pending>,
+    pending: PendingLoads<Pending>,
+    /// Counts the requested keys, which gives each its place in the queue.
     arrivals: u64,
 }
 
 struct Pending {
-    finished: CancellationToken,
     arrival: u64,
+    /// When the last caller becomes [`Caller::Late`].
     late_at: Instant,
+    /// When the last caller stops waiting.
     gone_at: Instant,
     is_started: bool,
 }
@@ -75,23 +79,21 @@ impl DiskLoads {
         wait: Duration,
     ) -> Vec<CancellationToken> {
         let State { pending, arrivals } = &mut *self.state.lock();
-        if pending.len() + keys.len() > PENDING_MAX {
-            for (_, load) in pending.extract_if(.., |_, load| !load.is_started && load.caller(now) != Caller::Early) {
-                load.finished.cancel();
-            }
+        if !pending.has_room_for(keys.len()) {
+            pending.finish_if(|load| !load.is_started && load.caller(now) != Caller::Early);
         }
-        let (late_at, gone_at) = (now + wait / 2, now + wait);
+        let late_at = now + wait / 2;
+        let gone_at = now + wait;
         let mut loads = Vec::with_capacity(keys.len());
-        for key in keys.iter().map(|key| (namespace, key.clone())) {
+        for key in keys {
             *arrivals += 1;
-            if let Some(load) = pending.get_mut(&key) {
+            let prolong = |load: &mut Pending| {
                 load.late_at = load.late_at.max(late_at);
                 load.gone_at = load.gone_at.max(gone_at);
-                loads.push(load.finished.clone());
-            } else if pending.len() < PENDING_MAX {
-                let finished = CancellationToken::new();
-                loads.push(finished.clone());
-                pending.insert(key, Pending { finished, arrival: *arrivals, late_at, gone_at, is_started: false });
+            };
+            let create = |_: &Key| Pending { arrival: *arrivals, late_at, gone_at, is_started: false };
+            if let Some(finished) = pending.join(namespace, key.clone(), prolong, create) {
+                loads.push(finished);
             }
         }
         self.wake.notify_one();
@@ -106,7 +108,7 @@ impl DiskLoads {
     /// The keys that wait, the most urgent first. Forgets those that are no longer wanted.
     pub(crate) fn waiting(&self, now: Instant) -> Vec<Batch> {
         let pending = &mut self.state.lock().pending;
-        pending.retain(|_, load| load.is_started || now < load.gone_at + WANTED_FOR);
+        pending.retain(|load| load.is_started || now < load.gone_at + WANTED_FOR);
         let mut waiting = Vec::from_iter(pending.iter().filter(|(_, load)| !load.is_started));
         waiting.sort_by_cached_key(|(_, load)| (load.caller(now), load.arrival));
         let mut batches: Vec<Batch> = Vec::new();
@@ -125,7 +127,7 @@ impl DiskLoads {
         let pending = &mut self.state.lock().pending;
         let mut gone_at = None;
         for key in keys {
-            if let Some(load) = pending.get_mut(&(namespace, key.clone())) {
+            if let Some(load) = pending.get_mut(namespace, key) {
                 load.is_started = true;
                 gone_at = gone_at.max(Some(load.gone_at));
             }
@@ -136,25 +138,21 @@ impl DiskLoads {
     /// Gives `keys` up, except those that a more urgent caller than `caller` has requested since.
     pub(crate) fn shed(&self, namespace: NamespaceId, mut keys: Vec<Key>, caller: Caller, now: Instant) {
         let state = self.state.lock();
-        keys.retain(|key| state.pending.get(&(namespace, key.clone())).is_some_and(|it| it.caller(now) >= caller));
+        keys.retain(|key| state.pending.get(namespace, key).is_some_and(|it| it.caller(now) >= caller));
         drop(state);
         self.finish(namespace, keys);
     }
 
     /// Wakes the callers that wait for these keys.
     pub(crate) fn finish(&self, namespace: NamespaceId, keys: impl IntoIterator<Item = Key>) {
-        let pending = &mut self.state.lock().pending;
-        for key in keys {
-            if let Some(load) = pending.remove(&(namespace, key)) {
-                load.finished.cancel();
-            }
-        }
+        self.state.lock().pending.finish(namespace, keys);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::pending_loads::PENDING_MAX;
 
     const SPACE: NamespaceId = NamespaceId(1);
     const WAIT: Duration = Duration::from_secs(1);

@@ -1,19 +1,15 @@
-//! Input to a shard's load planner: the values that callers want in memory. All callers of a key share one
-//! load.
+//! The queue of durable values that callers want in memory. Resolves and pins add keys and wait, and the shard's load
+//! planner (`copies/loads.rs`) takes them. All callers of a key share one load.
 
+use super::pending_loads::{PendingLoads, wait};
 use parking_lot::Mutex;
 use quarry_wire::{ids::NamespaceId, key::Key};
 use std::{collections::BTreeMap, mem, time::Duration};
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout_at},
-};
+use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The longest time that a reader waits for a load. It then streams the value from a journal.
 pub(crate) const READ_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Maximum keys that are queued or loading. Further keys are not loaded.
-const PENDING_MAX: usize = 16_384;
 
 /// The reason for a load, in order of priority.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,24 +31,14 @@ pub(crate) struct LoadQueue {
 
 #[derive(Default)]
 struct State {
-    pending: BTreeMap<(NamespaceId, Key), Pending>,
+    pending: PendingLoads<Pending>,
     /// The pending keys that the load planner has not taken yet.
     queued: Batches,
 }
 
 struct Pending {
-    finished: CancellationToken,
     /// The load does not start after this time, because its callers are already reading from the journal.
     wanted_until: Instant,
-}
-
-/// Waits until `loads` have finished, but not beyond `deadline`.
-pub(super) async fn wait(loads: Vec<CancellationToken>, deadline: Instant) {
-    for finished in loads {
-        if timeout_at(deadline, finished.cancelled()).await.is_err() {
-            return;
-        }
-    }
 }
 
 impl LoadQueue {
@@ -71,15 +57,14 @@ impl LoadQueue {
     ) -> Vec<CancellationToken> {
         let State { pending, queued } = &mut *self.state.lock();
         let mut loads = Vec::with_capacity(keys.len());
-        for key in keys.into_iter().map(|key| (namespace, key)) {
-            if let Some(load) = pending.get_mut(&key) {
-                load.wanted_until = load.wanted_until.max(wanted_until);
-                loads.push(load.finished.clone());
-            } else if pending.len() < PENDING_MAX {
-                let finished = CancellationToken::new();
-                loads.push(finished.clone());
-                queued.entry((demand, namespace)).or_default().push(key.1.clone());
-                pending.insert(key, Pending { finished, wanted_until });
+        for key in keys {
+            let prolong = |load: &mut Pending| load.wanted_until = load.wanted_until.max(wanted_until);
+            let enqueue = |key: &Key| {
+                queued.entry((demand, namespace)).or_default().push(key.clone());
+                Pending { wanted_until }
+            };
+            if let Some(finished) = pending.join(namespace, key, prolong, enqueue) {
+                loads.push(finished);
             }
         }
         self.wake.notify_one();
@@ -87,7 +72,7 @@ impl LoadQueue {
     }
 
     pub(crate) fn is_loading(&self, namespace: NamespaceId, key: &Key) -> bool {
-        self.state.lock().pending.contains_key(&(namespace, key.clone()))
+        self.state.lock().pending.get(namespace, key).is_some()
     }
 
     /// Waits for a request and takes the queued keys. The caller must [`finish`](Self::finish) each of them.
@@ -99,7 +84,9 @@ impl LoadQueue {
     /// Finishes the loads that are no longer wanted, and removes them from `keys`.
     pub(crate) fn finish_unwanted(&self, namespace: NamespaceId, keys: &mut Vec<Key>, now: Instant) {
         let state = self.state.lock();
-        let is_unwanted = |key: &mut Key| state.pending[&(namespace, key.clone())].wanted_until <= now;
+        let is_unwanted = |key: &mut Key| {
+            state.pending.get(namespace, key).expect("a taken key is pending until it is finished").wanted_until <= now
+        };
         let unwanted: Vec<Key> = keys.extract_if(.., is_unwanted).collect();
         drop(state);
         self.finish(namespace, unwanted);
@@ -107,10 +94,7 @@ impl LoadQueue {
 
     /// Wakes the callers that wait for these keys.
     pub(crate) fn finish(&self, namespace: NamespaceId, keys: impl IntoIterator<Item = Key>) {
-        let mut state = self.state.lock();
-        for load in keys.into_iter().filter_map(|key| state.pending.remove(&(namespace, key))) {
-            load.finished.cancel();
-        }
+        self.state.lock().pending.finish(namespace, keys);
     }
 }
 

@@ -11,6 +11,7 @@
 //! | `homes` | the history from which home sets are derived |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
 //! | `loads`, `disk_loads` | the values that callers want in memory, from journals and from the disk tier |
+//! | `pending_loads` | the table through which the callers of a key share one load |
 //! | `tier`, `disk_moves` | the other input to the tasks of the disk tier |
 //! | `drains`, `page_moves`, `objects` | the progress of drains, of moves between journals and of uploads |
 
@@ -24,10 +25,11 @@ pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
 mod page_moves;
+mod pending_loads;
 pub(crate) mod read_leases;
 pub(crate) mod recent;
 pub(crate) mod reclaim;
-mod slab_leases;
+pub(crate) mod slab_leases;
 pub(crate) mod suspend;
 pub(crate) mod tier;
 pub(crate) mod tree;

@@ -1,6 +1,6 @@
 //! What the requests of one shard share with the tasks of its disk tier.
 
-use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, loads};
+use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, pending_loads};
 use parking_lot::Mutex;
 use quarry_meta_state::{Shard, shard::tier::WriteGrace};
 use quarry_wire::{
@@ -121,7 +121,7 @@ impl HostedShard {
             let now = Instant::now();
             self.tier.await_slabs(before.slabs, now + patience);
             let requested = self.tier.loads.request(namespace, &before.on_disk, now, patience);
-            Box::pin(loads::wait(requested, now + patience)).await;
+            Box::pin(pending_loads::wait(requested, now + patience)).await;
             after = self.hosted.read(|state| locate(state, &before.on_disk));
         }
         // A value that was damaged, or has been deleted meanwhile, is neither.

@@ -126,17 +126,24 @@ impl RecentShortages {
 pub(crate) struct Evictor {
     watermarks: Watermarks,
     groups: Arc<Groups>,
+    shard_index: usize,
+    /// Moves the values of the same shard.
     move_planner: Arc<MovePlanner>,
 }
 
 impl Evictor {
-    pub(crate) const fn new(watermarks: Watermarks, groups: Arc<Groups>, move_planner: Arc<MovePlanner>) -> Self {
-        Self { watermarks, groups, move_planner }
+    pub(crate) const fn new(
+        watermarks: Watermarks,
+        groups: Arc<Groups>,
+        shard_index: usize,
+        move_planner: Arc<MovePlanner>,
+    ) -> Self {
+        Self { watermarks, groups, shard_index, move_planner }
     }
 
     /// Runs eviction for one shard while this node leads it. Returns when the group stops.
-    pub(crate) async fn run(self: Arc<Self>, index: usize) {
-        let shard = &self.groups.shards[index];
+    pub(crate) async fn run(self) {
+        let shard = &self.groups.shards[self.shard_index];
         let mut watch = shard.hosted.watch();
         let mut ages: Option<(Term, Ages)> = None;
         let mut recent = RecentShortages::default();
@@ -194,7 +201,7 @@ impl Evictor {
             waits.end(began);
             return began.elapsed();
         }
-        let mut expected = lending::expected_extents(&self.groups, shard);
+        let mut expected = lending::expected_extents(&self.groups, shard.id);
         if state.is_evicting() {
             expected.clear();
         } else if shortages.is_empty() && wanted.is_none() && !state.supports(Feature::ColdEviction) {
@@ -240,7 +247,7 @@ impl Evictor {
             return;
         }
         let until = Instant::now() + MOVE_TIMEOUT;
-        match self.move_planner.move_values(shard, values, &BTreeSet::new(), MOVE_BYTES_MAX, until).await {
+        match self.move_planner.move_values(values, &BTreeSet::new(), MOVE_BYTES_MAX, until).await {
             Ok(moved) => {
                 tracing::debug!(shard = shard.id.0, values = moved.values, "leased values moved before eviction")
             }

@@ -8,20 +8,16 @@
 use super::window::Window;
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},
-    config::MetaConfig,
     copies::{
+        context::CopyContext,
+        driver::{Driver, NodeJobs},
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
         moves::{copies_to_move, fetch_at, inherit_use, move_at},
-        pauses::NodePauses,
     },
-    datanodes::{
-        holders::Holders,
-        liveness::{JournalReport, NodeLiveness},
-    },
-    groups::Groups,
+    datanodes::liveness::JournalReport,
     lending, metrics,
     replica::hosted::PROPOSAL_TIMEOUT,
-    shard::{HostedShard, drains::Blocked},
+    shard::drains::Blocked,
 };
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
@@ -47,7 +43,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    task::{JoinSet, spawn_blocking},
+    task::spawn_blocking,
     time::{Instant, sleep},
 };
 
@@ -59,31 +55,35 @@ const PAUSE_FACTOR: u32 = 20;
 /// The pause of [`Step::Wait`].
 const WAIT_PAUSE: Duration = Duration::from_millis(50);
 /// How long a pass waits for quarantined memory, or for an extent of another shard, before it evicts.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ROOM_TIMEOUT: Duration = Duration::from_secs(15);
 
 // Memory that the drain has freed must come back before it evicts more.
-const _: () = assert!(PATIENCE.as_secs() > HORIZON_AHEAD.as_secs() + QUARANTINE.as_secs());
+const _: () = assert!(ROOM_TIMEOUT.as_secs() > HORIZON_AHEAD.as_secs() + QUARANTINE.as_secs());
 
 /// Drains data nodes for one shard.
 pub(crate) struct DrainPlanner {
-    config: Arc<MetaConfig>,
-    groups: Arc<Groups>,
-    liveness: Arc<NodeLiveness>,
-    holders: Arc<Holders>,
-    index: usize,
-    pauses: Mutex<NodePauses>,
+    context: CopyContext,
+    /// The pauses of failing holders, which outlast a pass.
+    node_jobs: NodeJobs,
+}
+
+/// The leadership and the draining nodes for which a pass was planned. Any change ends the pass.
+#[derive(PartialEq, Eq)]
+struct DrainScope {
+    term: Term,
+    nodes: BTreeSet<NodeId>,
 }
 
 /// The state of one pass. Dropping it cancels its jobs, whose grants then expire.
 struct Pass {
     backlog: Backlog,
-    jobs: JoinSet<Outcome>,
+    jobs: Driver<Outcome>,
     window: Window,
     /// When the pass last started a job or freed memory.
     advanced_at: Instant,
-    /// An extent of another shard has not come in time.
+    /// Whether the pass has stopped waiting for extents from other shards, because one did not come in time.
     has_given_up_on_donors: bool,
-    /// The nodes for which it has moved or evicted a value.
+    /// The nodes for which the pass has moved or evicted a value.
     served: BTreeSet<NodeId>,
     /// The first obstacle of each node. Last copies go first, so it is the one that matters.
     blocked: BTreeMap<NodeId, Blocked>,
@@ -91,65 +91,63 @@ struct Pass {
 
 /// The result of a job.
 struct Outcome {
+    /// The draining nodes whose values the job moves.
     nodes: Vec<NodeId>,
     slab_bytes: u64,
     has_moved: bool,
-    /// Its duration, or why it left values behind.
+    /// The duration of the job, or why it left values behind.
     took: Result<Duration, String>,
 }
 
 impl DrainPlanner {
-    pub(crate) fn new(
-        config: Arc<MetaConfig>,
-        groups: Arc<Groups>,
-        liveness: Arc<NodeLiveness>,
-        holders: Arc<Holders>,
-        index: usize,
-    ) -> Self {
-        Self { config, groups, liveness, holders, index, pauses: Mutex::default() }
+    pub(crate) fn new(context: CopyContext) -> Self {
+        Self { context, node_jobs: NodeJobs::default() }
     }
 
-    fn shard(&self) -> &HostedShard {
-        &self.groups.shards[self.index]
-    }
-
-    /// The leader's term and the draining nodes. Any change ends a pass.
-    fn mandate(&self) -> Option<(Term, BTreeSet<NodeId>)> {
-        let hosted = &self.shard().hosted;
-        Some((hosted.leads().ok()?, hosted.read(|state| state.drained().collect())))
+    /// Returns `None` if this node does not lead the shard.
+    fn scope(&self) -> Option<DrainScope> {
+        let term = self.context.leader_term()?;
+        let nodes = self.context.shard().hosted.read(|state| state.drained().collect());
+        Some(DrainScope { term, nodes })
     }
 
     /// Runs until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut pause = Duration::ZERO;
         loop {
-            let mandate = self.mandate();
-            if let Some((term, nodes)) = &mandate {
-                self.shard().drains.follow(*term, nodes);
+            let scope = self.scope();
+            if let Some(DrainScope { term, nodes }) = &scope {
+                self.context.shard().drains.follow(*term, nodes);
             }
-            let Some(mandate) = mandate.filter(|(_, nodes)| !nodes.is_empty()) else {
+            let Some(scope) = scope.filter(|scope| !scope.nodes.is_empty()) else {
                 pause = Duration::ZERO;
                 sleep(POLL).await;
                 continue;
             };
             let began = Instant::now();
-            let mut pass = Pass::new(self.scan(mandate.0).await);
+            let mut pass = Pass::new(self.scan(scope.term).await);
             let scan_time = began.elapsed();
-            match self.execute(&mut pass, &mandate).await {
-                Ok(()) => self.conclude(&pass, &mandate.1),
-                Err(refusal) => tracing::debug!(shard = self.shard().id.0, %refusal, "drain interrupted"),
+            match self.execute(&mut pass, &scope).await {
+                Ok(()) => self.conclude(&pass, &scope.nodes),
+                Err(refusal) => tracing::debug!(shard = self.context.shard().id.0, %refusal, "drain interrupted"),
             }
-            pause = if pass.served.is_empty() { RETRY.after(pause) } else { Duration::ZERO };
-            sleep(pause.max(scan_time * if pass.served.is_empty() { PAUSE_FACTOR } else { 1 })).await;
+            if pass.served.is_empty() {
+                pause = RETRY.after(pause);
+                sleep(pause.max(scan_time * PAUSE_FACTOR)).await;
+            } else {
+                pause = Duration::ZERO;
+                sleep(scan_time).await;
+            }
         }
     }
 
+    /// Finds the slabs and the open grants on the draining nodes.
     async fn scan(self: &Arc<Self>, term: Term) -> Backlog {
-        self.shard().hosted.read(|state| self.shard().leases.enter(term, state));
-        let silent = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+        self.context.shard().hosted.read(|state| self.context.shard().leases.enter(term, state));
+        let silent = self.context.unusable_nodes();
         let this = Arc::clone(self);
         let scan = move || {
-            let shard = this.shard();
+            let shard = this.context.shard();
             shard.hosted.frozen().drain_backlog(&silent, |slab| shard.leases.of(slab).last_used)
         };
         // The task is cancelled only when the runtime shuts down.
@@ -157,20 +155,21 @@ impl DrainPlanner {
     }
 
     /// Executes steps until the backlog is used up or obsolete, and waits for the jobs.
-    async fn execute(self: &Arc<Self>, pass: &mut Pass, mandate: &(Term, BTreeSet<NodeId>)) -> Result<(), Refusal> {
-        let shard = self.shard();
+    async fn execute(self: &Arc<Self>, pass: &mut Pass, scope: &DrainScope) -> Result<(), Refusal> {
+        let shard = self.context.shard();
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let seals = pass.backlog.open.iter().map(|&(grant, fill)| ShardCommand::Seal { grant, fill });
         let seals: Vec<_> = seals.map(|seal| shard.hosted.propose(seal, deadline)).collect();
         try_join_all(seals).await?;
         let result = loop {
             pass.collect_jobs(|pass| pass.window.is_open()).await;
-            if self.mandate().as_ref() != Some(mandate) {
+            if self.scope().as_ref() != Some(scope) {
                 break Err(refusals::not_ready("the leader or the draining nodes have changed", refusals::RETRY));
             }
             match self.step(pass).await {
                 Ok(true) => {}
-                ended => break ended.map(drop),
+                Ok(false) => break Ok(()),
+                Err(refusal) => break Err(refusal),
             }
         };
         pass.collect_jobs(|_| false).await;
@@ -179,14 +178,14 @@ impl DrainPlanner {
 
     /// Plans and executes one step. Returns false if there is none.
     async fn step(self: &Arc<Self>, pass: &mut Pass) -> Result<bool, Refusal> {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let at = shard.hosted.log_now()?;
         // An extent must be seen in the directory or in the shard, so the limits are read before the state.
         let mut limits = self.limits(pass);
         let state: Shard = shard.hosted.frozen();
-        limits.watermarks = state.watermarks_at(self.config.eviction, shard.eviction.pace(at));
+        limits.watermarks = state.watermarks_at(self.context.config.eviction, shard.eviction.pace(at));
         let last_used = |slab| shard.leases.of(slab).last_used;
-        let planned = state.plan_drain(self.config.node, at, &mut pass.backlog, &limits, last_used);
+        let planned = state.plan_drain(self.context.config.node, at, &mut pass.backlog, &limits, last_used);
         drop(state);
         let Some(Planned { nodes, step }) = planned else { return Ok(false) };
         match step {
@@ -195,7 +194,7 @@ impl DrainPlanner {
                 let deadline = Instant::now() + PROPOSAL_TIMEOUT;
                 lending::request_extents(shard, &nodes, slot_size.0.into(), deadline).await?;
                 if !lending::wait_for_room(shard, &nodes, slot_size.0.into(), deadline).await {
-                    pass.has_given_up_on_donors |= pass.advanced_at.elapsed() > PATIENCE;
+                    pass.has_given_up_on_donors |= pass.advanced_at.elapsed() > ROOM_TIMEOUT;
                 }
             }
             Step::Wait => sleep(WAIT_PAUSE).await,
@@ -213,35 +212,39 @@ impl DrainPlanner {
         Ok(true)
     }
 
+    /// Gathers the input to the next plan that is not in the replicated state.
     fn limits(&self, pass: &Pass) -> Limits {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let mut limits = Limits::default();
-        limits.configured = self.config.eviction;
+        limits.configured = self.context.config.eviction;
         limits.job_bytes = pass.window.job_bytes();
-        limits.failing = self.liveness.unusable_nodes(&self.groups.directory, &[]);
-        limits.failing.extend(self.pauses.lock().paused(Instant::now()));
+        limits.failing = self.context.unusable_nodes();
+        limits.failing.extend(self.node_jobs.paused(Instant::now()));
         // The builds that report a journal also serve `Replenish`.
-        limits.incapable = self.groups.data_nodes();
-        limits.incapable.retain(|node| self.liveness.journal_report(*node) == JournalReport::Absent);
+        limits.incapable = self.context.groups.data_nodes();
+        limits.incapable.retain(|node| self.context.liveness.journal_report(*node) == JournalReport::Absent);
         limits.draining_extents = shard.reclaim.draining();
-        limits.incoming = (*self.groups.lendable()).clone();
+        limits.incoming = (*self.context.groups.lendable()).clone();
         if !pass.has_given_up_on_donors {
-            for (node, (incoming, _)) in lending::expected_extents(&self.groups, shard) {
+            for (node, (incoming, _)) in lending::expected_extents(&self.context.groups, shard) {
                 let (IncomingExtent::Reclaimable(bytes) | IncomingExtent::Compacted(bytes)) = incoming;
                 limits.incoming.entry(node).or_insert(bytes);
             }
         }
         limits.is_busy = !pass.jobs.is_empty();
-        limits.is_overdue = pass.advanced_at.elapsed() > PATIENCE;
+        limits.is_overdue = pass.advanced_at.elapsed() > ROOM_TIMEOUT;
         limits
     }
 
+    /// Proposes the grant of a move off the draining `nodes`, and runs the move in the background.
     async fn start_job(self: &Arc<Self>, pass: &mut Pass, nodes: Vec<NodeId>, job: Job) -> Result<(), Refusal> {
-        let shard = self.shard();
-        match CopyJob::propose("drain", shard, job.plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT).await? {
+        let shard = self.context.shard();
+        match CopyJob::propose("drain", &self.context, job.plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT)
+            .await?
+        {
             Ok(granted) => {
                 pass.backlog.remove(&job);
-                inherit_use(shard, &granted.grant, &job.plan);
+                inherit_use(&shard.hosted, &shard.leases, &granted.grant, &job.plan);
                 shard.drains.update(&nodes, |tally| tally.is_settled = false);
                 pass.window.start(granted.grant.slab_bytes());
                 pass.advanced_at = Instant::now();
@@ -254,8 +257,12 @@ impl DrainPlanner {
         Ok(())
     }
 
+    /// Fills and publishes the granted slab. A new holder fetches the frames from the source, and a holder that stays
+    /// copies them within its memory.
     async fn run_job(self: Arc<Self>, nodes: Vec<NodeId>, granted: CopyJob, job: Job) -> Outcome {
-        let (shard, grant, began) = (self.shard(), &granted.grant, Instant::now());
+        let shard = self.context.shard();
+        let grant = &granted.grant;
+        let began = Instant::now();
         let failure = Mutex::new(None);
         let fill = async |node: NodeId, signed: Bytes, deadline: Instant| {
             let copies_at = |node| v1::MoveCopiesRequest {
@@ -263,15 +270,15 @@ impl DrainPlanner {
                 entries: copies_to_move(node, &job.plan.entries, &job.plan.from),
             };
             let result = if job.targets.contains(&node) {
-                fetch_at(&self.holders, node, job.source, copies_at(job.source), deadline).await
+                fetch_at(&self.context.holders, node, job.source, copies_at(job.source), deadline).await
             } else {
-                move_at(&self.holders, node, copies_at(node), deadline).await
+                move_at(&self.context.holders, node, copies_at(node), deadline).await
             };
             match &result {
-                Ok(reply) if reply.refused.is_empty() => self.pauses.lock().record_success(node),
+                Ok(reply) if reply.refused.is_empty() => self.node_jobs.record_success(node),
                 Ok(_) => *failure.lock() = Some(format!("{node} could not copy some values, which may be damaged")),
                 Err((_, why)) => {
-                    self.pauses.lock().record_failure(node, Instant::now());
+                    self.node_jobs.record_failure(node);
                     *failure.lock() = Some(format!("{node} failed to copy: {}", why.summary()));
                 }
             }
@@ -282,24 +289,28 @@ impl DrainPlanner {
             join_all(calls)
         };
         let entries = job.plan.entries.clone();
-        let finished =
-            granted.run(&self.config, &self.holders, shard, entries, began + JOB_TIMEOUT, call_holders).await;
+        let finished = granted.run(&self.context, entries, began + JOB_TIMEOUT, call_holders).await;
         let moved = *finished.published.as_ref().unwrap_or(&0);
         let bytes = moved as u64 * u64::from(grant.slot_size.0);
         metrics::moved(shard.id, moved, bytes * grant.holders.len() as u64);
         shard.drains.update(&nodes, |tally| {
             tally.moved += moved as u64;
             tally.moved_bytes += bytes;
-            tally.blocked.take_if(|_| moved > 0);
+            if moved > 0 {
+                tally.blocked = None;
+            }
         });
         let failure = failure.lock().take().or_else(|| finished.published.err().map(|refusal| refusal.to_string()));
-        let took = failure.map_or_else(|| Ok(began.elapsed()), Err);
+        let took = match failure {
+            Some(why) => Err(why),
+            None => Ok(began.elapsed()),
+        };
         Outcome { nodes, slab_bytes: grant.slab_bytes(), has_moved: moved > 0, took }
     }
 
     /// Evicts `slabs` for the drain of `nodes`. Returns the number of values that they held.
     async fn evict(&self, pass: &mut Pass, nodes: &[NodeId], slabs: &[GrantId]) -> Result<u64, Refusal> {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let done = shard.propose_eviction(slabs, Instant::now() + PROPOSAL_TIMEOUT).await?;
         let ShardOutcome::Evict(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
         let mut values = 0;
@@ -317,9 +328,9 @@ impl DrainPlanner {
     fn conclude(&self, pass: &Pass, nodes: &BTreeSet<NodeId>) {
         for node in nodes {
             let is_stuck = !pass.served.contains(node);
-            self.shard().drains.update(&[*node], |tally| {
+            self.context.shard().drains.update(&[*node], |tally| {
                 tally.is_settled = is_stuck && !pass.backlog.written.contains(node);
-                tally.blocked = pass.blocked.get(node).filter(|_| is_stuck).cloned();
+                tally.blocked = if is_stuck { pass.blocked.get(node).cloned() } else { None };
             });
         }
     }
@@ -329,7 +340,7 @@ impl Pass {
     fn new(backlog: Backlog) -> Self {
         Self {
             backlog,
-            jobs: JoinSet::new(),
+            jobs: Driver::new(),
             window: Window::new(),
             advanced_at: Instant::now(),
             has_given_up_on_donors: false,
@@ -341,9 +352,8 @@ impl Pass {
     /// Takes the outcomes of the finished jobs, and waits for further ones until `is_enough`.
     async fn collect_jobs(&mut self, is_enough: impl Fn(&Self) -> bool) {
         loop {
-            let joined = if is_enough(self) { self.jobs.try_join_next() } else { self.jobs.join_next().await };
-            // A job is cancelled only when the runtime shuts down.
-            let Some(Ok(Outcome { nodes, slab_bytes, has_moved, took })) = joined else { return };
+            let joined = if is_enough(self) { self.jobs.try_collect() } else { self.jobs.collect().await };
+            let Some(Outcome { nodes, slab_bytes, has_moved, took }) = joined else { return };
             self.window.finish(slab_bytes, took.as_ref().ok().copied());
             if has_moved {
                 self.served.extend(&nodes);
@@ -361,6 +371,7 @@ impl Pass {
     }
 }
 
+/// Explains to the administrator why values stay on a draining node.
 fn describe(obstacle: Obstacle) -> Blocked {
     let why = match obstacle {
         Obstacle::NoTarget => "no other serving data node can hold them".to_owned(),

@@ -1,22 +1,25 @@
-//! Reports faulty but running holders to the shard, so that their copies stop counting and are replaced.
+//! Reports faulty but running holders to the shard, so that their copies stop counting and are replaced. The repair
+//! task calls it in every round.
 
-use crate::{datanodes::liveness::NodeLiveness, groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
-use quarry_meta_state::shard::ShardCommand;
+use crate::{
+    datanodes::liveness::NodeLiveness,
+    groups::Groups,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
+};
+use quarry_meta_state::{Shard, shard::ShardCommand};
 use quarry_proto::v1::journal_status::State;
-use quarry_wire::certificate::Role;
+use quarry_wire::{certificate::Role, ids::ShardId};
 use tokio::time::Instant;
 
 /// Proposes the differences between the last heartbeats and the shard's state. The next call retries a failure.
-pub(super) async fn record(groups: &Groups, liveness: &NodeLiveness, shard: &HostedShard) {
+pub(super) async fn record(groups: &Groups, liveness: &NodeLiveness, shard: ShardId, replica: &Hosted<Shard>) {
     for node in groups.data_nodes() {
         let Some(journal) = liveness.journal(node) else { continue };
         let is_certified = groups.directory.read(|directory| directory.is_certified(node, Role::DataNode));
         let faulty = journal.state() == State::Failed || !is_certified;
-        let Some(command) = shard.hosted.read(|state| state.plan_faulty(node, faulty)) else { continue };
-        if let Err(refusal) =
-            shard.hosted.propose(ShardCommand::Durable(command), Instant::now() + PROPOSAL_TIMEOUT).await
-        {
-            tracing::debug!(shard = shard.id.0, %node, %refusal, "holder fault not recorded");
+        let Some(command) = replica.read(|state| state.plan_faulty(node, faulty)) else { continue };
+        if let Err(refusal) = replica.propose(ShardCommand::Durable(command), Instant::now() + PROPOSAL_TIMEOUT).await {
+            tracing::debug!(shard = shard.0, %node, %refusal, "holder fault not recorded");
         }
     }
 }

@@ -2,12 +2,18 @@
 
 use super::schedule::{Job, Outcome, Route, cost};
 use crate::{
-    calls::refusals::unexpected_outcome, datanodes::holders::Holders, metrics, replica::hosted::PROPOSAL_TIMEOUT,
+    calls::refusals::unexpected_outcome,
+    datanodes::holders::Holders,
+    metrics,
+    replica::hosted::{Hosted, PROPOSAL_TIMEOUT},
     shard::HostedShard,
 };
-use quarry_meta_state::shard::{
-    ShardCommand, ShardOutcome,
-    durable::{DurableCommand, DurableOutcome},
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        ShardCommand, ShardOutcome,
+        durable::{DurableCommand, DurableOutcome},
+    },
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -27,14 +33,14 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_mo
     let Some(incarnation) = shard.hosted.read(|state| state.journal_incarnation(target)) else {
         return Outcome::TargetFailed;
     };
-    let grant = match grant(shard).await {
+    let grant = match grant(&shard.hosted).await {
         Ok(grant) => grant,
         Err(refusal) => {
             tracing::debug!(shard = shard.id.0, %refusal, "no grant for a repair");
             return Outcome::NotStarted;
         }
     };
-    let _move = is_move.then(|| shard.page_moves.begin(grant, source));
+    let _move = if is_move { Some(shard.page_moves.begin(grant, source)) } else { None };
     let sources = job.pages.iter().map(|page| v1::HeldPage { node: source.0, page: Some(page.into()) }).collect();
     let message = v1::RepairPagesRequest { grant: Some(grant.into()), incarnation: Some(incarnation.into()), sources };
     let call = holders.call(target, rpc::repair_pages(&message), Instant::now() + JOB_TIMEOUT);
@@ -56,9 +62,9 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_mo
     Outcome::Copied
 }
 
-async fn grant(shard: &HostedShard) -> Result<GrantId, Refusal> {
+async fn grant(replica: &Hosted<Shard>) -> Result<GrantId, Refusal> {
     let command = ShardCommand::Durable(DurableCommand::GrantRepair);
-    match shard.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {
+    match replica.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {
         ShardOutcome::Durable(DurableOutcome::GrantRepair(grant)) => Ok(grant),
         other => Err(unexpected_outcome(&other)),
     }

@@ -14,10 +14,9 @@ use super::{
 };
 use crate::{
     config::RepairConfig,
-    copies::{pacer::Pacer, replenish::ReplenishPlanner},
-    datanodes::{holders::Holders, liveness::NodeLiveness},
+    copies::{context::CopyContext, driver::Driver, pacer::Pacer, replenish::ReplenishPlanner},
+    datanodes::liveness::NodeLiveness,
     groups::Groups,
-    shard::HostedShard,
 };
 use quarry_meta_state::{
     Shard,
@@ -26,9 +25,9 @@ use quarry_meta_state::{
 use quarry_proto::v1::durable_status::Repair;
 use quarry_raft::Term;
 use quarry_wire::{ids::NodeId, page::Page, page::RECORD_OVERHEAD_BYTES};
-use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, num::NonZeroU64, time::Duration};
 use tokio::{
-    task::{JoinSet, spawn_blocking},
+    task::spawn_blocking,
     time::{Instant, sleep, sleep_until},
 };
 
@@ -49,19 +48,16 @@ const BALANCE_POLL: Duration = Duration::from_secs(1);
 /// Repairs one shard.
 pub(crate) struct RepairPlanner {
     config: RepairConfig,
-    groups: Arc<Groups>,
-    liveness: Arc<NodeLiveness>,
-    holders: Arc<Holders>,
-    index: usize,
+    context: CopyContext,
 }
 
 /// The progress of repair during one term. Dropping it cancels the jobs.
 struct Progress {
     grace: Grace,
     schedule: Schedule,
-    jobs: JoinSet<(Job, Outcome)>,
-    /// The nodes that were silent, down and recovering at the last check. Any change makes the plan obsolete.
-    absent: [BTreeSet<NodeId>; 3],
+    jobs: Driver<(Job, Outcome)>,
+    /// The nodes that were absent at the last check. Any change makes the plan obsolete.
+    absent: AbsentNodes,
     planned_at: Instant,
     /// The earliest time of the next scan.
     scan_at: Instant,
@@ -71,19 +67,16 @@ struct Progress {
     balance_at: Instant,
 }
 
-impl RepairPlanner {
-    pub(crate) const fn new(
-        config: RepairConfig,
-        groups: Arc<Groups>,
-        liveness: Arc<NodeLiveness>,
-        holders: Arc<Holders>,
-        index: usize,
-    ) -> Self {
-        Self { config, groups, liveness, holders, index }
-    }
+#[derive(Default, PartialEq, Eq)]
+struct AbsentNodes {
+    silent: BTreeSet<NodeId>,
+    down: BTreeSet<NodeId>,
+    recovering: BTreeSet<NodeId>,
+}
 
-    fn shard(&self) -> &HostedShard {
-        &self.groups.shards[self.index]
+impl RepairPlanner {
+    pub(crate) const fn new(config: RepairConfig, context: CopyContext) -> Self {
+        Self { config, context }
     }
 
     /// Runs until dropped.
@@ -91,9 +84,9 @@ impl RepairPlanner {
         let pacer = NonZeroU64::new(self.config.bytes_per_second).map(Pacer::new);
         loop {
             let now = Instant::now();
-            let alarms = Alarms::new(now, self.shard().id, &self.shard().hosted.read(Shard::census));
+            let alarms = Alarms::new(now, self.context.shard().id, &self.context.shard().hosted.read(Shard::census));
             sleep(FOLLOWER_POLL).await;
-            if let Ok(term) = self.shard().hosted.leads() {
+            if let Some(term) = self.context.leader_term() {
                 self.lead(term, alarms, pacer.as_ref(), &mut replenish_planner).await;
             }
         }
@@ -107,26 +100,31 @@ impl RepairPlanner {
         pacer: Option<&Pacer>,
         replenish_planner: &mut ReplenishPlanner,
     ) {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let mut progress = Progress::new(Instant::now(), self.config.holder_grace);
-        while shard.hosted.leads().is_ok_and(|current| current == term) {
+        while self.context.leader_term() == Some(term) {
             alarms.observe(Instant::now(), &shard.hosted.read(Shard::census));
-            faulty::record(&self.groups, &self.liveness, shard).await;
+            faulty::record(&self.context.groups, &self.context.liveness, shard.id, &shard.hosted).await;
             let Some(pacer) = pacer else {
                 sleep(POLL).await;
                 continue;
             };
-            let data_nodes = self.groups.directory.read(|it| it.live_data_nodes().count());
-            pacer.set_scale(self.config.scale(data_nodes, self.groups.shards.len()));
+            let data_nodes = self.context.groups.directory.read(|it| it.live_data_nodes().count());
+            pacer.set_scale(self.config.scale(data_nodes, self.context.groups.shards.len()));
             progress.schedule.set_scale(pacer.scale());
             if shard.hosted.read(Shard::is_durable_enabled) {
                 self.plan(&mut progress, pacer.job_bytes()).await;
                 self.run_jobs(&mut progress, pacer, Instant::now() + POLL).await;
             }
             if progress.is_idle() {
-                let has_work = pacer.ready_at() < Instant::now() + POLL
-                    && (self.config.cache && replenish_planner.round(shard, pacer).await
-                        || self.plan_moves(&mut progress, pacer.job_bytes()).await);
+                let may_start_soon = pacer.ready_at() < Instant::now() + POLL;
+                let mut has_work = false;
+                if may_start_soon && self.config.cache {
+                    has_work = replenish_planner.round(pacer).await;
+                }
+                if may_start_soon && !has_work {
+                    has_work = self.plan_moves(&mut progress, pacer.job_bytes()).await;
+                }
                 if !has_work {
                     sleep(POLL).await;
                 }
@@ -137,13 +135,17 @@ impl RepairPlanner {
     /// Updates the grace timers, and plans again if the waiting jobs are used up or obsolete.
     async fn plan(&self, progress: &mut Progress, job_bytes: u64) {
         // The timers and the plan use the same state. Otherwise a node that has just restarted would get no grace.
-        let state = self.shard().hosted.frozen();
+        let state = self.context.shard().hosted.frozen();
         let now = Instant::now();
         let census = state.census();
-        let mut limits = limits(&self.groups, &self.liveness);
-        let journal_bytes = |node| self.liveness.journal(node).map_or(0, |status| status.live_bytes);
+        let mut limits = limits(&self.context.groups, &self.context.liveness);
+        let journal_bytes = |node| self.context.liveness.journal(node).map_or(0, |status| status.live_bytes);
         progress.grace.observe(now, &census, journal_bytes, &mut limits);
-        let absent = [limits.avoid.clone(), census.down.clone(), census.recovering.clone()];
+        let absent = AbsentNodes {
+            silent: limits.avoid.clone(),
+            down: census.down.clone(),
+            recovering: census.recovering.clone(),
+        };
         let lacks_copies = lacks_copies(&state, &census);
         let is_old = now >= progress.planned_at + PLAN_AGE_MAX;
         let is_obsolete = if progress.is_balancing { is_old } else { !lacks_copies };
@@ -164,7 +166,8 @@ impl RepairPlanner {
         let plan = scan(state, limits).await;
         progress.scan_at = now + POLL.max(began.elapsed() * PAUSE_FACTOR);
         if !plan.is_empty() || !progress.is_balancing {
-            (progress.planned_at, progress.is_balancing) = (now, false);
+            progress.planned_at = now;
+            progress.is_balancing = false;
             progress.schedule.set_plan(plan, job_bytes);
         }
     }
@@ -173,20 +176,22 @@ impl RepairPlanner {
     /// job waits.
     async fn plan_moves(&self, progress: &mut Progress, job_bytes: u64) -> bool {
         let now = Instant::now();
-        if now < progress.balance_at || !self.shard().hosted.read(Shard::is_durable_enabled) {
+        if now < progress.balance_at || !self.context.shard().hosted.read(Shard::is_durable_enabled) {
             return false;
         }
-        let mut repair = RepairLimits { pages_max: PLAN_PAGES_MIN, ..limits(&self.groups, &self.liveness) };
+        let mut repair =
+            RepairLimits { pages_max: PLAN_PAGES_MIN, ..limits(&self.context.groups, &self.context.liveness) };
         progress.schedule.adjust(now, &mut repair);
         let limits = BalanceLimits {
-            journals: balance::journals(&self.groups, &self.liveness, &repair.avoid),
+            journals: balance::journals(&self.context.groups, &self.context.liveness, &repair.avoid),
             bytes_max: self.config.bytes_per_second.saturating_mul(PLAN_AGE_MAX.as_secs()),
             pages_max: repair.pages_max,
         };
-        let state = self.shard().hosted.frozen();
+        let state = self.context.shard().hosted.frozen();
         let plan = spawn_blocking(move || state.plan_page_moves(&limits)).await.unwrap_or_default();
         progress.balance_at = now + BALANCE_POLL.max(now.elapsed() * PAUSE_FACTOR);
-        (progress.planned_at, progress.is_balancing) = (Instant::now(), true);
+        progress.planned_at = Instant::now();
+        progress.is_balancing = true;
         progress.schedule.set_plan(plan, job_bytes);
         progress.schedule.has_waiting()
     }
@@ -201,11 +206,9 @@ impl RepairPlanner {
             if progress.is_idle() {
                 return;
             }
-            tokio::select! {
-                Some(Ok((job, outcome))) = progress.jobs.join_next() => {
-                    progress.schedule.finish(Instant::now(), &job, outcome);
-                }
-                () = sleep_until(if is_paced { pacer.ready_at().min(deadline) } else { deadline }) => {}
+            let wake_at = if is_paced { pacer.ready_at().min(deadline) } else { deadline };
+            if let Some((job, outcome)) = progress.jobs.collect_or_wake(sleep_until(wake_at)).await {
+                progress.schedule.finish(Instant::now(), &job, outcome);
             }
         }
     }
@@ -213,17 +216,15 @@ impl RepairPlanner {
     /// Starts the next job. Returns false if none may start.
     fn start_job(&self, progress: &mut Progress, pacer: &Pacer) -> bool {
         let is_current = |Page { name, .. }: &Page| {
-            self.shard().hosted.read(|state| state.version(name.namespace, &name.key)) == Some(name.version)
+            self.context.shard().hosted.read(|state| state.version(name.namespace, &name.key)) == Some(name.version)
         };
-        let [silent, down, _] = &progress.absent;
+        let AbsentNodes { silent, down, .. } = &progress.absent;
         let Some(job) = progress.schedule.start(&(silent | down), is_current) else { return false };
         pacer.charge(job.pages.iter().map(schedule::cost).sum());
-        let groups = Arc::clone(&self.groups);
-        let holders = Arc::clone(&self.holders);
-        let index = self.index;
+        let context = self.context.clone();
         let is_move = progress.is_balancing;
         progress.jobs.spawn(async move {
-            let outcome = job::run(&groups.shards[index], &holders, &job, is_move).await;
+            let outcome = job::run(context.shard(), &context.holders, &job, is_move).await;
             (job, outcome)
         });
         true
@@ -235,8 +236,8 @@ impl Progress {
         Self {
             grace: Grace::new(holder_grace),
             schedule: Schedule::default(),
-            jobs: JoinSet::new(),
-            absent: Default::default(),
+            jobs: Driver::new(),
+            absent: AbsentNodes::default(),
             planned_at: now,
             scan_at: now,
             is_balancing: false,

@@ -1,6 +1,10 @@
-//! Has the shard follow the nodes' reports of their disks, and finds the disks that take writes.
+//! Records in the shard what the data nodes' heartbeats report about their disk tiers, and finds the disks that accept
+//! writes. The spill task does both in every round, and a move between disks chooses its targets here.
 
-use super::TierJobs;
+use super::{
+    TierJobs,
+    messages::{disk_id, is_working, is_write_limited, stop_id},
+};
 use crate::replica::hosted::PROPOSAL_TIMEOUT;
 use quarry_meta_state::{
     Directory,
@@ -10,7 +14,7 @@ use quarry_meta_state::{
         tier::{DiskReport, SpillTarget, SpillTargets},
     },
 };
-use quarry_proto::v1::{self, disk_status::State};
+use quarry_proto::v1;
 use quarry_wire::{
     certificate::Role,
     ids::{NamespaceId, NodeId},
@@ -18,32 +22,35 @@ use quarry_wire::{
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// On a smaller disk than this many times the memory, writing values again would push out those that are still needed.
+/// A value in use is refreshed, which means spilled again before the ring overwrites it, only on a disk of at least this
+/// many times the node's memory. On a smaller one, that would push out values that are still needed.
 const REFRESH_FACTOR: u64 = 4;
 /// A value is about to be overwritten once it lies in the oldest 1/N of its ring. That is at least two segments.
 const STALE_DIVISOR: u64 = 4;
 
+/// The latest report of each data node that has a disk tier.
 pub(super) type Statuses = BTreeMap<NodeId, v1::DiskStatus>;
 
 impl TierJobs {
     /// Proposes one command for each node whose report differs from the shard's state.
     pub(super) async fn follow_disks(&self, statuses: &Statuses) {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let nodes: BTreeSet<NodeId> =
             shard.hosted.read(|state| state.nodes_with_disks().chain(statuses.keys().copied()).collect());
         for node in nodes {
-            // What a revoked node has attested is not trusted, on its disk as little as in its memory.
+            // The shard forgets the disk of a removed node, and that of a revoked one, whose copies it cannot trust.
             let is_void = |it: &Directory| {
                 it.is_retired(node)
                     || it.node(node).is_some_and(|known| known.standing == Standing::Decommissioned)
                     || it.was_certified(node, Role::DataNode) && !it.is_certified(node, Role::DataNode)
             };
-            let is_gone = self.liveness.cache_disks.has_none(node) || self.groups.directory.read(is_void);
+            let is_gone =
+                self.context.liveness.cache_disks.has_none(node) || self.context.groups.directory.read(is_void);
             let update = shard.hosted.read(|state| {
                 state.disk_update(match statuses.get(&node) {
                     _ if is_gone => DiskReport { node, id: None, tail: 0, is_online: false },
                     // A disk that is not open may come back with its values.
-                    Some(status) if status.id == 0 => {
+                    Some(status) if disk_id(status).is_none() => {
                         DiskReport { node, id: state.disk_of(node), tail: 0, is_online: false }
                     }
                     Some(status) => {
@@ -56,28 +63,31 @@ impl TierJobs {
             if let Err(refusal) =
                 shard.hosted.propose(ShardCommand::Tier(update), Instant::now() + PROPOSAL_TIMEOUT).await
             {
-                return tracing::debug!(shard = shard.id.0, %node, %refusal, "disk report not recorded");
+                tracing::debug!(shard = shard.id.0, %node, %refusal, "disk report not recorded");
+                return;
             }
         }
     }
 
     /// The disks that take writes now.
     pub(super) fn targets(&self, statuses: &Statuses) -> SpillTargets {
-        let silent = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+        let silent = self.context.unusable_nodes();
         let target = |(node, status): (&NodeId, &v1::DiskStatus)| {
             let is_known =
-                self.shard().hosted.read(|it| it.is_disk_usable(*node) && it.disk_of(*node) == Some(status.id));
-            let is_stopping = status.stop != 0;
+                self.context.shard().hosted.read(|it| it.is_disk_usable(*node) && it.disk_of(*node) == Some(status.id));
+            let is_stopping = stop_id(status).is_some();
             if !is_known || !is_working(status) || silent.contains(node) {
                 return None;
             }
             let mut exhausted = BTreeSet::new();
-            if status.is_resting && !is_stopping {
+            if is_write_limited(status) && !is_stopping {
+                // If the node shares its write limit among namespaces, only those that have used up their share must wait.
+                // Otherwise the disk accepts nothing.
                 exhausted.extend(status.shares.as_ref()?.exhausted.iter().copied().map(NamespaceId));
             }
             let fresh_bytes = status.size_bytes - status.size_bytes / STALE_DIVISOR;
             let memory_bytes: u64 =
-                self.groups.directory.read(|it| it.regions_of(*node).map(|region| region.state.bytes).sum());
+                self.context.groups.directory.read(|it| it.regions_of(*node).map(|region| region.state.bytes).sum());
             let is_refreshed = status.size_bytes / REFRESH_FACTOR >= memory_bytes && !is_stopping;
             Some((
                 *node,
@@ -92,8 +102,4 @@ impl TierJobs {
         };
         statuses.iter().filter_map(target).collect()
     }
-}
-
-pub(super) fn is_working(status: &v1::DiskStatus) -> bool {
-    matches!(status.state(), State::Working | State::Full)
 }

@@ -3,14 +3,15 @@
 //! The task grants one slab at a time, so that its plans do not overlap, and each node fills several at once. Unlike a
 //! durable value, a value on disk has no other way to its reader, so its load waits for eviction to make room.
 //!
-//! A node that cannot start the loads of one kind of [`Caller`] is overloaded, and sheds those of the less urgent kinds.
+//! Lookups queue their keys in `shard/disk_loads.rs`, which ranks them by the time that their [`Caller`] has left. If a
+//! node cannot start all loads of one rank, it is overloaded, and the task sheds (gives up) its loads of lower ranks.
 
-use super::{TierJobs, frame};
+use super::{TierJobs, messages::frame};
 use crate::{
     copies::{
-        job::{CopyJob, JOB_TIMEOUT},
+        driver::{Driver, NodeJobs},
+        job::{CopyJob, Finished, JOB_TIMEOUT},
         loads::writers_reserve,
-        pauses::NodePauses,
     },
     lending,
     replica::hosted::PROPOSAL_TIMEOUT,
@@ -35,10 +36,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 const JOBS_PER_NODE_MAX: usize = 4;
 /// A round ends after this many batches have found no room.
@@ -46,50 +44,35 @@ const BLOCKED_MAX: usize = 8;
 /// How soon values that have found no room are planned again.
 const ROOM_PAUSE: Duration = Duration::from_millis(5);
 
-#[derive(Default)]
+/// The loads that the task has started.
 struct Loads {
-    /// Each job returns its node, and whether that has answered.
-    jobs: JoinSet<(NodeId, bool)>,
-    running: BTreeMap<NodeId, usize>,
-    pauses: NodePauses,
-}
-
-impl Loads {
-    fn end(&mut self, (node, has_answered): (NodeId, bool)) {
-        self.running.entry(node).and_modify(|jobs| *jobs -= 1);
-        if has_answered {
-            self.pauses.record_success(node);
-        } else {
-            self.pauses.record_failure(node, Instant::now());
-        }
-    }
-
-    fn busy(&self) -> BTreeSet<NodeId> {
-        self.running.iter().filter(|(_, jobs)| **jobs >= JOBS_PER_NODE_MAX).map(|(node, _)| *node).collect()
-    }
+    jobs: Driver<Finished>,
+    nodes: NodeJobs,
 }
 
 impl TierJobs {
     /// Runs until dropped.
     pub(crate) async fn run_loads(self: Arc<Self>) {
-        let queue = &self.shard().tier.loads;
-        let mut loads = Loads::default();
+        let queue = &self.context.shard().tier.loads;
+        let mut loads = Loads { jobs: Driver::new(), nodes: NodeJobs::default() };
         let mut has_waiting = false;
         loop {
-            tokio::select! {
-                () = queue.requested() => {}
-                Some(Ok(ended)) = loads.jobs.join_next() => loads.end(ended),
-                () = sleep(ROOM_PAUSE), if has_waiting => {}
-            }
+            let request_or_retry = async move {
+                tokio::select! {
+                    () = queue.requested() => {}
+                    () = sleep(ROOM_PAUSE), if has_waiting => {}
+                }
+            };
+            loads.jobs.collect_or_wake(request_or_retry).await;
             let batches = queue.waiting(Instant::now());
             has_waiting = !batches.is_empty();
             self.serve(&mut loads, batches).await;
         }
     }
 
-    /// Starts or sheds what it can of `batches`, which begin with the most urgent.
+    /// Runs one round over `batches`, the most urgent first. A key that is neither started nor shed stays queued.
     async fn serve(self: &Arc<Self>, loads: &mut Loads, batches: Vec<Batch>) {
-        let shard = self.shard();
+        let shard = self.context.shard();
         // The most urgent caller that waits for each node.
         let mut overloaded: BTreeMap<NodeId, Caller> = BTreeMap::new();
         let mut blocked = 0;
@@ -109,7 +92,9 @@ impl TierJobs {
                 tracing::debug!(shard = shard.id.0, %refusal, "load from disk not started");
                 shard.tier.loads.finish(namespace, keys.drain(..));
             }
-            blocked += usize::from(!keys.is_empty());
+            if !keys.is_empty() {
+                blocked += 1;
+            }
             for node in shard.hosted.read(|state| Vec::from_iter(keys.iter().filter_map(|key| node_of(state, key)))) {
                 overloaded.entry(node).or_insert(caller);
             }
@@ -123,31 +108,29 @@ impl TierJobs {
         namespace: NamespaceId,
         keys: &mut Vec<Key>,
     ) -> Result<(), Refusal> {
-        let shard = self.shard();
-        let mut failing = self.liveness.unusable_nodes(&self.groups.directory, &[]);
-        failing.extend(loads.pauses.paused(Instant::now()));
+        let shard = self.context.shard();
+        let mut failing = self.context.unusable_nodes();
+        failing.extend(loads.nodes.paused(Instant::now()));
         let is_unloadable =
             |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|(node, ..)| failing.contains(&node));
         let unloadable: Vec<Key> =
             shard.hosted.read(|state| keys.extract_if(.., |key| is_unloadable(state, key)).collect());
         shard.tier.loads.finish(namespace, unloadable);
         while !keys.is_empty() {
-            while let Some(Ok(ended)) = loads.jobs.try_join_next() {
-                loads.end(ended);
-            }
-            let Some(plan) = self.plan_load(namespace, keys, loads.busy())? else {
-                return self.request_room(namespace, keys, &loads.busy()).await;
+            while loads.jobs.try_collect().is_some() {}
+            let Some(plan) = self.plan_load(namespace, keys, loads.nodes.busy(JOBS_PER_NODE_MAX))? else {
+                return self.request_room(namespace, keys, &loads.nodes.busy(JOBS_PER_NODE_MAX)).await;
             };
             let proposed =
-                CopyJob::propose("disk load", shard, plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT);
+                CopyJob::propose("disk load", &self.context, plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT);
             let Ok(job) = proposed.await? else { break };
             let taken: BTreeSet<&Key> = plan.entries.iter().map(|entry| &entry.key).collect();
             keys.retain(|key| !taken.contains(key));
             if let Some(gone_at) = shard.tier.loads.start(namespace, taken) {
                 shard.tier.await_slabs([job.grant.id.sequence], gone_at);
             }
-            *loads.running.entry(job.grant.holders[0].region.node).or_default() += 1;
-            loads.jobs.spawn(Arc::clone(self).load(job, plan));
+            let permit = loads.nodes.start(job.grant.holders[0].region.node);
+            loads.jobs.spawn_with_permit(permit, Arc::clone(self).load(job, plan), |ended| ended.has_failed_holder);
         }
         Ok(())
     }
@@ -158,21 +141,26 @@ impl TierJobs {
         keys: &[Key],
         avoid: BTreeSet<NodeId>,
     ) -> Result<Option<PlannedDiskLoad>, Refusal> {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let at = shard.hosted.log_now()?;
-        let (pace, draining_extents) = (shard.eviction.pace(at), shard.reclaim.draining());
+        let pace = shard.eviction.pace(at);
+        let draining_extents = shard.reclaim.draining();
         Ok(shard.hosted.read(|state| {
             // Eviction may keep no more than the reserve free, so loads compete with writers until those have to wait.
-            let yields = shard.eviction.writers_wait() || self.config.eviction.low == 0;
-            let reserve = if yields { writers_reserve(state.watermarks_at(self.config.eviction, pace)) } else { 0 };
+            let writers_go_first = shard.eviction.writers_wait() || self.context.config.eviction.low == 0;
+            let reserve = if writers_go_first {
+                writers_reserve(state.watermarks_at(self.context.config.eviction, pace))
+            } else {
+                0
+            };
             let limits = LoadLimits { avoid, draining_extents, reserve, reserve_max: reserve };
-            state.plan_disk_load(self.config.node, at, namespace, keys, &limits)
+            state.plan_disk_load(self.context.config.node, at, namespace, keys, &limits)
         }))
     }
 
     /// Starts lending and eviction for those of `keys` whose node is not `busy`.
     async fn request_room(&self, namespace: NamespaceId, keys: &[Key], busy: &BTreeSet<NodeId>) -> Result<(), Refusal> {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let mut needs: Vec<_> =
             shard.hosted.read(|state| keys.iter().filter_map(|key| state.loadable(namespace, key)).collect());
         needs.retain(|(node, ..)| !busy.contains(node));
@@ -180,16 +168,20 @@ impl TierJobs {
         shard.eviction.report_unmet(needs.iter().map(|(.., size)| u64::from(size.0)).sum());
         shard.eviction.report_memory_shortage(Shortage { namespace, slot_size });
         let nodes: BTreeSet<NodeId> = needs.into_iter().map(|(node, ..)| node).collect();
-        lending::request_extents_for_loads(&self.groups, shard, nodes.into_iter().collect(), slot_size.0.into()).await
+        lending::request_extents_for_loads(&self.context.groups, shard, nodes.into_iter().collect(), slot_size.0.into())
+            .await
     }
 
+    /// Has the holder read the frames from its ring into the granted slab, publishes them, and wakes their callers.
     async fn load(
         self: Arc<Self>,
         job: CopyJob,
         PlannedDiskLoad { disk, entries, positions, .. }: PlannedDiskLoad,
-    ) -> (NodeId, bool) {
-        let (shard, grant) = (self.shard(), &job.grant);
-        let (node, namespace) = (grant.holders[0].region.node, grant.namespace);
+    ) -> Finished {
+        let shard = self.context.shard();
+        let grant = &job.grant;
+        let node = grant.holders[0].region.node;
+        let namespace = grant.namespace;
         shard.eviction.record_grant(grant);
         let source = |(entry, position): (&CommitEntry, &u64)| {
             let CommitEntry { slot, ref key, version, kind, payload_bytes, payload_crc, .. } = *entry;
@@ -198,25 +190,28 @@ impl TierJobs {
         };
         let frames = entries.iter().zip(&positions).map(source).collect();
         let keys = Vec::from_iter(entries.iter().map(|entry| entry.key.clone()));
+        // The holder reports the frames that it cannot read, as indexes into `frames`.
         let mut lost = Vec::new();
         let call_holder = |signed, reply_deadline| {
             let call = rpc::load_copies(&v1::LoadCopiesRequest { grant: signed, disk, frames });
-            let (holders, lost) = (&self.holders, &mut lost);
+            let holders = &self.context.holders;
+            let lost = &mut lost;
             async move {
-                let reply = holders.call(node, call, reply_deadline).await.map_err(|why| (node, why));
-                vec![reply.map(|reply| {
-                    *lost = reply.lost;
-                    reply.loaded.unwrap_or_default()
-                })]
+                match holders.call(node, call, reply_deadline).await {
+                    Ok(reply) => {
+                        *lost = reply.lost;
+                        vec![Ok(reply.loaded.unwrap_or_default())]
+                    }
+                    Err(why) => vec![Err((node, why))],
+                }
             }
         };
-        let finished =
-            job.run(&self.config, &self.holders, shard, entries, Instant::now() + JOB_TIMEOUT, call_holder).await;
+        let finished = job.run(&self.context, entries, Instant::now() + JOB_TIMEOUT, call_holder).await;
         if !lost.is_empty() {
             let positions =
                 lost.iter().filter_map(|index| positions.get(*index as usize).copied()).take(keys.len()).collect();
             let command = ShardCommand::Tier(TierCommand::Lost { node, positions });
-            // After a failure, the next load finds the same.
+            // If this proposal fails, the next load of these values reports their loss again.
             drop(shard.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await);
         }
         // A load grant is exempt from the quota, so eviction restores it afterwards.
@@ -225,6 +220,6 @@ impl TierJobs {
             shard.eviction.report_quota_shortage(shortage);
         }
         shard.tier.loads.finish(namespace, keys);
-        (node, !finished.has_failed_holder)
+        finished
     }
 }

@@ -1,8 +1,12 @@
 //! Moves the values of a retiring node's disk to other disks, for as long as an administrator asks for it.
 //!
+//! The meta node starts one such task for each shard. It acts only on the leader, and only for a drained node.
 //! A pass goes from the newest value to the oldest, one batch at a time. The next pass finds every value that stayed.
 
-use super::{NOT_WRITTEN, TierJobs, disks::is_working, frame};
+use super::{
+    TierJobs,
+    messages::{frame, is_working, is_write_limited, written_position},
+};
 use crate::{copies::job::JOB_TIMEOUT, replica::hosted::PROPOSAL_TIMEOUT, shard::disk_moves::Obstacle};
 use quarry_meta_state::shard::{
     ShardCommand,
@@ -21,7 +25,7 @@ const SKIP_PAUSE: Duration = Duration::from_millis(10);
 impl TierJobs {
     /// Runs until dropped.
     pub(crate) async fn run_moves(self: Arc<Self>) {
-        let moves = &self.shard().tier.moves;
+        let moves = &self.context.shard().tier.moves;
         loop {
             moves.requested().await;
             for node in moves.wanted() {
@@ -33,12 +37,15 @@ impl TierJobs {
 
     /// Makes one pass over the disk of `source`. Fails if that moves nothing.
     async fn move_disk(&self, source: NodeId) -> Result<(), Obstacle> {
-        let shard = self.shard();
+        let shard = self.context.shard();
         let mut result = Err(Obstacle::Fault("no other serving data node has a disk that takes them".to_owned()));
-        let (mut end, mut failing) = (u64::MAX, BTreeSet::new());
-        while shard.tier.moves.wanted().contains(&source) && shard.hosted.leads().is_ok() {
-            let mut statuses = self.liveness.cache_disks.all();
-            let is_alive = self.groups.directory.read(|it| it.live_data_nodes().any(|node| node == source));
+        // The pass has yet to visit the ring positions below `end`.
+        let mut end = u64::MAX;
+        // A target that fails gets no further batch in this pass.
+        let mut failing = BTreeSet::new();
+        while shard.tier.moves.wanted().contains(&source) && self.context.leader_term().is_some() {
+            let mut statuses = self.context.liveness.cache_disks.all();
+            let is_alive = self.context.groups.directory.read(|it| it.live_data_nodes().any(|node| node == source));
             if !statuses.get(&source).is_some_and(is_working) || !is_alive {
                 return Err(Obstacle::Fault(format!("{source} is down, or its disk does not work")));
             }
@@ -48,7 +55,7 @@ impl TierJobs {
             statuses.retain(|node, _| !failing.contains(node) && shard.hosted.read(|it| it.is_disk_usable(*node)));
             let targets = self.targets(&statuses);
             let Some(batch) = shard.hosted.read(|state| state.plan_disk_move(source, end, &targets)) else {
-                let is_limited = result.is_err() && statuses.values().any(|status| status.is_resting);
+                let is_limited = result.is_err() && statuses.values().any(is_write_limited);
                 return if is_limited { Err(Obstacle::WriteLimit) } else { result };
             };
             end = batch.reached;
@@ -73,7 +80,8 @@ impl TierJobs {
         Ok(())
     }
 
-    /// Returns the number of frames that have moved.
+    /// Has the target fetch `frames` from the source's disk, and records their new ring positions and those that the
+    /// source has lost. Returns the number of frames that have moved.
     async fn move_frames(&self, disks: DiskMove, frames: &[DiskFrame]) -> Result<usize, String> {
         let slab = |frames: &[DiskFrame]| v1::SpilledSlab {
             namespace: frames[0].header.namespace.0,
@@ -82,7 +90,7 @@ impl TierJobs {
         let slabs = frames.chunk_by(|one, next| one.header.namespace == next.header.namespace).map(slab).collect();
         let read = Some(v1::ReadDiskRequest { disk: disks.source_disk, slabs });
         let call = rpc::fetch_to_disk(&v1::FetchToDiskRequest { source: disks.source.0, read });
-        let reply = self.holders.call(disks.target, call, Instant::now() + JOB_TIMEOUT).await;
+        let reply = self.context.holders.call(disks.target, call, Instant::now() + JOB_TIMEOUT).await;
         let reply = reply.map_err(|why| format!("{} failed to copy: {}", disks.target, why.summary()))?;
 
         let lost = reply.lost.iter().take(frames.len()).filter_map(|index| frames.get(*index as usize));
@@ -91,7 +99,7 @@ impl TierJobs {
             self.record(TierCommand::Lost { node: disks.source, positions: lost }).await?;
         }
         let positions = frames.iter().map(|frame| frame.position).zip(reply.positions);
-        let positions = Vec::from_iter(positions.filter(|(_, new)| *new != NOT_WRITTEN));
+        let positions = Vec::from_iter(positions.filter_map(|(old, new)| Some((old, written_position(new)?))));
         let moved = positions.len();
         if moved > 0 {
             self.record(TierCommand::Moved { disks: DiskMove { target_disk: reply.disk, ..disks }, positions }).await?;
@@ -100,7 +108,8 @@ impl TierJobs {
     }
 
     async fn record(&self, command: TierCommand) -> Result<(), String> {
-        let done = self.shard().hosted.propose(ShardCommand::Tier(command), Instant::now() + PROPOSAL_TIMEOUT).await;
+        let done =
+            self.context.shard().hosted.propose(ShardCommand::Tier(command), Instant::now() + PROPOSAL_TIMEOUT).await;
         done.map(drop).map_err(|refusal| refusal.to_string())
     }
 }

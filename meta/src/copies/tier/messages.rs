@@ -1,0 +1,41 @@
+//! Conversions for the messages that the disk tier's tasks exchange with data nodes.
+
+use bytes::Bytes;
+use quarry_proto::v1::{self, disk_status::State};
+use quarry_wire::frame::FrameHeader;
+
+/// Names a frame to a data node, without its slot and its source.
+pub(super) fn frame(header: &FrameHeader) -> v1::MovedCopy {
+    v1::MovedCopy {
+        key: Bytes::copy_from_slice(header.key.as_bytes()),
+        version: Some(header.version.into()),
+        kind: v1::FrameKind::from(header.kind).into(),
+        payload_bytes: header.payload_bytes,
+        payload_crc: header.payload_crc,
+        ..Default::default()
+    }
+}
+
+/// The ring position in a reply, or `None` if the data node has not written the frame.
+pub(super) fn written_position(position: u64) -> Option<u64> {
+    (position != u64::MAX).then_some(position)
+}
+
+/// The ID of the reported disk, or `None` if its ring is not open.
+pub(super) fn disk_id(status: &v1::DiskStatus) -> Option<u64> {
+    (status.id != 0).then_some(status.id)
+}
+
+/// The ID of the orderly stop that the node has begun, or `None` if it is not stopping.
+pub(super) fn stop_id(status: &v1::DiskStatus) -> Option<u64> {
+    (status.stop != 0).then_some(status.stop)
+}
+
+/// Whether the disk has reached its write limit.
+pub(super) const fn is_write_limited(status: &v1::DiskStatus) -> bool {
+    status.is_resting
+}
+
+pub(super) fn is_working(status: &v1::DiskStatus) -> bool {
+    matches!(status.state(), State::Working | State::Full)
+}
