@@ -67,7 +67,7 @@ impl Groups {
         };
         let led = self.shards.iter().filter(|shard| shard.hosted.leads().is_ok());
         let used = led.flat_map(|shard| shard.hosted.read(used));
-        self.shards.first().map_or_else(Vec::new, |shard| shard.namespaces.measure(used))
+        self.shards.first().map_or_else(Vec::new, |shard| shard.measure_namespaces(used))
     }
 
     /// The keyring of the local directory replica.

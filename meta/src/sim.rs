@@ -351,7 +351,7 @@ impl SimMeta {
     ) -> Result<(R, Duration), Refusal> {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
-        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        shard.cover_lease(wanted, deadline).await?;
         let read_with_lease =
             |state: &Shard, now: LogTime| (read(state), read_leases::lease(wanted, state.horizon(), now));
         shard.hosted.read_confirmed(confirmation, deadline, read_with_lease).await
@@ -407,7 +407,7 @@ impl SimMeta {
         read: impl FnOnce(&Shard) -> R,
     ) -> Result<(R, Duration), Refusal> {
         let shard = self.shard(shard);
-        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        shard.cover_lease(wanted, deadline).await?;
         let now = shard.hosted.log_now()?;
         Ok(shard.hosted.read(|state| (read(state), read_leases::lease(wanted, state.horizon(), now))))
     }

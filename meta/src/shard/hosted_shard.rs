@@ -31,7 +31,10 @@ use quarry_wire::{
     units::LogTime,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::{Mutex, MutexGuard},
+    time::Instant,
+};
 
 /// Maximum victims in one eviction command.
 pub(crate) const VICTIMS_MAX: usize = 256;
@@ -39,8 +42,9 @@ pub(crate) const VICTIMS_MAX: usize = 256;
 /// A shard's replica and the local state for leases, proofs, eviction, moves, loads, uploads and reclaiming.
 pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
+    /// The local replica, through which the leader reads the state and proposes commands.
     pub(crate) hosted: Arc<Hosted<Shard>>,
-    pub(crate) horizon: Horizon,
+    horizon: Horizon,
     pub(crate) leases: SlabLeases,
     pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
@@ -53,9 +57,9 @@ pub(crate) struct HostedShard {
     pub(crate) tier: TierWork,
     pub(crate) objects: ObjectWork,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
-    pub(crate) slab_queue: Mutex<()>,
+    slab_queue: Mutex<()>,
     /// Shared by all shards of this node.
-    pub(crate) namespaces: Arc<Namespaces>,
+    namespaces: Arc<Namespaces>,
 }
 
 impl HostedShard {
@@ -83,6 +87,21 @@ impl HostedShard {
     /// Whether the local replica's state version has `feature`.
     pub(crate) fn supports(&self, feature: Feature) -> bool {
         self.hosted.read(|state| state.supports(feature))
+    }
+
+    /// Raises the lease horizon if necessary, so that it covers a lease of `wanted`.
+    pub(crate) async fn cover_lease(&self, wanted: Duration, deadline: Instant) -> Result<(), Refusal> {
+        self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
+    }
+
+    /// Waits until the caller is the first of the durable grants that wait for memory. It stays so while it holds the guard.
+    pub(crate) async fn queue_for_slab(&self) -> MutexGuard<'_, ()> {
+        self.slab_queue.lock().await
+    }
+
+    /// The counts of each namespace on this node, with the `used` bytes added up by name. Also updates their gauges.
+    pub(crate) fn measure_namespaces(&self, used: impl IntoIterator<Item = (String, u64)>) -> Vec<v1::NamespaceUse> {
+        self.namespaces.measure(used)
     }
 
     /// The meters of a namespace that exists.

@@ -58,7 +58,7 @@ pub(crate) async fn read_leased<R>(
     };
     loop {
         if !wanted.is_zero() {
-            shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+            shard.cover_lease(wanted, deadline).await?;
         }
         let unblocked = shard.leases.unblocked();
         if let Some(leased) = shard.hosted.read_confirmed(confirmation, deadline, read_and_lease).await? {

@@ -1,4 +1,7 @@
 //! The extents that a shard's leader drains in order to return them to the directory.
+//!
+//! To drain an extent is to place no new slab in it. The reclaimer and compaction start such drains, and every planner of
+//! slabs skips the draining extents.
 
 use crate::replica::hosted::Hosted;
 use parking_lot::Mutex;
@@ -28,9 +31,9 @@ pub(crate) struct DrainingExtent {
 #[derive(Default)]
 pub(crate) struct ReclaimState {
     /// The extents being drained for other shards. Lock order: the shard's state first, then this lock.
-    pub(crate) draining: Mutex<BTreeMap<ExtentId, DrainingExtent>>,
+    draining: Mutex<BTreeMap<ExtentId, DrainingExtent>>,
     /// The nodes on which compaction should free an extent for other shards.
-    pub(crate) compacting: Mutex<BTreeSet<NodeId>>,
+    compacting: Mutex<BTreeSet<NodeId>>,
     /// The cached memory summary and its applied index.
     cached: Mutex<Option<(LogIndex, ShardMemory)>>,
 }
@@ -40,9 +43,35 @@ impl ReclaimState {
     pub(crate) fn draining(&self) -> BTreeSet<ExtentId> {
         self.draining.lock().keys().copied().collect()
     }
+
     pub(crate) fn compacting(&self) -> BTreeSet<NodeId> {
         self.compacting.lock().clone()
     }
+
+    pub(crate) fn set_compacting(&self, nodes: BTreeSet<NodeId>) {
+        *self.compacting.lock() = nodes;
+    }
+
+    pub(crate) fn is_draining(&self, extent: ExtentId) -> bool {
+        self.draining.lock().contains_key(&extent)
+    }
+
+    /// Whether an extent on `node` is draining for a starved shard.
+    pub(crate) fn drains_for_starved_shard(&self, node: NodeId) -> bool {
+        self.draining.lock().iter().any(|(extent, drain)| extent.region.node == node && drain.for_starved_shard)
+    }
+
+    /// Cancels the drains that `keep` rejects.
+    pub(crate) fn retain_drains(&self, keep: impl Fn(&ExtentId, &DrainingExtent) -> bool) {
+        self.draining.lock().retain(|extent, drain| keep(extent, drain));
+    }
+
+    /// Cancels all drains and compaction requests, because this node does not lead.
+    pub(crate) fn clear(&self) {
+        self.draining.lock().clear();
+        self.compacting.lock().clear();
+    }
+
     /// The shard's memory summary. It is cached per applied index, because it is read often and most shards rarely
     /// change.
     pub(crate) fn memory(&self, hosted: &Hosted<Shard>) -> ShardMemory {
@@ -52,15 +81,18 @@ impl ReclaimState {
             _ => cached.insert((at, machine.state().memory())).1.clone(),
         })
     }
+
     /// Starts a drain that local writers may cancel.
     pub(crate) fn start_drain(&self, extent: ExtentId) {
         self.insert_drain(extent, false);
     }
+
     pub(crate) fn insert_drain(&self, extent: ExtentId, for_starved_shard: bool) {
         self.draining
             .lock()
             .insert(extent, DrainingExtent { until: Instant::now() + DRAIN_TIMEOUT, for_starved_shard });
     }
+
     /// Cancels the drains of `extents`, except those for a starved shard. Returns whether any was cancelled.
     pub(crate) fn cancel_own_drains(&self, extents: impl IntoIterator<Item = ExtentId>) -> bool {
         let mut draining = self.draining.lock();
@@ -69,6 +101,7 @@ impl ReclaimState {
         draining.retain(|extent, _| !extents.contains(extent));
         !extents.is_empty()
     }
+
     /// Makes the extent available to the planner again.
     pub(crate) fn cancel_drain(&self, extent: ExtentId) {
         self.draining.lock().remove(&extent);

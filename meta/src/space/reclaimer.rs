@@ -6,7 +6,7 @@ use crate::{
     lending::{EXTENT_PROPOSAL_TIMEOUT, LENDINGS_AT_ONCE, PAUSE_FACTOR, shard_memory},
     metrics,
     replica::hosted::Hosted,
-    shard::{HostedShard, reclaim::DrainingExtent},
+    shard::{HostedShard, reclaim::ReclaimState},
 };
 use futures::future::{join_all, select_all};
 use quarry_meta_state::{
@@ -92,12 +92,11 @@ async fn reclaim_round(
     let mut work = Vec::new();
     for (shard, own) in shards.iter().zip(&all) {
         if shard.hosted.leads().is_err() {
-            shard.reclaim.draining.lock().clear();
-            shard.reclaim.compacting.lock().clear();
+            shard.reclaim.clear();
             continue;
         }
         let Plan { drops, evictions, compacting } = round.plan_shard(shard, own);
-        *shard.reclaim.compacting.lock() = compacting;
+        shard.reclaim.set_compacting(compacting);
         if !drops.is_empty() || !evictions.is_empty() {
             round.wake_at(now + EMPTY_GRACE);
             work.push(execute_reclaim(shard, drops, evictions));
@@ -150,7 +149,7 @@ impl Round<'_> {
         let draining = shard.reclaim.draining();
         let gone: BTreeSet<ExtentId> =
             shard.hosted.read(|state| draining.into_iter().filter(|extent| state.held(*extent).is_none()).collect());
-        shard.reclaim.draining.lock().retain(|extent, drain| self.now < drain.until && !gone.contains(extent));
+        shard.reclaim.retain_drains(|extent, drain| self.now < drain.until && !gone.contains(extent));
 
         let draining = shard.reclaim.draining();
         for node in own.nodes.keys() {
@@ -175,14 +174,14 @@ impl Round<'_> {
         plan: &mut Plan,
     ) {
         // Draining extents first, then the longest empty.
-        let is_draining = |lent: &Lent| shard.reclaim.draining.lock().contains_key(&lent.0);
+        let is_draining = |lent: &Lent| shard.reclaim.is_draining(lent.0);
         idle.sort_by_key(|(since, lent)| (!is_draining(lent), *since));
         match plan_reclaim(own, self.all, node, self.lendable.get(&node).copied()) {
             ReclaimAction::Reclaimable { least, at_once } => {
                 let is_large =
                     |lent: &Lent| shard.hosted.read(|state| state.bytes_of(lent.0).is_some_and(|bytes| bytes >= least));
                 let Some((since, lent)) = idle.into_iter().find(|(_, lent)| is_large(lent)) else {
-                    return drain_reclaimable(shard, node, least);
+                    return drain_reclaimable(&shard.hosted, &shard.reclaim, node, least);
                 };
                 if at_once {
                     // Drain it first, or this shard's writers reuse it before it is returned.
@@ -204,7 +203,7 @@ impl Round<'_> {
                 plan.evictions.extend(self.eviction_after(wait, own, node));
             }
             ReclaimAction::Keep => {
-                shard.reclaim.draining.lock().retain(|extent, _| extent.region.node != node);
+                shard.reclaim.retain_drains(|extent, _| extent.region.node != node);
                 let held = own.nodes[&node];
                 if let Some((since, lent)) = idle.first()
                     && held.can_spare()
@@ -249,9 +248,9 @@ fn idle_on(state: &Shard, node: NodeId, draining: &BTreeSet<ExtentId>) -> BTreeS
 }
 
 /// Starts draining a reclaimable extent of at least `least` bytes on `node`, unless one that large is already draining.
-fn drain_reclaimable(shard: &HostedShard, node: NodeId, least: u64) {
-    let draining = shard.reclaim.draining();
-    let reclaimable = shard.hosted.read(|state| {
+fn drain_reclaimable(replica: &Hosted<Shard>, reclaim: &ReclaimState, node: NodeId, least: u64) {
+    let draining = reclaim.draining();
+    let reclaimable = replica.read(|state| {
         let is_candidate = |extent: &ExtentId| {
             extent.region.node == node && state.bytes_of(*extent).is_some_and(|bytes| bytes >= least)
         };
@@ -259,7 +258,7 @@ fn drain_reclaimable(shard: &HostedShard, node: NodeId, least: u64) {
         state.reclaimable_on(node, least).next().filter(|_| !is_draining)
     });
     if let Some(extent) = reclaimable {
-        shard.reclaim.start_drain(extent);
+        reclaim.start_drain(extent);
     }
 }
 
@@ -295,10 +294,7 @@ async fn execute_reclaim(shard: &HostedShard, drops: Vec<Lent>, to_evict: Vec<(N
 /// Evicts the least recently used extent of at least `least` bytes on `node`, unless one is already draining for a
 /// starved shard.
 async fn evict_extent(shard: &HostedShard, node: NodeId, least: u64) {
-    let is_evicting =
-        |(extent, drain): (&ExtentId, &DrainingExtent)| extent.region.node == node && drain.for_starved_shard;
-    let in_progress = shard.reclaim.draining.lock().iter().any(is_evicting);
-    if in_progress {
+    if shard.reclaim.drains_for_starved_shard(node) {
         return;
     }
     let last_used = |slab| shard.leases.of(slab).last_used;

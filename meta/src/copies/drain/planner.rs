@@ -226,7 +226,7 @@ impl DrainPlanner {
         limits.draining_extents = shard.reclaim.draining();
         limits.incoming = (*self.context.groups.lendable()).clone();
         if !pass.has_given_up_on_donors {
-            for (node, (incoming, _)) in lending::expected_extents(&self.context.groups, shard) {
+            for (node, (incoming, _)) in lending::expected_extents(&self.context.groups, shard.id) {
                 let (IncomingExtent::Reclaimable(bytes) | IncomingExtent::Compacted(bytes)) = incoming;
                 limits.incoming.entry(node).or_insert(bytes);
             }

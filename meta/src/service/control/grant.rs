@@ -273,7 +273,7 @@ impl Allocator {
         }
         self.upgrader.ensure_durable(&shard.hosted, deadline).await?;
         let for_pages = matches!(contents, Contents::Pages { .. });
-        let mut candidates = self.journals.candidates(shard, policy, slot_size, for_pages, deadline).await?;
+        let mut candidates = self.journals.candidates(&shard.hosted, policy, slot_size, for_pages, deadline).await?;
         if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
             self.journals.limit_unuploaded(&mut candidates, policy, percent)?;
         }
@@ -336,7 +336,7 @@ impl Allocator {
                 // The range that seemed free may belong to a grant that is not applied yet.
                 sleep(REPLAN_PAUSE).await;
             } else {
-                queue_guard = timeout_at(until, shard.slab_queue.lock()).await.ok();
+                queue_guard = timeout_at(until, shard.queue_for_slab()).await.ok();
             }
             if until <= Instant::now() || !shard.hosted.wait_for(until, fits).await {
                 return Err(error.retry_after(REPLAN_PAUSE));

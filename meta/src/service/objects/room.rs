@@ -56,7 +56,7 @@ impl ObjectsService {
         let (policy, awaits_upload, name) = shard.hosted.read(read).ok_or_else(unknown)?;
         let put = Put { shard: shard.id, copies: policy.copies, awaits_upload, length, stored_bytes, phase };
         let percent = if awaits_upload { Some(self.settings.unuploaded_percent) } else { None };
-        let outlook = || self.journals.outlook(shard, id.namespace, policy, percent);
+        let outlook = || self.journals.outlook(&shard.hosted, id.namespace, policy, percent);
         let outcome =
             match self.arbitrate(shard, (&id, put), &name, outlook, deadline).await? {
                 Verdict::Proceed => Outcome::Proceed(Proceed {}),
@@ -84,9 +84,9 @@ impl ObjectsService {
         let is_open = |shard, id: &ObjectId| {
             self.groups.shard(shard).is_ok_and(|shard| shard.hosted.read(|state| state.session_end(id).is_some()))
         };
-        let refresh = || self.journals.refresh(self.journals.serving(shard), deadline);
+        let refresh = || self.journals.refresh(self.journals.serving(&shard.hosted), deadline);
         let fits = || check_fits(&outlook().budgets, namespace, put.length);
-        if put.phase == Phase::Waiting && (self.journals.lacks_reports(shard) || fits().is_err()) {
+        if put.phase == Phase::Waiting && (self.journals.lacks_reports(&shard.hosted) || fits().is_err()) {
             refresh().await;
             fits()?;
         }

@@ -5,7 +5,7 @@ use super::{
     budget::{Budget, Constraint, Place},
     unuploaded_share,
 };
-use crate::{datanodes::liveness::JournalReport, shard::HostedShard};
+use crate::{datanodes::liveness::JournalReport, replica::hosted::Hosted, shard::objects::ObjectWork};
 use quarry_meta_state::{Shard, directory::Policy, shard::objects::ObjectRecord};
 use quarry_proto::v1;
 use quarry_wire::{
@@ -25,35 +25,35 @@ const RIVALS_TTL: Duration = Duration::from_secs(5);
 
 impl Journals {
     /// The data nodes that may receive pages of `shard`.
-    pub(crate) fn serving(&self, shard: &HostedShard) -> BTreeSet<NodeId> {
+    pub(crate) fn serving(&self, shard: &Hosted<Shard>) -> BTreeSet<NodeId> {
         let up: BTreeSet<NodeId> = self.groups.directory.read(|directory| directory.live_data_nodes().collect());
         let mut nodes = &up - &self.liveness.unusable_nodes(&self.groups.directory, &[]);
-        shard.hosted.read(|state| nodes.retain(|node| !state.is_drained(*node)));
+        shard.read(|state| nodes.retain(|node| !state.is_drained(*node)));
         nodes
     }
 
     /// The room for a put with this policy. `unuploaded_percent` is set if its pages await an upload.
     pub(crate) fn outlook(
         &self,
-        shard: &HostedShard,
+        shard: &Hosted<Shard>,
         namespace: NamespaceId,
         policy: Policy,
         unuploaded_percent: Option<u8>,
     ) -> Outlook {
         let nodes = self.serving(shard);
         let mut budgets = self.journal_budgets(&nodes, policy.least.max(1), unuploaded_percent);
-        budgets.extend(shard.hosted.read(|state| quota_budget(state, namespace, policy.copies.max(1))));
+        budgets.extend(shard.read(|state| quota_budget(state, namespace, policy.copies.max(1))));
         Outlook {
             budgets,
             is_fresh: false,
-            is_uploading: self.groups.shards.iter().any(is_uploading),
+            is_uploading: self.groups.shards.iter().any(|it| is_uploading(&it.hosted, &it.objects)),
             uploads: self.uploads(),
             is_forgetting: !self.with_orders(&nodes).is_empty(),
         }
     }
 
     /// Whether a serving node has not reported its journal to this process yet.
-    pub(crate) fn lacks_reports(&self, shard: &HostedShard) -> bool {
+    pub(crate) fn lacks_reports(&self, shard: &Hosted<Shard>) -> bool {
         self.serving(shard).into_iter().any(|node| self.liveness.journal_report(node) == JournalReport::Pending)
     }
 
@@ -111,12 +111,11 @@ fn quota_budget(state: &Shard, namespace: NamespaceId, copies: u8) -> Option<Bud
 }
 
 /// Whether an upload is making progress. A retry counts only once it has staged a part, which only its leader knows.
-fn is_uploading(shard: &HostedShard) -> bool {
+fn is_uploading(shard: &Hosted<Shard>, objects: &ObjectWork) -> bool {
     let advances = |record: &ObjectRecord| {
-        record.state() == Some(UploadState::Uploading)
-            && (record.failures == 0 || shard.objects.staged_bytes(&record.id) > 0)
+        record.state() == Some(UploadState::Uploading) && (record.failures == 0 || objects.staged_bytes(&record.id) > 0)
     };
-    shard.hosted.read(|state| {
+    shard.read(|state| {
         state.object_namespaces().any(|it| state.due_uploads(it).take(DUE_SCANNED_MAX).any(|record| advances(record)))
     })
 }

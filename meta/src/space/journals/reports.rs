@@ -11,7 +11,7 @@ use crate::{
         liveness::{JournalReport, NodeLiveness},
     },
     groups::Groups,
-    shard::HostedShard,
+    replica::hosted::Hosted,
 };
 use futures::future::join_all;
 use quarry_meta_state::{Shard, directory::Policy};
@@ -65,7 +65,7 @@ impl Journals {
     /// [`Refusal`] if too few of them accept a slot.
     pub(crate) async fn candidates(
         &self,
-        shard: &HostedShard,
+        shard: &Hosted<Shard>,
         policy: Policy,
         slot_size: SlotSize,
         for_pages: bool,
@@ -111,7 +111,9 @@ impl Journals {
         let mut sessions = 0;
         for shard in self.groups.shards.iter() {
             let totals = shard.hosted.read(|state| {
-                unuploaded.iter_mut().for_each(|(node, bytes)| *bytes += state.unuploaded_bytes(*node));
+                for (node, bytes) in &mut unuploaded {
+                    *bytes += state.unuploaded_bytes(*node);
+                }
                 state.object_totals()
             });
             is_uploading |= totals.oldest_due.is_some();
@@ -161,11 +163,9 @@ impl Journals {
         found
     }
 
-    fn reported(&self, shard: &HostedShard, slot_size: SlotSize) -> Candidates {
+    fn reported(&self, shard: &Hosted<Shard>, slot_size: SlotSize) -> Candidates {
         let mut nodes = &self.groups.data_nodes() - &self.liveness.unusable_nodes(&self.groups.directory, &[]);
-        shard
-            .hosted
-            .read(|state| nodes.retain(|node| state.journal_incarnation(*node).is_some() && !state.is_drained(*node)));
+        shard.read(|state| nodes.retain(|node| state.journal_incarnation(*node).is_some() && !state.is_drained(*node)));
         let reports = nodes.into_iter().map(|node| (node, self.liveness.journal_report(node))).collect();
         Candidates { reports, cost: quarry_wire::page::slot_cost(slot_size) }
     }
