@@ -45,7 +45,7 @@ use quarry_wire::{
     manifest::GroupTag,
     units::LogTime,
 };
-use std::{mem, time::Duration};
+use std::{iter, mem, num::NonZeroUsize, time::Duration};
 use tokio::time::Instant;
 
 /// The maximum number of runs in one command. A run is a range of adjacent slots of one slab.
@@ -155,7 +155,8 @@ pub(crate) async fn lookup(
         // A caller without a pin is about to store, and reads only manifests.
         let is_wanted = |bytes| pin_for.is_some() || request.manifest_bytes == Some(bytes);
         let disk_timeout = deadline.saturating_duration_since(Instant::now()) / 4;
-        let repeats = Repeats { below: request.repeats_below as usize, were_late: request.were_loading as usize };
+        let were_late = NonZeroUsize::new(request.were_loading as usize);
+        let repeats = Repeats { below: request.repeats_below as usize, were_late };
         disk_wait = shard.load_from_disk(namespace, &keys, is_wanted, disk_timeout, repeats).await;
         if let DiskWait::Continues { loading } = disk_wait {
             return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
@@ -274,13 +275,12 @@ impl Lookup<'_> {
                 pinned.refused_from = Some(first.key_index);
                 break;
             }
-            let mut proposals = Vec::with_capacity(runs.len().div_ceil(RUNS_MAX));
-            for chunk in runs.chunks(RUNS_MAX) {
-                // Only the first command releases the earlier pins.
-                let release = mem::take(&mut release);
-                proposals.push(self.propose(PinRuns { owner: self.owner, duration, release, runs: chunk.to_vec() }));
-            }
-            let outcomes = try_join_all(proposals).await?;
+            // Only the first command of the first round releases the earlier pins.
+            let releases = iter::once(mem::take(&mut release)).chain(iter::repeat(Vec::new()));
+            let propose = |(runs, release): (&[SlotRun], Vec<PinId>)| {
+                self.propose(PinRuns { owner: self.owner, duration, release, runs: runs.to_vec() })
+            };
+            let outcomes = try_join_all(runs.chunks(RUNS_MAX).zip(releases).map(propose)).await?;
             pinned.has_entry = true;
             pinned.values.resize(self.keys.len(), None);
             pinned.pins.extend(outcomes.iter().filter_map(|outcome| outcome.pin));

@@ -216,8 +216,7 @@ impl ObjectsService {
     }
 }
 
-/// Refuses the call unless the shard's state version has `feature`. The refusal names `purpose`, such as "put a
-/// marker".
+/// Refuses the call unless the shard's state version has `feature`. `purpose` names the action in the refusal.
 pub(super) fn require_feature(replica: &Hosted<Shard>, feature: Feature, purpose: &str) -> Result<(), Refusal> {
     if replica.read(|state| state.supports(feature)) {
         return Ok(());

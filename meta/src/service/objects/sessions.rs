@@ -271,7 +271,8 @@ pub(super) fn publish_reply(
     use published::Outcome;
     let outcome = match done.outcome {
         Ok(ObjectOutcome::Published(record)) => {
-            work.request(record.due_at.map(|_| record.id.clone()));
+            let due = if record.due_at.is_some() { Some(record.id.clone()) } else { None };
+            work.request(due);
             Outcome::Published(info(work, &record, done.at))
         }
         Ok(other) => return Err(unexpected_outcome(&other)),

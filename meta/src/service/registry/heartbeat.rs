@@ -50,9 +50,11 @@ pub(super) fn heartbeat(
     });
     let report_to =
         if request.journal.is_some() { awaiting_report(groups, node, &request.positions) } else { Vec::new() };
-    let stop = request.disk.as_ref().map_or(0, |disk| disk.stop);
-    let is_spilled = |shard: &&crate::shard::HostedShard| stop != 0 && shard.tier.is_spilled(node, stop);
-    let spilled = groups.shards.iter().filter(is_spilled).map(|shard| shard.id.0).collect();
+    // A node that stops in order waits until each shard has spilled its slabs. On the wire, 0 means no stop.
+    let spilled = match &request.disk {
+        Some(disk) if disk.stop != 0 => shards_that_spilled(groups, node, disk.stop),
+        _ => Vec::new(),
+    };
     // One meta node reports this, so that the figure does not alternate with those of lagging replicas.
     let reports_usage = request.disk.is_some() && groups.directory.leads().is_ok();
     if proves_liveness {
@@ -72,6 +74,11 @@ pub(super) fn heartbeat(
         spilled,
         disk_usage: if reports_usage { Some(disk_usage(groups, node)) } else { None },
     })
+}
+
+/// The shards that have finished their spills for the orderly stop of `node` with the ID `stop`.
+fn shards_that_spilled(groups: &Groups, node: NodeId, stop: u64) -> Vec<u32> {
+    groups.shards.iter().filter(|shard| shard.tier.is_spilled(node, stop)).map(|shard| shard.id.0).collect()
 }
 
 /// What all shards have recorded on the disk of `node`.
