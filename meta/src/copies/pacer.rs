@@ -1,4 +1,4 @@
-//! Limits the byte rate of background copying.
+//! Limits the byte rate of one shard's repair and replenishing, which share one pacer.
 //!
 //! A job is charged when it starts and delays the next one. A job of any size can therefore start, and idle time earns
 //! no burst.

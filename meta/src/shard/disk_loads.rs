@@ -1,8 +1,8 @@
 //! The values that callers want back from disk, and the order in which they load. All callers of a key share one load.
 //! Lookups, resolves and pins add keys, and the task in `copies/tier/loads.rs` serves them.
 //!
-//! Under overload, a plain queue serves only callers that are about to leave. Callers with time left therefore go first,
-//! in the order of their arrival and each from its first key, which is the head of a prompt.
+//! Under overload, a plain queue serves only callers that are about to leave. Callers with time left therefore go
+//! first, in the order of their arrival and each from its first key, which is the head of a prompt.
 
 use super::pending_loads::PendingLoads;
 use parking_lot::Mutex;
@@ -122,7 +122,8 @@ impl DiskLoads {
         batches
     }
 
-    /// Records that a job has taken `keys`, and must [`finish`](Self::finish) them. Returns when their last caller leaves.
+    /// Records that a job has taken `keys`, and must [`finish`](Self::finish) them. Returns when their last caller
+    /// leaves.
     pub(crate) fn start<'a>(&self, namespace: NamespaceId, keys: impl IntoIterator<Item = &'a Key>) -> Option<Instant> {
         let pending = &mut self.state.lock().pending;
         let mut gone_at = None;

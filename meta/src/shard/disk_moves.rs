@@ -1,16 +1,22 @@
-//! The disks that an administrator wants emptied. The wish is not replicated: the command repeats it at each leader.
+//! The requests to empty the disk tiers of retiring nodes. The handler of `DrainProgress` adds them, and the task in
+//! `copies/tier/moves.rs` serves them.
+//!
+//! A request is not replicated. The administrator's command repeats it, so it also reaches a new leader.
 
 use parking_lot::Mutex;
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{sync::Notify, time::Instant};
 
+/// A request expires unless it is repeated within this time.
 const WANTED_FOR: Duration = Duration::from_secs(10);
 
 /// Why the latest pass over a disk has moved nothing.
 #[derive(Clone, Debug)]
 pub(crate) enum Obstacle {
+    /// A disk that could take the values has reached its write limit.
     WriteLimit,
+    /// Any other cause, as a text for the administrator.
     Fault(String),
 }
 
@@ -41,11 +47,13 @@ impl DiskMoves {
         self.wake.notified().await;
     }
 
+    /// The nodes whose requests have not expired.
     pub(crate) fn wanted(&self) -> Vec<NodeId> {
         let requests = self.requests.lock();
         requests.iter().filter(|(_, it)| it.repeated_at.elapsed() < WANTED_FOR).map(|(node, _)| *node).collect()
     }
 
+    /// Records why the move off `node` is held up, or `None` if it advances.
     pub(crate) fn record(&self, node: NodeId, obstacle: Option<Obstacle>) {
         if let Some(request) = self.requests.lock().get_mut(&node) {
             request.obstacle = obstacle;

@@ -1,4 +1,7 @@
 //! The leader's record of the drains of data nodes, for `DrainProgress`.
+//!
+//! The drain task (`copies/drain`) updates a tally for each draining node, and the handler of that call reads it. A
+//! *pass* is one scan of the shard with the moves that follow. A new leader starts counting from zero.
 
 use parking_lot::Mutex;
 use quarry_raft::Term;
@@ -12,7 +15,7 @@ pub(crate) struct Tally {
     pub(crate) moved_bytes: u64,
     /// Values of the node that were evicted for lack of room.
     pub(crate) dropped: u64,
-    /// Other values that were evicted while it was under way, for its moves or for writers.
+    /// Other values that were evicted while the drain was under way, for its moves or for writers.
     pub(crate) evicted: u64,
     /// The latest pass found nothing that it could do, and no grant that could add a value.
     pub(crate) is_settled: bool,

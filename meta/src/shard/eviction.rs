@@ -21,6 +21,7 @@ pub(crate) struct Eviction {
     pub(crate) leased_values: RecentLeases,
     shortages: Mutex<Shortages>,
     granted: Mutex<Rate>,
+    /// The most bytes that one put or load has lacked since the last round.
     unmet: AtomicU64,
     /// When a writer last timed out waiting for eviction.
     writer_waited: Mutex<Option<Instant>>,

@@ -71,7 +71,7 @@ impl Homes {
             self.shared_turns.fetch_add(1, Ordering::Relaxed)
         };
         // All clients may read an object at once, so its pages go to all nodes.
-        Turn { home: (!is_for_pages).then_some(home), number, copies }
+        Turn { home: if is_for_pages { None } else { Some(home) }, number, copies }
     }
 
     /// A recent survey, or else a new one of `members` at log time `now`.
@@ -98,7 +98,8 @@ impl Homes {
 
     /// Records a grant that was placed by `turn`.
     pub(crate) fn record_grant(&self, turn: Turn, grant: &Grant) {
-        let (mut history, now) = (self.history.lock(), Instant::now());
+        let mut history = self.history.lock();
+        let now = Instant::now();
         history.homes.extend(turn.home.map(|home| (home, now)));
         for holder in &grant.holders {
             history.rates.entry(holder.region.node).or_default().add(grant.slab_bytes(), now);
@@ -117,7 +118,8 @@ impl Homes {
 
     /// The bytes per second that home sets direct to each node.
     pub(crate) fn rates(&self) -> BTreeMap<NodeId, u64> {
-        let (history, now) = (self.history.lock(), Instant::now());
+        let history = self.history.lock();
+        let now = Instant::now();
         history.rates.iter().map(|(node, rate)| (*node, rate.per_second(now))).collect()
     }
 }

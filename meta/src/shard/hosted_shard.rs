@@ -94,7 +94,8 @@ impl HostedShard {
         self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
     }
 
-    /// Waits until the caller is the first of the durable grants that wait for memory. It stays so while it holds the guard.
+    /// Waits until the caller is the first of the durable grants that wait for memory. It stays so while it holds the
+    /// guard.
     pub(crate) async fn queue_for_slab(&self) -> MutexGuard<'_, ()> {
         self.slab_queue.lock().await
     }
@@ -111,7 +112,9 @@ impl HostedShard {
 
     /// Counts the keys and the hits of a reply about a cache namespace.
     pub(crate) fn count_lookup(&self, namespace: NamespaceId, reply: &v1::ResolveReply) {
-        if let Some(meters) = self.meters(namespace).filter(|_| !self.hosted.read(|it| it.is_durable(namespace))) {
+        if let Some(meters) = self.meters(namespace)
+            && !self.hosted.read(|it| it.is_durable(namespace))
+        {
             meters.looked_up(reply.items.len() as u64, reply.items.iter().filter(|item| item.found).count() as u64);
         }
     }
@@ -119,9 +122,13 @@ impl HostedShard {
     /// Records that `copies` slots of a slab were committed, which counts as a use of it.
     pub(crate) fn record_commit(&self, slab: GrantId, copies: u64, at: LogTime) {
         let grant = self.hosted.read(|state| state.grant_of(slab).map(|it| (it.namespace, it.slot_size)));
-        if let Some((namespace, slot_size)) = grant.filter(|_| copies > 0) {
+        if let Some((namespace, slot_size)) = grant
+            && copies > 0
+        {
             self.leases.touch(&[slab.sequence], at);
-            self.meters(namespace).inspect(|meters| meters.stored_bytes.add(copies * u64::from(slot_size.0)));
+            if let Some(meters) = self.meters(namespace) {
+                meters.stored_bytes.add(copies * u64::from(slot_size.0));
+            }
         }
     }
 
@@ -174,7 +181,9 @@ impl HostedShard {
                         match outcome {
                             Ok(evicted) => {
                                 metrics::evicted(self.id, evicted);
-                                last_use.inspect(|(meters, used)| meters.evicted(evicted.bytes, at.since(*used)));
+                                if let Some((meters, used)) = last_use {
+                                    meters.evicted(evicted.bytes, at.since(used));
+                                }
                                 self.drains.record_eviction(evicted.values.into());
                             }
                             // The slab changed after its selection. The next round sees the new state.

@@ -11,7 +11,7 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Maximum requests that wait for the uploader. Further objects wait for their turn in the shard's own queue.
+/// Maximum requests that wait for the uploader. Further objects wait in the shard's own queue.
 pub(crate) const REQUESTED_MAX: usize = 4096;
 /// How long a caller counts as waiting for an upload after its last poll. Clients pause for at most 5 s.
 const AWAITED_TTL: Duration = Duration::from_secs(6);

@@ -31,8 +31,8 @@ impl<T> PendingLoads<T> {
         self.0.len() + keys <= PENDING_MAX
     }
 
-    /// Adds a caller to the load of `key`, and returns the token on which it waits. Calls `update` if the load is already
-    /// pending, and otherwise `create`. Returns `None` if the table has no room for a new load.
+    /// Adds a caller to the load of `key`, and returns the token on which it waits. Calls `update` if the load is
+    /// already pending, and otherwise `create`. Returns `None` if the table has no room for a new load.
     pub(super) fn join(
         &mut self,
         namespace: NamespaceId,

@@ -1,10 +1,11 @@
 //! Read leases and the lease horizon that bounds them.
 //!
 //! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
-//! the horizon in the background before that margin runs out. Keeps *Leases hold*: a lease ends no later than the horizon,
-//! on the clock of a node that led after the call arrived.
+//! the horizon in the background before that margin runs out. Keeps *Leases hold*: a lease ends no later than the
+//! horizon, on the clock of a node that led after the call arrived.
 //!
-//! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are short.
+//! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are
+//! short.
 
 use crate::{
     calls::refusals,
@@ -54,7 +55,10 @@ pub(crate) async fn read_leased<R>(
         let (reply, Leased { slabs, largest }) = read(state, now);
         let most = if shard.eviction.writers_wait() { short_lease(largest) } else { LEASE_MAX };
         let lease = lease(wanted.min(most), state.horizon(), now);
-        (lease.is_zero() || shard.leases.lease(state, &slabs, now, lease).is_ok()).then_some((reply, lease))
+        if !lease.is_zero() && shard.leases.lease(state, &slabs, now, lease).is_err() {
+            return None;
+        }
+        Some((reply, lease))
     };
     loop {
         if !wanted.is_zero() {

@@ -1,7 +1,7 @@
 //! The extents that a shard's leader drains in order to return them to the directory.
 //!
-//! To drain an extent is to place no new slab in it. The reclaimer and compaction start such drains, and every planner of
-//! slabs skips the draining extents.
+//! To drain an extent is to place no new slab in it. The reclaimer and compaction start such drains, and every planner
+//! of slabs skips the draining extents.
 
 use crate::replica::hosted::Hosted;
 use parking_lot::Mutex;

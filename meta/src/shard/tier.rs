@@ -1,4 +1,7 @@
-//! What the requests of one shard share with the tasks of its disk tier.
+//! The state that a shard's request handlers share with the tasks of its disk tier (`copies/tier`).
+//!
+//! Lookups, resolves and pins call [`HostedShard::load_from_disk`] before they read the shard. It queues the values
+//! that are only on disk, and waits for them. A value that is still on disk after that wait is *late*.
 
 use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, pending_loads};
 use parking_lot::Mutex;
@@ -9,6 +12,7 @@ use quarry_wire::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    num::NonZeroUsize,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -20,10 +24,11 @@ const READ_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct TierWork {
     pub(crate) loads: DiskLoads,
     pub(crate) moves: DiskMoves,
+    /// Lets eviction postpone a slab that is about to be spilled.
     pub(crate) grace: Mutex<WriteGrace>,
     /// The slabs that a caller will read once its other values have returned, each with the end of that wait.
     awaited: Mutex<BTreeMap<Ordinal, Instant>>,
-    /// The stop of each node for which this leader has nothing more to spill.
+    /// The stopping nodes for which this leader has nothing more to spill, each with the ID of its stop.
     spilled: Mutex<BTreeMap<NodeId, u64>>,
 }
 
@@ -58,31 +63,39 @@ impl TierWork {
 pub(crate) struct Repeats {
     /// The caller asks again if some values are late, but fewer than this.
     pub(crate) below: usize,
-    /// The values that were late in the call before this one, or 0 in the first.
-    pub(crate) were_late: usize,
+    /// The number of values that were late in the previous call, or `None` in the first.
+    pub(crate) were_late: Option<NonZeroUsize>,
+}
+
+/// The numbers of values that one call adds to the metrics.
+#[derive(PartialEq, Eq, Debug)]
+struct Counts {
+    memory: usize,
+    disk: usize,
+    missed: usize,
 }
 
 impl Repeats {
-    /// What a call adds to the counts of memory, disk and late, so that all calls together count each value once.
-    fn count(self, resident: usize, loaded: usize, late: usize) -> [usize; 3] {
-        let missed = if (1..self.below).contains(&late) { 0 } else { late };
-        match self.were_late {
-            0 => [resident, loaded, missed],
-            were_late => [0, were_late.saturating_sub(late).min(resident + loaded), missed],
-        }
+    /// Counts the values of one call, so that all calls of a lookup together count each value once.
+    fn count(self, resident: usize, loaded: usize, late: usize) -> Counts {
+        let asks_again = (1..self.below).contains(&late);
+        let missed = if asks_again { 0 } else { late };
+        let Some(were_late) = self.were_late else { return Counts { memory: resident, disk: loaded, missed } };
+        // The earlier calls have counted all values except those that have arrived since.
+        let arrived = were_late.get().saturating_sub(late).min(resident + loaded);
+        Counts { memory: 0, disk: arrived, missed }
     }
 }
 
 /// How a call has waited for values on disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskWait {
+    /// No value had to be loaded.
     None,
-    /// The values that are still on disk miss.
+    /// The wait has ended, and the values that are still on disk are misses.
     Over,
     /// The caller will ask again.
-    Continues {
-        loading: usize,
-    },
+    Continues { loading: usize },
 }
 
 /// Where the values of some keys are.
@@ -94,13 +107,13 @@ struct Located {
 }
 
 impl HostedShard {
-    /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `patience`.
+    /// Loads those of `keys` that are only on disk and whose length `is_wanted`, and waits for at most `timeout`.
     pub(crate) async fn load_from_disk(
         &self,
         namespace: NamespaceId,
         keys: &[Key],
         is_wanted: impl Fn(u64) -> bool,
-        patience: Duration,
+        timeout: Duration,
         repeats: Repeats,
     ) -> DiskWait {
         let locate = |state: &Shard, keys: &[Key]| {
@@ -119,18 +132,21 @@ impl HostedShard {
         let mut after = Located::default();
         if !before.on_disk.is_empty() {
             let now = Instant::now();
-            self.tier.await_slabs(before.slabs, now + patience);
-            let requested = self.tier.loads.request(namespace, &before.on_disk, now, patience);
-            Box::pin(pending_loads::wait(requested, now + patience)).await;
+            self.tier.await_slabs(before.slabs, now + timeout);
+            let requested = self.tier.loads.request(namespace, &before.on_disk, now, timeout);
+            Box::pin(pending_loads::wait(requested, now + timeout)).await;
             after = self.hosted.read(|state| locate(state, &before.on_disk));
         }
-        // A value that was damaged, or has been deleted meanwhile, is neither.
-        let (loaded, late) = (after.slabs.len(), after.on_disk.len());
-        let [memory, disk, missed] = repeats.count(resident, loaded, late);
-        self.meters(namespace).inspect(|meters| meters.found_by_tier(memory, disk, missed));
+        // A value that was damaged, or has been deleted meanwhile, is neither loaded nor late.
+        let loaded = after.slabs.len();
+        let late = after.on_disk.len();
+        let Counts { memory, disk, missed } = repeats.count(resident, loaded, late);
+        if let Some(meters) = self.meters(namespace) {
+            meters.found_by_tier(memory, disk, missed);
+        }
         if late > missed {
             DiskWait::Continues { loading: late }
-        } else if before.on_disk.is_empty() && repeats.were_late == 0 {
+        } else if before.on_disk.is_empty() && repeats.were_late.is_none() {
             DiskWait::None
         } else {
             DiskWait::Over
@@ -144,10 +160,19 @@ mod tests {
 
     #[test]
     fn the_calls_of_one_lookup_count_each_value_once() {
-        assert_eq!(Repeats::default().count(3, 2, 5), [3, 2, 5]);
+        assert_eq!(Repeats::default().count(3, 2, 5), Counts { memory: 3, disk: 2, missed: 5 });
         // Of ten values, three are in memory. One arrives between the first two calls, and one never does.
-        assert_eq!(Repeats { below: usize::MAX, were_late: 0 }.count(3, 2, 5), [3, 2, 0]);
-        assert_eq!(Repeats { below: 5, were_late: 5 }.count(6, 3, 1), [0, 4, 0]);
-        assert_eq!(Repeats { below: 1, were_late: 1 }.count(9, 0, 1), [0, 0, 1]);
+        assert_eq!(
+            Repeats { below: usize::MAX, were_late: None }.count(3, 2, 5),
+            Counts { memory: 3, disk: 2, missed: 0 }
+        );
+        assert_eq!(
+            Repeats { below: 5, were_late: NonZeroUsize::new(5) }.count(6, 3, 1),
+            Counts { memory: 0, disk: 4, missed: 0 }
+        );
+        assert_eq!(
+            Repeats { below: 1, were_late: NonZeroUsize::new(1) }.count(9, 0, 1),
+            Counts { memory: 0, disk: 0, missed: 1 }
+        );
     }
 }

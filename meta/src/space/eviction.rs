@@ -192,7 +192,8 @@ impl Evictor {
         shard.eviction.leased_values.fit(state.values());
         let wanted = recent.wanted.map(|(size, _)| size);
         let at_quota = recent.at_quota.keys().copied().collect();
-        let Ok(pace) = shard.hosted.log_now().map(|now| shard.eviction.take_pace(now)) else { return Duration::ZERO };
+        let Ok(now) = shard.hosted.log_now() else { return Duration::ZERO };
+        let pace = shard.eviction.take_pace(now);
         let mut select_victims = |incoming: &BTreeMap<NodeId, u64>| {
             victims(shard, &state, pace, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming }, ages)
         };
@@ -218,6 +219,7 @@ impl Evictor {
             }
             victims = select_victims(&incoming);
         }
+        // A slab that is about to be spilled stays a little longer, and the disk tier is told to hurry.
         victims.retain(|victim| !shard.tier.grace.lock().postpone_eviction(&state, victim.grant.sequence, pace.now));
         // The victims of a quota say nothing about their nodes.
         let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
@@ -292,7 +294,7 @@ fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages:
 /// Splits the victims into commands of bounded size and apply time.
 fn batches(victims: &[Victim]) -> Vec<Vec<GrantId>> {
     let mut batches: Vec<Vec<GrantId>> = Vec::new();
-    let mut slots = u32::MAX;
+    let mut slots: u32 = 0;
     for victim in victims {
         slots = slots.saturating_add(victim.slots);
         match batches.last_mut().filter(|batch| slots <= SLOTS_MAX && batch.len() < VICTIMS_MAX) {

@@ -45,7 +45,10 @@ fn running(groups: &Groups) -> Vec<(Namespace, Removal)> {
 
 /// Drops one batch, if this node leads the shard. Returns whether it did.
 async fn purge(shard: &HostedShard) -> bool {
-    let Some(namespace) = shard.hosted.leads().ok().and_then(|_| shard.hosted.read(Shard::next_purge)) else {
+    if shard.hosted.leads().is_err() {
+        return false;
+    }
+    let Some(namespace) = shard.hosted.read(Shard::next_purge) else {
         return false;
     };
     let command = ShardCommand::Purge(PurgeCommand::Continue(namespace));

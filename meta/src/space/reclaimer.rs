@@ -216,7 +216,8 @@ impl Round<'_> {
         }
     }
 
-    /// The eviction on `node`, once the shard has been required to free an extent there for `wait` and its rank's delay.
+    /// The eviction on `node`, once the shard has been required to free an extent there for `wait` and its rank's
+    /// delay.
     fn eviction_after(&mut self, wait: Duration, own: &ShardMemory, node: NodeId) -> Option<(NodeId, u64)> {
         if !self.may_evict {
             return None;
@@ -224,7 +225,10 @@ impl Round<'_> {
         let since = self.previous.requested.get(&(own.shard, node)).copied().unwrap_or(self.now);
         self.timers.requested.insert((own.shard, node), since);
         let due = since + wait + RANK_DELAY * eviction_rank(own, self.all, node);
-        self.is_due(due).then(|| (node, wanted(own, self.all, node)))
+        if !self.is_due(due) {
+            return None;
+        }
+        Some((node, wanted(own, self.all, node)))
     }
 
     /// Whether `at` has come. If not, a round runs then.
@@ -254,8 +258,10 @@ fn drain_reclaimable(replica: &Hosted<Shard>, reclaim: &ReclaimState, node: Node
         let is_candidate = |extent: &ExtentId| {
             extent.region.node == node && state.bytes_of(*extent).is_some_and(|bytes| bytes >= least)
         };
-        let is_draining = draining.iter().any(is_candidate);
-        state.reclaimable_on(node, least).next().filter(|_| !is_draining)
+        if draining.iter().any(is_candidate) {
+            return None;
+        }
+        state.reclaimable_on(node, least).next()
     });
     if let Some(extent) = reclaimable {
         reclaim.start_drain(extent);

@@ -1,4 +1,4 @@
-//! Measures the journals for the planner of moves.
+//! Measures the journals for the repair task, which moves pages from the fuller ones to the emptier ones.
 
 use crate::{datanodes::liveness::NodeLiveness, groups::Groups};
 use quarry_meta_state::shard::durable::JournalUse;

@@ -22,8 +22,8 @@ use quarry_wire::{
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// A value in use is refreshed, which means spilled again before the ring overwrites it, only on a disk of at least this
-/// many times the node's memory. On a smaller one, that would push out values that are still needed.
+/// A value in use is refreshed, which means spilled again before the ring overwrites it, only on a disk of at least
+/// this many times the node's memory. On a smaller one, that would push out values that are still needed.
 const REFRESH_FACTOR: u64 = 4;
 /// A value is about to be overwritten once it lies in the oldest 1/N of its ring. That is at least two segments.
 const STALE_DIVISOR: u64 = 4;
@@ -81,8 +81,8 @@ impl TierJobs {
             }
             let mut exhausted = BTreeSet::new();
             if is_write_limited(status) && !is_stopping {
-                // If the node shares its write limit among namespaces, only those that have used up their share must wait.
-                // Otherwise the disk accepts nothing.
+                // If the node shares its write limit among namespaces, only those that have used up their share must
+                // wait. Otherwise the disk accepts nothing.
                 exhausted.extend(status.shares.as_ref()?.exhausted.iter().copied().map(NamespaceId));
             }
             let fresh_bytes = status.size_bytes - status.size_bytes / STALE_DIVISOR;

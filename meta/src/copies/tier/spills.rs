@@ -1,7 +1,8 @@
 //! Has data nodes write slabs to their disks, one job per node at a time, and records what they have written.
 //!
-//! The meta node starts one such task for each shard, active only on its leader. Each round updates the backlog from the
-//! shard's state, and gives every idle disk its next job. A stopping node spills its most recently used slabs first.
+//! The meta node starts one such task for each shard, active only on its leader. Each round updates the backlog from
+//! the shard's state, and gives every idle disk its next job. A stopping node spills its most recently used slabs
+//! first.
 
 use super::{
     TierJobs,
@@ -132,8 +133,8 @@ impl TierJobs {
         }
     }
 
-    /// Queues the slabs of a stopping node, the most recently used first. All shards together fill at most three quarters
-    /// of its ring, so that the last slabs do not overwrite the first.
+    /// Queues the slabs of a stopping node, the most recently used first. All shards together fill at most three
+    /// quarters of its ring, so that the last slabs do not overwrite the first.
     fn queue_hottest(&self, backlog: &mut Backlog, targets: &SpillTargets, node: NodeId, size_bytes: u64) {
         let shard = self.context.shard();
         let state = shard.hosted.frozen();

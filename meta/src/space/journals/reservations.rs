@@ -102,7 +102,11 @@ impl Reservations {
             old.map_or((0, None, None), |old| (old.put.stored_bytes, old.advanced_at, old.gives_way));
         let advanced_at = if put.stored_bytes > stored_bytes { Some(now) } else { advanced_at };
         self.puts.insert(id.clone(), Entry { put, expires_at: now + TTL, is_overdue: false, advanced_at, gives_way });
-        gives_way.map(Verdict::GiveWay).or_else(|| (put.phase == Phase::Writing).then_some(Verdict::Proceed))
+        match gives_way {
+            Some(limit) => Some(Verdict::GiveWay(limit)),
+            None if put.phase == Phase::Writing => Some(Verdict::Proceed),
+            None => None,
+        }
     }
 
     /// Decides about a put that has reported that it waits or is stalled.
@@ -137,8 +141,8 @@ impl Reservations {
         Verdict::Wait { limit, is_advancing }
     }
 
-    /// Whether `put` fits beside the running puts and those that have waited longer. A put without rivals always starts:
-    /// it blocks no other, and its grants wait for uploads or report the shortage.
+    /// Whether `put` fits beside the running puts and those that have waited longer. A put without rivals always
+    /// starts: it blocks no other, and its grants wait for uploads or report the shortage.
     fn admits(&self, id: &ObjectId, put: Put, budget: &Budget, is_fresh: bool) -> bool {
         let rivals = self.rivals(id, put, budget.limit);
         let ahead = rivals.filter(|(other, it)| it.put.phase != Phase::Waiting || other.version < id.version);
@@ -155,7 +159,7 @@ impl Reservations {
         let rank = |id: &ObjectId, put: Put| (put.length == 0, id.version);
         let holders = self.rivals(id, put, limit).filter(|(_, it)| it.put.stored_bytes > 0);
         let (victim, entry) = holders.max_by_key(|(id, it)| rank(id, it.put))?;
-        (rank(victim, entry.put) > rank(id, put)).then(|| victim.clone())
+        if rank(victim, entry.put) > rank(id, put) { Some(victim.clone()) } else { None }
     }
 
     /// The other puts that count against the same limit.
