@@ -44,7 +44,7 @@ impl Shard {
     /// once.
     fn check_space(&self) -> Result<(), Violation> {
         let mut spans: Spans = BTreeMap::new();
-        for (id, held) in &self.extents {
+        for (id, held) in &self.memory.extents {
             let own = spans.entry(*id).or_default();
             own.extend(held.free.iter());
             own.extend(held.quarantined.iter().map(|(start, range)| (*start, range.bytes)));
@@ -57,7 +57,7 @@ impl Shard {
             for (holder, slots) in slab.grant.holders.iter().zip(&slab.slots) {
                 let extent = Slab::extent(holder);
                 for (slot, _) in (0..).zip(slots).filter(|(_, state)| **state != Slot::Gone) {
-                    let held = self.extents.get(&extent).filter(|held| held.lend == holder.lend);
+                    let held = self.memory.extents.get(&extent).filter(|held| held.lend == holder.lend);
                     Violation::unless(held.is_some(), Invariant::FreshSpace, || {
                         format!("grant {id} has a live slot in {extent}, which is not held under {}", holder.lend)
                     })?;
@@ -67,7 +67,7 @@ impl Shard {
             }
         }
         for (id, mut own) in spans {
-            let Some(held) = self.extents.get(&id) else { continue };
+            let Some(held) = self.memory.extents.get(&id) else { continue };
             own.sort_unstable();
             let mut next = held.start;
             for (start, bytes) in own {
@@ -79,7 +79,7 @@ impl Shard {
                 format!("{id}: no owner at {next}")
             })?;
         }
-        Violation::unless(self.index == self.index_of_state(), Invariant::IndexAgrees, || {
+        Violation::unless(self.memory.index == self.memory.index_of_state(), Invariant::IndexAgrees, || {
             "totals or free ranges".to_owned()
         })?;
         Violation::unless(self.occupancy == self.occupancy_of_state(), Invariant::IndexAgrees, || {
@@ -117,7 +117,7 @@ impl Shard {
             })?;
             for (holder, slots) in grant.holders.iter().zip(&slab.slots) {
                 let live = slots.iter().any(|slot| *slot != Slot::Gone);
-                let known = self.regions.get(&holder.region);
+                let known = self.memory.regions.get(&holder.region);
                 let present = known.is_some_and(|region| region.incarnation == holder.incarnation);
                 Violation::unless(!live || present, Invariant::EpochsMonotonic, || {
                     format!("grant {id} has a live slot in {} of {}", holder.incarnation, holder.region)
@@ -128,7 +128,7 @@ impl Shard {
                 let mut states = states.copied();
                 let value = self.values.get(&(grant.namespace, record.key.clone()));
                 let current = value == Some(&ValueRef::new(*id, slot));
-                let is_pinned = self.is_pinned(ValueRef::new(*id, slot));
+                let is_pinned = self.pins.holds(ValueRef::new(*id, slot));
                 let fits = match record.outcome() {
                     _ if self.is_bulk(*id) => !current,
                     Ok(Committed::Applied) if current => states.any(|state| matches!(state, Slot::Committed { .. })),
@@ -226,28 +226,25 @@ impl Shard {
 
     /// *Leases hold* and *Nothing leaks*: every pin expires, and only pins retain superseded values.
     fn check_pins(&self) -> Result<(), Violation> {
-        let (pinned, owners) = self.pinned_of_state();
-        let same = self.pinned == pinned && self.pin_owners == owners && self.pin_totals == self.pin_totals_of_state();
+        let same = self.pins == self.pins.recounted(|slab| self.occupied_bytes(slab));
         Violation::unless(same, Invariant::IndexAgrees, || "pinned values, or owners or totals of pins".to_owned())?;
-        for (id, pin) in &self.pins {
-            let fits = id.0.number <= self.pin_last
+        for (id, pin) in &self.pins.by_id {
+            let fits = id.0.number <= self.pins.last
                 && id.0.generation == self.generation
                 && pin.end <= self.now.after(PIN_MAX)
                 && (1..=KEYS_PER_CALL_MAX).contains(&pin.values.len())
                 && pin.values.is_sorted_by(|one, next| one < next);
             Violation::unless(fits, Invariant::NothingLeaks, || format!("{id} until {} at {}", pin.end, self.now))?;
         }
-        let (per_owner, per_shard) = self.pin_limits();
-        let bounded =
-            self.pins.len() <= per_shard && self.pin_owners.values().all(|count| *count as usize <= per_owner);
-        Violation::unless(bounded, Invariant::NothingLeaks, || format!("{} pins", self.pins.len()))?;
+        let bounded = self.pins.is_within(self.pin_limits());
+        Violation::unless(bounded, Invariant::NothingLeaks, || format!("{} pins", self.pins.by_id.len()))?;
         for (id, slab) in &self.slabs {
             for (slot, _) in slab.slots.iter().flat_map(|slots| {
                 (0..).map(SlotIndex).zip(slots).filter(|(_, state)| matches!(state, Slot::Pinned { .. }))
             }) {
                 let value = ValueRef::new(*id, slot);
                 let record = slab.records.get(&slot).is_some_and(|record| record.outcome() == Ok(Committed::Applied));
-                Violation::unless(record && self.is_pinned(value), Invariant::NothingLeaks, || {
+                Violation::unless(record && self.pins.holds(value), Invariant::NothingLeaks, || {
                     format!("grant {id}, {slot} is retained without a pin")
                 })?;
             }
@@ -256,18 +253,18 @@ impl Shard {
     }
 
     fn check_feed(&self) -> Result<(), Violation> {
-        for (id, held) in &self.extents {
-            let seen = self.lends_seen.get(id);
+        for (id, held) in &self.memory.extents {
+            let seen = self.memory.lends_seen.get(id);
             Violation::unless(
                 seen == Some(&held.lend)
                     && held.lend.0.generation == self.generation
-                    && !self.returned.contains_key(id),
+                    && !self.memory.returned.contains_key(id),
                 Invariant::EpochsMonotonic,
                 || format!("{id} is held under {}, the highest seen is {seen:?}", held.lend),
             )?;
         }
-        for (id, lend) in &self.returned {
-            let seen = self.lends_seen.get(id);
+        for (id, lend) in &self.memory.returned {
+            let seen = self.memory.lends_seen.get(id);
             Violation::unless(seen == Some(lend), Invariant::EpochsMonotonic, || {
                 format!("{id} was returned under {lend}")
             })?;
@@ -285,12 +282,12 @@ impl Shard {
         let grows = self.generation >= before.generation
             && self.sequence_last >= before.sequence_last
             && self.batch_last >= before.batch_last
-            && self.pin_last >= before.pin_last
-            && before.lends_seen.iter().all(|(id, lend)| self.lends_seen.get(id) >= Some(lend))
-            && before.regions.iter().all(|(id, old)| {
+            && self.pins.last >= before.pins.last
+            && before.memory.lends_seen.iter().all(|(id, lend)| self.memory.lends_seen.get(id) >= Some(lend))
+            && before.memory.regions.iter().all(|(id, old)| {
                 // The regions of a retired node have length zero.
                 let is_as_long = |new: &RegionState| new.bytes == old.bytes || (new.bytes == 0 && !new.up);
-                self.regions.get(id).is_some_and(|new| new.incarnation >= old.incarnation && is_as_long(new))
+                self.memory.regions.get(id).is_some_and(|new| new.incarnation >= old.incarnation && is_as_long(new))
             });
         Violation::unless(grows, Invariant::EpochsMonotonic, || "a monotonic counter decreased".to_owned())?;
         self.check_outcomes_stay(before)?;
@@ -327,20 +324,20 @@ impl Shard {
 
     /// Whether the contents of an extent are still those of `before`.
     fn is_same_memory(&self, before: &Self, extent: ExtentId) -> bool {
-        let lend = |shard: &Self| shard.extents.get(&extent).map(|held| held.lend);
-        let incarnation = |shard: &Self| shard.regions.get(&extent.region).map(|region| region.incarnation);
+        let lend = |shard: &Self| shard.memory.extents.get(&extent).map(|held| held.lend);
+        let incarnation = |shard: &Self| shard.memory.regions.get(&extent.region).map(|region| region.incarnation);
         lend(self) == lend(before) && incarnation(self) == incarnation(before)
     }
 
     fn is_quarantined(&self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) -> bool {
-        let held = self.extents.get(&extent).and_then(|held| held.quarantined.at_or_before(&start));
+        let held = self.memory.extents.get(&extent).and_then(|held| held.quarantined.at_or_before(&start));
         held.is_some_and(|(from, range)| from + range.bytes >= start + bytes && range.until >= until)
     }
 
     /// *Leases hold*: no range leaves quarantine early.
     fn check_quarantine_holds(&self, before: &Self) -> Result<(), Violation> {
-        for (id, held) in &before.extents {
-            if !self.extents.contains_key(id) {
+        for (id, held) in &before.memory.extents {
+            if !self.memory.extents.contains_key(id) {
                 let voided = self.generation > before.generation
                     || held.quarantined.values().all(|range| range.until <= self.now);
                 Violation::unless(voided, Invariant::LeasesHold, || format!("{id} was dropped during quarantine"))?;
@@ -362,8 +359,8 @@ impl Shard {
 
     /// *Leases hold*: while a pin exists, its copies stay in place and its expiry never moves earlier.
     fn check_pins_hold(&self, before: &Self) -> Result<(), Violation> {
-        for (id, old) in &before.pins {
-            let Some(new) = self.pins.get(id) else { continue };
+        for (id, old) in &before.pins.by_id {
+            let Some(new) = self.pins.by_id.get(id) else { continue };
             Violation::unless(new.end >= old.end && new.values == old.values, Invariant::LeasesHold, || {
                 format!("{id} changed: its expiry was {} and is now {}", old.end, new.end)
             })?;
@@ -410,7 +407,7 @@ impl Shard {
         let has_evicted = self.cold.evictions > before.cold.evictions;
         for (id, slab) in &before.slabs {
             let is_victim = has_evicted && !self.slabs.get(id).is_some_and(|slab| slab.has_copies());
-            let until = if is_victim { before.free_at(*id, None) } else { past_horizon };
+            let until = if is_victim { before.slab_view().free_at(*id, None) } else { past_horizon };
             if is_victim && until <= self.now {
                 continue;
             }

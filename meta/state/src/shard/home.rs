@@ -4,10 +4,7 @@
 //! nodes when the members lack room or share a failure domain.
 
 use super::{Shard, memory::index::NodeSpace, plan::score};
-use quarry_wire::{
-    grant::Grant,
-    ids::{GrantId, NodeId},
-};
+use quarry_wire::ids::NodeId;
 use sha2::{Digest, Sha256};
 use std::{
     cmp::Reverse,
@@ -201,18 +198,12 @@ impl Shard {
     #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, Member> {
         let member = |node: NodeId, space: &NodeSpace| Member {
-            zone: self.labels.get(&node).map(|labels| labels.zone.clone()).unwrap_or_default(),
+            zone: self.memory.labels.get(&node).map(|labels| labels.zone.clone()).unwrap_or_default(),
             capacity: space.capacity,
             free: space.totals.free,
             ..Member::default()
         };
-        self.open_nodes().map(|(node, space)| (node, member(node, space))).collect()
-    }
-
-    /// The grant of a slab, even if its outcomes are forgotten.
-    #[must_use]
-    pub fn grant_of(&self, slab: GrantId) -> Option<&Grant> {
-        self.slabs.get(&slab.sequence).map(|slab| &slab.grant)
+        self.memory.open_nodes().map(|(node, space)| (node, member(node, space))).collect()
     }
 }
 

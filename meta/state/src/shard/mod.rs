@@ -14,6 +14,8 @@
 //! | `read` | queries | |
 //! | `leases` | the lease horizon | *Leases hold* |
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
+//! | `pin_table` | the pins and their counts | |
+//! | `policies` | what planners know of namespaces and quotas | |
 //! | `pin_runs` | the pins of lookups, and their share of the memory | *Leases hold*, *Nothing leaks* |
 //! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
 //! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
@@ -33,8 +35,10 @@ mod leases;
 mod memory;
 pub mod objects;
 mod pin_runs;
+mod pin_table;
 mod pins;
 pub mod plan;
+mod policies;
 mod purge;
 mod read;
 mod refusal;
@@ -45,7 +49,7 @@ mod writes;
 use crate::{
     Feature, StateVersion,
     cow_arc::CowArc,
-    directory::{Labels, Namespace, RegionState},
+    directory::Namespace,
     ordered::{Map, Set},
     requests::Requests,
     snapshot::{self, Machine, SnapshotError, StateHash},
@@ -69,24 +73,17 @@ pub use eviction::cold::{ColdCommand, ColdVictim};
 pub use eviction::demand::Advance;
 pub use eviction::headroom::{Pace, REACTION};
 pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
-use memory::index::SpaceIndex;
-use memory::occupancy::Occupancy;
-use memory::quarantine::Deadline;
-use memory::space::Extent;
+use memory::holdings::Memory;
 pub use memory::space::{Space, SpaceOf};
-use memory::unused::Unused;
-use memory::warm::Warm;
+use memory::{occupancy::Occupancy, quarantine::Deadline, unused::Unused};
 use objects::Objects;
 pub use pin_runs::{KeepPins, PinRuns, PinnedRuns, SlotRun};
-use pins::{Pin, PinTotals};
+use pin_table::Pins;
 use purge::Purges;
 pub use purge::{PURGE_BATCH, PurgeCommand, Purged};
 use quarry_wire::{
     grant::{Grant, Purpose},
-    ids::{
-        ExtentId, FeedNumber, Generation, LendNumber, NamespaceId, NodeId, Ordinal, PinId, RegionId, ShardId,
-        SlotIndex, WriterId,
-    },
+    ids::{FeedNumber, Generation, NamespaceId, Ordinal, ShardId, SlotIndex, WriterId},
     limits::{HORIZON_AHEAD, OUTCOME_KEPT, QUARANTINE},
     units::LogTime,
 };
@@ -96,16 +93,14 @@ pub use refusal::{
     PinRefusal, RenewRefusal, SealRefusal,
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, time::Duration};
 use tier::Tier;
-use writes::commits::Batch;
 pub use writes::commits::{BatchRef, leaves};
 pub use writes::grants::{GrantPhase, GrantView};
-use writes::grants::{Phase, Slab};
+use writes::{
+    commits::Batch,
+    grants::{Phase, Slab},
+};
 
 /// A shard's creation parameters. They are part of the replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -181,21 +176,9 @@ pub struct Shard {
     sequence_last: u64,
     /// Number of the last batch.
     batch_last: u64,
-    /// Deleted ones stay, as in the directory.
+    /// The namespaces. Deleted ones stay, as in the directory.
     namespaces: BTreeMap<NamespaceId, Namespace>,
-    regions: Map<RegionId, RegionState>,
-    /// Nodes that receive no new grants.
-    drained: BTreeSet<NodeId>,
-    /// Failure domains of the data nodes that have labels.
-    labels: BTreeMap<NodeId, Labels>,
-    /// The extents held.
-    extents: Map<ExtentId, Extent>,
-    /// The highest lend number ever seen, per extent.
-    lends_seen: Map<ExtentId, LendNumber>,
-    /// Returns that the feed has not confirmed yet.
-    returned: BTreeMap<ExtentId, LendNumber>,
-    /// The largest slot size that failed to allocate, per node.
-    wants: BTreeMap<NodeId, u64>,
+    memory: Memory,
     /// Slabs by grant sequence. A slab remains while it has retained outcomes or copies.
     slabs: Map<Ordinal, CowArc<Slab>>,
     /// Signed batches that at least one copy refers to.
@@ -203,12 +186,7 @@ pub struct Shard {
     /// The values that have a copy in memory.
     values: value_index::ValueIndex,
     requests: Requests<RequestOutcome>,
-    /// Number of the last pin; not reset by a new generation.
-    pin_last: u64,
-    pins: Map<PinId, CowArc<Pin>>,
-    /// Totals of the extents, and their free ranges by length.
-    #[serde(skip)]
-    index: SpaceIndex,
+    pins: Pins,
     /// The slabs and slots of each region.
     #[serde(skip)]
     occupancy: Occupancy,
@@ -224,18 +202,6 @@ pub struct Shard {
     /// Grants that are open or sealed, by writer.
     #[serde(skip)]
     writers: Set<(WriterId, Ordinal)>,
-    /// Pin count per value.
-    #[serde(skip)]
-    pinned: Map<ValueRef, u32>,
-    /// Pin count per owner.
-    #[serde(skip)]
-    pin_owners: BTreeMap<WriterId, u32>,
-    /// What all pins hold together.
-    #[serde(skip)]
-    pin_totals: PinTotals,
-    /// Ranges that the planner avoids when possible.
-    #[serde(skip)]
-    warm: Warm,
     /// The slabs that may have `cache` values that are short of copies.
     #[serde(skip)]
     losses: Losses,
@@ -342,29 +308,17 @@ impl Shard {
             sequence_last: 0,
             batch_last: 0,
             namespaces: BTreeMap::new(),
-            regions: Map::new(),
-            drained: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            extents: Map::new(),
-            lends_seen: Map::new(),
-            returned: BTreeMap::new(),
-            wants: BTreeMap::new(),
+            memory: Memory::default(),
             slabs: Map::new(),
             batches: Map::new(),
             values: value_index::ValueIndex::default(),
             requests: Requests::new(),
-            pin_last: 0,
-            pins: Map::new(),
-            index: SpaceIndex::default(),
+            pins: Pins::default(),
             occupancy: Occupancy::default(),
             deadlines: Set::default(),
             used: BTreeMap::new(),
             unused: Unused::default(),
             writers: Set::default(),
-            pinned: Map::new(),
-            pin_owners: BTreeMap::new(),
-            pin_totals: PinTotals::default(),
-            warm: Warm::default(),
             losses: Losses::default(),
             durable: Durable::default(),
             objects: Objects::default(),
@@ -405,7 +359,7 @@ impl Shard {
             ShardCommand::Resign { node, batches } => ShardOutcome::Resign { taken: self.re_sign(node, &batches) },
             ShardCommand::Evict { victims } => ShardOutcome::Evict(self.evict(&victims)),
             ShardCommand::Want { nodes, bytes } => {
-                self.want(&nodes, bytes);
+                self.memory.want(&nodes, bytes);
                 ShardOutcome::Want
             }
             ShardCommand::Durable(command) => self.apply_durable(command),
@@ -522,16 +476,15 @@ impl Shard {
     pub fn decode_from(input: impl io::Read) -> Result<Self, SnapshotError> {
         let mut state: Self = snapshot::decode_from(Machine::Shard, input)?;
         state.share_keys();
-        state.index = state.index_of_state();
+        state.memory.index = state.memory.index_of_state();
         state.occupancy = state.occupancy_of_state();
         state.find_short_slabs();
         state.deadlines = state.deadlines_of_state();
         state.used = state.used_of_state();
         state.unused = state.unused_of_state();
         state.writers = state.writers_of_state();
-        (state.pinned, state.pin_owners) = state.pinned_of_state();
-        state.pin_totals = state.pin_totals_of_state();
-        state.warm = state.warm_of_state();
+        state.pins = state.pins.recounted(|slab| state.occupied_bytes(slab));
+        state.memory.warm = state.warm_of_state();
         state.count_unuploaded();
         state.check()?;
         Ok(state)

@@ -121,10 +121,11 @@ impl Shard {
         if !self.has_room_for_pin(owner) {
             return 0;
         }
-        let share = self.share_of_memory() / 100 * LOOKUP_MEMORY_PERCENT;
-        let mut bytes_left = share.saturating_sub(self.pin_totals.slab_bytes);
+        let share = self.memory.even_share(self.settings.shards) / 100 * LOOKUP_MEMORY_PERCENT;
+        let mut bytes_left = share.saturating_sub(self.pins.totals.slab_bytes);
         // The other half remains for the pins that cannot be cut short.
-        let mut slots_left = (PINNED_SLOTS_MAX / 2).saturating_sub(self.pin_totals.slots).min(KEYS_PER_CALL_MAX as u64);
+        let mut slots_left =
+            (PINNED_SLOTS_MAX / 2).saturating_sub(self.pins.totals.slots).min(KEYS_PER_CALL_MAX as u64);
         let mut counted = BTreeSet::new();
         for (admitted, run) in runs.iter().enumerate() {
             let slots = u64::from(run.count);
@@ -134,7 +135,7 @@ impl Shard {
             slots_left -= slots;
             // A slab counts once, however many of its slots are pinned.
             let is_first_run_of_slab = counted.insert(run.slab);
-            if is_first_run_of_slab && !self.has_pinned_values(run.slab) {
+            if is_first_run_of_slab && !self.pins.holds_slab(run.slab) {
                 let bytes = self.occupied_bytes(run.slab);
                 if bytes > bytes_left {
                     return admitted;
@@ -157,7 +158,7 @@ impl Shard {
     #[must_use]
     pub fn pinned_at(&self, pin: PinId, place: SlotRef) -> Option<Resolved> {
         let value = ValueRef::new(place.grant.sequence, place.slot);
-        self.pins.get(&pin)?.values.binary_search(&value).ok()?;
+        self.pins.by_id.get(&pin)?.values.binary_search(&value).ok()?;
         self.resolved(value).filter(|found| !found.copies.is_empty())
     }
 }

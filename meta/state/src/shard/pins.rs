@@ -11,12 +11,12 @@
 use super::{
     PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueRef,
     memory::quarantine::Deadline,
+    pin_table::{Pin, PinLimits},
     writes::grants::{Slab, Slot, SlotRelease},
 };
 use crate::{
     Feature,
     cow_arc::CowArc,
-    ordered::Map,
     requests::{RequestId, RequestRefusal},
 };
 use quarry_wire::{
@@ -29,31 +29,7 @@ use quarry_wire::{
     units::{LogTime, millis},
     version::Version,
 };
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-/// A set of values held in place.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Pin {
-    /// The only client that can renew or release the pin.
-    pub(super) owner: WriterId,
-    /// Expiry; raised by Renew and never lowered. Invariant: later than the current log time.
-    pub(super) end: LogTime,
-    /// The pinned slots in ascending order; never empty.
-    pub(super) values: Vec<ValueRef>,
-}
-
-/// What all pins of a shard hold together.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct PinTotals {
-    /// Each slot counts once per pin.
-    pub(super) slots: u64,
-    /// The occupied bytes of the slabs that have a pin.
-    pub(super) slab_bytes: u64,
-}
+use std::time::Duration;
 
 /// Whether `duration` is a whole number of milliseconds from 1 ms to [`PIN_MAX`].
 pub(super) fn is_term(duration: Duration) -> bool {
@@ -97,31 +73,33 @@ impl Shard {
             return Err(PinRefusal::Keys { most: count(KEYS_PER_PIN_MAX), found });
         }
         let retry_after = |ends: Option<LogTime>| ends.map_or(Duration::ZERO, |end| end.since(self.now));
-        let (per_owner, per_shard) = self.pin_limits();
-        if self.pins_of(requested.owner) >= per_owner {
-            let own = self.pins.values().filter(|pin| pin.owner == requested.owner);
+        let PinLimits { per_owner, per_shard } = self.pin_limits();
+        if self.pins.count_of(requested.owner) >= per_owner {
+            let own = self.pins.by_id.values().filter(|pin| pin.owner == requested.owner);
             let retry_after = retry_after(own.map(|pin| pin.end).min());
             return Err(PinRefusal::OwnersPins { limit: count(per_owner), retry_after });
         }
         if !self.has_room_for_pin(requested.owner) {
-            let retry_after = retry_after(self.pins.values().map(|pin| pin.end).min());
-            return Err(PinRefusal::ShardsPins { limit: count(per_shard.min(self.pins.len())), retry_after });
+            let retry_after = retry_after(self.pins.by_id.values().map(|pin| pin.end).min());
+            return Err(PinRefusal::ShardsPins { limit: count(per_shard.min(self.pins.by_id.len())), retry_after });
         }
         Ok(())
     }
 
     /// The most pins of one owner, and of the shard.
-    pub(super) const fn pin_limits(&self) -> (usize, usize) {
+    pub(super) const fn pin_limits(&self) -> PinLimits {
         if self.supports(Feature::Lookup) {
-            (PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX)
+            PinLimits { per_owner: PINS_PER_OWNER_MAX, per_shard: PINS_PER_SHARD_MAX }
         } else {
-            (OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX)
+            PinLimits { per_owner: OLD_PINS_PER_OWNER_MAX, per_shard: OLD_PINS_PER_SHARD_MAX }
         }
     }
 
     pub(super) fn has_room_for_pin(&self, owner: WriterId) -> bool {
-        let (per_owner, per_shard) = self.pin_limits();
-        self.pins_of(owner) < per_owner && self.pins.len() < per_shard && self.pin_totals.slots < PINNED_SLOTS_MAX
+        let PinLimits { per_owner, per_shard } = self.pin_limits();
+        self.pins.count_of(owner) < per_owner
+            && self.pins.by_id.len() < per_shard
+            && self.pins.totals.slots < PINNED_SLOTS_MAX
     }
 
     fn find_to_pin(&self, namespace: NamespaceId, key: &Key) -> Result<(ValueRef, Version), PinMiss> {
@@ -139,19 +117,12 @@ impl Shard {
         values.dedup();
         values.shrink_to_fit();
         for slab in values.chunk_by(|one, next| one.grant() == next.grant()).map(|chunk| chunk[0].grant()) {
-            if !self.has_pinned_values(slab) {
-                self.pin_totals.slab_bytes += self.occupied_bytes(slab);
+            if !self.pins.holds_slab(slab) {
+                self.pins.totals.slab_bytes += self.occupied_bytes(slab);
             }
         }
-        self.pin_totals.slots += values.len() as u64;
-        self.pin_last += 1;
-        let id = PinId(Ordinal { generation: self.generation, number: self.pin_last });
-        for value in &values {
-            *self.pinned.or_default(*value) += 1;
-        }
-        *self.pin_owners.entry(owner).or_default() += 1;
+        let id = self.pins.insert(self.generation, Pin { owner, end, values });
         self.deadlines.insert((end, Deadline::Unpin(id)));
-        self.pins.insert(id, CowArc::new(Pin { owner, end, values }));
         id
     }
 
@@ -183,8 +154,8 @@ impl Shard {
         // A reader that renews forever must not hold the memory of a deleted namespace.
         let is_deleted =
             |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| self.is_deleted(it.grant.namespace));
-        let is_over = self.pins.get(&id).is_some_and(|pin| pin.values.iter().any(is_deleted));
-        let pin = self.pins.get_mut(&id).filter(|pin| pin.owner == owner && !is_over)?;
+        let is_over = self.pins.by_id.get(&id).is_some_and(|pin| pin.values.iter().any(is_deleted));
+        let pin = self.pins.by_id.get_mut(&id).filter(|pin| pin.owner == owner && !is_over)?;
         self.deadlines.remove(&(pin.end, Deadline::Unpin(id)));
         pin.end = pin.end.max(self.now.after(duration));
         self.deadlines.insert((pin.end, Deadline::Unpin(id)));
@@ -193,7 +164,7 @@ impl Shard {
 
     /// Ends a pin early. Returns false if `owner` holds no such pin.
     pub(super) fn release(&mut self, owner: WriterId, id: PinId) -> bool {
-        let Some(pin) = self.pins.get(&id).filter(|pin| pin.owner == owner) else { return false };
+        let Some(pin) = self.pins.by_id.get(&id).filter(|pin| pin.owner == owner) else { return false };
         self.deadlines.remove(&(pin.end, Deadline::Unpin(id)));
         self.unpin(id);
         true
@@ -201,20 +172,12 @@ impl Shard {
 
     /// Removes a pin and quarantines the copies that only it retained.
     pub(super) fn unpin(&mut self, id: PinId) {
-        let pin = self.pins.remove(&id).expect("the ending pin exists");
-        let owned = self.pin_owners.get_mut(&pin.owner).expect("the pins of an owner were counted");
-        *owned -= 1;
-        if *owned == 0 {
-            self.pin_owners.remove(&pin.owner);
-        }
-        self.pin_totals.slots -= pin.values.len() as u64;
+        let pin = self.pins.remove(id);
         for value in pin.values.iter().copied() {
-            let pins = self.pinned.get_mut(&value).expect("the pins on a value were counted");
-            *pins -= 1;
-            if *pins == 0 {
-                self.pinned.remove(&value);
-                if !self.has_pinned_values(value.grant()) {
-                    self.pin_totals.slab_bytes -= self.occupied_bytes(value.grant());
+            let was_last_pin = self.pins.release_value(value);
+            if was_last_pin {
+                if !self.pins.holds_slab(value.grant()) {
+                    self.pins.totals.slab_bytes -= self.occupied_bytes(value.grant());
                 }
                 self.record_unpinned(value.grant());
                 self.release_unpinned(value);
@@ -237,12 +200,10 @@ impl Shard {
 
     /// Drops all pins at a new generation, which invalidates their memory.
     pub(super) fn drop_pins(&mut self) {
-        for (id, pin) in &std::mem::take(&mut self.pins) {
+        for (id, pin) in &self.pins.by_id {
             self.deadlines.remove(&(pin.end, Deadline::Unpin(*id)));
         }
-        self.pinned.clear();
-        self.pin_owners.clear();
-        self.pin_totals = PinTotals::default();
+        self.pins.clear();
     }
 
     /// The memory that a pin on `slab` keeps from eviction: its slots below the fill level, at all holders.
@@ -255,17 +216,9 @@ impl Shard {
 
     /// Records that `slab` has shrunk or gone. It occupied `before` bytes.
     pub(super) fn record_shrunk(&mut self, slab: Ordinal, before: u64) {
-        if self.has_pinned_values(slab) {
-            self.pin_totals.slab_bytes -= before - self.occupied_bytes(slab);
+        if self.pins.holds_slab(slab) {
+            self.pins.totals.slab_bytes -= before - self.occupied_bytes(slab);
         }
-    }
-
-    pub(super) fn is_pinned(&self, value: ValueRef) -> bool {
-        self.pinned.contains_key(&value)
-    }
-
-    fn pins_of(&self, owner: WriterId) -> usize {
-        self.pin_owners.get(&owner).map_or(0, |count| *count as usize)
     }
 
     /// Whether `request` has been executed, and its outcome is still kept.
@@ -277,36 +230,14 @@ impl Shard {
     /// The number of pins.
     #[must_use]
     pub fn pins(&self) -> usize {
-        self.pins.len()
+        self.pins.by_id.len()
     }
 
     /// A pin's values with their remaining copies, in unspecified order; `None` if `owner` holds no such pin.
     #[must_use]
     pub fn pinned(&self, owner: WriterId, pin: PinId) -> Option<Vec<Resolved>> {
-        let pin = self.pins.get(&pin).filter(|pin| pin.owner == owner)?;
+        let pin = self.pins.by_id.get(&pin).filter(|pin| pin.owner == owner)?;
         Some(pin.values.iter().filter_map(|value| self.resolved(*value)).collect())
-    }
-
-    /// Recomputes the pin counts per value and per owner.
-    pub(super) fn pinned_of_state(&self) -> (Map<ValueRef, u32>, BTreeMap<WriterId, u32>) {
-        let mut pinned = Map::new();
-        let mut owners = BTreeMap::new();
-        for pin in self.pins.values() {
-            *owners.entry(pin.owner).or_default() += 1;
-            for value in &pin.values {
-                *pinned.or_default(*value) += 1;
-            }
-        }
-        (pinned, owners)
-    }
-
-    /// Recomputes the totals.
-    pub(super) fn pin_totals_of_state(&self) -> PinTotals {
-        let slabs: BTreeSet<Ordinal> = self.pinned.keys().map(|value| value.grant()).collect();
-        PinTotals {
-            slots: self.pins.values().map(|pin| pin.values.len() as u64).sum(),
-            slab_bytes: slabs.into_iter().map(|slab| self.occupied_bytes(slab)).sum(),
-        }
     }
 }
 

@@ -96,18 +96,11 @@ pub struct Planner<'a> {
 }
 
 impl Shard {
-    /// The narrowest failure domain that `node` shares with any of `others`.
-    pub(super) fn shared_by(&self, node: NodeId, others: impl Iterator<Item = NodeId>) -> SharedDomain {
-        let own = self.labels.get(&node);
-        let with = |other: NodeId| Some(own?.shared(self.labels.get(&other)?));
-        others.filter_map(with).max().unwrap_or(SharedDomain::Nothing)
-    }
-
     /// The narrowest failure domain shared by any two holders of `grant`.
     #[must_use]
     pub fn shared_domain(&self, grant: &Grant) -> SharedDomain {
         let nodes: Vec<NodeId> = grant.holders.iter().map(|holder| holder.region.node).collect();
-        let pairs = (1..nodes.len()).map(|at| self.shared_by(nodes[at], nodes[..at].iter().copied()));
+        let pairs = (1..nodes.len()).map(|at| self.memory.shared_by(nodes[at], nodes[..at].iter().copied()));
         pairs.max().unwrap_or(SharedDomain::Nothing)
     }
 
@@ -264,7 +257,7 @@ impl Planner<'_> {
         if found < least {
             let one = u64::from(requested.slot_size.0);
             // Regions of forgotten nodes have length zero.
-            let sizes = || shard.regions.values().map(|region| extent_bytes(region.bytes));
+            let sizes = || shard.memory.regions.values().map(|region| extent_bytes(region.bytes));
             if sizes().all(|bytes| bytes < one)
                 && let Some(most) = sizes().max().filter(|most| *most > 0)
             {
@@ -281,7 +274,7 @@ impl Planner<'_> {
         (shard.admit_quota(requested.namespace, bytes * u64::from(found), planned))
             .map_err(|refusal| self.adjust_quota_refusal(requested.namespace, refusal))?;
         for Proposed { extent, base } in &holders {
-            let left = self.left.entry(*extent).or_insert_with(|| shard.extents[extent].free.clone());
+            let left = self.left.entry(*extent).or_insert_with(|| shard.memory.extents[extent].free.clone());
             assert!(left.take(base.0, bytes), "the planned range is free");
             *self.taken.entry(extent.region.node).or_default() += bytes;
         }
@@ -321,7 +314,7 @@ impl Planner<'_> {
     /// Fails with `NotLentYet` if a slot fits on fewer than `needed` nodes and another node has memory to lend.
     fn waits_for_memory(&self, one: u64, needed: u8) -> Result<(), GrantRefusal> {
         let placed: BTreeSet<NodeId> = self.nodes_with_place(one).collect();
-        let is_known_up = |node: NodeId| self.shard.open_space(node).is_some();
+        let is_known_up = |node: NodeId| self.shard.memory.open_space(node).is_some();
         let more = self.lendable.iter().any(|(node, largest)| {
             *largest >= one && !placed.contains(node) && !self.avoid.contains(node) && is_known_up(*node)
         });
@@ -357,13 +350,13 @@ impl Planner<'_> {
         if self.avoid.contains(&node) {
             return None;
         }
-        let space = self.shard.open_space(node)?;
+        let space = self.shard.memory.open_space(node)?;
         let taken = self.taken.get(&node).copied().unwrap_or(0);
         let lent = space.totals.lent;
         let bytes = space.totals.free - taken;
         let unused = self.shard.unused.of_node(node) + taken;
         let mut room = Room { node, space, lent, bytes, unused };
-        for held in self.shard.indexed_among(node, self.draining) {
+        for held in self.shard.memory.indexed_among(node, self.draining) {
             room.lent -= held.bytes;
             room.bytes -= held.free.total();
         }
@@ -371,7 +364,7 @@ impl Planner<'_> {
     }
 
     fn rooms(&self) -> impl Iterator<Item = Room<'_>> {
-        self.shard.open_nodes().filter_map(|(node, _)| self.room(node))
+        self.shard.memory.open_nodes().filter_map(|(node, _)| self.room(node))
     }
 
     /// The free ranges of a node, excluding planned grants.
@@ -399,7 +392,7 @@ impl Planner<'_> {
         let mut ranked: Option<Vec<Room<'_>>> = None;
         while chosen.len() < most {
             let is_new = |node: NodeId| chosen.iter().all(|room| room.node != node);
-            let shared = |node: NodeId| self.shard.shared_by(node, chosen.iter().map(|room| room.node));
+            let shared = |node: NodeId| self.shard.memory.shared_by(node, chosen.iter().map(|room| room.node));
             let preferred = self.preference.nodes.iter().copied();
             let apart = preferred.filter(|node| is_new(*node) && shared(*node) == SharedDomain::Nothing);
             let pick = apart.filter_map(|node| self.room(node)).find(usable).or_else(|| {
@@ -432,17 +425,18 @@ impl Planner<'_> {
         if self.shard.is_evicting() {
             vacancy.best_fit(bytes)
         } else {
-            self.shard.cold_fit(&vacancy, bytes, self.at, |place| place)
+            self.shard.placer().cold_fit(&vacancy, bytes, self.at, |place| place)
         }
     }
 
     /// Counts the undrained nodes whose extents have at least `bytes`.
     fn count_nodes(&self, bytes: u64, least: usize) -> NodeCounts {
-        let up = self.shard.open_nodes().filter(|(_, space)| space.extent_bytes_max >= bytes);
+        let up = self.shard.memory.open_nodes().filter(|(_, space)| space.extent_bytes_max >= bytes);
         let up: BTreeSet<NodeId> = up.map(|(node, _)| node).collect();
         let live = up.difference(self.avoid).count();
         let is_large = |it: &&RegionState| extent_bytes(it.bytes) >= bytes && !self.shard.is_drained(it.region.node);
-        let all = || BTreeSet::from_iter(self.shard.regions.values().filter(is_large).map(|it| it.region.node)).len();
+        let all =
+            || BTreeSet::from_iter(self.shard.memory.regions.values().filter(is_large).map(|it| it.region.node)).len();
         let known = if live < least { all() } else { up.len() };
         NodeCounts { live, silent: u8::try_from(known - live).unwrap_or(u8::MAX) }
     }
@@ -470,13 +464,15 @@ impl Planner<'_> {
         let shard = self.shard;
         let usable = || self.rooms().filter(|room| room.space.largest_extent() >= bytes).map(|room| room.node);
         usable().next()?;
-        let resting =
-            usable().flat_map(|node| shard.resting_on(node, &NONE_DRAINING)).filter(|held| held.bytes >= bytes);
-        let released = resting.flat_map(|held| held.quarantined.values().map(|range| range.until)).min();
+        let quarantined = usable()
+            .flat_map(|node| shard.memory.quarantined_on(node, &NONE_DRAINING))
+            .filter(|held| held.bytes >= bytes);
+        let released = quarantined.flat_map(|held| held.quarantined.values().map(|range| range.until)).min();
         let ended = || shard.live_slabs().map(|slab| slab.expires_at.after(shard.settings.quarantine)).min();
         let evicted = || {
             let at = shard.horizon.max(self.at).after(shard.settings.quarantine);
-            let can_evict = !self.eviction_disabled && usable().any(|node| shard.has_evictable_slab(node, bytes));
+            let can_evict =
+                !self.eviction_disabled && usable().any(|node| shard.slab_view().has_evictable_slab(node, bytes));
             can_evict.then_some(at)
         };
         // Grants of the same entry are not in the state yet.

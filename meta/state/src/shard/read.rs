@@ -11,12 +11,13 @@ use crate::{
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Descriptor, Placement},
     frame::FrameKind,
-    ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionId, SlotIndex},
+    grant::Grant,
+    ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, RegionId, SlotIndex},
     key::Key,
     merkle::{self, Hash},
     page::Content,
     signed::Signed,
-    units::{Offset, SlotSize},
+    units::{LogTime, Offset, SlotSize},
     version::Version,
 };
 use std::ops::Bound;
@@ -271,18 +272,18 @@ impl Shard {
     /// The region with this ID, as of the shard's feed position.
     #[must_use]
     pub fn region(&self, region: RegionId) -> Option<&RegionState> {
-        self.regions.get(&region)
+        self.memory.regions.get(&region)
     }
 
     /// Whether `node` is excluded from new grants.
     #[must_use]
     pub fn is_drained(&self, node: NodeId) -> bool {
-        self.drained.contains(&node)
+        self.memory.is_drained(node)
     }
 
     /// The live data nodes that an operator has drained.
     pub fn drained(&self) -> impl Iterator<Item = NodeId> {
-        self.drained.iter().copied().filter(|node| self.index.node(*node).is_some())
+        self.memory.drained()
     }
 
     /// Counts the current values with a copy on `node`, and those with their only copy there.
@@ -291,7 +292,7 @@ impl Shard {
         let durable = self.pages_on(node);
         let mut copies = durable.pages;
         let mut last = durable.last;
-        for slab in self.slabs_on([node]).filter(|slab| !self.is_durable(slab.grant.namespace)) {
+        for slab in self.slab_view().slabs_on([node]).filter(|slab| !self.is_durable(slab.grant.namespace)) {
             let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
             let is_copy = |holder: usize, slot: usize| matches!(slab.slots[holder][slot], Slot::Committed { .. });
             for slot in (0..slab.slots[own].len()).filter(|slot| is_copy(own, *slot)) {
@@ -303,9 +304,50 @@ impl Shard {
         (copies, last)
     }
 
+    /// When the slab was granted, if that counts as a use of it.
+    #[must_use]
+    pub fn first_use(&self, slab: Ordinal) -> LogTime {
+        self.slabs.get(&slab).map_or(LogTime(0), |slab| slab.first_use())
+    }
+
+    /// The number of slabs, including those that hold only outcomes.
+    #[must_use]
+    pub const fn slab_count(&self) -> usize {
+        self.slabs.len()
+    }
+
+    /// Whether the grant was made, and its slab has been removed since.
+    #[must_use]
+    pub fn has_removed(&self, grant: Ordinal) -> bool {
+        grant.number <= self.sequence_last && !self.has_slab(grant)
+    }
+
+    /// Whether the grant's slab exists, even if it holds only outcomes.
+    #[must_use]
+    pub fn has_slab(&self, grant: Ordinal) -> bool {
+        self.slabs.contains_key(&grant)
+    }
+
+    /// The grant of a slab, even if its outcomes are forgotten.
+    #[must_use]
+    pub fn grant_of(&self, slab: GrantId) -> Option<&Grant> {
+        self.slabs.get(&slab.sequence).map(|slab| &slab.grant)
+    }
+
+    /// The slabs that follow `after` in the order of their grants, each with its number of slots.
+    pub fn slabs_after(&self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.slabs.range(range).map(|(id, slab)| (*id, slab.grant.slots.0))
+    }
+
+    /// The slabs that have slots on `node`.
+    pub fn slabs_of(&self, node: NodeId) -> impl Iterator<Item = Ordinal> {
+        self.occupancy.slabs_on(node)
+    }
+
     /// Calls `visit(region, start, bytes, use)` for every range of the held extents. Scans all slots.
     pub(crate) fn each_use(&self, visit: &mut impl FnMut(RegionId, u64, u64, MemoryUse)) {
-        for (extent, held) in &self.extents {
+        for (extent, held) in &self.memory.extents {
             held.free.iter().for_each(|(start, bytes)| visit(extent.region, start, bytes, MemoryUse::Free));
             held.quarantined
                 .iter()

@@ -45,7 +45,7 @@ impl Shard {
             payload_crc: record.payload_crc,
         };
         let is_intact = report.found.as_ref() == Some(&committed);
-        match (is_intact, self.is_pinned(*value)) {
+        match (is_intact, self.pins.holds(*value)) {
             (true, _) => Err(CopyRefusal::Intact),
             (false, true) => Err(CopyRefusal::Pinned),
             (false, false) => Ok((*value, place)),

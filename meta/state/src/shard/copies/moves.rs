@@ -16,7 +16,7 @@ use crate::{
     shard::{
         CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
         ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
-        memory::{fit::Vacancy, index::NodeSpace},
+        memory::index::NodeSpace,
         writes::grants::{Slab, Slot},
     },
 };
@@ -25,7 +25,7 @@ use quarry_wire::{
     ids::{ExtentId, GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
     key::Key,
     limits::{COMMAND_BYTES_MAX, COPIES_MAX, GRANT_TTL_MAX, SLOTS_PER_SLAB_MAX},
-    units::{LogTime, SlotCount, SlotSize},
+    units::{LogTime, SlotSize},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,7 +140,7 @@ impl Shard {
     /// pins on a hot value overlap, and would never let it leave.
     pub(in crate::shard) fn is_immovable(&self, slab: &Slab, value: ValueRef) -> bool {
         let is_draining = || slab.grant.holders.iter().any(|holder| self.is_drained(holder.region.node));
-        self.is_pinned(value) && !(self.supports(Feature::PinnedMoves) && is_draining())
+        self.pins.holds(value) && !(self.supports(Feature::PinnedMoves) && is_draining())
     }
 
     /// The slab of the key's current value, if that value is stored at `from`.
@@ -197,41 +197,13 @@ impl Shard {
         }
         groups.into_iter().find_map(|((namespace, slot_size, nodes), mut group)| {
             group.truncate(most_slots(slot_size, group.iter().map(|(_, found)| &found.key)));
-            let (slots, holders) = self.move_places(at, slot_size, group.len(), &nodes, excluded)?;
+            let (slots, holders) = self.placer().move_places(at, slot_size, group.len(), &nodes, excluded)?;
             group.truncate(slots.0 as usize);
             let requested = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
             let command = ShardCommand::GrantMove { meta, asked: requested, holders };
             let (entries, from) = (0..).map(SlotIndex).zip(group).map(|(slot, it)| move_entry(slot, it)).unzip();
             Some(PlannedMove { command, entries, from })
         })
-    }
-
-    /// Finds space for up to `most` slots on every node, halving the count until it fits.
-    pub(in crate::shard) fn move_places(
-        &self,
-        at: LogTime,
-        slot_size: SlotSize,
-        most: usize,
-        nodes: &[NodeId],
-        excluded: &BTreeSet<ExtentId>,
-    ) -> Option<(SlotCount, Vec<Proposed>)> {
-        let mut slots = u32::try_from(most).ok()?;
-        while slots > 0 {
-            let bytes = u64::from(slots) * u64::from(slot_size.0);
-            let holders: Option<Vec<Proposed>> =
-                nodes.iter().map(|node| self.move_place(at, bytes, *node, excluded)).collect();
-            if let Some(holders) = holders {
-                return Some((SlotCount(slots), holders));
-            }
-            slots /= 2;
-        }
-        None
-    }
-
-    fn move_place(&self, at: LogTime, bytes: u64, node: NodeId, excluded: &BTreeSet<ExtentId>) -> Option<Proposed> {
-        let is_usable = |extent| !excluded.contains(&extent);
-        let vacancy = Vacancy { space: self.index.node(node)?, is_usable, others: Vec::new() };
-        self.cold_fit(&vacancy, bytes, at, |place| (self.extents[&place.extent].free.total(), place))
     }
 
     /// Chooses the next extent to compact.
@@ -244,16 +216,16 @@ impl Shard {
     pub fn sparse_extent(&self, request: &CompactionRequest) -> Option<Sparse> {
         let CompactionRequest { wanted, reclaim_nodes, avoid, stuck, draining_extents } = request;
         let mut candidates: BTreeSet<(u64, ExtentId)> = BTreeSet::new();
-        for (node, space) in self.index.nodes().filter(|(node, _)| !avoid.contains(node)) {
+        for (node, space) in self.memory.index.nodes().filter(|(node, _)| !avoid.contains(node)) {
             if !needs_extent(space, *wanted, reclaim_nodes.contains(&node)) {
                 continue;
             }
-            let drained: u64 = self.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
+            let drained: u64 = self.memory.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
             // The extents with the longest free ranges are likely the emptiest. A small node has no others than the first.
             let emptiest = space.longest_ranges().take(SPARSE_CHOICES / 2).map(|range| range.at.extent);
-            let first = self.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
-            for extent in emptiest.chain(first).filter(|extent| self.is_up(*extent) && !stuck.contains(extent)) {
-                let held = &self.extents[&extent];
+            let first = self.memory.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
+            for extent in emptiest.chain(first).filter(|extent| self.memory.is_up(*extent) && !stuck.contains(extent)) {
+                let held = &self.memory.extents[&extent];
                 let own = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
                 let live = held.live_bytes();
                 if live > 0 && space.totals.free - drained - own >= live {
@@ -272,7 +244,7 @@ impl Shard {
         let mut values = Vec::new();
         for slab in self.occupancy.slabs_in(extent.region).map(|id| &self.slabs[&id]) {
             let Some(holder) = slab.grant.holders.iter().position(|it| Slab::extent(it) == extent) else { continue };
-            if self.has_pinned_values(slab.grant.id.sequence) {
+            if self.pins.holds_slab(slab.grant.id.sequence) {
                 return None;
             }
             let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);

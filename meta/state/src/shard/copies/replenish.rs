@@ -7,12 +7,19 @@
 //! One scan builds a [`Backlog`], which the plans then consume. [`Shard::copy_losses`] shows when a new scan is due.
 
 use super::moves::{most_slots, move_entry};
-use crate::ordered::Set;
-use crate::shard::{
-    MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
-    memory::unused::slab_bytes_max,
-    plan::score,
-    writes::grants::{Slab, Slot},
+use crate::{
+    ordered::Set,
+    shard::{
+        MoveRequest, PlannedMove, Resolved, Room, Shard, ShardCommand, SlotRef, Watermarks,
+        memory::{
+            holdings::Memory,
+            placer::Placer,
+            unused::{Unused, slab_bytes_max},
+        },
+        plan::score,
+        policies::Policies,
+        writes::grants::{Slab, Slot},
+    },
 };
 use quarry_wire::{
     grant::Class,
@@ -227,7 +234,18 @@ impl Shard {
     /// Values that lack room or a node stay in the backlog and are not looked up.
     #[must_use]
     pub fn plan_replenish(&self, meta: NodeId, at: LogTime, backlog: &mut Backlog, limits: &Limits) -> Option<Step> {
-        let planner = Planner { shard: self, meta, at, limits, rooms: self.room() };
+        let planner = Planner {
+            memory: &self.memory,
+            placer: self.placer(),
+            policies: self,
+            movable: &|place| self.movable(place),
+            grants_issued: self.grants_issued(),
+            unused: &self.unused,
+            meta,
+            at,
+            limits,
+            rooms: self.room(),
+        };
         let Backlog { groups, skipped } = backlog;
         groups.retain(|group, values| !values.is_empty() && group.copies < self.cache_copies(group.namespace));
         for (group, values) in groups {
@@ -272,8 +290,16 @@ impl Group {
     }
 }
 
+/// Plans one step, from the parts of a shard that it needs.
 struct Planner<'a> {
-    shard: &'a Shard,
+    memory: &'a Memory,
+    placer: Placer<'a>,
+    policies: &'a dyn Policies,
+    /// Returns the value in a slot, if it is current and no pin forbids its move.
+    movable: &'a dyn Fn(SlotRef) -> Option<Resolved>,
+    /// The number of grants so far, which varies the ranking of nodes from job to job.
+    grants_issued: u64,
+    unused: &'a Unused,
     meta: NodeId,
     at: LogTime,
     limits: &'a Limits,
@@ -282,7 +308,6 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn step(&self, group: &Group, values: &mut Vec<SlotRef>, skipped: &mut bool) -> Option<Step> {
-        let shard = self.shard;
         let &Group { namespace, slot_size, .. } = group;
         let by_quota = self.quota_slots(group);
         if by_quota == 0 || !group.holders.is_disjoint(&self.limits.avoid) {
@@ -301,7 +326,7 @@ impl Planner<'_> {
         while movable.len() < CANDIDATES_MAX
             && let Some(place) = values.pop()
         {
-            match shard.movable(place).filter(|found| found.copies.len() == group.copies) {
+            match (self.movable)(place).filter(|found| found.copies.len() == group.copies) {
                 Some(found) => movable.push((place, found)),
                 None => *skipped = true,
             }
@@ -315,7 +340,8 @@ impl Planner<'_> {
         let by_room = nodes.iter().map(|node| self.spare_slots(*node, group)).fold(by_quota.min(by_job), u64::min);
         let by_size = most_slots(slot_size, movable.iter().map(|(_, found)| &found.key));
         let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
-        let (slots, holders) = shard.move_places(self.at, slot_size, most, &nodes, &self.limits.draining_extents)?;
+        let (slots, holders) =
+            self.placer.move_places(self.at, slot_size, most, &nodes, &self.limits.draining_extents)?;
         movable.truncate(slots.0 as usize);
         let values = values.split_off(values.len() - movable.len());
         let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
@@ -328,16 +354,16 @@ impl Planner<'_> {
 
     /// The best-ranked node with room among those that share the least with the holders' failure domains.
     fn target(&self, group: &Group) -> Option<NodeId> {
-        let open = self.shard.open_nodes().map(|(node, _)| node);
+        let open = self.memory.open_nodes().map(|(node, _)| node);
         open.filter(|node| self.limits.capable.contains(node) && !self.limits.avoid.contains(node))
             .filter(|node| !group.holders.contains(node))
             .filter(|node| self.spare_slots(*node, group) > 0 || self.can_borrow(*node, group.slot_size))
-            .min_by_key(|node| (self.shard.shared_by(*node, group.holders.iter().copied()), Reverse(self.rank(*node))))
+            .min_by_key(|node| (self.memory.shared_by(*node, group.holders.iter().copied()), Reverse(self.rank(*node))))
     }
 
     fn rank(&self, node: NodeId) -> u128 {
         let unlent = self.limits.lendable.get(&node).copied().unwrap_or(0);
-        score(self.shard.grants_issued() + 1, node, self.room(node).free + unlent)
+        score(self.grants_issued + 1, node, self.room(node).free + unlent)
     }
 
     fn room(&self, node: NodeId) -> Room {
@@ -348,10 +374,10 @@ impl Planner<'_> {
     fn spare_slots(&self, node: NodeId, group: &Group) -> u64 {
         let room = self.room(node);
         let one = u64::from(group.slot_size.0);
-        if self.shard.move_places(self.at, group.slot_size, 1, &[node], &self.limits.draining_extents).is_none() {
+        if self.placer.move_places(self.at, group.slot_size, 1, &[node], &self.limits.draining_extents).is_none() {
             return 0;
         }
-        if self.limits.lendable.contains_key(&node) || self.shard.is_drained(node) {
+        if self.limits.lendable.contains_key(&node) || self.memory.is_drained(node) {
             return room.free / one;
         }
         let reserve = room.part(self.limits.reserve());
@@ -361,7 +387,7 @@ impl Planner<'_> {
         }
         // A present holder regains the memory after the quarantine, and eviction counts it as headroom throughout. The
         // move may therefore use half of the reserve, without which a full cache could never be copied.
-        let uncounted = slab_bytes_max(room.free, self.shard.unused.of_node(node));
+        let uncounted = slab_bytes_max(room.free, self.unused.of_node(node));
         above_watermark.max(room.free.saturating_sub(reserve / 2).min(uncounted)) / one
     }
 
@@ -375,7 +401,7 @@ impl Planner<'_> {
     /// How many values the quota has room for. The old and the new slots both count until the move is published.
     fn quota_slots(&self, group: &Group) -> u64 {
         let one = u64::from(group.slot_size.0) * (group.copies as u64 + 1);
-        let quota = self.shard.quota_left(group.namespace, self.limits.reserve());
-        quota.map_or(u64::MAX, |(left, reserve)| left.saturating_sub(reserve) / one)
+        let quota = self.policies.quota_left(group.namespace, self.limits.reserve());
+        quota.map_or(u64::MAX, |left| left.bytes.saturating_sub(left.headroom) / one)
     }
 }

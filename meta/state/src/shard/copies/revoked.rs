@@ -67,7 +67,7 @@ impl Shard {
             if revoked.copies.is_empty() {
                 return None;
             }
-            Some(RevokedValue { place, revoked, has_valid_copy, is_pinned: self.is_pinned(place) })
+            Some(RevokedValue { place, revoked, has_valid_copy, is_pinned: self.pins.holds(place) })
         };
         self.values.iter().filter_map(|(.., value)| affected(&value)).collect()
     }

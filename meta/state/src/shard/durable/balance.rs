@@ -161,7 +161,7 @@ impl Shard {
             && spread.copies.iter().all(|(node, _)| *node != target)
             && !self.is_evacuating(target)
             && !self.has_lost_history()
-            && self.shared_by(target, staying()) <= self.shared_by(source, staying())
+            && self.memory.shared_by(target, staying()) <= self.memory.shared_by(source, staying())
     }
 
     /// Carries out the moves that are still safe. The report itself decides about the other pages.

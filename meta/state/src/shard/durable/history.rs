@@ -250,7 +250,7 @@ impl Shard {
     }
 
     fn is_retired(&self, node: NodeId) -> bool {
-        self.regions.range(regions_of(node)).any(|(_, it)| it.bytes == 0)
+        self.memory.regions.range(regions_of(node)).any(|(_, it)| it.bytes == 0)
     }
 
     /// The current position; `None` before the first branch.
@@ -295,7 +295,7 @@ impl Shard {
     pub fn is_halted(&self) -> bool {
         let mut witnesses = self.history.witnesses.iter();
         let Some(first) = witnesses.next() else { return false };
-        witnesses.next().is_some() || self.regions.values().all(|it| it.bytes == 0 || it.region.node == *first)
+        witnesses.next().is_some() || self.memory.regions.values().all(|it| it.bytes == 0 || it.region.node == *first)
     }
 
     /// *Lost history is noticed*: no grant has a skipped number.

@@ -55,7 +55,7 @@ impl Shard {
     /// The incarnation of the node's first region, which stands for its journal; `None` if the region is down.
     #[must_use]
     pub fn journal_incarnation(&self, node: NodeId) -> Option<Incarnation> {
-        let first = self.regions.get(&RegionId { node, index: RegionIndex(0) })?;
+        let first = self.memory.regions.get(&RegionId { node, index: RegionIndex(0) })?;
         first.up.then_some(first.incarnation)
     }
 
@@ -156,7 +156,7 @@ impl Shard {
 
     pub(super) fn evacuate(&mut self, node: NodeId) {
         if let Some(holder) = self.durable.holders.get_mut(&node) {
-            holder.evacuating = self.drained.contains(&node);
+            holder.evacuating = self.memory.drained.contains(&node);
         }
     }
 

@@ -5,8 +5,8 @@
 
 use super::DurableCommand;
 use crate::shard::{
-    CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Room, Shard,
-    ShardCommand, copies::moves::most_slots, eviction::victims::HEADROOM_SLOTS,
+    CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
+    ShardCommand, copies::moves::most_slots,
 };
 use quarry_wire::{
     grant::{Grant, Purpose},
@@ -14,7 +14,7 @@ use quarry_wire::{
     key::Key,
     limits::GRANT_TTL_MAX,
     page::{Content, Page},
-    units::{LogTime, SlotCount, SlotSize},
+    units::{LogTime, SlotSize},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,35 +100,13 @@ impl Shard {
         }
         groups.into_iter().find_map(|((node, _), (slot_size, mut pages))| {
             let most = most_slots(slot_size, pages.iter().map(|page| &page.name.key));
-            let (slots, holder) = self.place_load(at, (node, room(node)), slot_size, most, limits)?;
+            let (slots, holder) = self.placer().place_load(at, node, room(node), slot_size, most, limits)?;
             pages.truncate(slots.0 as usize);
             let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
             let command = ShardCommand::Durable(DurableCommand::GrantLoad { meta, asked, holder });
             let entries = (0..).map(SlotIndex).zip(&pages).map(|(slot, page)| load_entry(slot, page)).collect();
             Some(PlannedLoad { command, entries, pages })
         })
-    }
-
-    /// Finds space for up to `most` slots on a node, outside the writers' reserve.
-    pub(in crate::shard) fn place_load(
-        &self,
-        at: LogTime,
-        (node, room): (NodeId, Room),
-        slot_size: SlotSize,
-        most: usize,
-        limits: &LoadLimits,
-    ) -> Option<(SlotCount, Proposed)> {
-        let slots_in = |thousandths| room.part(thousandths).div_ceil(slot_size.0.into());
-        let reserved = slots_in(limits.reserve).max(slots_in(limits.reserve_max).min(HEADROOM_SLOTS / 2));
-        let fitting = usize::try_from(self.free_slots(node, slot_size).saturating_sub(reserved)).unwrap_or(usize::MAX);
-        let (slots, holders) = self.move_places(at, slot_size, most.min(fitting), &[node], &limits.draining_extents)?;
-        Some((slots, holders[0]))
-    }
-
-    /// The number of slots that fit on `node`. Free bytes would include fragments that no writer of this size can use.
-    fn free_slots(&self, node: NodeId, slot_size: SlotSize) -> u64 {
-        let slot = u64::from(slot_size.0);
-        self.index.node(node).map_or(0, |space| space.slot_bytes(slot, u64::MAX) / slot)
     }
 }
 

@@ -214,6 +214,6 @@ impl Shard {
 
     pub(super) fn are_all_recovered(&self) -> bool {
         // The regions of a forgotten node have length zero.
-        self.regions.values().all(|it| it.bytes == 0 || self.is_recovered(it.region.node))
+        self.memory.regions.values().all(|it| it.bytes == 0 || self.is_recovered(it.region.node))
     }
 }

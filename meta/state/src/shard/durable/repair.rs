@@ -127,7 +127,7 @@ impl Shard {
         let staying = || confirmed().map(|copy| copy.node).filter(|node| !self.is_evacuating(*node));
         let (target, free) =
             (room.iter_mut()).filter(|(node, free)| fits(**node, **free)).min_by_key(|(node, free)| {
-                (self.shared_by(**node, staying()), Reverse(plan::score(draw, **node, **free)))
+                (self.memory.shared_by(**node, staying()), Reverse(plan::score(draw, **node, **free)))
             })?;
         *free -= bytes;
         Some(PlannedRepair { source: source.node, page, target: *target })

@@ -8,8 +8,9 @@
 use super::{
     candidates::{NEW_FOR, SlabUse},
     headroom::REACTION,
+    view::SlabView,
 };
-use crate::shard::{Shard, writes::grants::Slab};
+use crate::shard::writes::grants::Slab;
 use quarry_wire::{
     ids::{Generation, NamespaceId, NodeId, Ordinal},
     limits::COPIES_MAX,
@@ -175,23 +176,23 @@ impl Ages {
     }
 
     /// Whether the leases of earlier leaders no longer delay an eviction, so that all old slabs are cold.
-    pub(super) fn is_settled(&self, shard: &Shard, now: LogTime) -> bool {
-        shard.free_at(shard.next_grant().sequence, self.inherited.leased_until) <= now.after(REACTION)
+    pub(super) fn is_settled(&self, view: &SlabView<'_>, now: LogTime) -> bool {
+        view.free_at(view.next_slab, self.inherited.leased_until) <= now.after(REACTION)
     }
 
-    /// Queues the slabs that are new in `shard`, and drops the queues of nodes that are down and of other namespaces than
+    /// Queues the slabs that are new in `view`, and drops the queues of nodes that are down and of other namespaces than
     /// `at_quota`.
-    pub(super) fn follow(&mut self, shard: &Shard, at_quota: &BTreeSet<NamespaceId>) {
+    pub(super) fn follow(&mut self, view: &SlabView<'_>, at_quota: &BTreeSet<NamespaceId>) {
         self.queues.retain(|scope, _| match scope {
-            Scope::Node(node) => shard.index.node(*node).is_some(),
+            Scope::Node(node) => view.memory.index.node(*node).is_some(),
             Scope::Namespace(namespace) => at_quota.contains(namespace),
         });
         let entries: usize = self.queues.values().map(|queue| queue.young.len() + queue.old.len()).sum();
-        if entries > ENTRIES_PER_SLAB_MAX * shard.slabs.len() {
+        if entries > ENTRIES_PER_SLAB_MAX * view.slabs.len() {
             self.queues.clear();
         }
         if !self.queues.is_empty() {
-            for (id, slab) in shard.slabs.range((self.seen.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+            for (id, slab) in view.slabs.range((self.seen.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
             {
                 for scope in Scope::all_of(slab) {
                     if let Some(queue) = self.queues.get_mut(&scope) {
@@ -200,7 +201,7 @@ impl Ages {
                 }
             }
         }
-        self.seen = self.seen.max(shard.slabs.last_key_value().map(|(id, _)| *id));
+        self.seen = self.seen.max(view.slabs.last_key_value().map(|(id, _)| *id));
     }
 
     /// Creates the queues that `scopes` lack. The caller must have called [`Self::follow`] with this state.
@@ -208,7 +209,7 @@ impl Ages {
     /// A new leader needs many at once. One pass over all slabs is then far cheaper than a search for each holder's.
     pub(super) fn fill(
         &mut self,
-        shard: &Shard,
+        view: &SlabView<'_>,
         scopes: impl Iterator<Item = Scope>,
         now: LogTime,
         uses: &impl Fn(Ordinal) -> SlabUse,
@@ -216,22 +217,22 @@ impl Ages {
         let missing = scopes.filter(|scope| !self.queues.contains_key(scope));
         let mut new: BTreeMap<Scope, Queue> = missing.map(|scope| (scope, Queue::default())).collect();
         let has_namespace = new.keys().any(|scope| matches!(scope, Scope::Namespace(_)));
-        if has_namespace || new.len() * SEARCH_COST > shard.index.nodes().count() {
-            let slabs = Vec::from_iter(shard.slabs.values().map(|slab| &**slab));
+        if has_namespace || new.len() * SEARCH_COST > view.memory.index.nodes().count() {
+            let slabs = Vec::from_iter(view.slabs.values().map(|slab| &**slab));
             for slab in slabs.chunks(PREFETCH_SLABS).flat_map(prefetched) {
                 let id = slab.grant.id.sequence;
                 let used = LazyCell::new(|| uses(id));
                 for scope in Scope::all_of(slab) {
                     if let Some(queue) = new.get_mut(&scope) {
-                        queue.push(id, shard.part_of(slab, scope, now, *used, self.inherited));
+                        queue.push(id, view.part_of(slab, scope, now, *used, self.inherited));
                     }
                 }
             }
         } else {
             for (scope, queue) in &mut new {
                 let Scope::Node(node) = scope else { continue };
-                for id in shard.occupancy.slabs_on(*node) {
-                    queue.push(id, shard.part_of(&shard.slabs[&id], *scope, now, uses(id), self.inherited));
+                for id in view.occupancy.slabs_on(*node) {
+                    queue.push(id, view.part_of(&view.slabs[&id], *scope, now, uses(id), self.inherited));
                 }
             }
         }
@@ -241,7 +242,7 @@ impl Ages {
     /// The oldest slabs of `scope`, whose queue the caller has [filled](Self::fill).
     pub(super) fn window(
         &mut self,
-        shard: &Shard,
+        view: &SlabView<'_>,
         scope: Scope,
         depth: Depth,
         now: LogTime,
@@ -249,13 +250,13 @@ impl Ages {
     ) -> Window {
         let inherited = self.inherited;
         let part_of =
-            |id| shard.slabs.get(&id).map_or(Part::None, |slab| shard.part_of(slab, scope, now, uses(id), inherited));
+            |id| view.slabs.get(&id).map_or(Part::None, |slab| view.part_of(slab, scope, now, uses(id), inherited));
         self.queues.get_mut(&scope).expect("the caller has filled the queue").window(now, depth, part_of)
     }
 }
 
-/// Brings what [`Shard::part_of`] reads into the processor's cache. Each loop follows one more pointer of all `slabs`, so
-/// that their waits for memory overlap.
+/// Brings what [`SlabView::part_of`] reads into the processor's cache. Each loop follows one more pointer of all
+/// `slabs`, so that their waits for memory overlap.
 fn prefetched<'a>(slabs: &'a [&'a Slab]) -> &'a [&'a Slab] {
     for slab in slabs {
         black_box((slab.slots.len(), slab.grant.holders.len(), slab.grant.id, slab.expires_at, slab.phase));
@@ -272,7 +273,7 @@ fn prefetched<'a>(slabs: &'a [&'a Slab]) -> &'a [&'a Slab] {
     slabs
 }
 
-impl Shard {
+impl SlabView<'_> {
     fn part_of(&self, slab: &Slab, scope: Scope, now: LogTime, used: SlabUse, inherited: SlabUse) -> Part {
         let id = slab.grant.id.sequence;
         let bytes = scope.bytes_of(slab);

@@ -9,11 +9,11 @@
 //! A move is no use: its slab has the age that the leader carries over from its sources. A new leader knows no earlier
 //! uses, and orders those slabs by the versions of their values.
 
-use super::ages::{Scope, Window};
-use crate::shard::{
-    Shard,
-    writes::grants::{Phase, Slab},
+use super::{
+    ages::{Scope, Window},
+    view::SlabView,
 };
+use crate::shard::writes::grants::{Phase, Slab};
 use quarry_wire::{
     grant::Purpose,
     ids::{ExtentId, NamespaceId, NodeId, Ordinal, SlotIndex},
@@ -70,7 +70,7 @@ impl Candidate<'_> {
     }
 }
 
-impl Shard {
+impl SlabView<'_> {
     /// The evictable ones of `slabs`, least recently used first.
     pub(in crate::shard) fn candidates_by_use<'a>(
         &self,
@@ -116,27 +116,17 @@ impl Shard {
         candidates
     }
 
-    /// When the slab was granted, if that counts as a use of it.
-    #[must_use]
-    pub fn first_use(&self, slab: Ordinal) -> LogTime {
-        self.slabs.get(&slab).map_or(LogTime(0), |slab| slab.first_use())
-    }
-
     /// The bytes of each namespace that count as new. Only whole windows have new slabs, so this is their share.
     fn new_bytes(&self, windows: &BTreeMap<Scope, Window>) -> BTreeMap<NamespaceId, u64> {
         let is_whole = |scope| windows.get(&scope).is_some_and(|window| window.rest.is_none());
-        let whole = self.index.nodes().filter(|(node, _)| is_whole(Scope::Node(*node)));
+        let whole = self.memory.index.nodes().filter(|(node, _)| is_whole(Scope::Node(*node)));
         let seen = whole.map(|(_, space)| space.totals.lent).sum::<u64>();
-        let lent = self.lent_bytes().max(1);
+        let lent = self.memory.lent_bytes().max(1);
         let share = |namespace, bytes: u64| {
             let seen = if is_whole(Scope::Namespace(namespace)) { lent } else { seen };
             u64::try_from(u128::from(bytes / NEW_DIVISOR) * u128::from(seen) / u128::from(lent)).unwrap_or(u64::MAX)
         };
         self.used.iter().map(|(namespace, bytes)| (*namespace, share(*namespace, *bytes))).collect()
-    }
-
-    pub(super) fn is_evictable(&self, slab: &Slab) -> bool {
-        self.has_evictable_class(slab) && !slab.phase.is_live() && !self.has_pinned_values(slab.grant.id.sequence)
     }
 
     /// The slab as if it was never read, if it is evictable and has a copy.

@@ -4,7 +4,7 @@
 //! and then all of them are chosen. With slots of one size, every offered slab is chosen at once.
 
 use super::candidates::Candidate;
-use crate::shard::{Shard, memory::space::Ranges};
+use crate::shard::memory::{holdings::Memory, space::Ranges};
 use quarry_wire::{
     ids::{ExtentId, NodeId, Ordinal},
     units::LogTime,
@@ -16,7 +16,7 @@ use std::{
 
 /// The free ranges of some nodes, as they will be after the evictions chosen so far.
 pub(super) struct Clearing<'a> {
-    shard: &'a Shard,
+    memory: &'a Memory,
     slot: u64,
     /// Quarantines that end by this time count as over.
     time: LogTime,
@@ -47,16 +47,16 @@ fn put(ranges: &mut Ranges, start: u64, bytes: u64, slot: u64) -> (u64, Range<u6
 }
 
 impl<'a> Clearing<'a> {
-    /// `usable` has the nodes that take part, each with its [`Shard::slot_bytes_now`].
+    /// `usable` has the nodes that take part, each with its [`Memory::slot_bytes_now`].
     pub(super) fn new(
-        shard: &'a Shard,
+        memory: &'a Memory,
         slot: u64,
         time: LogTime,
         draining: &'a BTreeSet<ExtentId>,
         mut usable: BTreeMap<NodeId, u64>,
     ) -> Self {
-        usable.iter_mut().for_each(|(node, bytes)| *bytes += shard.slot_bytes_gained(*node, slot, draining, time));
-        Self { shard, slot, time, draining, extents: BTreeMap::new(), usable }
+        usable.iter_mut().for_each(|(node, bytes)| *bytes += memory.slot_bytes_gained(*node, slot, draining, time));
+        Self { memory, slot, time, draining, extents: BTreeMap::new(), usable }
     }
 
     fn extent(&mut self, id: ExtentId) -> Option<&mut Extent<'a>> {
@@ -64,10 +64,10 @@ impl<'a> Clearing<'a> {
             Entry::Occupied(known) => Some(known.into_mut()),
             Entry::Vacant(new) => {
                 let is_usable = self.usable.contains_key(&id.region.node) && !self.draining.contains(&id);
-                if !is_usable || !self.shard.is_up(id) {
+                if !is_usable || !self.memory.is_up(id) {
                     return None;
                 }
-                let clear = self.shard.extents.get(&id)?.free_by(self.time);
+                let clear = self.memory.extents.get(&id)?.free_by(self.time);
                 Some(new.insert(Extent { reach: clear.clone(), clear, waiting: BTreeMap::new() }))
             }
         }

@@ -96,21 +96,11 @@ impl Shard {
         self.cold.evicted_at = Some(self.now);
         let mut outcomes = Vec::with_capacity(victims.len());
         for victim in victims {
-            let until = self.free_at(victim.grant.sequence, victim.leased_until);
+            let until = self.slab_view().free_at(victim.grant.sequence, victim.leased_until);
             let release = if until > self.now { SlotRelease::Quarantine(until) } else { SlotRelease::Free };
             outcomes.push(self.evict_slab(victim.grant, release));
         }
         outcomes
-    }
-
-    /// The time from which the memory of `slab` is free if it is evicted. It may be in the past.
-    pub(in crate::shard) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
-        // The horizon bounds every lease, so a wrong `leased_until` cannot block memory for longer.
-        let lease = leased_until.map(|until| until.min(self.horizon));
-        // If the shard has ever had a pin, one may have ended unrecorded, at the latest when it entered version 9.
-        let unrecorded_pin = if self.pin_last > 0 { self.cold.since } else { None };
-        let pin = self.cold.unpinned.get(&slab).copied().or(unrecorded_pin);
-        lease.max(pin).map_or(LogTime(0), |end| end.after(self.settings.quarantine))
     }
 
     /// Records that a pin on `slab` ends now.

@@ -3,17 +3,11 @@
 //! A slab is evicted whole, and its unused slots hold no value. In a full cache, slabs are therefore as small as the
 //! rate of grants allows, and the more slot sizes are in use, the smaller they are.
 
-use super::headroom::Pace;
+use super::{headroom::Pace, view::SlabView};
 use crate::shard::Shard;
-use quarry_wire::{
-    grant::{Grant, Purpose},
-    limits::EXTENT_BYTES,
-    units::SlotSize,
-};
-use std::{collections::BTreeSet, iter, time::Duration};
+use quarry_wire::{grant::Purpose, limits::EXTENT_BYTES, units::SlotSize};
+use std::{collections::BTreeSet, time::Duration};
 
-/// The number of slabs that stand for the present demand.
-const RECENT_SLABS: usize = 32;
 /// A slab takes the grants of this time, which bounds what they cost.
 const SLAB_TIME: Duration = Duration::from_millis(30);
 /// A slab may always take this many bytes, or 1/N of the shard's memory.
@@ -51,42 +45,41 @@ impl Shard {
     #[must_use]
     pub fn advance_at(&self, pace: Pace, slot_size: SlotSize) -> Advance {
         let of_cluster = pace.bytes_in(SLAB_TIME).saturating_mul(self.settings.shards.into());
-        let written = Vec::from_iter(self.recent_grants().filter(|grant| grant.purpose == Purpose::Write));
+        let view = self.slab_view();
+        let written = Vec::from_iter(view.recent_grants().filter(|grant| grant.purpose == Purpose::Write));
         let sizes = BTreeSet::from_iter(written.iter().map(|grant| grant.slot_size).chain([slot_size])).len() as u64;
         let slab_bytes = if self.is_evicting() {
             let writers = BTreeSet::from_iter(written.iter().map(|grant| grant.writer)).len().max(1) as u64;
-            let of_writer = (of_cluster / writers).max(self.lent_bytes() / FULL_DIVISOR).max(FULL_BYTES_MIN);
+            let of_writer = (of_cluster / writers).max(self.memory.lent_bytes() / FULL_DIVISOR).max(FULL_BYTES_MIN);
             (of_writer / sizes).min(EXTENT_BYTES)
         } else {
-            let bytes = of_cluster.max(self.lent_bytes() / SLAB_DIVISOR).clamp(SLAB_BYTES_MIN, EXTENT_BYTES);
-            let most = if sizes > FEW_SIZES { self.share_of_memory() / MIXED_DIVISOR / sizes } else { EXTENT_BYTES };
+            let bytes = of_cluster.max(self.memory.lent_bytes() / SLAB_DIVISOR).clamp(SLAB_BYTES_MIN, EXTENT_BYTES);
+            let most = if sizes > FEW_SIZES {
+                self.memory.even_share(self.settings.shards) / MIXED_DIVISOR / sizes
+            } else {
+                EXTENT_BYTES
+            };
             // A power of two, so that slabs of different rates divide an extent without slivers.
             bytes.min(most).next_power_of_two()
         };
         Advance { slab_bytes, is_on_demand: sizes > FEW_SIZES && slab_bytes < slot_size.0.into() }
     }
+}
 
-    /// `wanted` is a slot size that has failed to allocate.
-    pub(super) fn demand(&self, wanted: Option<SlotSize>) -> Demand {
-        let mut slabs = Vec::from_iter(self.recent_grants().map(|it| (u64::from(it.slot_size.0), it.slab_bytes())));
-        slabs.sort_unstable();
-        let mut left = slabs.iter().map(|(_, bytes)| bytes).sum::<u64>().div_ceil(2);
-        let mut median = None;
-        for (slot, bytes) in &slabs {
-            left = left.saturating_sub(*bytes);
-            if left == 0 {
-                median = Some(*slot);
-                break;
-            }
+/// The demand that the latest slabs show. `wanted` is a slot size that has failed to allocate.
+pub(super) fn demand(view: &SlabView<'_>, wanted: Option<SlotSize>) -> Demand {
+    let mut slabs = Vec::from_iter(view.recent_grants().map(|it| (u64::from(it.slot_size.0), it.slab_bytes())));
+    slabs.sort_unstable();
+    let mut left = slabs.iter().map(|(_, bytes)| bytes).sum::<u64>().div_ceil(2);
+    let mut median = None;
+    for (slot, bytes) in &slabs {
+        left = left.saturating_sub(*bytes);
+        if left == 0 {
+            median = Some(*slot);
+            break;
         }
-        let largest = slabs.last().map(|(slot, _)| *slot).max(wanted.map(|size| size.0.into())).unwrap_or(1);
-        let slab = slabs.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        Demand { typical: median.unwrap_or(largest), largest, slab }
     }
-
-    /// The grants of the latest slabs, newest first.
-    fn recent_grants(&self) -> impl Iterator<Item = &Grant> {
-        let newest = self.slabs.before(&self.next_grant().sequence);
-        iter::successors(newest, |(id, _)| self.slabs.before(id)).take(RECENT_SLABS).map(|(_, slab)| &slab.grant)
-    }
+    let largest = slabs.last().map(|(slot, _)| *slot).max(wanted.map(|size| size.0.into())).unwrap_or(1);
+    let slab = slabs.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+    Demand { typical: median.unwrap_or(largest), largest, slab }
 }

@@ -7,13 +7,10 @@
 //! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
 
 use crate::shard::{
-    EvictRefusal, Evicted, Shard, ValueRef,
+    EvictRefusal, Evicted, Shard,
     writes::grants::{Slab, Slot, SlotRelease},
 };
-use quarry_wire::{
-    grant::Class,
-    ids::{GrantId, Ordinal, SlotIndex},
-};
+use quarry_wire::ids::{GrantId, SlotIndex};
 
 impl Shard {
     pub(in crate::shard) fn evict(&mut self, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
@@ -32,13 +29,13 @@ impl Shard {
     ) -> Result<Evicted, EvictRefusal> {
         let known = self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant);
         let slab = known.ok_or(EvictRefusal::UnknownSlab { grant })?;
-        if !self.has_evictable_class(slab) {
+        if !self.slab_view().has_evictable_class(slab) {
             return Err(EvictRefusal::NotCache { grant, class: slab.grant.class });
         }
         if slab.phase.is_live() {
             return Err(EvictRefusal::StillGranted { grant });
         }
-        if self.has_pinned_values(grant.sequence) {
+        if self.pins.holds_slab(grant.sequence) {
             return Err(EvictRefusal::Pinned { grant });
         }
         if !slab.has_copies() {
@@ -61,17 +58,6 @@ impl Shard {
         }
         self.drop_if_empty(grant.sequence);
         Ok(evicted)
-    }
-
-    /// Whether the slab's values are expendable or also in journals.
-    pub(in crate::shard) fn has_evictable_class(&self, slab: &Slab) -> bool {
-        slab.grant.class == Class::Cache || self.durable.enabled
-    }
-
-    /// Whether any value in this slab is pinned.
-    pub(in crate::shard) fn has_pinned_values(&self, id: Ordinal) -> bool {
-        let of = |slot| ValueRef::new(id, SlotIndex(slot));
-        self.pinned.range(of(0)..=of(u32::MAX)).next().is_some()
     }
 }
 

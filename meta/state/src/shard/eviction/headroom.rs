@@ -13,7 +13,8 @@ use super::{
     ages::{Ages, Depth, Scope, Window},
     candidates::{Candidate, NEW_FOR, SlabUse},
     clearing::Clearing,
-    victims::{HEADROOM_SLOTS, part, victims_among},
+    demand::demand,
+    victims::{EvictionPlanner, HEADROOM_SLOTS, part, victims_among},
 };
 use crate::{
     Feature,
@@ -105,7 +106,7 @@ struct Round<'a> {
 /// One attempt at selection.
 #[derive(Clone)]
 struct Plan<'a> {
-    shard: &'a Shard,
+    planner: &'a EvictionPlanner<'a>,
     /// The configured watermarks.
     most: Watermarks,
     /// The end of [`REACTION`].
@@ -136,7 +137,7 @@ impl<'a> Plan<'a> {
 
     /// The low and the high watermark of `target` on a node, in bytes.
     fn watermarks(&self, target: Target, supply: &Supply) -> [u64; 2] {
-        let paced = self.shard.watermarks_of(supply.lent, self.most, supply.pace);
+        let paced = watermarks_of(self.planner.follows_rate, supply.lent, self.most, supply.pace);
         [(paced.low, self.most.low), (paced.high, self.most.high)].map(|(paced, most)| {
             let for_rate = if target.is_paced { part(supply.lent, paced) + supply.pace.unmet_bytes } else { 0 };
             for_rate.max(target.bytes).min(part(supply.lent, most))
@@ -145,7 +146,7 @@ impl<'a> Plan<'a> {
 
     fn clearing(&self, target: Target, time: LogTime) -> Clearing<'a> {
         let usable = self.nodes.iter().map(|(node, supply)| (*node, supply.usable[target.index])).collect();
-        Clearing::new(self.shard, target.slot, time, self.draining, usable)
+        Clearing::new(self.planner.memory, target.slot, time, self.draining, usable)
     }
 
     /// The first window of a node. It has the bytes that the node lacks, and the node needs young slabs too if its cold
@@ -163,7 +164,7 @@ impl<'a> Plan<'a> {
 
     /// Chooses among `candidates`. Returns the victims, and the scopes that needed more candidates.
     fn run(mut self, round: &Round<'_>, candidates: &'a [Candidate<'a>]) -> (Vec<Victim>, BTreeSet<Scope>) {
-        let (required, mut unserved) = self.shard.victims_for_shortages(&round.need, &round.near_quota, candidates);
+        let (required, mut unserved) = self.planner.victims_for_shortages(&round.need, &round.near_quota, candidates);
         candidates.iter().filter(|it| required.contains(&it.id)).for_each(|victim| self.choose(victim));
         for target in &round.targets {
             self.evict_cold(*target, candidates);
@@ -252,25 +253,7 @@ impl Shard {
     /// of grants. Other watermarks are an operator's choice and stay as they are.
     #[must_use]
     pub fn watermarks_at(&self, configured: Watermarks, pace: Pace) -> Watermarks {
-        self.watermarks_of(self.lent_bytes(), configured, pace)
-    }
-
-    fn watermarks_of(&self, memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
-        if !self.supports(Feature::ColdEviction) || configured != Watermarks::default() {
-            return configured;
-        }
-        let low = pace.share_in(LEAD, memory).clamp(configured.low / FALL_DIVISOR, configured.low);
-        Watermarks { low, high: low * configured.high / configured.low }
-    }
-
-    /// This shard's even share of the live regions, lent or not.
-    pub(in crate::shard) fn share_of_memory(&self) -> u64 {
-        self.index.nodes().map(|(_, space)| space.capacity).sum::<u64>() / u64::from(self.settings.shards)
-    }
-
-    /// The bytes of the extents in live regions.
-    pub(super) fn lent_bytes(&self) -> u64 {
-        self.index.nodes().map(|(_, space)| space.totals.lent).sum()
+        watermarks_of(self.supports(Feature::ColdEviction), self.memory.lent_bytes(), configured, pace)
     }
 
     /// The slabs to evict by [`crate::shard::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
@@ -288,7 +271,31 @@ impl Shard {
         ages: &mut Ages,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Victim> {
-        let demand = self.demand(need.wanted);
+        EvictionPlanner::new(self).cold_victims(need, pace, rates, draining, ages, uses)
+    }
+}
+
+/// The watermarks for `memory` bytes under the load `pace`.
+fn watermarks_of(follows_rate: bool, memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
+    if !follows_rate || configured != Watermarks::default() {
+        return configured;
+    }
+    let low = pace.share_in(LEAD, memory).clamp(configured.low / FALL_DIVISOR, configured.low);
+    Watermarks { low, high: low * configured.high / configured.low }
+}
+
+impl EvictionPlanner<'_> {
+    /// Implements [`Shard::cold_victims`].
+    fn cold_victims(
+        &self,
+        need: Need<'_>,
+        pace: Pace,
+        rates: &BTreeMap<NodeId, u64>,
+        draining: &BTreeSet<ExtentId>,
+        ages: &mut Ages,
+        uses: impl Fn(Ordinal) -> SlabUse,
+    ) -> Vec<Victim> {
+        let demand = demand(&self.view, need.wanted);
         let least = |slot: u64| slot * HEADROOM_SLOTS_MIN;
         let bytes = demand.slab.clamp(least(demand.typical), demand.typical * HEADROOM_SLOTS);
         let largest = Target { index: 0, slot: demand.largest, bytes: least(demand.largest), is_paced: false };
@@ -296,9 +303,9 @@ impl Shard {
         let mut plan = self.plan_round(&need, pace, rates, draining);
         plan.nodes.retain(|node, supply| {
             let low = part(supply.lent, plan.most.low);
-            let usable = self.slot_bytes_now(*node, largest.slot, draining, low);
+            let usable = self.memory.slot_bytes_now(*node, largest.slot, draining, low);
             supply.usable = [usable; 2];
-            usable < low && usable + self.slot_bytes_gained(*node, largest.slot, draining, plan.soon) < low
+            usable < low && usable + self.memory.slot_bytes_gained(*node, largest.slot, draining, plan.soon) < low
         });
         let near_quota = self.near_quota(&need);
         if plan.nodes.is_empty() && need.shortages.is_empty() && near_quota.is_empty() {
@@ -308,24 +315,24 @@ impl Shard {
         if largest.slot > typical.slot {
             targets.insert(0, largest);
             for (node, supply) in &mut plan.nodes {
-                supply.usable[typical.index] = self.slot_bytes_now(*node, typical.slot, draining, u64::MAX);
+                supply.usable[typical.index] = self.memory.slot_bytes_now(*node, typical.slot, draining, u64::MAX);
             }
         }
-        let round = Round { need, near_quota, targets, is_settled: ages.is_settled(self, pace.now) };
-        ages.follow(self, need.at_quota);
+        let round = Round { need, near_quota, targets, is_settled: ages.is_settled(&self.view, pace.now) };
+        ages.follow(&self.view, need.at_quota);
         let mut depths = self.first_depths(&round, &plan);
-        ages.fill(self, depths.keys().copied(), pace.now, &uses);
+        ages.fill(&self.view, depths.keys().copied(), pace.now, &uses);
         let mut windows: BTreeMap<Scope, Window> = BTreeMap::new();
         loop {
             for (scope, depth) in &depths {
-                windows.insert(*scope, ages.window(self, *scope, *depth, pace.now, &uses));
+                windows.insert(*scope, ages.window(&self.view, *scope, *depth, pace.now, &uses));
             }
             if round.is_settled {
                 for (node, supply) in &mut plan.nodes {
                     supply.unlisted = windows[&Scope::Node(*node)].rest.map_or(0, |rest| rest.bytes);
                 }
             }
-            let candidates = self.candidates_by_wait(&windows, pace.now, REACTION, &uses);
+            let candidates = self.view.candidates_by_wait(&windows, pace.now, REACTION, &uses);
             let (victims, unserved) = plan.clone().run(&round, &candidates);
             let deeper = |scope: Scope| {
                 let rest = windows.get(&scope)?.rest?;
@@ -343,10 +350,11 @@ impl Shard {
         let Round { need, near_quota, targets, .. } = round;
         let mut depths = BTreeMap::new();
         if !need.shortages.is_empty() {
-            depths.extend(self.open_nodes().map(|(node, _)| (Scope::Node(node), Depth::default())));
+            depths.extend(self.memory.open_nodes().map(|(node, _)| (Scope::Node(node), Depth::default())));
         }
         depths.extend(plan.nodes.iter().map(|(node, supply)| (Scope::Node(*node), plan.depth(supply, targets))));
-        let over_quota = need.shortages.iter().filter(|it| self.lacks_quota(**it).is_some()).map(|it| it.namespace);
+        let over_quota =
+            need.shortages.iter().filter(|it| self.policies.lacks_quota(**it).is_some()).map(|it| it.namespace);
         depths.extend(over_quota.chain(near_quota.iter().copied()).map(|it| (Scope::Namespace(it), Depth::default())));
         let slabs = WINDOW_SLABS_MIN.div_ceil(depths.len().max(1));
         depths.values_mut().for_each(|depth| depth.slabs = slabs);
@@ -363,13 +371,13 @@ impl Shard {
     ) -> Plan<'a> {
         let soon = pace.now.after(REACTION);
         let mut nodes: BTreeMap<NodeId, Supply> = BTreeMap::new();
-        for (node, space) in self.index.nodes().filter(|(node, _)| self.needs_headroom(*node, need)) {
+        for (node, space) in self.memory.index.nodes().filter(|(node, _)| self.needs_headroom(*node, need)) {
             let mut supply = Supply { lent: space.totals.lent, soon: space.totals.free, ..Supply::default() };
-            for held in self.indexed_among(node, draining) {
+            for held in self.memory.indexed_among(node, draining) {
                 supply.lent -= held.bytes;
                 supply.soon -= held.free.total();
             }
-            for range in self.resting_on(node, draining).flat_map(|held| held.quarantined.values()) {
+            for range in self.memory.quarantined_on(node, draining).flat_map(|held| held.quarantined.values()) {
                 if range.until <= soon {
                     supply.soon += range.bytes;
                 } else {
@@ -378,15 +386,15 @@ impl Shard {
             }
             nodes.insert(node, supply);
         }
-        let lent = u128::from(self.lent_bytes().max(1));
+        let lent = u128::from(self.memory.lent_bytes().max(1));
         for (node, supply) in &mut nodes {
             let share = |of: u64| u64::try_from(u128::from(of) * u128::from(supply.lent) / lent).unwrap_or(u64::MAX);
             let bytes_per_second = share(pace.bytes_per_second).max(rates.get(node).copied().unwrap_or(0));
             supply.pace = Pace { now: pace.now, bytes_per_second, unmet_bytes: share(pace.unmet_bytes) };
         }
-        let is_short = need.shortages.iter().any(|shortage| self.lacks_quota(*shortage).is_none());
+        let is_short = need.shortages.iter().any(|shortage| self.policies.lacks_quota(*shortage).is_none());
         let chosen = BTreeSet::new();
         let lacking = BTreeSet::new();
-        Plan { shard: self, most: self.watermarks_now(need), soon, draining, nodes, is_short, chosen, lacking }
+        Plan { planner: self, most: self.watermarks_now(need), soon, draining, nodes, is_short, chosen, lacking }
     }
 }

@@ -10,17 +10,20 @@
 //! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
 //! counts, up to the planner's limit (`unused.rs`).
 
-use super::{ages::Scope, candidates::Candidate};
+use super::{ages::Scope, candidates::Candidate, view::SlabView};
 use crate::{
+    Feature,
+    directory::Namespace,
     ids::extents_of,
     lending::{DONOR_DIVISOR, SHORT_DIVISOR},
     shard::{
         Shard,
         memory::{
-            index::Totals,
+            holdings::Memory,
             space::{AFTER_QUARANTINE, Ranges},
-            unused::headroom,
+            unused::{Unused, headroom},
         },
+        policies::{Policies, QuotaLeft},
         writes::grants::Slab,
     },
 };
@@ -32,9 +35,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-
-/// Maximum quota headroom in bytes, so that a large namespace does not give up an eighth of its values.
-const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
 /// Contiguous headroom to keep, in slots of the size that failed, capped by the watermarks. It is small because
 /// contiguous space costs more evictions.
@@ -141,31 +141,69 @@ impl Shard {
     /// This shard's space on each live node.
     #[must_use]
     pub fn room(&self) -> BTreeMap<NodeId, Room> {
-        let room = |Totals { lent, free, quarantined, .. }| Room { lent, free, quarantined, contiguous: 0 };
-        self.index.nodes().filter(|(_, it)| it.totals.extents > 0).map(|(node, it)| (node, room(it.totals))).collect()
-    }
-
-    /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
-    fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
-        let slot = u64::from(slot_size.0).max(1);
-        let none = BTreeSet::new();
-        for (node, room) in rooms {
-            room.contiguous += self.slot_bytes_now(*node, slot, &none, u64::MAX);
-            room.contiguous += self.slot_bytes_gained(*node, slot, &none, AFTER_QUARANTINE);
-        }
-    }
-
-    pub(in crate::shard) fn is_up(&self, extent: ExtentId) -> bool {
-        self.regions.get(&extent.region).is_some_and(|region| region.up)
+        self.memory.room()
     }
 
     /// The slabs to evict before state version 9, in order. `leased` returns a slab's last lease time as known to the
     /// leader. Scans all slabs unless there is enough space.
     #[must_use]
     pub fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
+        EvictionPlanner::new(self).victims(need, leased)
+    }
+
+    /// The least recently used extent of `node` that eviction can empty for another shard, and its slabs. `None` if
+    /// every extent of at least `least` bytes holds something unevictable.
+    #[must_use]
+    pub fn victims_of_an_extent(
+        &self,
+        node: NodeId,
+        least: u64,
+        leased: impl Fn(Ordinal) -> LogTime,
+    ) -> Option<(ExtentId, Vec<GrantId>)> {
+        victims_of_an_extent(&self.slab_view(), node, least, leased)
+    }
+
+    /// The quota bytes that one value of the shortage's slot size needs. `None` if the value fits the remaining quota
+    /// or can never fit.
+    #[must_use]
+    pub fn lacks_quota(&self, shortage: Shortage) -> Option<u64> {
+        let (limit, copies) = self.quota_of(shortage.namespace)?;
+        let value_bytes = u64::from(shortage.slot_size.0) * u64::from(copies);
+        (value_bytes <= limit && self.admit_quota(shortage.namespace, value_bytes, 0).is_err()).then_some(value_bytes)
+    }
+}
+
+/// The parts of a shard from which the leader chooses victims.
+pub(super) struct EvictionPlanner<'a> {
+    pub(super) view: SlabView<'a>,
+    pub(super) memory: &'a Memory,
+    pub(super) policies: &'a dyn Policies,
+    namespaces: &'a BTreeMap<NamespaceId, Namespace>,
+    unused: &'a Unused,
+    /// Whether the shard has a writer, or is the cluster's only shard.
+    keeps_headroom: bool,
+    /// Whether the state version lets the watermarks follow the rate of grants.
+    pub(super) follows_rate: bool,
+}
+
+impl<'a> EvictionPlanner<'a> {
+    pub(super) fn new(shard: &'a Shard) -> Self {
+        Self {
+            view: shard.slab_view(),
+            memory: &shard.memory,
+            policies: shard,
+            namespaces: &shard.namespaces,
+            unused: &shard.unused,
+            keeps_headroom: shard.settings.shards == 1 || shard.is_written(),
+            follows_rate: shard.supports(Feature::ColdEviction),
+        }
+    }
+
+    /// Implements [`Shard::victims`].
+    fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
         let watermarks = self.watermarks_now(&need);
         let Need { shortages, wanted, .. } = need;
-        let mut rooms = self.room();
+        let mut rooms = self.memory.room();
         if let Some(wanted) = wanted {
             self.count_contiguous(wanted, &mut rooms);
         }
@@ -183,7 +221,7 @@ impl Shard {
         if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
-        let candidates = self.candidates_by_use(self.slabs.values().map(|slab| &**slab), leased);
+        let candidates = self.view.candidates_by_use(self.view.slabs.values().map(|slab| &**slab), leased);
         let (mut chosen, _) = self.victims_for_shortages(&need, &near_quota, &candidates);
         let credit = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
             for (node, bytes) in candidate.on_nodes() {
@@ -208,24 +246,35 @@ impl Shard {
         victims_among(&candidates, &chosen)
     }
 
+    /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
+    fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
+        let slot = u64::from(slot_size.0).max(1);
+        let none = BTreeSet::new();
+        for (node, room) in rooms {
+            room.contiguous += self.memory.slot_bytes_now(*node, slot, &none, u64::MAX);
+            room.contiguous += self.memory.slot_bytes_gained(*node, slot, &none, AFTER_QUARANTINE);
+        }
+    }
+
     /// Evicting on a drained node gains nothing, because the freed memory returns to the directory.
-    pub(in crate::shard) fn needs_headroom(&self, node: NodeId, need: &Need<'_>) -> bool {
-        !need.incoming.contains_key(&node) && !self.drained.contains(&node)
+    pub(super) fn needs_headroom(&self, node: NodeId, need: &Need<'_>) -> bool {
+        !need.incoming.contains_key(&node) && !self.memory.drained.contains(&node)
     }
 
     /// The namespaces of [`Need::at_quota`] whose remaining quota is below the low watermark.
-    pub(in crate::shard) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
+    pub(super) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
         let watermark = self.watermarks_now(need).low;
         let is_near = |namespace: &NamespaceId| {
-            self.quota_left(*namespace, watermark)
-                .is_some_and(|(left, low)| headroom(left, self.unused.of_namespace(*namespace)) < low)
+            self.policies
+                .quota_left(*namespace, watermark)
+                .is_some_and(|left| headroom(left.bytes, self.unused.of_namespace(*namespace)) < left.headroom)
         };
         need.at_quota.iter().copied().filter(is_near).collect()
     }
 
     /// Chooses the slabs that quotas and failed allocations require. Also returns the scopes whose candidates did not
     /// suffice.
-    pub(in crate::shard) fn victims_for_shortages(
+    pub(super) fn victims_for_shortages(
         &self,
         need: &Need<'_>,
         near_quota: &[NamespaceId],
@@ -238,7 +287,7 @@ impl Shard {
             unserved.extend(self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen));
         }
         for shortage in need.shortages {
-            if let Some(value_bytes) = self.lacks_quota(*shortage) {
+            if let Some(value_bytes) = self.policies.lacks_quota(*shortage) {
                 unserved.extend(self.victims_for_quota(
                     shortage.namespace,
                     watermarks,
@@ -254,93 +303,9 @@ impl Shard {
 
     /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
     /// cluster's only shard always keeps it.
-    pub(in crate::shard) fn watermarks_now(&self, need: &Need<'_>) -> Watermarks {
-        let keeps_room = self.is_written() || need.wanted.is_some() || self.settings.shards == 1;
+    pub(super) fn watermarks_now(&self, need: &Need<'_>) -> Watermarks {
+        let keeps_room = self.keeps_headroom || need.wanted.is_some();
         if keeps_room { need.watermarks } else { Watermarks { low: 0, high: 0 } }
-    }
-
-    /// The least recently used extent of `node` that eviction can empty for another shard, and its slabs. `None` if
-    /// every extent of at least `least` bytes holds something unevictable.
-    #[must_use]
-    pub fn victims_of_an_extent(
-        &self,
-        node: NodeId,
-        least: u64,
-        leased: impl Fn(Ordinal) -> LogTime,
-    ) -> Option<(ExtentId, Vec<GrantId>)> {
-        let here = |extent: &ExtentId| extent.region.node == node && self.is_up(*extent);
-        /// The evictable contents of an extent.
-        #[derive(Default)]
-        struct Evictable {
-            bytes: u64,
-            last_used: LogTime,
-            slabs: Vec<GrantId>,
-        }
-        let mut evictable: BTreeMap<ExtentId, Evictable> = BTreeMap::new();
-        for candidate in self.candidates_by_use(self.slabs_on([node]), leased) {
-            for (extent, _, bytes) in candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| here(extent)) {
-                let it = evictable.entry(extent).or_default();
-                it.bytes += bytes;
-                it.last_used = it.last_used.max(candidate.last_used);
-                if it.slabs.last() != Some(&candidate.slab.grant.id) {
-                    it.slabs.push(candidate.slab.grant.id);
-                }
-            }
-        }
-        let whole = evictable.into_iter().filter(|(extent, it)| self.extents[extent].live_bytes() == it.bytes);
-        let large = whole.filter(|(extent, _)| self.extents[extent].bytes >= least);
-        large.min_by_key(|(extent, it)| (it.last_used, *extent)).map(|(extent, it)| (extent, it.slabs))
-    }
-
-    /// The number of slabs, including those that hold only outcomes.
-    #[must_use]
-    pub const fn slab_count(&self) -> usize {
-        self.slabs.len()
-    }
-
-    /// Whether the grant was made, and its slab has been removed since.
-    #[must_use]
-    pub fn has_removed(&self, grant: Ordinal) -> bool {
-        grant.number <= self.sequence_last && !self.has_slab(grant)
-    }
-
-    /// Whether the grant's slab exists, even if it holds only outcomes.
-    #[must_use]
-    pub fn has_slab(&self, grant: Ordinal) -> bool {
-        self.slabs.contains_key(&grant)
-    }
-
-    /// Whether an extent of `node` of at least `bytes` holds a slab that is evictable now or after its grant and pins end.
-    pub(in crate::shard) fn has_evictable_slab(&self, node: NodeId, bytes: u64) -> bool {
-        let is_large = |extent: ExtentId| self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
-        let is_there = |extent: ExtentId| extent.region.node == node && self.is_up(extent) && is_large(extent);
-        self.occupancy.slabs_on(node).map(|id| &self.slabs[&id]).any(|slab| {
-            self.has_evictable_class(slab)
-                && slab.grant.holders.iter().map(Slab::extent).any(is_there)
-                && slab.has_copies()
-        })
-    }
-
-    /// The quota bytes that one value of the shortage's slot size needs. `None` if the value fits the remaining quota
-    /// or can never fit.
-    #[must_use]
-    pub fn lacks_quota(&self, shortage: Shortage) -> Option<u64> {
-        let (limit, copies) = self.quota_of(shortage.namespace)?;
-        let value_bytes = u64::from(shortage.slot_size.0) * u64::from(copies);
-        (value_bytes <= limit && self.admit_quota(shortage.namespace, value_bytes, 0).is_err()).then_some(value_bytes)
-    }
-
-    /// The namespace's remaining quota in this shard and the headroom that `watermark` requires; `None` without a
-    /// quota.
-    pub(in crate::shard) fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<(u64, u64)> {
-        let (limit, _) = self.quota_of(namespace)?;
-        // Eviction frees no quota of a durable namespace.
-        if self.is_durable(namespace) {
-            return None;
-        }
-        let used = self.used.get(&namespace).copied().unwrap_or(0);
-        let share = u128::from(limit) * u128::from(watermark) / 1000;
-        Some((limit.saturating_sub(used), u64::try_from(share).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
     }
 
     /// Chooses slabs of `namespace` until its remaining quota reaches both `value_bytes` and the high watermark.
@@ -354,7 +319,7 @@ impl Shard {
         chosen: &mut BTreeSet<Ordinal>,
     ) -> Option<Scope> {
         let scope = Scope::Namespace(namespace);
-        let (left, high) = self.quota_left(namespace, watermarks.high)?;
+        let QuotaLeft { bytes: left, headroom: high } = self.policies.quota_left(namespace, watermarks.high)?;
         // When evicting in advance, skip a slab larger than the target: it may be all that the namespace has.
         let is_evictable = |candidate: &&Candidate<'_>| value_bytes > 0 || candidate.total() <= high;
         let own =
@@ -387,7 +352,9 @@ impl Shard {
         let bytes = u64::from(shortage.slot_size.0);
         let mut freed = BTreeMap::new();
         for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
-            for (extent, start, length) in candidate.slab.spans_of_copies().into_iter().filter(|it| self.is_up(it.0)) {
+            for (extent, start, length) in
+                candidate.slab.spans_of_copies().into_iter().filter(|it| self.memory.is_up(it.0))
+            {
                 self.free_later(&mut freed, extent).put(start, length);
             }
         }
@@ -395,11 +362,14 @@ impl Shard {
         let none = BTreeSet::new();
         let mut missing = usize::from(namespace.policy.least.max(1));
         let mut lacking = Vec::new();
-        for (node, space) in self.open_nodes() {
+        for (node, space) in self.memory.open_nodes() {
             let has_room = incoming.get(&node).is_some_and(|largest| *largest >= bytes)
                 || space.largest_range() >= bytes
                 || freed_on(node).any(|(_, free)| free.first_fit(bytes).is_some())
-                || self.resting_on(node, &none).any(|held| held.free_after_quarantine().first_fit(bytes).is_some());
+                || self
+                    .memory
+                    .quarantined_on(node, &none)
+                    .any(|held| held.free_after_quarantine().first_fit(bytes).is_some());
             if has_room {
                 missing -= 1;
             } else if space.largest_extent() >= bytes {
@@ -428,8 +398,8 @@ impl Shard {
     }
 
     /// The entry of `extent` in `freed`, which begins as what is free once all quarantines have ended.
-    fn free_later<'a>(&self, freed: &'a mut BTreeMap<ExtentId, Ranges>, extent: ExtentId) -> &'a mut Ranges {
-        freed.entry(extent).or_insert_with(|| self.extents[&extent].free_after_quarantine())
+    fn free_later<'f>(&self, freed: &'f mut BTreeMap<ExtentId, Ranges>, extent: ExtentId) -> &'f mut Ranges {
+        freed.entry(extent).or_insert_with(|| self.memory.extents[&extent].free_after_quarantine())
     }
 
     /// The first of `candidates` whose eviction frees `bytes` contiguously on `node`, with their latest use.
@@ -443,7 +413,7 @@ impl Shard {
         for (index, candidate) in candidates.iter().enumerate() {
             let spans = candidate.slab.spans_of_copies().into_iter();
             for (extent, start, length) in
-                spans.filter(|(extent, ..)| extent.region.node == node && self.is_up(*extent))
+                spans.filter(|(extent, ..)| extent.region.node == node && self.memory.is_up(*extent))
             {
                 let free = self.free_later(&mut freed, extent);
                 free.put(start, length);
@@ -458,6 +428,37 @@ impl Shard {
         }
         None
     }
+}
+
+/// Implements [`Shard::victims_of_an_extent`].
+fn victims_of_an_extent(
+    view: &SlabView<'_>,
+    node: NodeId,
+    least: u64,
+    leased: impl Fn(Ordinal) -> LogTime,
+) -> Option<(ExtentId, Vec<GrantId>)> {
+    let here = |extent: &ExtentId| extent.region.node == node && view.memory.is_up(*extent);
+    /// The evictable contents of an extent.
+    #[derive(Default)]
+    struct Evictable {
+        bytes: u64,
+        last_used: LogTime,
+        slabs: Vec<GrantId>,
+    }
+    let mut evictable: BTreeMap<ExtentId, Evictable> = BTreeMap::new();
+    for candidate in view.candidates_by_use(view.slabs_on([node]), leased) {
+        for (extent, _, bytes) in candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| here(extent)) {
+            let it = evictable.entry(extent).or_default();
+            it.bytes += bytes;
+            it.last_used = it.last_used.max(candidate.last_used);
+            if it.slabs.last() != Some(&candidate.slab.grant.id) {
+                it.slabs.push(candidate.slab.grant.id);
+            }
+        }
+    }
+    let whole = evictable.into_iter().filter(|(extent, it)| view.memory.extents[extent].live_bytes() == it.bytes);
+    let large = whole.filter(|(extent, _)| view.memory.extents[extent].bytes >= least);
+    large.min_by_key(|(extent, it)| (it.last_used, *extent)).map(|(extent, it)| (extent, it.slabs))
 }
 
 /// The `chosen` candidates, in order.

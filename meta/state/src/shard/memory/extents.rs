@@ -12,11 +12,12 @@ use crate::{
     lending::{NodeMemory, ShardMemory},
     shard::{
         DropRefusal, FeedRefusal, Shard,
+        tier::Tier,
         writes::grants::{Row, Slab, Slot, SlotRelease},
     },
 };
 use quarry_wire::{
-    grant::{Class, Grant},
+    grant::Class,
     ids::{ExtentId, FeedNumber, Generation, LendNumber, NodeId, Ordinal, RegionId, SlotIndex, WriterId},
 };
 use std::{
@@ -87,35 +88,35 @@ impl Shard {
             }
             FeedChange::Region(region) => self.follow_region(region),
             FeedChange::Lent { extent, shard, lend, region_bytes } => {
-                self.follow_return(extent, lend);
-                let seen = self.lends_seen.get(&extent).copied().unwrap_or_default();
+                self.memory.follow_return(extent, lend);
+                let seen = self.memory.lends_seen.get(&extent).copied().unwrap_or_default();
                 if shard != self.id || lend <= seen {
                     return;
                 }
-                self.lends_seen.insert(extent, lend);
-                if self.extents.contains_key(&extent) {
+                self.memory.lends_seen.insert(extent, lend);
+                if self.memory.extents.contains_key(&extent) {
                     self.void(&BTreeSet::from([extent]));
-                    self.remove_extent(extent);
+                    self.memory.remove_extent(extent);
                 }
                 if let Some(held) = Extent::new(lend, extent.index, region_bytes) {
                     let node = extent.region.node;
-                    if self.wants.get(&node).is_some_and(|wanted| *wanted <= held.bytes) {
-                        self.wants.remove(&node);
+                    if self.memory.wants.get(&node).is_some_and(|wanted| *wanted <= held.bytes) {
+                        self.memory.wants.remove(&node);
                     }
-                    self.insert_extent(extent, held);
+                    self.memory.insert_extent(extent, held);
                 }
             }
-            FeedChange::Unlent { extent, lend } => self.follow_return(extent, lend),
+            FeedChange::Unlent { extent, lend } => self.memory.follow_return(extent, lend),
             FeedChange::Standing { node, standing, labels } => {
                 if labels == Labels::default() {
-                    self.labels.remove(&node);
+                    self.memory.labels.remove(&node);
                 } else {
-                    self.labels.insert(node, labels);
+                    self.memory.labels.insert(node, labels);
                 }
                 self.follow_journal_standing(node, standing);
                 match standing {
-                    Standing::Serving => self.drained.remove(&node),
-                    Standing::Draining | Standing::Decommissioned => self.drained.insert(node),
+                    Standing::Serving => self.memory.drained.remove(&node),
+                    Standing::Draining | Standing::Decommissioned => self.memory.drained.insert(node),
                 };
             }
             FeedChange::Retired(node) => self.follow_retirement(node),
@@ -127,23 +128,16 @@ impl Shard {
         }
     }
 
-    /// Completes a pending return once the feed shows the extent as unlent or lent again.
-    fn follow_return(&mut self, extent: ExtentId, lend: LendNumber) {
-        if self.returned.get(&extent).is_some_and(|returned| *returned <= lend) {
-            self.returned.remove(&extent);
-        }
-    }
-
     fn follow_region(&mut self, state: RegionState) {
-        let held = self.regions.get(&state.region);
+        let held = self.memory.regions.get(&state.region);
         if held.is_some_and(|held| state.incarnation < held.incarnation) {
             return;
         }
         let same_incarnation = held.is_some_and(|held| held.incarnation == state.incarnation);
-        self.set_region(state);
+        self.memory.set_region(state);
         if !same_incarnation {
             self.doubt_journal(state.region.node);
-            let own = self.extents.range(extents_in(state.region)).map(|(extent, _)| *extent).collect();
+            let own = self.memory.extents.range(extents_in(state.region)).map(|(extent, _)| *extent).collect();
             self.void(&own);
         }
     }
@@ -151,28 +145,28 @@ impl Shard {
     /// Invalidates a retired node's memory, because the feed may have skipped its death. Keeps the lend numbers and
     /// incarnations seen so far.
     fn follow_retirement(&mut self, node: NodeId) {
-        self.discard(&self.extents.range(extents_of(node)).map(|(extent, _)| *extent).collect());
-        self.returned.retain(|extent, _| extent.region.node != node);
-        for region in Vec::from_iter(self.regions.range(regions_of(node)).map(|(_, region)| *region)) {
+        self.discard(&self.memory.extents.range(extents_of(node)).map(|(extent, _)| *extent).collect());
+        self.memory.returned.retain(|extent, _| extent.region.node != node);
+        for region in Vec::from_iter(self.memory.regions.range(regions_of(node)).map(|(_, region)| *region)) {
             // A zero length stops the planner from waiting for this memory.
-            self.set_region(RegionState { up: false, bytes: 0, ..region });
+            self.memory.set_region(RegionState { up: false, bytes: 0, ..region });
         }
         self.abandon_journal(node);
-        self.drained.remove(&node);
-        self.labels.remove(&node);
-        self.wants.remove(&node);
+        self.memory.drained.remove(&node);
+        self.memory.labels.remove(&node);
+        self.memory.wants.remove(&node);
     }
 
     /// Invalidates all extents, slots, grants and copies in memory and in the disk tier. Keeps durable values and request outcomes.
     fn begin_generation(&mut self, generation: Generation) {
         self.generation = generation;
         self.drop_pins();
-        self.tier = crate::shard::Tier::default();
-        self.discard(&self.extents.keys().copied().collect());
-        self.returned.clear();
-        self.wants.clear();
-        for region in Vec::from_iter(self.regions.values().copied()) {
-            self.set_region(RegionState { up: false, ..region });
+        self.tier = Tier::default();
+        self.discard(&self.memory.extents.keys().copied().collect());
+        self.memory.returned.clear();
+        self.memory.wants.clear();
+        for region in Vec::from_iter(self.memory.regions.values().copied()) {
+            self.memory.set_region(RegionState { up: false, ..region });
         }
         self.begin_object_generation();
         self.history.begin_generation();
@@ -182,7 +176,7 @@ impl Shard {
     fn discard(&mut self, extents: &BTreeSet<ExtentId>) {
         self.void(extents);
         for extent in extents {
-            self.remove_extent(*extent);
+            self.memory.remove_extent(*extent);
         }
     }
 
@@ -211,14 +205,14 @@ impl Shard {
             }
         }
         for extent in extents {
-            if let Some(mut held) = self.remove_extent(*extent) {
+            if let Some(mut held) = self.memory.remove_extent(*extent) {
                 for (start, range) in &held.quarantined {
                     self.deadlines.remove(&(range.until, Deadline::Free(*extent, *start)));
                 }
                 held.void();
-                self.insert_extent(*extent, held);
+                self.memory.insert_extent(*extent, held);
                 // Lanes do not outlive their region's incarnation.
-                self.warm.forget(*extent);
+                self.memory.warm.forget(*extent);
             }
         }
         for id in touched {
@@ -241,105 +235,87 @@ impl Shard {
     }
 
     pub(in crate::shard) fn drop_extent(&mut self, extent: ExtentId, lend: LendNumber) -> Result<(), DropRefusal> {
-        let held = self.extents.get(&extent).filter(|held| held.lend == lend);
+        let held = self.memory.extents.get(&extent).filter(|held| held.lend == lend);
         let Some(held) = held else {
-            if self.returned.get(&extent) == Some(&lend) {
+            if self.memory.returned.get(&extent) == Some(&lend) {
                 return Ok(());
             }
-            let held = self.extents.get(&extent).map(|held| held.lend);
+            let held = self.memory.extents.get(&extent).map(|held| held.lend);
             return Err(DropRefusal::NotHeld { extent, held, found: lend });
         };
         if !held.is_all_free() {
             return Err(DropRefusal::InUse { extent, free: held.free.total(), bytes: held.bytes });
         }
-        self.remove_extent(extent);
-        self.warm.forget(extent);
-        self.returned.insert(extent, lend);
+        self.memory.remove_extent(extent);
+        self.memory.warm.forget(extent);
+        self.memory.returned.insert(extent, lend);
         Ok(())
     }
 
     /// Returns that the feed has not confirmed yet. The leader keeps resending them to the directory.
     pub fn returned(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
-        self.returned.iter().map(|(extent, lend)| (*extent, *lend))
+        self.memory.returned.iter().map(|(extent, lend)| (*extent, *lend))
     }
 
     /// The lend number of `extent`, if this shard holds it.
     #[must_use]
     pub fn held(&self, extent: ExtentId) -> Option<LendNumber> {
-        self.extents.get(&extent).map(|held| held.lend)
+        self.memory.extents.get(&extent).map(|held| held.lend)
     }
 
     /// The bytes of `extent`, if it is held.
     #[must_use]
     pub fn bytes_of(&self, extent: ExtentId) -> Option<u64> {
-        self.extents.get(&extent).map(|held| held.bytes)
+        self.memory.extents.get(&extent).map(|held| held.bytes)
     }
 
     /// The entirely free extents, which can be dropped. Visits all extents.
     pub fn idle_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
-        self.extents.iter().filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
+        self.memory.extents.iter().filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
     }
 
     /// The allocatable extents of `node` that are entirely free or quarantined and have at least `least` bytes, in the
     /// reverse of the order in which the planner uses them.
     pub fn reclaimable_on(&self, node: NodeId, least: u64) -> impl Iterator<Item = ExtentId> {
-        let all = self.open_space(node).into_iter().flat_map(|space| space.reclaimable.descending());
+        let all = self.memory.open_space(node).into_iter().flat_map(|space| space.reclaimable.descending());
         all.take_while(move |(bytes, _)| *bytes >= least).map(|(_, extent)| *extent)
     }
 
     /// The lend number of `extent`, if it is held and entirely free, and so can be dropped.
     #[must_use]
     pub fn idle(&self, extent: ExtentId) -> Option<LendNumber> {
-        self.extents.get(&extent).filter(|held| held.is_all_free()).map(|held| held.lend)
+        self.memory.extents.get(&extent).filter(|held| held.is_all_free()).map(|held| held.lend)
     }
 
     /// The highest lend number ever seen for `extent`.
     #[must_use]
     pub fn seen(&self, extent: ExtentId) -> Option<LendNumber> {
-        self.lends_seen.get(&extent).copied()
+        self.memory.lends_seen.get(&extent).copied()
     }
 
     /// The entirely free extents of down regions or drained nodes. They are unusable and should be returned.
     pub fn dead_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
-        let closed = self.index.regions.iter().filter(|(region, totals)| totals.free > 0 && !self.is_open(**region));
-        let extents = closed.flat_map(|(region, _)| self.extents.range(extents_in(*region)));
+        let closed = self
+            .memory
+            .index
+            .regions
+            .iter()
+            .filter(|(region, totals)| totals.free > 0 && !self.memory.is_open(**region));
+        let extents = closed.flat_map(|(region, _)| self.memory.extents.range(extents_in(*region)));
         extents.filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
-    }
-
-    /// Whether new slabs may be allocated in `region`.
-    pub(in crate::shard) fn is_open(&self, region: RegionId) -> bool {
-        !self.drained.contains(&region.node) && self.regions.get(&region).is_some_and(|region| region.up)
-    }
-
-    pub(in crate::shard) fn want(&mut self, nodes: &[NodeId], bytes: u64) {
-        for node in nodes.iter().filter(|node| self.regions.range(regions_of(**node)).next().is_some()) {
-            let wanted = self.wants.entry(*node).or_insert(bytes);
-            *wanted = bytes.max(*wanted);
-        }
-    }
-
-    /// Clears the allocation failures on the holders' nodes, up to the slot size of this successful grant.
-    pub(in crate::shard) fn clear_wants(&mut self, grant: &Grant) {
-        let bytes = u64::from(grant.slot_size.0);
-        for holder in &grant.holders {
-            let node = holder.region.node;
-            if self.wants.get(&node).is_some_and(|wanted| *wanted <= bytes) {
-                self.wants.remove(&node);
-            }
-        }
     }
 
     /// Whether an allocation failure of at least `bytes` is recorded for `node`.
     #[must_use]
     pub fn wants(&self, node: NodeId, bytes: u64) -> bool {
-        self.wants.get(&node).is_some_and(|wanted| *wanted >= bytes)
+        self.memory.wants.get(&node).is_some_and(|wanted| *wanted >= bytes)
     }
 
     /// This shard's memory and demand on every node.
     #[must_use]
     pub fn memory(&self) -> ShardMemory {
         let mut nodes: BTreeMap<NodeId, NodeMemory> = BTreeMap::new();
-        for (node, space) in self.open_nodes().filter(|(_, space)| space.totals.extents > 0) {
+        for (node, space) in self.memory.open_nodes().filter(|(_, space)| space.totals.extents > 0) {
             let held = NodeMemory {
                 extents: space.totals.extents,
                 bytes: space.totals.lent,
@@ -351,7 +327,7 @@ impl Shard {
             };
             nodes.insert(node, held);
         }
-        for (node, bytes) in &self.wants {
+        for (node, bytes) in &self.memory.wants {
             // Ignore demand that fits by now: its writer may have allocated elsewhere or left.
             if !self.has_place_on(*node, *bytes, &BTreeSet::new()) {
                 nodes.entry(*node).or_default().wanted = Some(*bytes);

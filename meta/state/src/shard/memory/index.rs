@@ -3,13 +3,16 @@
 //! It lets planners work on a node without visiting its extents (decision 0073). All changes of extents and regions go
 //! through this module. Snapshots omit the index, and `check` compares it with a rebuilt one.
 
-use super::space::{Extent, QuarantinedRange};
+use super::{
+    holdings::Memory,
+    space::{Extent, QuarantinedRange},
+};
 use crate::{
     cow_arc::CowArc,
     directory::RegionState,
     ids::{extents_in, extents_of, regions_of},
     ordered::{Map, Set},
-    shard::{Proposed, Shard},
+    shard::Proposed,
 };
 use quarry_wire::{
     ids::{ExtentId, NodeId, RegionId},
@@ -65,7 +68,7 @@ pub(in crate::shard) struct NodeSpace {
     sizes: BTreeMap<u64, u32>,
     ranges: Set<FreeRange>,
     /// The extents that have ranges in quarantine, with the bytes of those.
-    pub(in crate::shard) resting: Map<ExtentId, u64>,
+    pub(in crate::shard) quarantined: Map<ExtentId, u64>,
     /// The extents without live bytes, by size.
     pub(in crate::shard) reclaimable: Set<(u64, ExtentId)>,
 }
@@ -109,7 +112,7 @@ impl NodeSpace {
         *self.sizes.entry(held.bytes).or_default() += 1;
         self.ranges.extend(held.free.iter().map(|range| FreeRange::new(id, range)));
         if totals.quarantined > 0 {
-            self.resting.insert(id, totals.quarantined);
+            self.quarantined.insert(id, totals.quarantined);
         }
         if totals.free + totals.quarantined == held.bytes {
             self.reclaimable.insert((held.bytes, id));
@@ -124,7 +127,7 @@ impl NodeSpace {
             self.sizes.remove(&held.bytes);
         }
         held.free.iter().for_each(|range| self.ranges.remove(&FreeRange::new(id, range)));
-        self.resting.remove(&id);
+        self.quarantined.remove(&id);
         self.reclaimable.remove(&(held.bytes, id));
     }
 }
@@ -170,7 +173,7 @@ impl SpaceIndex {
     }
 }
 
-impl Shard {
+impl Memory {
     /// Records a region's state. The caller discards the contents of an incarnation that has ended.
     pub(in crate::shard) fn set_region(&mut self, state: RegionState) {
         let region = state.region;
@@ -278,13 +281,13 @@ impl Shard {
             |ranges: [(u64, u64); 2]| ranges.into_iter().filter(|it| it.1 > 0).map(|it| FreeRange::new(id, it));
         ranges(change.ended).for_each(|range| space.ranges.remove(&range));
         space.ranges.extend(ranges(change.begun));
-        let resting = space.resting.get(&id).copied().unwrap_or(0) + new.quarantined - old.quarantined;
-        if resting > 0 {
-            space.resting.insert(id, resting);
+        let quarantined = space.quarantined.get(&id).copied().unwrap_or(0) + new.quarantined - old.quarantined;
+        if quarantined > 0 {
+            space.quarantined.insert(id, quarantined);
         } else if old.quarantined > 0 {
-            space.resting.remove(&id);
+            space.quarantined.remove(&id);
         }
-        let unused = held.free.total() + resting;
+        let unused = held.free.total() + quarantined;
         if unused == held.bytes {
             space.reclaimable.insert((held.bytes, id));
         } else if unused + old.free + old.quarantined == held.bytes + new.free + new.quarantined {
@@ -294,8 +297,7 @@ impl Shard {
 
     /// Recomputes the index from the regions and extents.
     pub(in crate::shard) fn index_of_state(&self) -> SpaceIndex {
-        let mut rebuilt =
-            Self { regions: Map::new(), extents: Map::new(), index: SpaceIndex::default(), ..self.clone() };
+        let mut rebuilt = Self::default();
         self.regions.values().for_each(|region| rebuilt.set_region(*region));
         self.extents.iter().for_each(|(id, held)| rebuilt.index_extent(*id, held));
         rebuilt.index

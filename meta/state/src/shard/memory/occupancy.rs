@@ -114,14 +114,6 @@ impl Shard {
         self.unused.remove(region.node, slab.grant.namespace, ended[GRANTED] * slot_bytes);
     }
 
-    /// The slabs with a holder on one of `nodes`, in the order of their grants.
-    pub(in crate::shard) fn slabs_on(&self, nodes: impl IntoIterator<Item = NodeId>) -> impl Iterator<Item = &Slab> {
-        let mut ids: Vec<Ordinal> = nodes.into_iter().flat_map(|node| self.occupancy.slabs_on(node)).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        ids.into_iter().map(|id| &*self.slabs[&id])
-    }
-
     /// Memory usage of this shard.
     #[must_use]
     pub fn space(&self) -> SpaceOf {
@@ -130,7 +122,7 @@ impl Shard {
             change(space.regions.entry(region).or_default());
             change(&mut space.total);
         };
-        for (region, totals) in &self.index.regions {
+        for (region, totals) in &self.memory.index.regions {
             add(*region, &|of| {
                 of.extents += u64::from(totals.extents);
                 of.bytes += totals.lent;

@@ -61,7 +61,7 @@ impl Shard {
             match deadline {
                 Deadline::Expire(grant) => self.expire(grant),
                 Deadline::Unpin(pin) => self.unpin(pin),
-                Deadline::Free(extent, start) => self.release_quarantined(extent, start),
+                Deadline::Free(extent, start) => self.memory.release_quarantined(extent, start),
                 Deadline::Forget(grant) => self.forget(grant),
             }
         }
@@ -73,7 +73,7 @@ impl Shard {
 
     /// Quarantines a range, merging it with adjacent ranges that have the same deadline.
     pub(in crate::shard) fn quarantine_range(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
-        let held = self.extents.get(&extent).expect("the shard holds the extent of a live slot");
+        let held = self.memory.extents.get(&extent).expect("the shard holds the extent of a live slot");
         let mut from = start;
         let mut total = bytes;
         if let Some((before, range)) = held.quarantined.before(&start)
@@ -88,7 +88,7 @@ impl Shard {
             self.deadlines.remove(&(until, Deadline::Free(extent, after)));
             total += range.bytes;
         }
-        self.put_quarantined(extent, from, QuarantinedRange { bytes: total, until }, bytes);
+        self.memory.put_quarantined(extent, from, QuarantinedRange { bytes: total, until }, bytes);
         self.deadlines.insert((until, Deadline::Free(extent, from)));
     }
 
@@ -104,11 +104,11 @@ impl Shard {
                 Phase::Forgotten => {}
             };
         }
-        for (id, extent) in &self.extents {
+        for (id, extent) in &self.memory.extents {
             let quarantined = extent.quarantined.iter();
             deadlines.extend(quarantined.map(|(start, range)| (range.until, Deadline::Free(*id, *start))));
         }
-        deadlines.extend(self.pins.iter().map(|(id, pin)| (pin.end, Deadline::Unpin(*id))));
+        deadlines.extend(self.pins.by_id.iter().map(|(id, pin)| (pin.end, Deadline::Unpin(*id))));
         deadlines
     }
 

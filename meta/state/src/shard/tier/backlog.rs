@@ -1,5 +1,8 @@
 //! The slabs that wait to be written to disk, and which of them are due. No I/O.
 //!
+//! In each round, the shard's leader calls [`Backlog::follow`] to queue slabs, and [`Backlog::take`] for each node's next
+//! job. Besides the new slabs, a round examines a few older ones: this *sweep* cycles through all slabs.
+//!
 //! Slabs are written in the order of their grants, which keeps the blocks of a prompt together, and long before eviction
 //! reaches them. Each first waits a little, so that a value which is soon deleted or replaced wears no drive.
 //!
@@ -42,11 +45,13 @@ pub struct Backlog {
     queues: BTreeMap<NodeId, NodeQueues>,
     /// The bytes that each node may write again.
     credits: BTreeMap<NodeId, u64>,
-    /// The IDs of all disks of the shard, and the drained nodes, at the last round.
+    /// The IDs of all disks of the shard at the last round.
     disks: Vec<u64>,
+    /// The drained nodes at the last round.
     drained: Vec<NodeId>,
-    /// The last slab that was examined as new, and the last that the sweep has examined again.
+    /// The last slab that was examined as new.
     seen: Option<Ordinal>,
+    /// The last slab that the sweep has examined. `None` starts it at the oldest slab.
     swept: Option<Ordinal>,
     /// Whether slabs are due without the delay, because eviction would reach them first.
     is_hurried: bool,
@@ -54,7 +59,9 @@ pub struct Backlog {
 
 #[derive(Debug, Default)]
 struct NodeQueues {
+    /// The slabs that wait for their first write.
     first: Queue,
+    /// The slabs whose copies on disk are overwritten, or soon will be.
     again: Queue,
     /// The namespaces that were left out of these queues.
     exhausted: BTreeSet<NamespaceId>,
@@ -72,7 +79,7 @@ struct Queue {
 struct Waiting {
     slab: Unspilled,
     since: LogTime,
-    /// Earlier slots were part of a job.
+    /// The first slot that no job has taken yet.
     from: SlotIndex,
 }
 
@@ -83,12 +90,12 @@ impl Backlog {
             // A slab may now have another holder to write it, or may have lost its copies with a disk.
             self.seen = None;
         }
-        for id in leading(state, self.seen, NEW_SLOTS_MAX) {
+        for id in next_slabs(state, self.seen, NEW_SLOTS_MAX) {
             self.seen = Some(id);
             self.push(state, targets, id, Writing::First, now);
         }
-        let swept = leading(state, self.swept, SWEPT_SLOTS_MAX);
-        // The sweep starts again at the last slab, or steady puts would keep it among the new ones.
+        let swept = next_slabs(state, self.swept, SWEPT_SLOTS_MAX);
+        // The sweep starts over once it reaches the last slab, or steady puts would keep it among the new ones.
         self.swept = swept.last().copied().filter(|last| state.slabs_after(Some(*last)).next().is_some());
         for id in swept.into_iter().filter(|id| in_use(*id)) {
             self.push(state, targets, id, Writing::First, now);
@@ -117,6 +124,7 @@ impl Backlog {
         has_changed
     }
 
+    /// Queues the slab `id` at the holder that should write it, unless it is queued or has nothing to write.
     fn push(&mut self, state: &Shard, targets: &SpillTargets, id: Ordinal, writing: Writing, now: LogTime) {
         let Some(slab) = state.slabs.get(&id) else { return };
         for holder in &slab.grant.holders {
@@ -206,6 +214,7 @@ impl Backlog {
 
         let new_bytes = job.bytes;
         let credit = self.credits.entry(node).or_default();
+        // Rewrites spend credit. Unless the node stops, they also take only about half of the job.
         let is_allowed = |before, after| (is_stopping || before < 2 * new_bytes) && after <= new_bytes + *credit;
         job.fill(&mut queues.again, Writing::Again, |_| true, is_allowed);
         *credit -= job.bytes - new_bytes;
@@ -282,7 +291,7 @@ impl Queue {
 }
 
 /// The slabs after `after`, until they have `slots_max` slots.
-fn leading(state: &Shard, after: Option<Ordinal>, slots_max: u32) -> Vec<Ordinal> {
+fn next_slabs(state: &Shard, after: Option<Ordinal>, slots_max: u32) -> Vec<Ordinal> {
     let mut slots = 0;
     let mut slabs = Vec::new();
     for (id, count) in state.slabs_after(after) {

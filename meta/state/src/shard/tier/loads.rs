@@ -1,10 +1,15 @@
 //! Plans loads from disk. A value returns to the memory of the node that has it on disk, and keeps that copy.
+//!
+//! The leader calls [`Shard::plan_disk_load`] when readers ask for values that are only on disk. It proposes the grant,
+//! has the node fill the slab, and publishes the entries.
 
-use super::TierCommand;
+use super::{Tier, TierCommand};
 use crate::shard::{
     CommitEntry, Mode, MoveRequest, Shard, ShardCommand,
     copies::moves::most_slots_in,
     durable::{LoadLimits, size_class},
+    memory::{holdings::Memory, placer::Placer},
+    value_index::ValueIndex,
 };
 use quarry_wire::{
     frame,
@@ -14,6 +19,7 @@ use quarry_wire::{
     page::Content,
     units::{LogTime, SlotSize},
 };
+use std::collections::BTreeSet;
 
 /// Each slab costs two log entries, and a long prompt has many GiB.
 const SLAB_BYTES_MAX: u64 = 32 << 20;
@@ -31,15 +37,22 @@ pub struct PlannedDiskLoad {
     pub positions: Vec<u64>,
 }
 
+/// A value that is only on disk, and can be loaded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Loadable {
+    /// The node whose disk has it.
+    pub node: NodeId,
+    /// The length of its payload.
+    pub payload_bytes: u64,
+    /// The size of the slot that it needs.
+    pub slot_size: SlotSize,
+}
+
 impl Shard {
-    /// If a value is only on disk and can be loaded: its node, its payload's length, and the size of its slot.
+    /// The value of `key`, if it is only on disk and that disk is usable.
     #[must_use]
-    pub fn loadable(&self, namespace: NamespaceId, key: &Key) -> Option<(NodeId, u64, SlotSize)> {
-        let key = (namespace, key.clone());
-        let entry = self.tier.entries.get(&key).filter(|_| !self.values.contains_key(&key))?;
-        let (node, _) = self.readable_place(entry)?;
-        let bytes = entry.content.payload_bytes;
-        Some((node, bytes, frame::slot_size(key.1.as_bytes().len(), bytes)?))
+    pub fn loadable(&self, namespace: NamespaceId, key: &Key) -> Option<Loadable> {
+        LoadPlanner::new(self).loadable(namespace, key)
     }
 
     /// Plans one load grant for the earliest of the distinct `keys` that share a node with room and a similar size.
@@ -52,34 +65,89 @@ impl Shard {
         keys: &[Key],
         limits: &LoadLimits,
     ) -> Option<PlannedDiskLoad> {
-        let mut groups: Vec<(NodeId, SlotSize, Vec<&Key>)> = Vec::new();
-        for key in keys {
-            let Some((node, _, size)) = self.loadable(namespace, key).filter(|it| !limits.avoid.contains(&it.0)) else {
-                continue;
-            };
-            match groups.iter_mut().find(|(of, largest, _)| *of == node && size_class(*largest) == size_class(size)) {
-                Some((_, largest, keys)) => {
-                    *largest = size.max(*largest);
-                    keys.push(key);
-                }
-                None => groups.push((node, size, vec![key])),
-            }
+        LoadPlanner::new(self).plan_disk_load(meta, at, namespace, keys, limits)
+    }
+}
+
+/// The parts of a shard that decide a load.
+struct LoadPlanner<'a> {
+    tier: &'a Tier,
+    values: &'a ValueIndex,
+    memory: &'a Memory,
+    placer: Placer<'a>,
+}
+
+/// Keys that can share a slab.
+struct Group<'k> {
+    node: NodeId,
+    /// The largest slot that one of them needs.
+    slot_size: SlotSize,
+    keys: Vec<&'k Key>,
+}
+
+impl<'a> LoadPlanner<'a> {
+    const fn new(shard: &'a Shard) -> Self {
+        Self { tier: &shard.tier, values: &shard.values, memory: &shard.memory, placer: shard.placer() }
+    }
+
+    /// Implements [`Shard::loadable`].
+    fn loadable(&self, namespace: NamespaceId, key: &Key) -> Option<Loadable> {
+        let key = (namespace, key.clone());
+        let entry = self.tier.entries.get(&key)?;
+        if self.values.contains_key(&key) {
+            return None;
         }
-        let rooms = self.room();
-        groups.into_iter().find_map(|(node, slot_size, keys)| {
+        let node = self.tier.readable_place(self.memory, entry)?.node;
+        let payload_bytes = entry.content.payload_bytes;
+        let slot_size = frame::slot_size(key.1.as_bytes().len(), payload_bytes)?;
+        Some(Loadable { node, payload_bytes, slot_size })
+    }
+
+    /// Implements [`Shard::plan_disk_load`].
+    fn plan_disk_load(
+        &self,
+        meta: NodeId,
+        at: LogTime,
+        namespace: NamespaceId,
+        keys: &[Key],
+        limits: &LoadLimits,
+    ) -> Option<PlannedDiskLoad> {
+        let groups = self.groups(namespace, keys, &limits.avoid);
+        let rooms = self.memory.room();
+        groups.into_iter().find_map(|Group { node, slot_size, keys }| {
             let most = most_slots_in(SLAB_BYTES_MAX, slot_size, keys.iter().copied());
-            let (slots, holder) = self.place_load(at, (node, *rooms.get(&node)?), slot_size, most, limits)?;
+            let (slots, holder) = self.placer.place_load(at, node, *rooms.get(&node)?, slot_size, most, limits)?;
             let entry_of = |key: &&Key| Some((*self.tier.entries.get(&(namespace, (*key).clone()))?, (*key).clone()));
             let mut found = Vec::from_iter(keys.iter().take(slots.0 as usize).filter_map(entry_of));
+            // The slots follow the order on disk, so that the node reads in one direction.
             found.sort_by_key(|(entry, _)| entry.place);
-            let positions = found.iter().filter_map(|(entry, _)| Some(entry.place?.1)).collect();
+            let positions = found.iter().filter_map(|(entry, _)| Some(entry.place?.position)).collect();
             let entries = (0..).map(SlotIndex).zip(found).map(|(slot, (entry, key))| {
                 let Content { kind, payload_bytes, payload_crc } = entry.content;
                 CommitEntry { slot, key, version: entry.version, kind, payload_bytes, payload_crc, mode: Mode::Replace }
             });
             let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
             let command = ShardCommand::Tier(TierCommand::GrantLoad { meta, asked, holder });
-            Some(PlannedDiskLoad { command, disk: self.disk_of(node)?, entries: entries.collect(), positions })
+            Some(PlannedDiskLoad { command, disk: self.tier.disk_of(node)?, entries: entries.collect(), positions })
         })
+    }
+
+    /// Groups the loadable `keys` by node and similar size. The groups are in the order of their first keys.
+    fn groups<'k>(&self, namespace: NamespaceId, keys: &'k [Key], avoid: &BTreeSet<NodeId>) -> Vec<Group<'k>> {
+        let mut groups: Vec<Group<'k>> = Vec::new();
+        for key in keys {
+            let Some(Loadable { node, slot_size, .. }) = self.loadable(namespace, key) else { continue };
+            if avoid.contains(&node) {
+                continue;
+            }
+            match groups.iter_mut().find(|it| it.node == node && size_class(it.slot_size) == size_class(slot_size)) {
+                Some(group) => {
+                    group.slot_size = group.slot_size.max(slot_size);
+                    group.keys.push(key);
+                }
+                None => groups.push(Group { node, slot_size, keys: vec![key] }),
+            }
+        }
+        groups
     }
 }

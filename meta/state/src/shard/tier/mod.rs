@@ -19,13 +19,13 @@ mod spills;
 
 pub use backlog::{Backlog, SpillJob};
 pub use grace::WriteGrace;
-pub use loads::PlannedDiskLoad;
+pub use loads::{Loadable, PlannedDiskLoad};
 pub use moves::{DiskFrame, DiskMove, DiskMoveBatch};
 pub use spills::{SpillTarget, SpillTargets, SpilledFrame, Unspilled, Writing};
 
 use super::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, MoveRequest, Proposed, Shard, ShardOutcome,
-    durable::ValueKey, writes::grants::Slot,
+    durable::ValueKey, memory::holdings::Memory, writes::grants::Slot,
 };
 use crate::{Feature, Invariant, Violation, ordered::Map};
 use quarry_wire::{
@@ -110,6 +110,13 @@ pub struct DiskReport {
     pub is_online: bool,
 }
 
+impl DiskReport {
+    /// The disk that the shard records once it has dropped the void entries.
+    fn disk(self) -> Option<Disk> {
+        self.id.map(|id| Disk { id, is_online: self.is_online })
+    }
+}
+
 /// The disk tier of one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tier {
@@ -129,14 +136,19 @@ struct Disk {
     is_online: bool,
 }
 
-/// A node, and a position on its disk.
-type Place = (NodeId, u64);
+/// The location of a frame in the disk tier.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+struct Place {
+    node: NodeId,
+    /// The ring position on that node's disk.
+    position: u64,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) version: Version,
     pub(super) content: Content,
-    /// `None` only for a [marker](is_marker).
+    /// Where the frame lies. Only a [marker](is_marker) may have an entry without a frame.
     place: Option<Place>,
 }
 
@@ -155,10 +167,26 @@ impl Tier {
         Self { places: places.into_iter().collect(), usage: self.count_usage(), ..self }
     }
 
+    /// The ID of the disk that the shard knows at `node`.
+    fn disk_of(&self, node: NodeId) -> Option<u64> {
+        self.disks.get(&node).map(|disk| disk.id)
+    }
+
+    /// Whether the disk of `node` is online, and the node may get the slabs that loads need.
+    fn is_disk_usable(&self, memory: &Memory, node: NodeId) -> bool {
+        self.disks.get(&node).is_some_and(|disk| disk.is_online)
+            && memory.is_open(RegionId { node, index: RegionIndex(0) })
+    }
+
+    /// The place of `entry`, if a load can read it now.
+    fn readable_place(&self, memory: &Memory, entry: &Entry) -> Option<Place> {
+        entry.place.filter(|place| self.is_disk_usable(memory, place.node))
+    }
+
     fn count_usage(&self) -> BTreeMap<NodeId, DiskUsage> {
         let mut usage = BTreeMap::<NodeId, DiskUsage>::new();
         for entry in self.entries.values() {
-            if let Some((node, _)) = entry.place {
+            if let Some(Place { node, .. }) = entry.place {
                 usage.entry(node).or_default().add(entry.content);
             }
         }
@@ -171,14 +199,14 @@ impl Tier {
             // An old image of a disk gives its positions out again.
             self.lose(place);
             self.places.insert(place, key.clone());
-            self.usage.entry(place.0).or_default().add(entry.content);
+            self.usage.entry(place.node).or_default().add(entry.content);
         }
         self.entries.insert(key, entry);
     }
 
     pub(super) fn remove(&mut self, key: &ValueKey) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
-        if let Some(place @ (node, _)) = entry.place {
+        if let Some(place @ Place { node, .. }) = entry.place {
             self.places.remove(&place);
             let usage = self.usage.get_mut(&node).expect("every place is counted");
             usage.values -= 1;
@@ -202,13 +230,18 @@ impl Tier {
 
     /// The places on the disk of `node` before `end`, oldest first.
     fn before(&self, node: NodeId, end: u64) -> impl Iterator<Item = Place> {
-        self.places.range((node, 0)..(node, end)).map(|(place, _)| *place)
+        self.places.range(Place { node, position: 0 }..Place { node, position: end }).map(|(place, _)| *place)
     }
 
-    /// The end of the places that `report` makes void, and the disk that follows once they are gone.
-    fn follow(&self, report: DiskReport) -> (u64, Option<Disk>) {
-        let is_same = self.disks.get(&report.node).map(|disk| disk.id) == report.id;
-        (if is_same { report.tail } else { u64::MAX }, report.id.map(|id| Disk { id, is_online: report.is_online }))
+    /// All places on the disk of `node`, oldest first.
+    fn places_of(&self, node: NodeId) -> impl Iterator<Item = Place> {
+        self.before(node, u64::MAX)
+    }
+
+    /// The places that `report` makes void: those before its tail, or all if the node has another disk or none.
+    fn voided_by(&self, report: DiskReport) -> impl Iterator<Item = Place> {
+        let is_same_disk = self.disk_of(report.node) == report.id;
+        self.before(report.node, if is_same_disk { report.tail } else { u64::MAX })
     }
 }
 
@@ -219,13 +252,19 @@ impl Shard {
             TierCommand::Disk(report) => self.follow_disk(report),
             TierCommand::Spilled { node, disk, slabs } => {
                 if self.disk_of(node) == Some(disk) {
-                    slabs.iter().for_each(|(grant, frames)| self.record_spilled(node, *grant, frames));
+                    for (grant, frames) in &slabs {
+                        self.record_spilled(node, *grant, frames);
+                    }
                 }
             }
-            TierCommand::Lost { node, positions } => positions.into_iter().for_each(|at| self.overwrite((node, at))),
+            TierCommand::Lost { node, positions } => {
+                for position in positions {
+                    self.overwrite(Place { node, position });
+                }
+            }
             TierCommand::Moved { disks, positions } => {
                 self.enter_version_11();
-                self.record_moved(disks, &positions);
+                self.tier.record_moved(disks, &positions);
             }
             TierCommand::GrantLoad { meta, asked, holder } => {
                 return ShardOutcome::Grant(self.grant_to_holders(meta, Purpose::Load, asked, &[holder]));
@@ -234,25 +273,29 @@ impl Shard {
         ShardOutcome::Tier
     }
 
+    /// Drops one batch of the entries that `report` makes void, and records the disk's state.
     fn follow_disk(&mut self, report: DiskReport) {
         let node = report.node;
-        let (end, next) = self.tier.follow(report);
         let is_replaced = self.disk_of(node) != report.id;
         if self.tier.disks.is_empty() {
             self.enter_markers();
         }
-        for place in Vec::from_iter(self.tier.before(node, end).take(DROPS_MAX)) {
+        for place in Vec::from_iter(self.tier.voided_by(report).take(DROPS_MAX)) {
             if is_replaced {
                 self.tier.lose(place);
             } else {
                 self.overwrite(place);
             }
         }
-        let is_emptying = is_replaced && self.tier.before(node, end).next().is_some();
-        match (is_emptying, next) {
-            (true, _) => _ = self.tier.disks.entry(node).and_modify(|old| old.is_online = false),
-            (false, Some(disk)) => _ = self.tier.disks.insert(node, disk),
-            (false, None) => _ = self.tier.disks.remove(&node),
+        if is_replaced && self.tier.places_of(node).next().is_some() {
+            // The old disk stays offline until later commands have dropped all its entries.
+            if let Some(old) = self.tier.disks.get_mut(&node) {
+                old.is_online = false;
+            }
+        } else if let Some(disk) = report.disk() {
+            self.tier.disks.insert(node, disk);
+        } else {
+            self.tier.disks.remove(&node);
         }
     }
 
@@ -276,40 +319,40 @@ impl Shard {
         self.slabs.iter().filter(|(_, slab)| slab.is_overwritten).map(|(id, _)| *id).collect()
     }
 
-    /// The command that `report` calls for, if any.
+    /// The command that the leader should propose for `report`, or `None` if the shard already agrees with it.
     #[must_use]
     pub fn disk_update(&self, report: DiskReport) -> Option<TierCommand> {
-        let (end, next) = self.tier.follow(report);
         let is_current =
-            self.tier.disks.get(&report.node) == next.as_ref() && self.tier.before(report.node, end).next().is_none();
-        (!is_current).then_some(TierCommand::Disk(report))
+            self.tier.disks.get(&report.node).copied() == report.disk() && self.tier.voided_by(report).next().is_none();
+        if is_current { None } else { Some(TierCommand::Disk(report)) }
     }
 
+    /// Makes entries for the `frames` that `node` has written. A full index drops the node's oldest entry for each.
     fn record_spilled(&mut self, node: NodeId, grant: GrantId, frames: &[(SlotIndex, u64)]) {
-        let Some(slab) = self
-            .slabs
-            .get(&grant.sequence)
-            .filter(|it| it.grant.id == grant && it.grant.class == Class::Cache)
-            .cloned()
-        else {
+        let Some(slab) = self.slabs.get(&grant.sequence).cloned() else { return };
+        if slab.grant.id != grant || slab.grant.class != Class::Cache {
             return;
-        };
+        }
         let Some(holder) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { return };
-        // A slot that is still committed was never reused, so the node has copied the value's own bytes.
-        for (slot, position) in
-            frames.iter().filter(|(slot, _)| matches!(slab.slot(holder, *slot), Some(Slot::Committed { .. })))
-        {
+        for (slot, position) in frames {
+            // A slot that is still committed was never reused, so the node has copied the value's own bytes.
+            if !matches!(slab.slot(holder, *slot), Some(Slot::Committed { .. })) {
+                continue;
+            }
+            let place = Place { node, position: *position };
             let record = &slab.records[slot];
-            let entry = Entry { version: record.version, content: record.content(), place: Some((node, *position)) };
+            let entry = Entry { version: record.version, content: record.content(), place: Some(place) };
             self.tier.insert((slab.grant.namespace, record.key.clone()), entry);
             if self.tier.entries.len() > DISK_VALUES_MAX {
-                let oldest = self.tier.before(node, u64::MAX).next();
-                oldest.into_iter().for_each(|place| self.overwrite(place));
+                let oldest = self.tier.places_of(node).next();
+                if let Some(place) = oldest {
+                    self.overwrite(place);
+                }
             }
         }
     }
 
-    /// Follows a put that has become the current value of its key.
+    /// Drops the entry of a key that `put` has just replaced. A marker gets a new one at once.
     pub(super) fn supersede_on_disk(&mut self, key: &ValueKey, put: &CommitEntry) {
         self.tier.remove(key);
         if !self.tier.disks.is_empty() && is_marker(&key.1) && !self.is_durable(key.0) {
@@ -336,6 +379,7 @@ impl Shard {
         }
     }
 
+    /// Decides the commit of a loaded value. It applies only if the disk entry still has its version and content.
     pub(super) fn validate_disk_load(
         &self,
         namespace: NamespaceId,
@@ -346,33 +390,31 @@ impl Shard {
         if !self.tier.entries.get(&key).is_some_and(|it| it.version == entry.version && it.content == entry.content()) {
             return Err(CommitRefusal::NotCurrent { current: self.version(namespace, &entry.key) });
         }
-        match (self.values.contains_key(&key), valid_copies) {
-            (true, _) => Ok(Committed::AlreadyCurrent),
-            (false, 0) => Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 }),
-            (false, _) => Ok(Committed::Applied),
+        if self.values.contains_key(&key) {
+            return Ok(Committed::AlreadyCurrent);
         }
+        if valid_copies == 0 {
+            return Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 });
+        }
+        Ok(Committed::Applied)
     }
 
     /// The entry of `key`, if it counts as a value. One whose disk is away does not, so that the key can be put again.
     pub(super) fn on_disk(&self, key: &ValueKey) -> Option<&Entry> {
-        self.tier.entries.get(key).filter(|entry| is_marker(&key.1) || self.readable_place(entry).is_some())
-    }
-
-    fn readable_place(&self, entry: &Entry) -> Option<Place> {
-        entry.place.filter(|(node, _)| self.is_disk_usable(*node))
+        let entry = self.tier.entries.get(key)?;
+        if is_marker(&key.1) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
     }
 
     /// Whether values can be written to the disk of `node`, and loaded into its memory.
     #[must_use]
     pub fn is_disk_usable(&self, node: NodeId) -> bool {
-        self.tier.disks.get(&node).is_some_and(|disk| disk.is_online)
-            && self.is_open(RegionId { node, index: RegionIndex(0) })
+        self.tier.is_disk_usable(&self.memory, node)
     }
 
     /// The ID of the disk that the shard knows at `node`.
     #[must_use]
     pub fn disk_of(&self, node: NodeId) -> Option<u64> {
-        self.tier.disks.get(&node).map(|disk| disk.id)
+        self.tier.disk_of(node)
     }
 
     /// The nodes at which the shard knows a disk.
@@ -395,7 +437,7 @@ impl Shard {
     /// The number of values that are on the disk of `node` and in no memory. Visits all values of that disk.
     #[must_use]
     pub fn only_on_disk(&self, node: NodeId) -> u64 {
-        let places = self.tier.places.range((node, 0)..=(node, u64::MAX));
+        let places = self.tier.places.range(Place { node, position: 0 }..=Place { node, position: u64::MAX });
         places.filter(|(_, key)| !self.values.contains_key(key) && !is_marker(&key.1)).count() as u64
     }
 
@@ -407,7 +449,7 @@ impl Shard {
             && *usage == self.tier.count_usage();
         Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;
         for (key, entry) in entries {
-            let is_placed = |place: Place| disks.contains_key(&place.0) && places.get(&place) == Some(key);
+            let is_placed = |place: Place| disks.contains_key(&place.node) && places.get(&place) == Some(key);
             let is_valid = entry.place.map_or_else(|| is_marker(&key.1), is_placed) && !self.is_durable(key.0);
             Violation::unless(is_valid, Invariant::IndexAgrees, || format!("{} has an invalid entry", key.1))?;
             let is_current = self.version(key.0, &key.1).is_none_or(|version| version == entry.version);

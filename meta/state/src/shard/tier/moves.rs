@@ -1,7 +1,10 @@
 //! Moves values from the disk of a retiring node to other disks. They pass through no node's registered memory.
+//!
+//! The leader passes over the disk from its newest frame to its oldest. It plans a batch with [`Shard::plan_disk_move`],
+//! has the target copy the frames, and proposes their new positions.
 
-use super::{Entry, SpillTarget, SpillTargets};
-use crate::shard::{Shard, plan::score};
+use super::{Entry, Place, SpillTarget, SpillTargets, Tier};
+use crate::shard::{Shard, plan::score, policies::Policies};
 use quarry_wire::{frame::FrameHeader, ids::NodeId, limits::COMMAND_BYTES_MAX, page::Content};
 use serde::{Deserialize, Serialize};
 
@@ -48,8 +51,22 @@ impl Shard {
     /// Plans the move of the newest values before the position `end` on the disk of `source`. `None` if there are none.
     #[must_use]
     pub fn plan_disk_move(&self, source: NodeId, end: u64, targets: &SpillTargets) -> Option<DiskMoveBatch> {
+        self.tier.plan_disk_move(self, source, end, targets)
+    }
+}
+
+impl Tier {
+    /// Implements [`Shard::plan_disk_move`].
+    fn plan_disk_move(
+        &self,
+        policies: &dyn Policies,
+        source: NodeId,
+        end: u64,
+        targets: &SpillTargets,
+    ) -> Option<DiskMoveBatch> {
         let source_disk = self.disk_of(source)?;
         let mut ranked = Vec::from_iter(targets.iter().filter(|(node, it)| **node != source && !it.is_stopping));
+        // Hashing the position spreads the batches evenly over the targets.
         ranked.sort_by_cached_key(|(node, _)| score(end, **node, 1 << 20));
         let mut batch = DiskMoveBatch { disks: None, frames: Vec::new(), reached: end };
         let mut total = 0;
@@ -60,7 +77,7 @@ impl Shard {
                 break;
             }
             batch.reached = frame.position;
-            let namespace = self.namespace(frame.header.namespace);
+            let namespace = policies.namespace(frame.header.namespace);
             let takes = |it: &SpillTarget| bytes <= it.frame_bytes_max && namespace.is_some_and(|of| it.takes(of));
             let Some(&(&target, _)) = ranked.iter().find(|(_, it)| takes(it)) else { continue };
             // The first frame chooses the disk. A frame that only another disk takes waits for the next pass.
@@ -73,25 +90,30 @@ impl Shard {
         if batch.reached < end { Some(batch) } else { None }
     }
 
+    /// The newest frame before the position `end` on the disk of `node`.
     fn frame_before(&self, node: NodeId, end: u64) -> Option<DiskFrame> {
-        let (&(_, position), value) = self.tier.places.before(&(node, end)).filter(|((of, _), _)| *of == node)?;
-        let Entry { version, content: Content { kind, payload_bytes, payload_crc }, .. } =
-            *self.tier.entries.get(value)?;
+        let (place, value) = self.places.before(&Place { node, position: end })?;
+        if place.node != node {
+            return None;
+        }
+        let position = place.position;
+        let Entry { version, content: Content { kind, payload_bytes, payload_crc }, .. } = *self.entries.get(value)?;
         let (namespace, key) = value.clone();
         Some(DiskFrame { position, header: FrameHeader { namespace, key, version, kind, payload_bytes, payload_crc } })
     }
 
-    /// Only changes the places of entries, so a value that was deleted or replaced meanwhile stays gone.
+    /// Records a finished batch. It only changes the places of entries, so a value that was deleted or replaced
+    /// meanwhile stays gone.
     pub(super) fn record_moved(&mut self, disks: DiskMove, positions: &[(u64, u64)]) {
         let DiskMove { source, source_disk, target, target_disk } = disks;
         if self.disk_of(source) != Some(source_disk) || self.disk_of(target) != Some(target_disk) {
             return;
         }
         for &(old, new) in positions {
-            if let Some(key) = self.tier.places.get(&(source, old)).cloned()
-                && let Some(entry) = self.tier.remove(&key)
+            if let Some(key) = self.places.get(&Place { node: source, position: old }).cloned()
+                && let Some(entry) = self.remove(&key)
             {
-                self.tier.insert(key, Entry { place: Some((target, new)), ..entry });
+                self.insert(key, Entry { place: Some(Place { node: target, position: new }), ..entry });
             }
         }
     }

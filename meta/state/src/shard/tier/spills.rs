@@ -1,9 +1,16 @@
 //! Plans spills: which frames of a slab one of its holders should write to its disk.
+//!
+//! The leader's backlog (`backlog.rs`) calls this to queue a slab, and again to fill a job. Planning changes no state.
 
+use super::{Place, Tier};
 use crate::{
+    cow_arc::CowArc,
     directory::Namespace,
+    ordered::Map,
     shard::{
         Shard,
+        memory::holdings::Memory,
+        policies::Policies,
         writes::{
             grants::{Slab, Slot},
             records::Record,
@@ -16,10 +23,7 @@ use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, Ordinal, RegionIndex, SlotIndex},
     units::Offset,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A disk that takes writes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -100,28 +104,53 @@ struct RankedHolder {
 }
 
 impl Shard {
-    /// The slabs that follow `after` in the order of their grants, each with its number of slots.
-    pub fn slabs_after(&self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
-        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.slabs.range(range).map(|(id, slab)| (*id, slab.grant.slots.0))
-    }
-
-    /// The slabs that have slots on `node`.
-    pub fn slabs_of(&self, node: NodeId) -> impl Iterator<Item = Ordinal> {
-        self.occupancy.slabs_on(node)
-    }
-
-    /// Chooses the holder that should write the slab `id`, if there is something to write. A stopping one goes first.
+    /// Chooses the holder that should write the slab `id`, if there is something to write. It prefers a stopping node.
     #[must_use]
     pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
+        SpillPlanner::new(self).unspilled(self, id, targets, writing)
+    }
+
+    /// The frames of a slab that `node` should write, in the order of their slots.
+    pub fn frames_to_spill<'a>(
+        &'a self,
+        grant: GrantId,
+        node: NodeId,
+        targets: &'a SpillTargets,
+        writing: Writing,
+    ) -> impl Iterator<Item = SpilledFrame> {
+        SpillPlanner::new(self).frames_to_spill(grant, node, targets, writing)
+    }
+}
+
+/// The parts of a shard that decide a spill.
+#[derive(Clone, Copy)]
+struct SpillPlanner<'a> {
+    slabs: &'a Map<Ordinal, CowArc<Slab>>,
+    tier: &'a Tier,
+    memory: &'a Memory,
+}
+
+impl<'a> SpillPlanner<'a> {
+    const fn new(shard: &'a Shard) -> Self {
+        Self { slabs: &shard.slabs, tier: &shard.tier, memory: &shard.memory }
+    }
+
+    /// Implements [`Shard::unspilled`].
+    fn unspilled(
+        self,
+        policies: &dyn Policies,
+        id: Ordinal,
+        targets: &SpillTargets,
+        writing: Writing,
+    ) -> Option<Unspilled> {
         let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
         let grant = &slab.grant;
-        let namespace = self.namespace(grant.namespace)?;
+        let namespace = policies.namespace(grant.namespace)?;
         let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
             let node = holder.region.node;
             let target = targets.get(&node)?;
-            if !target.takes(namespace) || !self.is_present(holder) {
+            if !target.takes(namespace) || !self.memory.is_present(holder) {
                 return None;
             }
             if !may_get_values && self.wanted_slots(slab, index, targets, writing).next().is_none() {
@@ -135,13 +164,13 @@ impl Shard {
             grant: grant.id,
             node,
             bytes: grant.slab_bytes(),
-            is_urgent: self.quota_of(grant.namespace).is_some() || grant.purpose == Purpose::Move,
+            is_urgent: namespace.policy.quota_bytes.is_some() || grant.purpose == Purpose::Move,
         })
     }
 
-    /// The frames of a slab that `node` should write, in the order of their slots.
-    pub fn frames_to_spill<'a>(
-        &'a self,
+    /// Implements [`Shard::frames_to_spill`].
+    fn frames_to_spill(
+        self,
         grant: GrantId,
         node: NodeId,
         targets: &'a SpillTargets,
@@ -168,8 +197,9 @@ impl Shard {
         })
     }
 
-    fn wanted_slots<'a>(
-        &'a self,
+    /// The slots of the holder with this index whose frames fit its disk, and need a write for the reason `writing`.
+    fn wanted_slots(
+        self,
         slab: &'a Slab,
         holder: usize,
         targets: &'a SpillTargets,
@@ -184,13 +214,13 @@ impl Shard {
         })
     }
 
-    /// `None` if the value needs no write.
-    fn writing_of(&self, slab: &Slab, record: &Record, targets: &SpillTargets) -> Option<Writing> {
+    /// Why the value in `record` should be written to disk, or `None` if it needs no write.
+    fn writing_of(self, slab: &Slab, record: &Record, targets: &SpillTargets) -> Option<Writing> {
         let entry = self.tier.entries.get(&(slab.grant.namespace, record.key.clone()));
-        let Some((node, position)) = entry.and_then(|entry| entry.place) else {
+        let Some(Place { node, position }) = entry.and_then(|entry| entry.place) else {
             return Some(if slab.is_overwritten { Writing::Again } else { Writing::First });
         };
-        if slab.grant.purpose == Purpose::Move && self.is_drained(node) {
+        if slab.grant.purpose == Purpose::Move && self.memory.is_drained(node) {
             return Some(Writing::First);
         }
         // A copy on a disk that is away counts, or each restart would make the other holders write everything.

@@ -118,9 +118,10 @@ impl Shard {
         }
         self.values.prefetch(self.slabs[&id].grant.namespace, publish.entries.iter().map(|entry| &entry.key));
         let accepted = self.accept_batches(id, publish);
-        let outcomes =
-            publish.entries.iter().enumerate().map(|(index, entry)| self.commit(id, index, entry, &accepted));
-        let outcomes = outcomes.collect();
+        let mut outcomes = Vec::with_capacity(publish.entries.len());
+        for (index, entry) in publish.entries.iter().enumerate() {
+            outcomes.push(self.commit(id, index, entry, &accepted));
+        }
         for signed in accepted {
             self.release_leaves(signed.batch, 1);
         }
@@ -136,7 +137,7 @@ impl Shard {
         for attested in &publish.attested {
             let grant = &self.slabs[&id].grant;
             let place = grant.holders.iter().position(|holder| holder.region.node == attested.node);
-            let Some(holder) = place.filter(|place| self.is_present(&grant.holders[*place])) else { continue };
+            let Some(holder) = place.filter(|place| self.memory.is_present(&grant.holders[*place])) else { continue };
             let made = leaves(grant, &grant.holders[holder], &publish.entries, &attested.covers);
             let Some(made) = made else { continue };
             if !nodes.insert(attested.node) {
@@ -160,12 +161,6 @@ impl Shard {
             accepted.push(AttestedBatch { holder, batch, leaf_of });
         }
         accepted
-    }
-
-    /// Whether the holder's region is up and in the granted incarnation. This guard against late attestations is
-    /// deliberately redundant: a new incarnation also releases the slots.
-    pub(in crate::shard) fn is_present(&self, holder: &GrantHolder) -> bool {
-        self.regions.get(&holder.region).is_some_and(|region| region.up && region.incarnation == holder.incarnation)
     }
 
     fn commit(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, accepted: &[AttestedBatch]) -> CommitOutcome {

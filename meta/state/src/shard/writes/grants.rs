@@ -220,8 +220,8 @@ impl Shard {
             if !nodes.insert(extent.region.node) {
                 return Err(GrantRefusal::SameNode { node: extent.region.node });
             }
-            let held = self.extents.get(&extent).ok_or(GrantRefusal::NotLent { extent })?;
-            let region = self.regions.get(&extent.region).filter(|region| region.up);
+            let held = self.memory.extents.get(&extent).ok_or(GrantRefusal::NotLent { extent })?;
+            let region = self.memory.regions.get(&extent.region).filter(|region| region.up);
             let region = region.ok_or(GrantRefusal::RegionDown { region: extent.region })?;
             if !held.is_inside(base.0, bytes) || !base.0.is_multiple_of(FRAME_ALIGN as u64) {
                 return Err(GrantRefusal::OutsideExtent { extent, base, bytes });
@@ -246,10 +246,10 @@ impl Shard {
     pub(in crate::shard) fn allocate_grant(&mut self, grant: Grant) -> Grant {
         self.sequence_last = grant.id.sequence.number;
         for holder in &grant.holders {
-            self.take_free(Slab::extent(holder), holder.base.0, grant.slab_bytes());
+            self.memory.take_free(Slab::extent(holder), holder.base.0, grant.slab_bytes());
         }
         if grant.writer != WriterId::HOLDERS {
-            self.clear_wants(&grant);
+            self.memory.clear_wants(&grant);
         }
         self.register_grant(grant.clone());
         grant
@@ -397,7 +397,7 @@ impl Shard {
         let slab = self.slabs.get_mut(&id).expect("the ending grant has a slab");
         slab.phase = phase;
         slab.records.shrink();
-        self.warm.ended(slab, self.now);
+        self.memory.warm.ended(slab, self.now);
         let expires_at = slab.expires_at;
         let writer = slab.grant.writer;
         let holders = slab.grant.holders.len();
@@ -445,7 +445,7 @@ impl Shard {
     fn put(&mut self, extent: ExtentId, start: u64, bytes: u64, to: SlotRelease) {
         match to {
             SlotRelease::Quarantine(until) => self.quarantine_range(extent, start, bytes, until),
-            SlotRelease::Free => self.put_free(extent, start, bytes),
+            SlotRelease::Free => self.memory.put_free(extent, start, bytes),
             SlotRelease::Void => {}
         }
     }
@@ -492,7 +492,7 @@ impl Shard {
     pub(in crate::shard) fn quarantine_slot(&mut self, id: Ordinal, slot: SlotIndex) {
         let Some(slab) = self.slabs.get(&id) else { return };
         let until = self.quarantine_until(slab);
-        let is_pinned = self.is_pinned(ValueRef::new(id, slot));
+        let is_pinned = self.pins.holds(ValueRef::new(id, slot));
         for holder in 0..slab.grant.holders.len() {
             if !(is_pinned && self.retain_pinned(id, holder, slot)) {
                 self.release_slot(id, holder, slot, SlotRelease::Quarantine(until));

@@ -3,12 +3,14 @@
 //! A value leaves by an ordinary move (`moves.rs`) to a slab in which other nodes replace its draining holders. The
 //! draining nodes are replicated state and everything else derives from the slabs, so any leader can continue a drain.
 //!
-//! This file scans the shard, and `planner` consumes the resulting [`Backlog`].
+//! `scan` finds the values, and `planner` consumes the resulting [`Backlog`].
 
 mod planner;
 
 use crate::shard::{
     Shard, ValueRef,
+    eviction::view::SlabView,
+    memory::holdings::Memory,
     writes::grants::{Phase, Slab, Slot},
 };
 pub use planner::{Job, Limits, Obstacle, Planned, Step};
@@ -28,7 +30,7 @@ pub struct Backlog {
     pub open: Vec<(GrantId, SlotCount)>,
     /// The nodes that have a `cache` grant which has not ended.
     pub written: BTreeSet<NodeId>,
-    /// Each list ends with its most recently used slab.
+    /// The values to move. Each list ends with its most recently used slab.
     groups: BTreeMap<Group, Vec<Source>>,
     /// The slabs that could make room, least recently used last.
     victims: Vec<Recency>,
@@ -37,7 +39,7 @@ pub struct Backlog {
 /// The properties that the values of one move grant share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Group {
-    /// No serving node that responds has a copy.
+    /// Whether these are last copies: no serving node that responds has another.
     is_last: bool,
     namespace: NamespaceId,
     slot_size: SlotSize,
@@ -85,80 +87,92 @@ impl Shard {
     /// Counts what `node` still holds. A copy on a `silent` node does not keep a value.
     #[must_use]
     pub fn remaining_on(&self, node: NodeId, silent: &BTreeSet<NodeId>) -> Remaining {
-        let mut remaining = Remaining::default();
-        for slab in self.slabs_on([node]) {
-            let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
-            remaining.grants += u64::from(slab.phase.is_live() && self.is_present(&slab.grant.holders[own]));
-            if slab.grant.class != Class::Cache {
-                continue;
-            }
-            for (slot, state) in (0..).map(SlotIndex).zip(slab.slots[own].iter()) {
-                match state {
-                    Slot::Committed { .. } => {
-                        let is_last = !holders_of(slab, slot).any(|other| other != node && self.stays(other, silent));
-                        remaining.values += 1;
-                        remaining.bytes += u64::from(slab.grant.slot_size.0);
-                        remaining.last += u64::from(is_last);
-                        remaining.pinned +=
-                            u64::from(is_last && self.is_pinned(ValueRef::new(slab.grant.id.sequence, slot)));
-                    }
-                    Slot::Pinned { .. } => remaining.pinned += 1,
-                    Slot::Granted | Slot::Gone => {}
-                }
-            }
-        }
-        remaining
+        remaining_on(&self.slab_view(), node, silent)
     }
 
     /// Collects the `cache` values on draining nodes. `last_used` returns a slab's last use as known to the leader.
     /// If one of them has no other copy, this also ranks all slabs of the shard, as victims that could make room.
     #[must_use]
     pub fn drain_backlog(&self, silent: &BTreeSet<NodeId>, last_used: impl Fn(Ordinal) -> LogTime) -> Backlog {
-        let mut backlog = Backlog::default();
-        for slab in self.slabs_on(self.drained()).filter(|slab| slab.grant.class == Class::Cache) {
-            let present = slab.grant.holders.iter().filter(|holder| self.is_present(holder));
-            let draining: Vec<NodeId> = present.map(|it| it.region.node).filter(|it| self.is_drained(*it)).collect();
-            if draining.is_empty() {
-                continue;
-            }
-            if !slab.phase.is_live() {
-                self.add_sources(&mut backlog, slab, Recency::of(slab, &last_used), silent);
-                continue;
-            }
-            backlog.written.extend(draining);
-            if slab.phase == Phase::Open && slab.grant.purpose == Purpose::Write {
-                let fill = slab.records.iter().last().map_or(0, |(slot, _)| slot.0 + 1);
-                backlog.open.push((slab.grant.id, SlotCount(fill)));
-            }
-        }
-        for sources in backlog.groups.values_mut() {
-            sources.sort_by_key(|source| source.recency);
-        }
-        if backlog.groups.keys().any(|group| group.is_last) {
-            let candidates = self.candidates_by_use(self.slabs.values().map(|slab| &**slab), last_used);
-            let recencies = candidates.iter().rev().map(|it| Recency::of(it.slab, |_| it.last_used));
-            backlog.victims = recencies.collect();
-        }
-        backlog
+        drain_backlog(&self.slab_view(), silent, last_used)
     }
+}
 
-    fn add_sources(&self, backlog: &mut Backlog, slab: &Slab, recency: Recency, silent: &BTreeSet<NodeId>) {
-        let mut by_holders: BTreeMap<BTreeSet<NodeId>, VecDeque<SlotIndex>> = BTreeMap::new();
-        for (slot, _) in slab.values() {
-            by_holders.entry(holders_of(slab, slot).collect()).or_default().push_back(slot);
+/// Implements [`Shard::remaining_on`].
+fn remaining_on(view: &SlabView<'_>, node: NodeId, silent: &BTreeSet<NodeId>) -> Remaining {
+    let mut remaining = Remaining::default();
+    for slab in view.slabs_on([node]) {
+        let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
+        remaining.grants += u64::from(slab.phase.is_live() && view.memory.is_present(&slab.grant.holders[own]));
+        if slab.grant.class != Class::Cache {
+            continue;
         }
-        by_holders.retain(|holders, _| holders.iter().any(|node| self.is_drained(*node)));
-        for (holders, slots) in by_holders {
-            let is_last = !holders.iter().any(|node| self.stays(*node, silent));
-            let group = Group { is_last, namespace: slab.grant.namespace, slot_size: slab.grant.slot_size, holders };
-            backlog.groups.entry(group).or_default().push(Source { recency, slots });
+        for (slot, state) in (0..).map(SlotIndex).zip(slab.slots[own].iter()) {
+            match state {
+                Slot::Committed { .. } => {
+                    let is_last =
+                        !holders_of(slab, slot).any(|other| other != node && stays(view.memory, other, silent));
+                    remaining.values += 1;
+                    remaining.bytes += u64::from(slab.grant.slot_size.0);
+                    remaining.last += u64::from(is_last);
+                    remaining.pinned +=
+                        u64::from(is_last && view.pins.holds(ValueRef::new(slab.grant.id.sequence, slot)));
+                }
+                Slot::Pinned { .. } => remaining.pinned += 1,
+                Slot::Granted | Slot::Gone => {}
+            }
         }
     }
+    remaining
+}
 
-    /// Whether a copy on `node` can be relied on after the drain.
-    fn stays(&self, node: NodeId, silent: &BTreeSet<NodeId>) -> bool {
-        !self.is_drained(node) && !silent.contains(&node)
+/// Implements [`Shard::drain_backlog`].
+fn drain_backlog(view: &SlabView<'_>, silent: &BTreeSet<NodeId>, last_used: impl Fn(Ordinal) -> LogTime) -> Backlog {
+    let mut backlog = Backlog::default();
+    for slab in view.slabs_on(view.memory.drained()).filter(|slab| slab.grant.class == Class::Cache) {
+        let present = slab.grant.holders.iter().filter(|holder| view.memory.is_present(holder));
+        let draining: Vec<NodeId> = present.map(|it| it.region.node).filter(|it| view.memory.is_drained(*it)).collect();
+        if draining.is_empty() {
+            continue;
+        }
+        if !slab.phase.is_live() {
+            add_sources(view.memory, &mut backlog, slab, Recency::of(slab, &last_used), silent);
+            continue;
+        }
+        backlog.written.extend(draining);
+        if slab.phase == Phase::Open && slab.grant.purpose == Purpose::Write {
+            let fill = slab.records.iter().last().map_or(0, |(slot, _)| slot.0 + 1);
+            backlog.open.push((slab.grant.id, SlotCount(fill)));
+        }
     }
+    for sources in backlog.groups.values_mut() {
+        sources.sort_by_key(|source| source.recency);
+    }
+    if backlog.groups.keys().any(|group| group.is_last) {
+        let candidates = view.candidates_by_use(view.slabs.values().map(|slab| &**slab), last_used);
+        let recencies = candidates.iter().rev().map(|it| Recency::of(it.slab, |_| it.last_used));
+        backlog.victims = recencies.collect();
+    }
+    backlog
+}
+
+/// Adds the values of `slab` that have a copy on a draining node, grouped by their holders.
+fn add_sources(memory: &Memory, backlog: &mut Backlog, slab: &Slab, recency: Recency, silent: &BTreeSet<NodeId>) {
+    let mut by_holders: BTreeMap<BTreeSet<NodeId>, VecDeque<SlotIndex>> = BTreeMap::new();
+    for (slot, _) in slab.values() {
+        by_holders.entry(holders_of(slab, slot).collect()).or_default().push_back(slot);
+    }
+    by_holders.retain(|holders, _| holders.iter().any(|node| memory.is_drained(*node)));
+    for (holders, slots) in by_holders {
+        let is_last = !holders.iter().any(|node| stays(memory, *node, silent));
+        let group = Group { is_last, namespace: slab.grant.namespace, slot_size: slab.grant.slot_size, holders };
+        backlog.groups.entry(group).or_default().push(Source { recency, slots });
+    }
+}
+
+/// Whether a copy on `node` can be relied on after the drain.
+fn stays(memory: &Memory, node: NodeId, silent: &BTreeSet<NodeId>) -> bool {
+    !memory.is_drained(node) && !silent.contains(&node)
 }
 
 impl Backlog {

@@ -1,20 +1,27 @@
-//! Decides the next step of a drain.
+//! Decides the next step of a drain. The shard's leader calls [`Shard::plan_drain`] and carries out each [`Step`], until
+//! the [`Backlog`] of its last scan is used up.
 //!
 //! Last copies go first, the most recently used slab first. They take free memory, then borrow, then evict colder slabs,
 //! and are dropped if none is left. A value with a copy elsewhere takes only spare memory, and otherwise stays: a second
 //! copy is not worth another value. Quotas do not apply, because a drain adds no value.
 
 use super::{Backlog, Group, Recency, Source, consume};
-use crate::shard::{
-    MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
-    copies::moves::{Movable, most_slots, move_entry},
-    eviction::victims::HEADROOM_SLOTS,
-    memory::space::AFTER_QUARANTINE,
-    plan::score,
-    writes::grants::Slab,
+use crate::{
+    cow_arc::CowArc,
+    ordered::Map,
+    shard::{
+        MoveRequest, PlannedMove, Resolved, Room, Shard, ShardCommand, SlotRef, Watermarks,
+        copies::moves::{Movable, most_slots, move_entry},
+        eviction::victims::HEADROOM_SLOTS,
+        memory::{holdings::Memory, placer::Placer, space::AFTER_QUARANTINE},
+        pin_table::Pins,
+        plan::score,
+        policies::Policies,
+        writes::grants::Slab,
+    },
 };
 use quarry_wire::{
-    ids::{ExtentId, GrantId, NodeId, Ordinal, SlotIndex},
+    ids::{ExtentId, GrantId, NodeId, Ordinal, ShardId, SlotIndex},
     limits::GRANT_TTL_MAX,
     units::{LogTime, SlotSize},
 };
@@ -133,7 +140,23 @@ impl Shard {
             let (group, sources) = groups
                 .iter_mut()
                 .max_by_key(|(group, sources)| (group.is_last, sources.last().map(|it| it.recency)))?;
-            let planner = Planner { shard: self, meta, at, limits, rooms: &rooms, group, last_used: &last_used };
+            let planner = Planner {
+                shard: self.id,
+                slabs: &self.slabs,
+                pins: &self.pins,
+                memory: &self.memory,
+                placer: self.placer(),
+                policies: self,
+                movable: &|place| self.movable(place),
+                grants_issued: self.grants_issued(),
+                keeps_headroom: self.settings.shards == 1 || self.is_written(),
+                meta,
+                at,
+                limits,
+                rooms: &rooms,
+                group,
+                last_used: &last_used,
+            };
             if let Some(step) = planner.step(sources, victims) {
                 let nodes = group.holders.iter().copied().filter(|node| self.is_drained(*node)).collect();
                 return Some(Planned { nodes, step });
@@ -142,9 +165,34 @@ impl Shard {
     }
 }
 
-/// Plans for one group.
+/// A value that can still move.
+struct NextValue {
+    value: Movable,
+    /// The number of the backlog's values up to and including this one, with the outdated ones.
+    consumed: usize,
+}
+
+/// The values at the front of a group's backlog.
+struct NextValues {
+    values: Vec<NextValue>,
+    /// The number of values that were examined, with the outdated ones.
+    seen: usize,
+}
+
+/// Plans one step for a group: the values that share a namespace, a slot size and their holders.
 struct Planner<'a> {
-    shard: &'a Shard,
+    shard: ShardId,
+    slabs: &'a Map<Ordinal, CowArc<Slab>>,
+    pins: &'a Pins,
+    memory: &'a Memory,
+    placer: Placer<'a>,
+    policies: &'a dyn Policies,
+    /// Returns the value in a slot, if it is current and no pin forbids its move.
+    movable: &'a dyn Fn(SlotRef) -> Option<Resolved>,
+    /// The number of grants so far, which varies the ranking of nodes from job to job.
+    grants_issued: u64,
+    /// Whether eviction keeps headroom in this shard.
+    keeps_headroom: bool,
     meta: NodeId,
     at: LogTime,
     limits: &'a Limits,
@@ -158,15 +206,16 @@ struct Nodes {
     source: NodeId,
     /// The holders that keep their copy.
     staying: Vec<NodeId>,
-    /// The nodes that could replace the others, and those that could if they did not fail.
+    /// The nodes that could replace the other holders.
     candidates: Vec<NodeId>,
+    /// The nodes that would be candidates if they did not fail.
     failing: Vec<NodeId>,
 }
 
 impl Planner<'_> {
     /// Returns `None` after it has only removed outdated values from `sources`.
     fn step(&self, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
-        let (values, seen) = self.next_values(sources);
+        let NextValues { values, seen } = self.next_values(sources);
         if values.is_empty() {
             consume(sources, seen);
             return None;
@@ -184,8 +233,8 @@ impl Planner<'_> {
         Some(step)
     }
 
-    /// The next values that can still move, each with the number looked up until then, and that number in the end.
-    fn next_values(&self, sources: &[Source]) -> (Vec<(Movable, usize)>, usize) {
+    /// Examines the values for one job, beginning with the most recently used slab.
+    fn next_values(&self, sources: &[Source]) -> NextValues {
         let most = usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
         let mut values = Vec::new();
         let mut seen = 0;
@@ -193,32 +242,41 @@ impl Planner<'_> {
             if seen == most || seen as u64 * self.slot() >= MERGE_BYTES {
                 break;
             }
-            let grant = GrantId { shard: self.shard.id, sequence: source.recency.slab };
+            let grant = GrantId { shard: self.shard, sequence: source.recency.slab };
             for slot in source.slots.iter().take(most - seen) {
                 seen += 1;
                 let place = SlotRef { grant, slot: *slot };
-                let found = self.shard.movable(place).filter(|found| found.copies.len() == self.group.holders.len());
-                values.extend(found.map(|found| ((place, found), seen)));
+                if let Some(found) = (self.movable)(place)
+                    && found.copies.len() == self.group.holders.len()
+                {
+                    values.push(NextValue { value: (place, found), consumed: seen });
+                }
             }
         }
-        (values, seen)
+        NextValues { values, seen }
     }
 
+    /// Decides which holder sends the values, which holders stay, and which nodes could replace the others.
     fn nodes(&self) -> Result<Nodes, Obstacle> {
-        let Self { shard, limits, group, .. } = *self;
+        let Self { limits, group, .. } = *self;
         let fails = |node: &NodeId| limits.failing.contains(node);
         let holders = || group.holders.iter().copied();
         // The source varies, which spreads the load and lets a retry avoid a damaged copy.
         let sources = holders().filter(|node| !fails(node) && !limits.incapable.contains(node));
-        let Some(source) = sources.max_by_key(|node| score(shard.grants_issued(), *node, 1 << 20)) else {
+        let Some(source) = sources.max_by_key(|node| score(self.grants_issued, *node, 1 << 20)) else {
             let incapable = || holders().next().map_or(Obstacle::NoTarget, Obstacle::Incapable);
             return Err(holders().find(fails).map_or_else(incapable, Obstacle::Failing));
         };
-        if shard.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len()) {
+        if self.policies.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len())
+        {
             return Err(Obstacle::NoTarget);
         }
-        let large: BTreeSet<NodeId> =
-            shard.open_nodes().filter(|(_, it)| it.extent_bytes_max >= self.slot()).map(|(node, _)| node).collect();
+        let large: BTreeSet<NodeId> = self
+            .memory
+            .open_nodes()
+            .filter(|(_, it)| it.extent_bytes_max >= self.slot())
+            .map(|(node, _)| node)
+            .collect();
         let others = large.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
         let (failing, candidates): (Vec<NodeId>, Vec<NodeId>) = others.partition(fails);
         if candidates.is_empty() {
@@ -226,7 +284,7 @@ impl Planner<'_> {
         }
         // A move keeps the number of copies. If there are too few candidates, a draining holder stays.
         let (draining, mut staying): (Vec<NodeId>, Vec<NodeId>) =
-            holders().filter(|node| !fails(node)).partition(|node| shard.is_drained(*node));
+            holders().filter(|node| !fails(node)).partition(|node| self.memory.is_drained(*node));
         let missing = group.holders.len().saturating_sub(staying.len() + candidates.len());
         if missing > draining.len() {
             return Err(holders().find(fails).map_or(Obstacle::NoTarget, Obstacle::Failing));
@@ -237,25 +295,26 @@ impl Planner<'_> {
 
     /// A move of as many `values` as fit. Each target is the best-ranked node with room among those that share the least
     /// with the other holders' failure domains.
-    fn job(&self, nodes: &Nodes, mut values: Vec<(Movable, usize)>) -> Option<Job> {
-        let Self { shard, group, .. } = *self;
+    fn job(&self, nodes: &Nodes, mut values: Vec<NextValue>) -> Option<Job> {
+        let group = self.group;
         let mut holders = nodes.staying.clone();
         while holders.len() < group.holders.len() {
             let mut ranked: Vec<NodeId> = nodes.candidates.iter().copied().filter(|it| !holders.contains(it)).collect();
-            ranked.sort_by_cached_key(|it| (shard.shared_by(*it, holders.iter().copied()), Reverse(self.rank(*it))));
+            ranked.sort_by_cached_key(|it| {
+                (self.memory.shared_by(*it, holders.iter().copied()), Reverse(self.rank(*it)))
+            });
             holders.push(ranked.into_iter().find(|node| self.has_room(*node))?);
         }
         let by_room = holders.iter().map(|node| self.spare_slots(*node, LogTime(0))).min()?;
-        let by_size = most_slots(group.slot_size, values.iter().map(|((_, found), _)| &found.key));
+        let by_size = most_slots(group.slot_size, values.iter().map(|NextValue { value: (_, found), .. }| &found.key));
         let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
         let (slots, places) =
-            shard.move_places(self.at, group.slot_size, most, &holders, &self.limits.draining_extents)?;
+            self.placer.move_places(self.at, group.slot_size, most, &holders, &self.limits.draining_extents)?;
         values.truncate(slots.0 as usize);
-        let consumed = values.last()?.1;
+        let consumed = values.last()?.consumed;
         let asked = MoveRequest { namespace: group.namespace, slot_size: group.slot_size, slots, ttl: GRANT_TTL_MAX };
         let command = ShardCommand::GrantMove { meta: self.meta, asked, holders: places };
-        let (entries, from) =
-            (0..).map(SlotIndex).zip(values).map(|(slot, (value, _))| move_entry(slot, value)).unzip();
+        let (entries, from) = (0..).map(SlotIndex).zip(values).map(|(slot, next)| move_entry(slot, next.value)).unzip();
         let targets = holders.split_off(nodes.staying.len());
         let plan = PlannedMove { command, entries, from };
         Some(Job { plan, source: nodes.source, targets, group: group.clone(), consumed })
@@ -333,11 +392,12 @@ impl Planner<'_> {
 
     /// The slab, if it can be evicted and has not been used since the scan.
     fn unused_since(&self, scanned: Recency) -> Option<&Slab> {
-        let slab: &Slab = self.shard.slabs.get(&scanned.slab)?;
+        let slab: &Slab = self.slabs.get(&scanned.slab)?;
         let is_unused = (self.last_used)(scanned.slab) <= scanned.last_used;
-        (is_unused && slab.has_copies() && !self.shard.has_pinned_values(scanned.slab)).then_some(slab)
+        (is_unused && slab.has_copies() && !self.pins.holds_slab(scanned.slab)).then_some(slab)
     }
 
+    /// The bytes of one slot.
     fn slot(&self) -> u64 {
         self.group.slot_size.0.into()
     }
@@ -348,11 +408,11 @@ impl Planner<'_> {
 
     fn rank(&self, node: NodeId) -> u128 {
         let incoming = self.limits.incoming.get(&node).copied().unwrap_or(0);
-        score(self.shard.grants_issued() + 1, node, self.room(node).free + incoming)
+        score(self.grants_issued + 1, node, self.room(node).free + incoming)
     }
 
     fn can_borrow(&self, node: NodeId) -> bool {
-        !self.shard.is_drained(node) && self.limits.incoming.get(&node).is_some_and(|bytes| *bytes >= self.slot())
+        !self.memory.is_drained(node) && self.limits.incoming.get(&node).is_some_and(|bytes| *bytes >= self.slot())
     }
 
     fn has_room(&self, node: NodeId) -> bool {
@@ -367,16 +427,15 @@ impl Planner<'_> {
     /// would otherwise make room for it regardless of its age. Like the evictor, it counts only whole slots.
     fn spare_slots(&self, node: NodeId, time: LogTime) -> u64 {
         let draining = &self.limits.draining_extents;
-        let usable = self.shard.slot_bytes_now(node, self.slot(), draining, u64::MAX);
-        let slots = (usable + self.shard.slot_bytes_gained(node, self.slot(), draining, time)) / self.slot();
+        let usable = self.memory.slot_bytes_now(node, self.slot(), draining, u64::MAX);
+        let slots = (usable + self.memory.slot_bytes_gained(node, self.slot(), draining, time)) / self.slot();
         let room = self.room(node);
         let Limits { configured, watermarks, .. } = self.limits;
-        let keeps_headroom = self.shard.settings.shards == 1 || self.shard.is_written();
-        let reserve = if self.can_borrow(node) || self.shard.is_drained(node) {
+        let reserve = if self.can_borrow(node) || self.memory.is_drained(node) {
             0
         } else if !self.group.is_last {
             room.part(configured.high.max(Watermarks::default().high))
-        } else if keeps_headroom {
+        } else if self.keeps_headroom {
             room.part(watermarks.low).max(room.part(configured.low).min(self.slot() * HEADROOM_SLOTS))
         } else {
             0
