@@ -5,6 +5,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
+//! | `command`, `apply` | the commands, and their dispatch |
 //! | `catalog` | the values with their journaled copies, and totals |
 //! | `unuploaded` | the bytes of pages that await an upload |
 //! | `holders` | which copies each node has confirmed |
@@ -22,6 +23,7 @@
 //! Keeps *Durable means durable*: the shard orders a node to forget a listed page only if its version is no longer
 //! current, or if enough other nodes have confirmed it.
 
+mod apply;
 mod balance;
 mod catalog;
 mod check;
@@ -54,16 +56,11 @@ pub use read::{Availability, Census, HeldPages, JournaledCopy, Located};
 pub use repair::{PlannedRepair, RepairLimits};
 pub(super) use unuploaded::PutId;
 
-use super::{Shard, ShardOutcome};
 use crate::{cow_arc::CowArc, ordered::Map};
 use catalog::Catalog;
 use holders::Holder;
 use orphans::OrphanPage;
-use quarry_wire::{
-    grant::Class,
-    ids::{NamespaceId, NodeId, Ordinal},
-    page::PageName,
-};
+use quarry_wire::ids::{NodeId, Ordinal};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use writes::OpenWrite;
@@ -83,80 +80,4 @@ pub(crate) struct Durable {
     removed: Map<VersionId, ()>,
     /// The number of values removed at the end of their hold.
     expired: u64,
-}
-
-impl Shard {
-    pub(super) fn apply_durable(&mut self, command: DurableCommand) -> ShardOutcome {
-        self.durable.enabled = true;
-        let outcome = match command {
-            DurableCommand::Grant { meta, asked, holders, terms } => {
-                return ShardOutcome::Grant(self.grant_slab(meta, &asked, &holders, terms));
-            }
-            DurableCommand::GrantLoad { meta, asked, holder } => {
-                return ShardOutcome::Grant(self.grant_load(meta, asked, holder));
-            }
-            DurableCommand::Enable => DurableOutcome::Done,
-            DurableCommand::GrantRepair => DurableOutcome::GrantRepair(self.grant_repair()),
-            DurableCommand::Report(report) => DurableOutcome::Report(self.apply_report(&report)),
-            DurableCommand::Evacuate { node } => {
-                self.evacuate(node);
-                DurableOutcome::Done
-            }
-            DurableCommand::SetFaulty { node, faulty } => {
-                self.set_faulty(node, faulty);
-                DurableOutcome::Done
-            }
-            DurableCommand::DecideOrphans { decision, versions } => {
-                let mut outcomes = Vec::with_capacity(versions.len());
-                for id in &versions {
-                    outcomes.push(self.decide_orphan(id, decision));
-                }
-                self.forget_names_if_decided();
-                DurableOutcome::DecideOrphans(outcomes)
-            }
-            DurableCommand::Object(command) => DurableOutcome::Object(self.apply_object(*command)),
-        };
-        ShardOutcome::Durable(outcome)
-    }
-
-    /// Whether the shard has applied a [`DurableCommand`], which builds of state version 6 cannot read.
-    #[must_use]
-    pub const fn is_durable_enabled(&self) -> bool {
-        self.durable.enabled
-    }
-
-    /// Whether the catalog decides which values of `namespace` exist.
-    #[must_use]
-    pub fn is_durable(&self, namespace: NamespaceId) -> bool {
-        self.durable.enabled && self.namespaces.get(&namespace).is_some_and(|it| it.policy.class == Class::Durable)
-    }
-
-    /// Removes the current value of a key of either class, if it has one, and releases its slots and pages.
-    pub(super) fn remove_value(&mut self, key: &ValueKey) {
-        if let Some(resident) = self.values.remove(key) {
-            self.retire(resident);
-        }
-        self.tier.remove(key);
-        let Some(value) = self.durable.catalog.remove(key) else { return };
-        self.history.record_change();
-        for copy in &value.copies {
-            self.order_forget(copy.node, value.page(key, copy).name);
-        }
-        if value.generation < self.generation {
-            self.remember_removed(VersionId { namespace: key.0, key: key.1.clone(), version: value.version });
-        }
-    }
-
-    /// Removes the values whose hold has ended.
-    pub(super) fn expire_holds(&mut self) {
-        while let Some((_, key)) = self.durable.catalog.next_hold_end().filter(|(end, _)| *end <= self.now).cloned() {
-            self.remove_value(&key);
-            self.durable.expired += 1;
-        }
-    }
-
-    /// The current value of the page's key, if it has the page's version.
-    fn value_of(&self, name: &PageName) -> Option<&Value> {
-        self.durable.catalog.get(&catalog::key_of(name)).filter(|it| it.version == name.version && name.number == 0)
-    }
 }

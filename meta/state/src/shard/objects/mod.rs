@@ -4,6 +4,8 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
+//! | `command`, `apply` | the commands, and their dispatch |
+//! | `store` | storing and removing a record with its pages |
 //! | `sessions` | opening and publishing, and which pages may be committed |
 //! | `multipart` | sessions whose pages arrive in parts |
 //! | `attempts`, `completion` | which attempt becomes a part, and how a completion names it |
@@ -25,6 +27,7 @@
 //! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
 //! pages only after its upload, its hold, its delete, an overwrite or a purge.
 
+mod apply;
 mod attempts;
 mod check;
 mod command;
@@ -43,6 +46,7 @@ mod record;
 mod replaced;
 mod restore;
 mod sessions;
+mod store;
 mod table;
 mod tombstones;
 mod uploads;
@@ -69,19 +73,13 @@ pub use record::{Manifest, ObjectRecord};
 pub(super) use replaced::StoredReplaced;
 pub use tombstones::TOMBSTONE_QUOTA_BYTES;
 
-use super::{Shard, durable::PutId};
 use crate::requests::Requests;
 use keeps::Keeps;
 use leases::Leases;
-use quarry_wire::{
-    ids::NamespaceId,
-    key::Key,
-    object::{ObjectKey, UploadState},
-    units::LogTime,
-};
+use quarry_wire::ids::NamespaceId;
 use serde::{Deserialize, Serialize};
 use sessions::Sessions;
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 use table::Table;
 
 /// The part of a shard's state that version 8 adds.
@@ -108,219 +106,4 @@ struct Counters {
     uploads: u64,
     expiries: u64,
     conflicts: u64,
-}
-
-impl ObjectId {
-    fn put(&self) -> PutId {
-        (self.namespace, self.key.anchor(), self.version)
-    }
-}
-
-impl Shard {
-    pub(super) fn apply_object(&mut self, command: ObjectCommand) -> ObjectResult {
-        self.objects.enabled = true;
-        let done = |()| ObjectOutcome::Done;
-        let result = match command {
-            ObjectCommand::Enable { namespace } => self.enable_objects(namespace).map(done),
-            ObjectCommand::Open { request, object, terms } => {
-                self.open_session(request, object, terms, ExtraTerms::default())
-            }
-            ObjectCommand::Multipart { object, step } => {
-                self.cold.since.get_or_insert(self.now);
-                self.apply_multipart(&object, step)
-            }
-            ObjectCommand::Name { object, offset, names } => self.name_objects(&object, offset, names).map(done),
-            ObjectCommand::Renew(object) => self.renew_session(&object).map(done),
-            ObjectCommand::Abort(object) => {
-                self.end_session(&object);
-                Ok(ObjectOutcome::Done)
-            }
-            ObjectCommand::Publish { object, length, checksum } => {
-                self.publish_object(&object, length, checksum, None).map(ObjectOutcome::Published)
-            }
-            ObjectCommand::PublishWith { object, length, checksum, digests } => {
-                self.enter_version_10();
-                self.publish_object(&object, length, checksum, Stated::of_put(digests)).map(ObjectOutcome::Published)
-            }
-            ObjectCommand::Persist(objects) => {
-                objects.iter().for_each(|object| self.persist(object));
-                Ok(ObjectOutcome::Done)
-            }
-            ObjectCommand::Delete { request, namespace, keys } => {
-                self.delete_objects(request, namespace, &keys, None, None)
-            }
-            ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
-            ObjectCommand::EndUpload { object, end } => {
-                let ended = self.end_upload(&object, end);
-                if ended.is_ok() {
-                    self.end_if_released(&object);
-                }
-                ended.map(done)
-            }
-            ObjectCommand::TakeLease { object, request, not_after_ms } => {
-                self.take_lease(&object, &request, not_after_ms).map(ObjectOutcome::Leased)
-            }
-            ObjectCommand::ReturnLease { object, lease } => self.return_lease(&object, lease).map(done),
-            ObjectCommand::Defer { object, revision, after, detail } => {
-                self.defer(&object, revision, after, detail).map(done)
-            }
-            ObjectCommand::Settle { object, revision } => {
-                let settled = self.settle_object(&object, revision);
-                if settled.is_ok() {
-                    self.end_if_released(&object);
-                }
-                settled.map(done)
-            }
-            ObjectCommand::Evict(objects) => {
-                objects.iter().for_each(|object| self.evict_pages(object));
-                Ok(ObjectOutcome::Done)
-            }
-            ObjectCommand::Vanished { object, revision } => {
-                self.cold.since.get_or_insert(self.now);
-                self.record_vanished(&object, revision).map(done)
-            }
-            ObjectCommand::DeleteFound { request, object } => {
-                self.cold.since.get_or_insert(self.now);
-                self.delete_objects(request, object.namespace, &[object.key], Some(object.version), None)
-            }
-            ObjectCommand::DeleteIf { request, object: ObjectId { namespace, key, version }, is_found } => {
-                self.cold.since.get_or_insert(self.now);
-                let found = if is_found { Some(version) } else { None };
-                self.delete_objects(request, namespace, &[key], found, Some(version))
-            }
-            ObjectCommand::OpenWith { request, object, terms, extra } => {
-                self.cold.since.get_or_insert(self.now);
-                self.open_session(request, object, terms, extra)
-            }
-            ObjectCommand::WaitOut { object, revision, after, detail } => {
-                self.wait_out(&object, revision, after, detail).map(done)
-            }
-            ObjectCommand::Keep { keeper, names } => {
-                self.enter_version_11();
-                self.keep_objects(&keeper, &names);
-                Ok(ObjectOutcome::Done)
-            }
-            ObjectCommand::Release(keeper) => {
-                self.enter_version_11();
-                self.release_objects(&keeper);
-                Ok(ObjectOutcome::Done)
-            }
-        };
-        // The command may have ended the upload that a hold was waiting for.
-        self.end_object_holds();
-        result
-    }
-
-    /// Processes the deadlines of objects that are due.
-    pub(super) fn advance_objects(&mut self) {
-        self.expire_sessions();
-        self.end_object_holds();
-        self.objects.requests.forget(self.now, self.settings.outcome_kept);
-    }
-
-    pub(super) fn next_object_deadline(&self) -> Option<LogTime> {
-        let Objects { sessions, table, requests, .. } = &self.objects;
-        let session = sessions.next_end().map(|it| it.end);
-        let hold = table.next_hold_end().map(|(end, _)| end);
-        [session, hold, requests.next_deadline(self.settings.outcome_kept)].into_iter().flatten().min()
-    }
-
-    fn enable_objects(&mut self, namespace: NamespaceId) -> Result<(), ObjectRefusal> {
-        if !self.is_durable(namespace) {
-            return Err(ObjectRefusal::UnknownNamespace(namespace));
-        }
-        if self.objects.namespaces.insert(namespace) {
-            // A restored shard may have adopted orphaned pages before it knew what they are.
-            let strays: Vec<Key> = self.list(namespace, b"", None).map(|listed| listed.key.clone()).collect();
-            for key in strays {
-                self.remove_value(&(namespace, key));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that this shard is the one to store the object `key`.
-    fn admit_object(&self, namespace: NamespaceId, key: &ObjectKey) -> Result<(), ObjectRefusal> {
-        if !self.holds_objects(namespace) {
-            return Err(ObjectRefusal::UnknownNamespace(namespace));
-        }
-        let shard = key.shard(namespace, self.settings.shards);
-        if shard == self.id { Ok(()) } else { Err(ObjectRefusal::WrongShard { expected: shard, found: self.id }) }
-    }
-
-    /// A copy of the record of `id` for [`Shard::store`], if the statement `applies` to it.
-    fn edit(&self, id: &ObjectId, applies: impl FnOnce(&ObjectRecord) -> bool) -> Result<ObjectRecord, ObjectRefusal> {
-        let record = self.upload_record(id).ok_or(ObjectRefusal::Ended)?;
-        if applies(record) { Ok((**record).clone()) } else { Err(ObjectRefusal::Outdated { state: record.state() }) }
-    }
-
-    /// Inserts or replaces a record, and frees its pages if it no longer has them.
-    fn store(&mut self, mut record: ObjectRecord) -> Arc<ObjectRecord> {
-        self.update_keeps(&mut record);
-        record.revision += 1;
-        if self.is_replaced(&record.id) {
-            return self.store_replaced(record);
-        }
-        if !record.has_pages() {
-            record.extras.parts = None;
-        }
-        record.trim_stated();
-        let record = Arc::new(record);
-        let old = self.objects.table.insert(Arc::clone(&record));
-        if old.is_none() {
-            self.history.record_change();
-        }
-        if record.has_pages() {
-            self.durable.catalog.set_unuploaded(record.id.put(), record.awaits_upload());
-        } else if old.as_ref().is_some_and(|old| old.has_pages()) {
-            self.free_pages(record.id.put());
-        }
-        let entered = |state| record.state() == Some(state) && old.as_ref().is_some_and(|it| it.state() != Some(state));
-        let counters = &mut self.objects.counters;
-        counters.uploads += u64::from(entered(UploadState::Uploaded));
-        counters.expiries += u64::from(entered(UploadState::Expired));
-        counters.conflicts += u64::from(entered(UploadState::Conflict));
-        record
-    }
-
-    fn remove_record(&mut self, id: &ObjectId) {
-        if self.objects.table.remove(id).is_some_and(|record| record.has_pages()) && !self.is_replaced(id) {
-            self.free_pages(id.put());
-        }
-        self.purges.released.remove(&(id.namespace, id.key.clone().into()));
-        self.objects.counters.removals += 1;
-        self.void_found(id);
-    }
-
-    fn free_pages(&mut self, put: PutId) {
-        self.durable.catalog.set_unuploaded(put, false);
-        let keys: Vec<_> = self.durable.catalog.pages_of(put).map(|(key, _)| key.clone()).collect();
-        for key in keys {
-            self.remove_value(&key);
-        }
-    }
-
-    /// Tells the catalog whose pages await an upload. Snapshots omit this.
-    pub(super) fn count_unuploaded(&mut self) {
-        for put in self.objects.unuploaded_puts() {
-            self.durable.catalog.set_unuploaded(put, true);
-        }
-    }
-}
-
-impl Objects {
-    /// The manifests and tombstones, and the replaced versions.
-    fn all_records(&self) -> impl Iterator<Item = &Arc<ObjectRecord>> {
-        self.table.records().values().chain(self.replaced.records().values())
-    }
-
-    fn has_owner(&self, put: &PutId) -> bool {
-        self.table.owner_of(put).or_else(|| self.replaced.owner_of(put)).is_some()
-    }
-
-    fn unuploaded_puts(&self) -> BTreeSet<PutId> {
-        let sessions = self.sessions.by_put().values().filter(|it| it.awaits_upload()).map(|it| it.id.put());
-        let records = self.all_records().filter(|it| it.awaits_upload()).map(|it| it.id.put());
-        sessions.chain(records).collect()
-    }
 }

@@ -1,6 +1,6 @@
 //! What clients, data nodes, the leader and an administrator do in a random history.
 
-use super::{History, KEYS, NODES, Put};
+use super::history::{History, KEYS, NODES, Put};
 use crate::{
     bench::{SPACE, key},
     durable::fixture::page,

@@ -1,0 +1,141 @@
+//! Encodes a shard as a snapshot, and decodes one, for Raft and for backups.
+//!
+//! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
+
+use super::{
+    Shard, ValueRef,
+    durable::{Durable, History},
+    eviction::cold::Cold,
+    objects::{self, Objects},
+    purge::Purges,
+    tier::Tier,
+    value_index,
+};
+use crate::{
+    StateVersion,
+    snapshot::{self, Machine, SnapshotError, StateHash},
+};
+use quarry_wire::ids::Ordinal;
+use serde::Serialize;
+use std::io;
+
+impl Shard {
+    /// Canonical bytes of the whole state.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        snapshot::encode(Machine::Shard, self)
+    }
+
+    /// Streams the bytes of [`Shard::encode`] to `out`.
+    ///
+    /// # Errors
+    /// Fails if writing to `out` fails.
+    pub fn encode_to(&self, out: impl io::Write) -> io::Result<()> {
+        snapshot::encode_to(Machine::Shard, self, out)
+    }
+
+    /// SHA-256 over [`Shard::encode`]: equal on all replicas that applied the same entries.
+    #[must_use]
+    pub fn hash(&self) -> StateHash {
+        snapshot::hash(Machine::Shard, self)
+    }
+
+    /// Decodes and validates the output of [`Shard::encode`].
+    ///
+    /// # Errors
+    /// [`SnapshotError`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        Self::decode_from(bytes)
+    }
+
+    /// Like [`Shard::decode`], but reads `input` to its end.
+    ///
+    /// # Errors
+    /// [`SnapshotError`].
+    pub fn decode_from(input: impl io::Read) -> Result<Self, SnapshotError> {
+        let mut state: Self = snapshot::decode_from(Machine::Shard, input)?;
+        state.share_keys();
+        state.memory.index = state.memory.index_of_state();
+        state.occupancy = state.occupancy_of_state();
+        state.find_short_slabs();
+        state.deadlines = state.deadlines_of_state();
+        state.used = state.used_of_state();
+        state.unused = state.unused_of_state();
+        state.writers = state.writers_of_state();
+        state.pins = state.pins.recounted(|slab| state.occupied_bytes(slab));
+        state.memory.warm = state.warm_of_state();
+        state.count_unuploaded();
+        state.check()?;
+        Ok(state)
+    }
+
+    /// A snapshot stores each key twice. Makes the value index share the record's allocation.
+    fn share_keys(&mut self) {
+        let of_record = |at: ValueRef| Some(&self.slabs.get(&at.grant())?.records.get(&at.slot)?.key);
+        let mut shared = value_index::ValueIndex::default();
+        for (namespace, key, at) in self.values.iter() {
+            let key = of_record(at).filter(|known| *known == key).unwrap_or(key);
+            shared.insert((namespace, key.clone()), at);
+        }
+        self.values = shared;
+    }
+}
+
+impl snapshot::Stored for Shard {
+    type Durable = Durable;
+    type Objects = Objects;
+    type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
+    type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
+    type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
+
+    fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
+        let durable = if self.durable.enabled { Some(&self.durable) } else { None };
+        let objects = if self.objects.enabled { Some(&self.objects) } else { None };
+        (durable, objects)
+    }
+
+    fn extended(self, durable: Durable, objects: Option<Objects>) -> Self {
+        Self { durable, objects: objects.unwrap_or_default(), ..self }
+    }
+
+    fn cold_extension(&self) -> Option<impl Serialize> {
+        if !self.has_entered(StateVersion::V9) {
+            return None;
+        }
+        Some((&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras()))
+    }
+
+    fn cold_extended(self, (durable, objects, cold, history, purges, extras): Self::Cold) -> Self {
+        Self { durable, objects: objects.with_extras(extras), cold, history, purges, ..self }
+    }
+
+    fn extension_10(&self) -> Option<impl Serialize> {
+        if !self.has_version_10 {
+            return None;
+        }
+        Some((self.objects.stored_digests(), self.objects.stored_replaced(), &self.tier))
+    }
+
+    fn extended_10(self, (digests, replaced, tier): Self::Version10) -> Self {
+        Self {
+            objects: self.objects.with_digests(digests).with_replaced(replaced),
+            tier: tier.indexed(),
+            has_version_10: true,
+            ..self
+        }
+    }
+
+    fn extension_11(&self) -> Option<Self::Version11> {
+        if !self.has_version_11 {
+            return None;
+        }
+        Some((self.objects.stored_keeps(), self.overwritten_slabs()))
+    }
+
+    fn extended_11(mut self, (keeps, overwritten): Self::Version11) -> Self {
+        for slab in overwritten {
+            self.mark_overwritten(slab);
+        }
+        Self { objects: self.objects.with_keeps(keeps), has_version_11: true, ..self }
+    }
+}

@@ -1,0 +1,77 @@
+//! Queries about the disk tier, for reads, the leader's jobs and status reports, and the check of its invariants.
+
+use super::{DiskReport, DiskUsage, Entry, Place, Tier, TierCommand, is_marker};
+use crate::{
+    Feature, Invariant, Violation,
+    shard::{Shard, durable::ValueKey},
+};
+use quarry_wire::ids::NodeId;
+
+impl Shard {
+    /// The command that the leader should propose for `report`, or `None` if the shard already agrees with it.
+    #[must_use]
+    pub fn disk_update(&self, report: DiskReport) -> Option<TierCommand> {
+        let is_current =
+            self.tier.disks.get(&report.node).copied() == report.disk() && self.tier.voided_by(report).next().is_none();
+        if is_current { None } else { Some(TierCommand::Disk(report)) }
+    }
+
+    /// The entry of `key`, if it counts as a value. One whose disk is away does not, so that the key can be put again.
+    pub(in crate::shard) fn on_disk(&self, key: &ValueKey) -> Option<&Entry> {
+        let entry = self.tier.entries.get(key)?;
+        if is_marker(&key.1) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
+    }
+
+    /// Whether values can be written to the disk of `node`, and loaded into its memory.
+    #[must_use]
+    pub fn is_disk_usable(&self, node: NodeId) -> bool {
+        self.tier.is_disk_usable(&self.memory, node)
+    }
+
+    /// The ID of the disk that the shard knows at `node`.
+    #[must_use]
+    pub fn disk_of(&self, node: NodeId) -> Option<u64> {
+        self.tier.disk_of(node)
+    }
+
+    /// The nodes at which the shard knows a disk.
+    pub fn nodes_with_disks(&self) -> impl Iterator<Item = NodeId> {
+        self.tier.disks.keys().copied()
+    }
+
+    /// The number of values that have a copy on disk.
+    #[must_use]
+    pub const fn values_on_disk(&self) -> usize {
+        self.tier.places.len()
+    }
+
+    /// What the disk of `node` holds.
+    #[must_use]
+    pub fn disk_usage(&self, node: NodeId) -> DiskUsage {
+        self.tier.usage.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The number of values that are on the disk of `node` and in no memory. Visits all values of that disk.
+    #[must_use]
+    pub fn only_on_disk(&self, node: NodeId) -> u64 {
+        let places = self.tier.places.range(Place { node, position: 0 }..=Place { node, position: u64::MAX });
+        places.filter(|(_, key)| !self.values.contains_key(key) && !is_marker(&key.1)).count() as u64
+    }
+
+    /// *Deleted stays deleted*: a key has the same version on disk as in memory.
+    pub(in crate::shard) fn check_tier(&self) -> Result<(), Violation> {
+        let Tier { disks, entries, places, usage } = &self.tier;
+        let is_versioned = self.supports(Feature::DiskTier) || self.tier == Tier::default();
+        let is_counted = places.len() == entries.values().filter(|entry| entry.place.is_some()).count()
+            && *usage == self.tier.count_usage();
+        Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;
+        for (key, entry) in entries {
+            let is_placed = |place: Place| disks.contains_key(&place.node) && places.get(&place) == Some(key);
+            let is_valid = entry.place.map_or_else(|| is_marker(&key.1), is_placed) && !self.is_durable(key.0);
+            Violation::unless(is_valid, Invariant::IndexAgrees, || format!("{} has an invalid entry", key.1))?;
+            let is_current = self.version(key.0, &key.1).is_none_or(|version| version == entry.version);
+            Violation::unless(is_current, Invariant::IndexAgrees, || format!("{} is outdated on disk", key.1))?;
+        }
+        Ok(())
+    }
+}
