@@ -2,6 +2,7 @@
 
 use super::{
     CommitEntry, Committed, Mode, RegionState, Resolved, Shard, ValueRef,
+    memory::{occupancy::Occupancy, unused::Unused},
     writes::{
         commits::attestation,
         grants::{Phase, Slab, Slot},
@@ -82,7 +83,7 @@ impl Shard {
         Violation::unless(self.memory.index == self.memory.index_of_state(), Invariant::IndexAgrees, || {
             "totals or free ranges".to_owned()
         })?;
-        Violation::unless(self.occupancy == self.occupancy_of_state(), Invariant::IndexAgrees, || {
+        Violation::unless(self.occupancy == Occupancy::of(self.slabs.values()), Invariant::IndexAgrees, || {
             "slabs by region".to_owned()
         })?;
         Violation::unless(self.knows_all_short_slabs(), Invariant::IndexAgrees, || {
@@ -91,7 +92,7 @@ impl Shard {
         Violation::unless(self.used == self.used_of_state(), Invariant::IndexAgrees, || {
             "bytes per namespace".to_owned()
         })?;
-        Violation::unless(self.unused == self.unused_of_state(), Invariant::IndexAgrees, || {
+        Violation::unless(self.unused == Unused::of(self.slabs.values()), Invariant::IndexAgrees, || {
             "bytes granted without a value".to_owned()
         })
     }

@@ -6,6 +6,7 @@ use super::{
     Shard, ValueRef,
     durable::{Durable, History},
     eviction::cold::Cold,
+    memory::{occupancy::Occupancy, unused::Unused, warm::Warm},
     objects::{self, Objects},
     purge::Purges,
     tier::Tier,
@@ -56,14 +57,14 @@ impl Shard {
         let mut state: Self = snapshot::decode_from(Machine::Shard, input)?;
         state.share_keys();
         state.memory.index = state.memory.index_of_state();
-        state.occupancy = state.occupancy_of_state();
+        state.occupancy = Occupancy::of(state.slabs.values());
         state.find_short_slabs();
         state.deadlines = state.deadlines_of_state();
         state.used = state.used_of_state();
-        state.unused = state.unused_of_state();
+        state.unused = Unused::of(state.slabs.values());
         state.writers = state.writers_of_state();
         state.pins = state.pins.recounted(|slab| state.occupied_bytes(slab));
-        state.memory.warm = state.warm_of_state();
+        state.memory.warm = Warm::of(state.slabs.values());
         state.count_unuploaded();
         state.check()?;
         Ok(state)

@@ -4,6 +4,7 @@
 
 use super::space::{Space, SpaceOf};
 use crate::{
+    cow_arc::CowArc,
     ids::regions_of,
     ordered::{Map, Set},
     shard::{
@@ -50,6 +51,13 @@ impl InRegion {
 pub(in crate::shard) struct Occupancy(Map<RegionId, InRegion>);
 
 impl Occupancy {
+    /// Recomputes the index from the slabs.
+    pub(in crate::shard) fn of<'a>(slabs: impl Iterator<Item = &'a CowArc<Slab>>) -> Self {
+        let mut occupancy = Self::default();
+        slabs.for_each(|slab| occupancy.add(slab));
+        occupancy
+    }
+
     pub(in crate::shard) fn add(&mut self, slab: &Slab) {
         for (holder, row) in slab.grant.holders.iter().zip(&slab.slots) {
             let mut slots = ByState::default();
@@ -141,12 +149,5 @@ impl Shard {
             });
         }
         space
-    }
-
-    /// Recomputes the index from the slabs.
-    pub(in crate::shard) fn occupancy_of_state(&self) -> Occupancy {
-        let mut occupancy = Occupancy::default();
-        self.slabs.values().for_each(|slab| occupancy.add(slab));
-        occupancy
     }
 }

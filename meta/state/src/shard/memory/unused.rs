@@ -3,9 +3,9 @@
 //! Writers soon fill or release these bytes. The planner therefore shrinks new slabs while many are outstanding
 //! ([`slab_bytes_max`]), and eviction counts them as headroom ([`headroom`]).
 
-use crate::shard::{
-    Shard,
-    writes::grants::{Slab, Slot},
+use crate::{
+    cow_arc::CowArc,
+    shard::writes::grants::{Slab, Slot},
 };
 use quarry_wire::ids::{NamespaceId, NodeId};
 use std::collections::BTreeMap;
@@ -38,6 +38,21 @@ fn subtract<K: Ord>(counted: &mut BTreeMap<K, u64>, key: &K, bytes: u64) {
 }
 
 impl Unused {
+    /// Recomputes the counters from the slabs.
+    pub(in crate::shard) fn of<'a>(slabs: impl Iterator<Item = &'a CowArc<Slab>>) -> Self {
+        let mut unused = Self::default();
+        for slab in slabs.filter(|slab| slab.phase.is_live()) {
+            let Slab { grant, slots, .. } = &**slab;
+            for (holder, slots) in grant.holders.iter().zip(slots) {
+                let granted = slots.iter().filter(|slot| **slot == Slot::Granted).count() as u64;
+                if granted > 0 {
+                    unused.add(holder.region.node, grant.namespace, granted * u64::from(grant.slot_size.0));
+                }
+            }
+        }
+        unused
+    }
+
     pub(in crate::shard) fn add(&mut self, node: NodeId, namespace: NamespaceId, bytes: u64) {
         *self.nodes.entry(node).or_default() += bytes;
         *self.namespaces.entry(namespace).or_default() += bytes;
@@ -57,23 +72,6 @@ impl Unused {
 
     pub(in crate::shard) fn of_namespace(&self, namespace: NamespaceId) -> u64 {
         self.namespaces.get(&namespace).copied().unwrap_or(0)
-    }
-}
-
-impl Shard {
-    /// Recomputes the counters from the slabs.
-    pub(in crate::shard) fn unused_of_state(&self) -> Unused {
-        let mut unused = Unused::default();
-        for slab in self.slabs.values().filter(|slab| slab.phase.is_live()) {
-            let Slab { grant, slots, .. } = &**slab;
-            for (holder, slots) in grant.holders.iter().zip(slots) {
-                let granted = slots.iter().filter(|slot| **slot == Slot::Granted).count() as u64;
-                if granted > 0 {
-                    unused.add(holder.region.node, grant.namespace, granted * u64::from(grant.slot_size.0));
-                }
-            }
-        }
-        unused
     }
 }
 

@@ -4,11 +4,9 @@
 //! This is only a planning hint: apply never reads it, snapshots omit it and state equality ignores it.
 
 use crate::{
+    cow_arc::CowArc,
     ordered::Map,
-    shard::{
-        Shard,
-        writes::grants::{Phase, Slab},
-    },
+    shard::writes::grants::{Phase, Slab},
 };
 use quarry_wire::{ids::ExtentId, limits::LANE_LIFE_MAX, units::LogTime};
 use std::time::Duration;
@@ -40,6 +38,22 @@ struct Place {
 }
 
 impl Warm {
+    /// Recomputes the warm ranges from the slabs.
+    pub(in crate::shard) fn of<'a>(slabs: impl Iterator<Item = &'a CowArc<Slab>>) -> Self {
+        let mut ended: Vec<(LogTime, &Slab)> = Vec::new();
+        for slab in slabs {
+            if let Phase::Closed { at } | Phase::Expired { at } = slab.phase {
+                ended.push((at, slab));
+            }
+        }
+        ended.sort_by_key(|(at, slab)| (*at, slab.grant.id.sequence));
+        let mut warm = Self::default();
+        for (at, slab) in ended {
+            warm.ended(slab, at);
+        }
+        warm
+    }
+
     /// Marks the ranges of `slab` as warm after its grant ended at `at`.
     pub(in crate::shard) fn ended(&mut self, slab: &Slab, at: LogTime) {
         let cold_at = LogTime(at.after(LANE_LIFE_MAX).0.next_multiple_of(STEP_MS));
@@ -123,24 +137,6 @@ impl Places {
             from = place.end;
         }
         (from <= end && end - from >= bytes).then_some(from)
-    }
-}
-
-impl Shard {
-    /// Recomputes the warm ranges from the slabs.
-    pub(in crate::shard) fn warm_of_state(&self) -> Warm {
-        let mut ended: Vec<(LogTime, &Slab)> = Vec::new();
-        for slab in self.slabs.values() {
-            if let Phase::Closed { at } | Phase::Expired { at } = slab.phase {
-                ended.push((at, slab));
-            }
-        }
-        ended.sort_by_key(|(at, slab)| (*at, slab.grant.id.sequence));
-        let mut warm = Warm::default();
-        for (at, slab) in ended {
-            warm.ended(slab, at);
-        }
-        warm
     }
 }
 
