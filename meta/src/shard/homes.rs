@@ -5,7 +5,7 @@
 
 use super::eviction::Rate;
 use parking_lot::Mutex;
-use quarry_meta_state::shard::home::{Cycle, Member, Survey, Turn, seed};
+use quarry_meta_state::shard::home::{Cycle, Member, NodePool, Rotation, seed};
 use quarry_proto::v1;
 use quarry_wire::{grant::Grant, ids::NodeId, units::LogTime};
 use std::{
@@ -18,8 +18,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Grants share one survey for this long, because a survey visits all regions.
-const SURVEY_TTL: Duration = Duration::from_millis(250);
+/// Grants share one pool of data nodes for this long, because building one visits all regions.
+const POOL_TTL: Duration = Duration::from_millis(250);
 /// A home set counts as in use for this long after a grant.
 const HOME_TTL: Duration = Duration::from_secs(60);
 
@@ -27,25 +27,28 @@ const HOME_TTL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Homes {
     history: Mutex<History>,
-    survey: Mutex<Option<(Instant, Arc<SharedSurvey>)>>,
-    /// The turns of all writers that fill one slab at a time.
-    shared_turns: AtomicU64,
+    pool: Mutex<Option<(Instant, Arc<SharedPool>)>>,
+    /// The rotations of all writers that fill one slab at a time.
+    shared_rotations: AtomicU64,
 }
 
 /// A home set's seed, and the nodes that a grant avoids.
 type CycleKey = (Option<u64>, BTreeSet<NodeId>);
 
-/// A survey, with the cycles that grants have drawn from it.
-pub(crate) struct SharedSurvey {
-    pub(crate) survey: Survey,
+/// A pool, with the cycles that grants have drawn from it.
+pub(crate) struct SharedPool {
+    pub(crate) pool: NodePool,
     cycles: Mutex<BTreeMap<CycleKey, Cycle>>,
 }
 
-impl SharedSurvey {
-    /// The members of the home set outside `avoid`, beginning with those whose turn it is.
-    pub(crate) fn order(&self, turn: Turn, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
+impl SharedPool {
+    /// The members of the home set outside `avoid`, in the order that `rotation` gives them.
+    pub(crate) fn order(&self, rotation: Rotation, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let mut cycles = self.cycles.lock();
-        cycles.entry((turn.home, avoid.clone())).or_insert_with(|| self.survey.cycle(turn.home, avoid)).order(turn)
+        cycles
+            .entry((rotation.home, avoid.clone()))
+            .or_insert_with(|| self.pool.cycle(rotation.home, avoid))
+            .order(rotation)
     }
 }
 
@@ -59,27 +62,27 @@ struct History {
 }
 
 impl Homes {
-    /// The turn of a request. A writer that deals over several slabs numbers its own turns, so that its slabs avoid each
-    /// other. The others share one sequence, so that they avoid each other.
-    pub(crate) fn turn(&self, request: &v1::GrantRequest, copies: u8, is_for_pages: bool) -> Turn {
+    /// How far the home set is rotated for a request. A writer that deals over several slabs numbers its own rotations,
+    /// so that its slabs avoid each other. The other writers share one sequence, so that they avoid each other.
+    pub(crate) fn rotation(&self, request: &v1::GrantRequest, copies: u8, is_for_pages: bool) -> Rotation {
         let home = seed(if request.host.is_empty() { &request.writer[..] } else { request.host.as_bytes() });
         let number = if request.slabs > 1 {
-            // One call writes to all shards at once, so its pools begin at consecutive members.
+            // One call writes to all shards at once, so its slabs in them begin at consecutive members.
             let first = seed(&[&request.writer[..], &request.slot_size.to_le_bytes()[..]].concat()) >> 32;
             first + u64::from(request.shard) + u64::from(request.turn)
         } else {
-            self.shared_turns.fetch_add(1, Ordering::Relaxed)
+            self.shared_rotations.fetch_add(1, Ordering::Relaxed)
         };
         // All clients may read an object at once, so its pages go to all nodes.
-        Turn { home: if is_for_pages { None } else { Some(home) }, number, copies }
+        Rotation { home: if is_for_pages { None } else { Some(home) }, number, copies }
     }
 
-    /// A recent survey, or else a new one of `members` at log time `now`.
-    pub(crate) fn survey(&self, now: LogTime, members: impl FnOnce() -> BTreeMap<NodeId, Member>) -> Arc<SharedSurvey> {
-        if let Some((at, survey)) = &*self.survey.lock()
-            && at.elapsed() < SURVEY_TTL
+    /// A recent pool, or else a new one of `members` at log time `now`.
+    pub(crate) fn pool(&self, now: LogTime, members: impl FnOnce() -> BTreeMap<NodeId, Member>) -> Arc<SharedPool> {
+        if let Some((at, pool)) = &*self.pool.lock()
+            && at.elapsed() < POOL_TTL
         {
-            return Arc::clone(survey);
+            return Arc::clone(pool);
         }
         let mut nodes = members();
         let mut history = self.history.lock();
@@ -89,18 +92,18 @@ impl Homes {
         for (node, member) in &mut nodes {
             member.victim_age = history.victims.get(node).map(|last_used| now.since(*last_used));
         }
-        let survey =
-            Arc::new(SharedSurvey { survey: Survey { nodes, homes: history.homes.len() }, cycles: Mutex::default() });
+        let pool =
+            Arc::new(SharedPool { pool: NodePool { nodes, homes: history.homes.len() }, cycles: Mutex::default() });
         drop(history);
-        *self.survey.lock() = Some((Instant::now(), Arc::clone(&survey)));
-        survey
+        *self.pool.lock() = Some((Instant::now(), Arc::clone(&pool)));
+        pool
     }
 
-    /// Records a grant that was placed by `turn`.
-    pub(crate) fn record_grant(&self, turn: Turn, grant: &Grant) {
+    /// Records a grant that was placed by `rotation`.
+    pub(crate) fn record_grant(&self, rotation: Rotation, grant: &Grant) {
         let mut history = self.history.lock();
         let now = Instant::now();
-        history.homes.extend(turn.home.map(|home| (home, now)));
+        history.homes.extend(rotation.home.map(|home| (home, now)));
         for holder in &grant.holders {
             history.rates.entry(holder.region.node).or_default().add(grant.slab_bytes(), now);
         }
@@ -128,38 +131,43 @@ impl Homes {
 mod tests {
     use super::*;
 
-    fn request(writer: u8, host: &str, slabs: u32, turn: u32) -> v1::GrantRequest {
-        v1::GrantRequest { writer: vec![writer; 16].into(), host: host.into(), slabs, turn, ..Default::default() }
+    fn request(writer: u8, host: &str, slabs: u32, rotation: u32) -> v1::GrantRequest {
+        v1::GrantRequest {
+            writer: vec![writer; 16].into(),
+            host: host.into(),
+            slabs,
+            turn: rotation,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn writers_of_one_host_share_a_home_and_pages_have_none() {
         let homes = Homes::default();
-        let home = |writer, host| homes.turn(&request(writer, host, 0, 0), 1, false).home;
+        let home = |writer, host| homes.rotation(&request(writer, host, 0, 0), 1, false).home;
         assert_eq!(home(1, "a"), home(2, "a"));
         assert_ne!(home(1, "a"), home(1, "b"));
         assert_ne!(home(1, ""), home(2, ""));
-        assert_eq!(homes.turn(&request(1, "a", 0, 0), 1, true).home, None);
+        assert_eq!(homes.rotation(&request(1, "a", 0, 0), 1, true).home, None);
     }
 
     #[test]
-    fn only_writers_with_several_slabs_number_their_own_turns() {
+    fn only_writers_with_several_slabs_number_their_own_rotations() {
         let homes = Homes::default();
-        let number = |writer, slabs, turn| homes.turn(&request(writer, "", slabs, turn), 1, false).number;
+        let number = |writer, slabs, rotation| homes.rotation(&request(writer, "", slabs, rotation), 1, false).number;
         assert_eq!([number(1, 0, 0), number(2, 1, 9), number(3, 1, 9)], [0, 1, 2]);
         assert_eq!(number(1, 8, 4) + 1, number(1, 8, 5));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_survey_ages_the_oldest_victim_of_the_latest_round() {
+    async fn a_pool_ages_the_oldest_victim_of_the_latest_round() {
         let (homes, node) = (Homes::default(), NodeId(1));
-        let age =
-            |now| homes.survey(LogTime(now), || [(node, Member::default())].into()).survey.nodes[&node].victim_age;
+        let age = |now| homes.pool(LogTime(now), || [(node, Member::default())].into()).pool.nodes[&node].victim_age;
         assert_eq!(age(5_000), None);
         homes.record_victims([(node, LogTime(1_000))]);
         homes.record_victims([(node, LogTime(3_000)), (node, LogTime(2_000))]);
-        assert_eq!(age(5_000), None, "the survey is still fresh");
-        tokio::time::advance(SURVEY_TTL).await;
+        assert_eq!(age(5_000), None, "the pool is still fresh");
+        tokio::time::advance(POOL_TTL).await;
         assert_eq!(age(9_000), Some(Duration::from_secs(7)));
     }
 }

@@ -117,7 +117,8 @@ impl HostedShard {
         repeats: Repeats,
     ) -> DiskWait {
         let locate = |state: &Shard, keys: &[Key]| {
-            let is_on_disk = |key: &&Key| state.loadable(namespace, key).is_some_and(|(_, bytes, _)| is_wanted(bytes));
+            let is_on_disk =
+                |key: &&Key| state.loadable(namespace, key).is_some_and(|value| is_wanted(value.payload_bytes));
             let places = keys.iter().filter_map(|key| state.place_of(namespace, key));
             Located {
                 slabs: places.map(|place| place.grant.sequence).collect(),

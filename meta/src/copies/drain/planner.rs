@@ -158,7 +158,7 @@ impl DrainPlanner {
     async fn execute(self: &Arc<Self>, pass: &mut Pass, scope: &DrainScope) -> Result<(), Refusal> {
         let shard = self.context.shard();
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let seals = pass.backlog.open.iter().map(|&(grant, fill)| ShardCommand::Seal { grant, fill });
+        let seals = pass.backlog.open.iter().map(|open| ShardCommand::Seal { grant: open.grant, fill: open.fill });
         let seals: Vec<_> = seals.map(|seal| shard.hosted.propose(seal, deadline)).collect();
         try_join_all(seals).await?;
         let result = loop {

@@ -77,7 +77,7 @@ impl TierJobs {
         let mut overloaded: BTreeMap<NodeId, Caller> = BTreeMap::new();
         let mut blocked = 0;
         for Batch { caller, namespace, mut keys } in batches {
-            let node_of = |state: &Shard, key: &Key| state.loadable(namespace, key).map(|(node, ..)| node);
+            let node_of = |state: &Shard, key: &Key| state.loadable(namespace, key).map(|value| value.node);
             let is_shed = |node| overloaded.get(&node).is_some_and(|first| *first < caller);
             if overloaded.values().any(|first| *first < caller) {
                 let shed = shard
@@ -112,7 +112,7 @@ impl TierJobs {
         let mut failing = self.context.unusable_nodes();
         failing.extend(loads.nodes.paused(Instant::now()));
         let is_unloadable =
-            |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|(node, ..)| failing.contains(&node));
+            |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|value| failing.contains(&value.node));
         let unloadable: Vec<Key> =
             shard.hosted.read(|state| keys.extract_if(.., |key| is_unloadable(state, key)).collect());
         shard.tier.loads.finish(namespace, unloadable);
@@ -163,11 +163,11 @@ impl TierJobs {
         let shard = self.context.shard();
         let mut needs: Vec<_> =
             shard.hosted.read(|state| keys.iter().filter_map(|key| state.loadable(namespace, key)).collect());
-        needs.retain(|(node, ..)| !busy.contains(node));
-        let Some(slot_size) = needs.iter().map(|(.., size)| *size).max() else { return Ok(()) };
-        shard.eviction.report_unmet(needs.iter().map(|(.., size)| u64::from(size.0)).sum());
+        needs.retain(|value| !busy.contains(&value.node));
+        let Some(slot_size) = needs.iter().map(|value| value.slot_size).max() else { return Ok(()) };
+        shard.eviction.report_unmet(needs.iter().map(|value| u64::from(value.slot_size.0)).sum());
         shard.eviction.report_memory_shortage(Shortage { namespace, slot_size });
-        let nodes: BTreeSet<NodeId> = needs.into_iter().map(|(node, ..)| node).collect();
+        let nodes: BTreeSet<NodeId> = needs.into_iter().map(|value| value.node).collect();
         lending::request_extents_for_loads(&self.context.groups, shard, nodes.into_iter().collect(), slot_size.0.into())
             .await
     }

@@ -18,7 +18,7 @@ use crate::{
         messages,
         validate::{check_not_deleted, holds_objects, request_id},
     },
-    shard::{HostedShard, homes::SharedSurvey, reclaim::ReclaimState},
+    shard::{HostedShard, homes::SharedPool, reclaim::ReclaimState},
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
@@ -27,7 +27,7 @@ use quarry_meta_state::{
     shard::{
         Advance, GrantRequest, ShardOutcome, Shortage,
         durable::Terms,
-        home::{Member, Turn},
+        home::{Member, Rotation},
         plan::{Bounds, Preference},
     },
 };
@@ -77,7 +77,7 @@ struct Order {
 
 impl Order {
     fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
-        let nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.survey.order(it.turn, avoid));
+        let nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.pool.order(it.rotation, avoid));
         Preference { nodes, needed_bytes: self.needed_bytes }
     }
 }
@@ -85,8 +85,8 @@ impl Order {
 /// The input for choosing holders from a writer's home set.
 #[derive(Clone)]
 struct Placement {
-    survey: Arc<SharedSurvey>,
-    turn: Turn,
+    pool: Arc<SharedPool>,
+    rotation: Rotation,
 }
 
 /// Plans, proposes and signs grants.
@@ -134,7 +134,7 @@ impl Allocator {
         let policy = shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))?;
         let is_full_cache = policy.is_none() && shard.hosted.read(Shard::is_evicting);
         let placement = self.placement(shard, &request, terms, contents, is_full_cache)?;
-        let turn = placement.as_ref().map(|placement| placement.turn);
+        let rotation = placement.as_ref().map(|placement| placement.rotation);
         let needed = if placement.is_some() || is_full_cache { request.needed_slots.min(request.slots) } else { 0 };
         let needed_bytes = u64::from(needed) * u64::from(request.slot_size);
         let advance = if policy.is_none() { self.advance(shard, &request)? } else { None };
@@ -173,8 +173,8 @@ impl Allocator {
         if is_full_cache && grant.slab_bytes() < needed_bytes {
             shard.eviction.report_unmet((needed_bytes - grant.slab_bytes()) * grant.holders.len() as u64);
         }
-        if let Some(turn) = turn {
-            shard.homes.record_grant(turn, &grant);
+        if let Some(rotation) = rotation {
+            shard.homes.record_grant(rotation, &grant);
         }
         let shared = shard.hosted.read(|state| state.shared_domain(&grant));
         let signed = sign(&self.config, grant);
@@ -195,16 +195,16 @@ impl Allocator {
         contents: Contents,
         is_full_cache: bool,
     ) -> Result<Option<Placement>, Refusal> {
-        let survey = shard.homes.survey(shard.hosted.log_now()?, || self.members(&shard.hosted));
+        let shared = shard.homes.pool(shard.hosted.log_now()?, || self.members(&shard.hosted));
         // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
-        let uses_home_set = survey.survey.has_several_links() || is_full_cache && survey.survey.nodes.len() > 1;
+        let uses_home_set = shared.pool.has_several_links() || is_full_cache && shared.pool.nodes.len() > 1;
         if !uses_home_set {
             return Ok(None);
         }
         let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
         let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
-        let turn = shard.homes.turn(request, copies, matches!(contents, Contents::Pages { .. }));
-        Ok(Some(Placement { survey, turn }))
+        let rotation = shard.homes.rotation(request, copies, matches!(contents, Contents::Pages { .. }));
+        Ok(Some(Placement { pool: shared, rotation }))
     }
 
     /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.
