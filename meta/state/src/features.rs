@@ -33,7 +33,7 @@ impl StateVersion {
 /// A behaviour that older builds lack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
-    /// An evicted slab's quarantine counts from its own last lease, and the watermarks follow the rate of puts.
+    /// An evicted slab's quarantine counts from its own last lease, and default watermarks follow the rate of grants.
     ColdEviction,
     /// A writer can give up slots when it seals a grant.
     AbandonedSlots,
@@ -79,7 +79,7 @@ pub enum Feature {
     Keeps,
     /// A retiring node's values move from disk to disk.
     DiskMoves,
-    /// A shard marks the slabs whose copies a disk has overwritten, so that they do not count as new.
+    /// A shard marks the slabs whose copies a disk has overwritten, so that writing them again spends credit.
     RewriteCredit,
 }
 

@@ -505,7 +505,7 @@ pub fn ledger(directory: &Directory, shards: &[&Shard]) -> Result<BTreeMap<Regio
             account.free += space.free_bytes;
             account.granted += space.granted_bytes;
             account.committed += space.committed_bytes + space.pinned_bytes;
-            account.quarantined += space.resting_bytes;
+            account.quarantined += space.quarantined_bytes;
         }
     }
     for (region, account) in &accounts {

@@ -1,7 +1,7 @@
-//! Home sets: the few nodes that take a writer's slabs, and the order in which they take turns.
+//! Home sets: the few nodes that take a writer's slabs, and the order in which its grants rotate over them.
 //!
-//! The leader derives them, so they are not replicated. They only rank nodes: the planner (`plan.rs`) goes on to other
-//! nodes when the members lack room or share a failure domain.
+//! The leader derives them when it plans a grant, so they are not replicated. They only rank nodes: the planner
+//! (`plan.rs`) goes on to other nodes when the members lack room or share a failure domain.
 
 use super::{Shard, memory::index::NodeSpace, plan::score};
 use quarry_wire::ids::NodeId;
@@ -20,10 +20,10 @@ const ROOM_DIVISOR: u64 = 4;
 const AGE_FACTOR: u32 = 2;
 /// Free memory adds 1/N of its size to a node's weight. A higher bonus would make an empty node's link the limit.
 const BONUS_DIVISOR: u64 = 2;
-/// The heaviest member takes this many turns per cycle. It is small, so that similar nodes strictly alternate.
-const TURNS_MAX: u64 = 8;
-/// The members that share a slab change after this many turns.
-const TURNS_PER_SHIFT: u64 = 64;
+/// The heaviest member appears this many times per cycle. It is small, so that similar nodes strictly alternate.
+const APPEARANCES_MAX: u64 = 8;
+/// The members that share a slab change after this many grants.
+const GRANTS_PER_SHIFT: u64 = 64;
 
 /// A grant prefers at most this many nodes. Only the pages of objects have more members.
 const PREFERRED_MAX: usize = 4 * HOME_NODES;
@@ -60,7 +60,7 @@ impl Member {
 
 /// The nodes from which home sets are drawn.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Survey {
+pub struct NodePool {
     /// The nodes that can take slabs.
     pub nodes: BTreeMap<NodeId, Member>,
     /// The number of home sets in use.
@@ -69,7 +69,7 @@ pub struct Survey {
 
 /// The place of one grant in a writer's sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Turn {
+pub struct Rotation {
     /// The [`seed`] of the writer's home set. `None` deals over all nodes.
     pub home: Option<u64>,
     /// Consecutive numbers go to different members.
@@ -88,7 +88,7 @@ pub fn seed(name: &[u8]) -> u64 {
 
 type Entry<'a> = (NodeId, &'a Member);
 
-impl Survey {
+impl NodePool {
     /// Whether the nodes have more than one address. Otherwise the choice of a node does not affect any link.
     #[must_use]
     pub fn has_several_links(&self) -> bool {
@@ -96,7 +96,7 @@ impl Survey {
         addresses.next().is_some_and(|first| addresses.any(|other| other != first))
     }
 
-    /// The turns of the members of `home` outside `avoid`. It ranks all nodes, so the grants of a home set share one.
+    /// The cycle of the members of `home` outside `avoid`. It ranks all nodes, so the grants of a home set share one.
     #[must_use]
     pub fn cycle(&self, home: Option<u64>, avoid: &BTreeSet<NodeId>) -> Cycle {
         let usable = self.nodes.iter().filter(|(node, _)| !avoid.contains(node)).map(|(node, it)| (*node, it));
@@ -104,26 +104,26 @@ impl Survey {
             Some(seed) => home_set(usable.collect(), seed, self.homes),
             None => usable.collect(),
         };
-        Cycle { members: members.len(), turns: cycle(&interleaved(members)) }
+        Cycle { members: members.len(), sequence: cycle(&interleaved(members)) }
     }
 }
 
-/// The turns of one home set.
+/// The repeating order in which the members of one home set get slabs. A member may appear several times.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cycle {
     members: usize,
-    turns: Vec<NodeId>,
+    sequence: Vec<NodeId>,
 }
 
 impl Cycle {
-    /// The members, beginning with those whose turn it is.
+    /// The members, beginning with those that should hold the slab at `rotation`.
     #[must_use]
-    pub fn order(&self, turn: Turn) -> Vec<NodeId> {
+    pub fn order(&self, rotation: Rotation) -> Vec<NodeId> {
         // Without the shift, some members might never be the first holder, and failure domains could rule them out.
-        let shift = if turn.copies > 1 { turn.number / TURNS_PER_SHIFT } else { 0 };
-        let position = turn.number.wrapping_mul(turn.copies.into()).wrapping_add(shift);
-        let start = position.checked_rem(self.turns.len() as u64).and_then(|at| usize::try_from(at).ok());
-        let (last, first) = self.turns.split_at(start.unwrap_or(0));
+        let shift = if rotation.copies > 1 { rotation.number / GRANTS_PER_SHIFT } else { 0 };
+        let position = rotation.number.wrapping_mul(rotation.copies.into()).wrapping_add(shift);
+        let start = position.checked_rem(self.sequence.len() as u64).and_then(|at| usize::try_from(at).ok());
+        let (last, first) = self.sequence.split_at(start.unwrap_or(0));
         let wanted = self.members.min(PREFERRED_MAX);
         let mut order = Vec::with_capacity(wanted);
         for node in first.iter().chain(last) {
@@ -177,15 +177,15 @@ fn interleaved(mut members: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
     members
 }
 
-/// One cycle of turns. Each member has turns in proportion to its weight, evenly spaced.
+/// Builds one cycle. Each member appears in proportion to its weight, evenly spaced.
 fn cycle(members: &[Entry<'_>]) -> Vec<NodeId> {
     let heaviest = members.iter().map(|(_, member)| member.weight()).max().unwrap_or(0).max(1);
     let mut cycle = Vec::new();
-    for round in 0..TURNS_MAX {
+    for round in 0..APPEARANCES_MAX {
         // Staggered, so that the light members do not all skip the same rounds.
         for (step, (node, member)) in (round..).zip(members) {
-            let turns = ((member.weight() * TURNS_MAX + heaviest / 2) / heaviest).max(1);
-            if (step + 1) * turns / TURNS_MAX > step * turns / TURNS_MAX {
+            let appearances = ((member.weight() * APPEARANCES_MAX + heaviest / 2) / heaviest).max(1);
+            if (step + 1) * appearances / APPEARANCES_MAX > step * appearances / APPEARANCES_MAX {
                 cycle.push(*node);
             }
         }
@@ -214,103 +214,103 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     /// Full nodes on distinct addresses, whose victims are 100 s old.
-    fn full(nodes: u64, homes: usize) -> Survey {
+    fn full(nodes: u64, homes: usize) -> NodePool {
         let victim_age = Some(Duration::from_secs(100));
         let member = |node: u64| Member { address: node.to_string(), capacity: GIB, victim_age, ..Member::default() };
-        Survey { nodes: (0..nodes).map(|node| (NodeId(node), member(node))).collect(), homes }
+        NodePool { nodes: (0..nodes).map(|node| (NodeId(node), member(node))).collect(), homes }
     }
 
-    fn member(survey: &mut Survey, node: u64) -> &mut Member {
-        survey.nodes.get_mut(&NodeId(node)).unwrap()
+    fn member(pool: &mut NodePool, node: u64) -> &mut Member {
+        pool.nodes.get_mut(&NodeId(node)).unwrap()
     }
 
     /// The holders of consecutive slabs.
-    fn holders(survey: &Survey, home: Option<u64>, turns: std::ops::Range<u64>, copies: u8) -> Vec<u64> {
-        let order = |number| survey.cycle(home, &BTreeSet::new()).order(Turn { home, number, copies });
-        turns.flat_map(|number| order(number).into_iter().take(copies.into())).map(|node| node.0).collect()
+    fn holders(pool: &NodePool, home: Option<u64>, numbers: std::ops::Range<u64>, copies: u8) -> Vec<u64> {
+        let order = |number| pool.cycle(home, &BTreeSet::new()).order(Rotation { home, number, copies });
+        numbers.flat_map(|number| order(number).into_iter().take(copies.into())).map(|node| node.0).collect()
     }
 
-    fn home(survey: &Survey, seed: u64) -> BTreeSet<u64> {
-        let order = survey.cycle(Some(seed), &BTreeSet::new()).order(Turn { home: Some(seed), number: 0, copies: 1 });
+    fn home(pool: &NodePool, seed: u64) -> BTreeSet<u64> {
+        let order = pool.cycle(Some(seed), &BTreeSet::new()).order(Rotation { home: Some(seed), number: 0, copies: 1 });
         order.into_iter().map(|node| node.0).collect()
     }
 
     #[test]
-    fn consecutive_turns_go_to_distinct_members() {
-        let survey = full(128, 128);
+    fn consecutive_slabs_go_to_distinct_members() {
+        let pool = full(128, 128);
         for first in [0, 5, 61] {
-            assert_eq!(BTreeSet::from_iter(holders(&survey, Some(1), first..first + 8, 1)), home(&survey, 1));
+            assert_eq!(BTreeSet::from_iter(holders(&pool, Some(1), first..first + 8, 1)), home(&pool, 1));
         }
-        assert_eq!(BTreeSet::from_iter(holders(&survey, Some(1), 3..7, 2)), home(&survey, 1));
-        assert_eq!(home(&survey, 1).len(), 8);
-        assert_ne!(home(&survey, 1), home(&survey, 2));
-        assert_eq!(BTreeSet::from_iter(holders(&survey, None, 0..128, 1)).len(), 128);
+        assert_eq!(BTreeSet::from_iter(holders(&pool, Some(1), 3..7, 2)), home(&pool, 1));
+        assert_eq!(home(&pool, 1).len(), 8);
+        assert_ne!(home(&pool, 1), home(&pool, 2));
+        assert_eq!(BTreeSet::from_iter(holders(&pool, None, 0..128, 1)).len(), 128);
     }
 
     #[test]
     fn an_avoided_member_is_replaced_and_the_others_stay() {
-        let survey = full(32, 32);
-        let before = home(&survey, 1);
+        let pool = full(32, 32);
+        let before = home(&pool, 1);
         let avoid = BTreeSet::from([NodeId(*before.first().unwrap())]);
-        let after = survey.cycle(Some(1), &avoid).order(Turn { home: Some(1), number: 0, copies: 1 });
+        let after = pool.cycle(Some(1), &avoid).order(Rotation { home: Some(1), number: 0, copies: 1 });
         assert_eq!((after.len(), after.iter().filter(|node| before.contains(&node.0)).count()), (8, 7));
-        let all = survey.nodes.keys().copied().collect();
-        assert_eq!(survey.cycle(Some(1), &all).order(Turn { home: Some(1), number: 9, copies: 2 }), []);
+        let all = pool.nodes.keys().copied().collect();
+        assert_eq!(pool.cycle(Some(1), &all).order(Rotation { home: Some(1), number: 9, copies: 2 }), []);
     }
 
     #[test]
     fn neighbours_differ_in_address_and_zone() {
-        let mut survey = full(8, 1);
+        let mut pool = full(8, 1);
         for node in 0..8 {
-            let member = member(&mut survey, node);
+            let member = member(&mut pool, node);
             member.address = (node / 2).to_string();
             member.zone = (node / 4).to_string();
         }
-        assert_eq!(holders(&survey, Some(1), 0..8, 1), [0, 4, 2, 6, 1, 5, 3, 7]);
-        assert!(survey.has_several_links());
-        survey.nodes.values_mut().for_each(|member| member.address.clear());
-        assert!(!survey.has_several_links());
+        assert_eq!(holders(&pool, Some(1), 0..8, 1), [0, 4, 2, 6, 1, 5, 3, 7]);
+        assert!(pool.has_several_links());
+        pool.nodes.values_mut().for_each(|member| member.address.clear());
+        assert!(!pool.has_several_links());
     }
 
     #[test]
-    fn turns_follow_capacity_with_a_small_bonus_for_free_memory() {
-        let mut survey = full(3, 1);
-        member(&mut survey, 0).capacity = 2 * GIB;
-        member(&mut survey, 1).free = GIB;
-        let holders = holders(&survey, Some(1), 0..180, 1);
+    fn shares_follow_capacity_with_a_small_bonus_for_free_memory() {
+        let mut pool = full(3, 1);
+        member(&mut pool, 0).capacity = 2 * GIB;
+        member(&mut pool, 1).free = GIB;
+        let holders = holders(&pool, Some(1), 0..180, 1);
         assert_eq!([0, 1, 2].map(|node| holders.iter().filter(|it| **it == node).count()), [80, 60, 40]);
     }
 
     #[test]
     fn a_single_writer_fills_all_nodes_before_it_stays_on_full_ones() {
-        let mut survey = full(40, 1);
-        survey.nodes.values_mut().for_each(|member| member.free = GIB);
+        let mut pool = full(40, 1);
+        pool.nodes.values_mut().for_each(|member| member.free = GIB);
         for _ in 0..5 {
-            for node in home(&survey, 1) {
-                assert_eq!(std::mem::take(&mut member(&mut survey, node).free), GIB, "node {node} is full");
+            for node in home(&pool, 1) {
+                assert_eq!(std::mem::take(&mut member(&mut pool, node).free), GIB, "node {node} is full");
             }
         }
-        assert!(survey.nodes.values().all(|member| member.free == 0));
+        assert!(pool.nodes.values().all(|member| member.free == 0));
     }
 
     #[test]
     fn a_member_with_young_victims_gives_way() {
         for (nodes, size) in [(5, 4), (20, 8)] {
-            let mut survey = full(nodes, 4);
-            let node = *home(&survey, 1).first().unwrap();
-            member(&mut survey, node).victim_age = Some(Duration::from_secs(50));
-            assert!(home(&survey, 1).contains(&node));
-            member(&mut survey, node).victim_age = Some(Duration::from_secs(49));
-            assert!(!home(&survey, 1).contains(&node));
-            assert_eq!(home(&survey, 1).len(), size);
+            let mut pool = full(nodes, 4);
+            let node = *home(&pool, 1).first().unwrap();
+            member(&mut pool, node).victim_age = Some(Duration::from_secs(50));
+            assert!(home(&pool, 1).contains(&node));
+            member(&mut pool, node).victim_age = Some(Duration::from_secs(49));
+            assert!(!home(&pool, 1).contains(&node));
+            assert_eq!(home(&pool, 1).len(), size);
         }
     }
 
     #[test]
     fn an_empty_node_joins_few_of_many_home_sets() {
-        let mut survey = full(128, 128);
-        member(&mut survey, 7).free = GIB;
-        let joined = (0..128).filter(|seed| home(&survey, *seed).contains(&7)).count();
+        let mut pool = full(128, 128);
+        member(&mut pool, 7).free = GIB;
+        let joined = (0..128).filter(|seed| home(&pool, *seed).contains(&7)).count();
         assert!((6..=28).contains(&joined), "{joined} of 128");
     }
 }

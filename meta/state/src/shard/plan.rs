@@ -299,7 +299,7 @@ impl Planner<'_> {
     }
 
     /// Lowers the slot count to what the preferred holders can take. Otherwise a node with large free ranges would get
-    /// the turns of all full ones, and its link all writes.
+    /// the slabs of all full ones, and its link all writes.
     fn shrink_to_preferred(&self, requested: &mut GrantRequest, copies: u8) {
         if self.preference.nodes.is_empty() {
             return;

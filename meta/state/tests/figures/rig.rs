@@ -8,7 +8,7 @@ use quarry_meta_state::{
     shard::{
         Ages, Attested, ColdCommand, ColdVictim, CommitEntry, Committed, CompactionRequest, Covers, GrantRequest, Mode,
         Need, Pace, Publish, Settings, ShardCommand, ShardOutcome, SlabUse, Watermarks,
-        home::{Cycle, Survey, Turn},
+        home::{Cycle, NodePool, Rotation},
         plan::{Bounds, Preference},
     },
 };
@@ -34,7 +34,7 @@ use std::{
 const UUID: ClusterUuid = ClusterUuid([3; 16]);
 const GENERATION: Generation = Generation(1);
 const SPACE: NamespaceId = NamespaceId(1);
-/// What the leader's drivers use: the pause of the evictor, the life of a survey, and the sizes of commands.
+/// What the leader's drivers use: the pause of the evictor, the life of a node_pool, and the sizes of commands.
 const EVICT_EVERY_MS: u64 = 20;
 const SURVEY_EVERY_MS: u64 = 250;
 const LENDINGS_AT_ONCE: usize = 1024;
@@ -71,7 +71,7 @@ pub(crate) struct Rig {
     longest: u64,
     micros: u64,
     evict_at: u64,
-    survey: (u64, Survey, BTreeMap<u64, Cycle>),
+    node_pool: (u64, NodePool, BTreeMap<u64, Cycle>),
     ages: Ages,
     /// The leader's record of commits.
     uses: BTreeMap<Ordinal, LogTime>,
@@ -97,7 +97,7 @@ impl Rig {
             longest: 0,
             micros: 1_000_000,
             evict_at: 0,
-            survey: Default::default(),
+            node_pool: Default::default(),
             ages: Ages::default(),
             uses: BTreeMap::new(),
             victims: BTreeMap::new(),
@@ -239,17 +239,17 @@ impl Rig {
     }
 
     fn preference(&mut self, writer: u64, number: u64) -> Vec<NodeId> {
-        if self.now().0 >= self.survey.0 {
+        if self.now().0 >= self.node_pool.0 {
             let mut nodes = self.locked(|rig| rig.shard.members());
             for (node, member) in &mut nodes {
                 member.victim_age = self.victims.get(node).map(|last_used| self.now().since(*last_used));
             }
-            let survey = Survey { nodes, homes: (WRITERS / WRITERS_PER_HOST).try_into().unwrap() };
-            self.survey = (self.now().0 + SURVEY_EVERY_MS, survey, BTreeMap::new());
+            let node_pool = NodePool { nodes, homes: (WRITERS / WRITERS_PER_HOST).try_into().unwrap() };
+            self.node_pool = (self.now().0 + SURVEY_EVERY_MS, node_pool, BTreeMap::new());
         }
-        let (home, (_, survey, cycles)) = (writer / WRITERS_PER_HOST, &mut self.survey);
-        let cycle = cycles.entry(home).or_insert_with(|| survey.cycle(Some(home), &BTreeSet::new()));
-        cycle.order(Turn { home: Some(home), number, copies: self.shape.copies })
+        let (home, (_, node_pool, cycles)) = (writer / WRITERS_PER_HOST, &mut self.node_pool);
+        let cycle = cycles.entry(home).or_insert_with(|| node_pool.cycle(Some(home), &BTreeSet::new()));
+        cycle.order(Rotation { home: Some(home), number, copies: self.shape.copies })
     }
 
     /// The next writer's large put: one entry grants its slabs, and one commits them.

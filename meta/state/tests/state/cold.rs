@@ -47,11 +47,11 @@ fn evict(bench: &mut Bench, grant: GrantId, leased_until: Option<u64>) -> Result
 }
 
 fn assert_free_in(bench: &mut Bench, ms: u64) {
-    let resting = |bench: &Bench| bench.shard.space().total.resting_bytes;
+    let quarantined = |bench: &Bench| bench.shard.space().total.quarantined_bytes;
     bench.wait(ms - 1);
-    assert!(resting(bench) > 0, "free before {ms} ms");
+    assert!(quarantined(bench) > 0, "free before {ms} ms");
     bench.wait(1);
-    assert_eq!(resting(bench), 0, "not free after {ms} ms");
+    assert_eq!(quarantined(bench), 0, "not free after {ms} ms");
 }
 
 /// The victims at a rate in slots per second, if the leases of slabs end at these times.

@@ -237,7 +237,7 @@ fn committing_the_current_version_again_releases_the_new_slot() {
     assert_eq!(bench.commit(&one, entry(0, "a", 5, Mode::Create)), APPLIED);
     assert_eq!(bench.commit(&two, entry(0, "a", 5, Mode::Create)), Ok(Committed::AlreadyCurrent));
     let space = bench.shard.space().total;
-    assert_eq!((space.committed_slots, space.resting_bytes), (1, u64::from(SLOT)));
+    assert_eq!((space.committed_slots, space.quarantined_bytes), (1, u64::from(SLOT)));
     assert_eq!(bench.commit(&two, entry(0, "a", 5, Mode::Create)), Ok(Committed::AlreadyCurrent));
     bench.drain();
 }
@@ -299,7 +299,7 @@ fn replaced_memory_is_quarantined_past_the_horizon() {
     let horizon = bench.at + 9_000;
     bench.tick(Some(horizon));
     assert_eq!(bench.commit(&two, entry(0, "a", 6, Mode::Replace)), APPLIED);
-    assert_eq!(bench.shard.space().total.resting_bytes, u64::from(SLOT));
+    assert_eq!(bench.shard.space().total.quarantined_bytes, u64::from(SLOT));
     let end = horizon + millis(QUARANTINE);
     bench.at = end - 1;
     bench.tick(None);

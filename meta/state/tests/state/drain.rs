@@ -8,7 +8,7 @@ use quarry_meta_state::{
     directory::{FeedChange, Labels, Policy, Standing},
     shard::{
         ColdCommand, ColdVictim, CommitRefusal, Mode, Need, ShardCommand, Watermarks,
-        drain::{Job, Limits, Obstacle, Remaining, Step},
+        drain::{Job, Limits, Obstacle, OpenGrant, Remaining, Step},
     },
 };
 use quarry_wire::{
@@ -89,7 +89,7 @@ impl Drain {
         let uses = self.last_used.clone();
         let last_used = |slab| uses.get(&slab).copied().unwrap_or_default();
         let mut backlog = self.bench.shard.drain_backlog(&BTreeSet::new(), last_used);
-        for (grant, fill) in backlog.open.clone() {
+        for OpenGrant { grant, fill } in backlog.open.clone() {
             self.bench.apply(ShardCommand::Seal { grant, fill });
         }
         let mut steps = Vec::new();

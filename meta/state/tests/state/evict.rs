@@ -67,7 +67,7 @@ fn an_evicted_slab_is_quarantined_past_the_horizon() {
     assert_eq!(evict(&mut bench, &[grant.id]), [Ok(Evicted { values: 4, bytes })]);
     assert_eq!(bench.shard.values(), 0);
     let space = bench.shard.space().total;
-    assert_eq!((space.resting_bytes, space.committed_slots), (bytes, 0));
+    assert_eq!((space.quarantined_bytes, space.committed_slots), (bytes, 0));
     bench.wait(horizon.0 + millis(QUARANTINE) - bench.at - 1);
     assert_eq!(bench.free_bytes(), all - bytes);
     bench.wait(1);

@@ -159,7 +159,7 @@ fn uncommitted_slots_are_quarantined_after_grant_expiry() {
     let all = bench.free_bytes();
     bench.grant(4);
     bench.wait(TTL);
-    assert_eq!(bench.shard.space().total.resting_bytes, 4 * u64::from(SLOT));
+    assert_eq!(bench.shard.space().total.quarantined_bytes, 4 * u64::from(SLOT));
     bench.wait(millis(QUARANTINE) - 1);
     assert_ne!(bench.free_bytes(), all);
     bench.wait(1);
@@ -173,9 +173,9 @@ fn a_refused_slot_stays_quarantined_while_its_grant_is_open() {
     let refused = Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 });
     assert_eq!(bench.publish_with(&grant, vec![entry(0, "a", 5, Mode::Create)], vec![]), [refused]);
     let space = bench.shard.space().total;
-    assert_eq!((space.granted_slots, space.resting_bytes), (1, u64::from(SLOT)));
+    assert_eq!((space.granted_slots, space.quarantined_bytes), (1, u64::from(SLOT)));
     bench.wait(TTL - 1);
-    assert_eq!(bench.shard.space().total.resting_bytes, u64::from(SLOT), "the healthy writer keeps its lane");
+    assert_eq!(bench.shard.space().total.quarantined_bytes, u64::from(SLOT), "the healthy writer keeps its lane");
     bench.drain();
 }
 

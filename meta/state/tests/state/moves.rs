@@ -60,7 +60,7 @@ fn publish(bench: &mut Bench, grant: &Grant, planned: &PlannedMove, nodes: &[u64
 }
 
 fn quarantined(bench: &Bench) -> u64 {
-    bench.shard.space().total.resting_bytes
+    bench.shard.space().total.quarantined_bytes
 }
 
 #[test]

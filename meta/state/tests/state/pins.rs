@@ -23,7 +23,7 @@ fn put(bench: &mut Bench, name: &str, clock: u64) {
 }
 
 fn quarantined(bench: &Bench) -> u64 {
-    bench.shard.space().total.resting_bytes
+    bench.shard.space().total.quarantined_bytes
 }
 
 fn kept(bench: &Bench) -> u64 {

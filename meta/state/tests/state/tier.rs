@@ -211,7 +211,7 @@ fn a_move_to_another_disk_brings_no_deleted_or_replaced_value_back() {
     it.put_on_disk("replaced");
     let positions = batch.frames.iter().map(|frame| frame.position).zip(100..).collect();
     it.apply(TierCommand::Moved { disks: batch.disks.unwrap(), positions });
-    let holder = |name| it.bench.shard.loadable(SPACE, &key(name)).map(|(node, ..)| node);
+    let holder = |name| it.bench.shard.loadable(SPACE, &key(name)).map(|value| value.node);
     assert_eq!(["deleted", "replaced", "kept"].map(holder), [None, Some(NODE), Some(other)]);
 
     targets.get_mut(&other).unwrap().memory_only.insert("blocks".to_owned());

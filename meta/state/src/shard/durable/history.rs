@@ -120,7 +120,7 @@ impl History {
     /// Counts a change that a rollback must not undo unnoticed.
     pub(in crate::shard) fn record_change(&mut self) {
         if let Some(&Branch { id, .. }) = self.newest() {
-            self.changes = self.changes + 1;
+            self.changes += 1;
             self.changed_in = id;
         }
     }

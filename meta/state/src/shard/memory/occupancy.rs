@@ -135,7 +135,7 @@ impl Shard {
                 of.extents += u64::from(totals.extents);
                 of.bytes += totals.lent;
                 of.free_bytes += totals.free;
-                of.resting_bytes += totals.quarantined;
+                of.quarantined_bytes += totals.quarantined;
             });
         }
         for (region, InRegion { slots, bytes, .. }) in &self.occupancy.0 {

@@ -179,7 +179,7 @@ pub struct Space {
     /// Number of slots retained only by pins.
     pub pinned_slots: u64,
     /// Bytes in quarantine.
-    pub resting_bytes: u64,
+    pub quarantined_bytes: u64,
 }
 
 /// [`Space`] of a whole shard, and by region.

@@ -263,7 +263,7 @@ pub enum UploadEnd {
     },
     /// Like `Failed`, for a marker that no retry can upload. It ends the marker's [`Keeper`]. This belongs to state
     /// version 11, and raises the shard to it.
-    Hopeless {
+    Unrecoverable {
         /// The delay until the next attempt.
         after: Duration,
         /// The cause.

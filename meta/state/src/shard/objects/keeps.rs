@@ -31,7 +31,7 @@ pub struct Keeper {
 /// The fields that state version 11 adds to a record.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Keeps {
-    /// The revision of its own keeper. Only a marker that wants an upload and is not hopeless has one.
+    /// The revision of its own keeper. Only a marker that wants an upload and can still get it has one.
     own: Option<u64>,
     /// The keepers of the markers that name it. Empty unless it has a hold.
     pub(super) by: BTreeSet<Keeper>,

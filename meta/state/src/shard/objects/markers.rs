@@ -33,7 +33,7 @@ pub enum NamedStatus {
     /// The upload of this one has failed, and is retried.
     Broken(Detail),
     /// This one is missing, or no retry can upload it.
-    Hopeless(Detail),
+    Unrecoverable(Detail),
 }
 
 impl NameList {
@@ -75,8 +75,8 @@ impl NamedStatus {
         match (&self, &other) {
             (Self::Uploaded, _)
             | (Self::Waiting(_), Self::Broken(_))
-            | (Self::Waiting(_) | Self::Broken(_), Self::Hopeless(_)) => other,
-            (Self::Waiting(_) | Self::Broken(_) | Self::Hopeless(_), _) => self,
+            | (Self::Waiting(_) | Self::Broken(_), Self::Unrecoverable(_)) => other,
+            (Self::Waiting(_) | Self::Broken(_) | Self::Unrecoverable(_), _) => self,
         }
     }
 }
@@ -117,7 +117,7 @@ impl Shard {
                 cause => Detail::new(format!("{what}: {key}: {cause}")),
             };
             let waiting = || NamedStatus::Waiting(detail("a named object is not uploaded yet"));
-            let hopeless = |what: &str| NamedStatus::Hopeless(detail(&format!("a named object {what}")));
+            let unrecoverable = |what: &str| NamedStatus::Unrecoverable(detail(&format!("a named object {what}")));
             let may_restart = restart && own.is_some_and(|record| record.has_pages());
             let found = match own.and_then(|record| record.state()) {
                 Some(Uploaded) => continue,
@@ -129,10 +129,10 @@ impl Shard {
                 Some(Failed) if own.is_some_and(|record| self.may_recover(record)) => {
                     NamedStatus::Broken(detail("a named object is in state failed"))
                 }
-                Some(state) => hopeless(&format!("is in state {state}")),
+                Some(state) => unrecoverable(&format!("is in state {state}")),
                 None if self.session_end(&id).is_some() => waiting(),
-                None if current.is_some() => hopeless("was replaced"),
-                None => hopeless("is missing"),
+                None if current.is_some() => unrecoverable("was replaced"),
+                None => unrecoverable("is missing"),
             };
             status = status.and(found);
         }
@@ -141,8 +141,8 @@ impl Shard {
 
     /// Whether a retry may upload a failed object.
     fn may_recover(&self, record: &ObjectRecord) -> bool {
-        let is_hopeless = self.supports(Feature::Keeps) && record.is_marker() && record.keeper().is_none();
-        !is_hopeless && self.lost_page(&record.id).is_none()
+        let is_unrecoverable = self.supports(Feature::Keeps) && record.is_marker() && record.keeper().is_none();
+        !is_unrecoverable && self.lost_page(&record.id).is_none()
     }
 
     /// Counts the open sessions whose keys start with `prefix`.

@@ -48,7 +48,7 @@ impl Shard {
     }
 
     pub(super) fn end_upload(&mut self, id: &ObjectId, end: UploadEnd) -> Result<(), ObjectRefusal> {
-        if matches!(end, UploadEnd::Hopeless { .. }) {
+        if matches!(end, UploadEnd::Unrecoverable { .. }) {
             self.enter_version_11();
         }
         let is_found = matches!(end, UploadEnd::Uploaded { .. });
@@ -78,7 +78,7 @@ impl Shard {
                 retry(&mut record, UploadState::Failed, after, detail);
                 self.resume_keeping(&mut record);
             }
-            UploadEnd::Hopeless { after, detail } => {
+            UploadEnd::Unrecoverable { after, detail } => {
                 retry(&mut record, UploadState::Failed, after, detail);
                 record.stop_keeping();
             }

@@ -98,8 +98,8 @@ pub(super) fn failed(ms: u64) -> UploadEnd {
     UploadEnd::Failed { after: Duration::from_millis(ms), detail: Detail::new("403") }
 }
 
-pub(super) fn hopeless() -> UploadEnd {
-    UploadEnd::Hopeless { after: Duration::from_secs(60), detail: Detail::new("a part is missing") }
+pub(super) fn unrecoverable() -> UploadEnd {
+    UploadEnd::Unrecoverable { after: Duration::from_secs(60), detail: Detail::new("a part is missing") }
 }
 
 pub(super) fn digests(byte: u8) -> Digests {

@@ -1,7 +1,7 @@
 //! Keeps: the holds that wait for the upload of a marker.
 
 use super::{
-    fixture::{LENGTH, Store, failed, found, hopeless, id, pending, terms},
+    fixture::{LENGTH, Store, failed, found, id, pending, terms, unrecoverable},
     markers::named,
 };
 use crate::bench::SPACE;
@@ -72,13 +72,13 @@ fn a_part_outlives_its_hold_until_its_last_keeper_is_released_also_through_a_res
 }
 
 #[test]
-fn a_keeper_ends_when_its_marker_is_uploaded_in_conflict_hopeless_deleted_or_replaced() {
+fn a_keeper_ends_when_its_marker_is_uploaded_in_conflict_unrecoverable_deleted_or_replaced() {
     let mut store = version_11();
     let markers = ["a", "b", "c", "d", "e"].map(|name| store.put_marker(name, Auto));
     store.wait(HOLD);
     store.end(&markers[0], found()).unwrap();
     store.end(&markers[1], UploadEnd::Conflict(Detail::default())).unwrap();
-    store.end(&markers[2], hopeless()).unwrap();
+    store.end(&markers[2], unrecoverable()).unwrap();
     store.remove(&markers[3]);
     store.open_over(&id("e", 2), (Auto, None), Condition::Any).unwrap();
     store.publish(&id("e", 2), 0).unwrap();
@@ -93,8 +93,8 @@ fn a_late_release_spares_the_parts_of_a_marker_that_is_due_again() {
     assert_eq!(store.shard.keeper_of(&marker), None);
     store.persist(&marker);
     let ended = store.keep(&marker, &part);
-    store.end(&marker, hopeless()).unwrap();
-    assert!(matches!(store.shard.judge_named(SPACE, &[named(&marker)], false).0, NamedStatus::Hopeless(_)));
+    store.end(&marker, unrecoverable()).unwrap();
+    assert!(matches!(store.shard.judge_named(SPACE, &[named(&marker)], false).0, NamedStatus::Unrecoverable(_)));
     store.persist(&marker);
     store.keep(&marker, &part);
     store.run(ObjectCommand::Release(ended)).unwrap();

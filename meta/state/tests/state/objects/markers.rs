@@ -80,7 +80,7 @@ fn only_the_named_version_in_state_uploaded_lets_a_marker_go_and_every_fault_is_
             NamedStatus::Uploaded => "uploaded".to_owned(),
             NamedStatus::Waiting(detail) => format!("waiting, {}", detail.as_str()),
             NamedStatus::Broken(detail) => format!("broken, {}", detail.as_str()),
-            NamedStatus::Hopeless(detail) => format!("hopeless, {}", detail.as_str()),
+            NamedStatus::Unrecoverable(detail) => format!("unrecoverable, {}", detail.as_str()),
         };
         (text.replace("a named object ", ""), stopped)
     };
@@ -91,14 +91,14 @@ fn only_the_named_version_in_state_uploaded_lets_a_marker_go_and_every_fault_is_
         ("waiting, is not uploaded yet: running".into(), vec![manual])
     );
     assert_eq!(judge(&[&refused], false), ("broken, is in state failed: refused: 403".into(), vec![]));
-    assert_eq!(judge(&[&clashed], false), ("hopeless, is in state conflict: clashed".into(), vec![]));
+    assert_eq!(judge(&[&clashed], false), ("unrecoverable, is in state conflict: clashed".into(), vec![]));
     assert_eq!(judge(&[&refused, &clashed], true).1, [refused, clashed]);
     for (id, expected) in [
-        (&deleted, "hopeless, is missing: deleted"),
-        (&id("unknown", 1), "hopeless, is missing: unknown"),
-        (&id("done", 2), "hopeless, was replaced: done"),
-        (&never, "hopeless, is in state never: never"),
-        (&expired, "hopeless, is in state expired: expired"),
+        (&deleted, "unrecoverable, is missing: deleted"),
+        (&id("unknown", 1), "unrecoverable, is missing: unknown"),
+        (&id("done", 2), "unrecoverable, was replaced: done"),
+        (&never, "unrecoverable, is in state never: never"),
+        (&expired, "unrecoverable, is in state expired: expired"),
     ] {
         let (text, _) = judge(&[&running, id, &done], true);
         assert!(text.starts_with(expected), "{text}");

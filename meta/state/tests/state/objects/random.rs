@@ -4,7 +4,7 @@
 //! compares the indexed queries with a scan. The simulator checks the protocol against an origin.
 
 use super::fixture::{
-    BULK, LENGTH, NODES, PAGE_SLOT, Store, digests, failed, found, hopeless, id, pending, rules, terms, uploaded,
+    BULK, LENGTH, NODES, PAGE_SLOT, Store, digests, failed, found, id, pending, rules, terms, unrecoverable, uploaded,
 };
 use crate::bench::{SPACE, cases};
 use proptest::{
@@ -152,7 +152,7 @@ impl History {
         let keeper = Keeper { marker: self.puts[0].0.clone(), revision: self.roll(2).into() };
         let command = match self.roll(4) {
             0 => ObjectCommand::Release(keeper),
-            1 => ObjectCommand::EndUpload { object: id.clone(), end: hopeless() },
+            1 => ObjectCommand::EndUpload { object: id.clone(), end: unrecoverable() },
             _ => ObjectCommand::Keep { keeper, names: vec![super::markers::named(id)] },
         };
         let _ = self.store.run(command);

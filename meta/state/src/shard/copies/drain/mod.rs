@@ -9,5 +9,5 @@ mod planner;
 mod scan;
 
 pub use planner::{Job, Limits, Obstacle, Planned, Step};
-pub use scan::{Backlog, Remaining};
+pub use scan::{Backlog, OpenGrant, Remaining};
 use scan::{Group, Recency, Source, consume};

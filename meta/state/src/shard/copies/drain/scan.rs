@@ -21,15 +21,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The work that a scan found on the draining nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Backlog {
-    /// The open `cache` grants there, each with the fill level that ends it after its last commit. Their values wait
-    /// for a later scan.
-    pub open: Vec<(GrantId, SlotCount)>,
+    /// The open `cache` grants there, which the leader seals. Their values wait for a later scan.
+    pub open: Vec<OpenGrant>,
     /// The nodes that have a `cache` grant which has not ended.
     pub written: BTreeSet<NodeId>,
     /// The values to move. Each list ends with its most recently used slab.
     pub(super) groups: BTreeMap<Group, Vec<Source>>,
     /// The slabs that could make room, least recently used last.
     pub(super) victims: Vec<Recency>,
+}
+
+/// A writer's grant that is still open on a draining node.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenGrant {
+    /// The grant.
+    pub grant: GrantId,
+    /// The fill level that ends it after its last commit.
+    pub fill: SlotCount,
 }
 
 /// The properties that the values of one move grant share.
@@ -138,7 +146,7 @@ fn drain_backlog(view: &SlabView<'_>, silent: &BTreeSet<NodeId>, last_used: impl
         backlog.written.extend(draining);
         if slab.phase == Phase::Open && slab.grant.purpose == Purpose::Write {
             let fill = slab.records.iter().last().map_or(0, |(slot, _)| slot.0 + 1);
-            backlog.open.push((slab.grant.id, SlotCount(fill)));
+            backlog.open.push(OpenGrant { grant: slab.grant.id, fill: SlotCount(fill) });
         }
     }
     for sources in backlog.groups.values_mut() {
