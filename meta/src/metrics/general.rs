@@ -268,7 +268,7 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
         ("granted", space.granted_bytes),
         ("committed", space.committed_bytes),
         ("pinned", space.pinned_bytes),
-        ("quarantined", space.resting_bytes),
+        ("quarantined", space.quarantined_bytes),
     ] {
         gauge!(SPACE_BYTES, "shard" => id.clone(), "state" => state).set(bytes as f64);
     }

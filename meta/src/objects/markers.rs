@@ -68,9 +68,9 @@ impl Markers {
         let keeper = record.keeper();
         let mut status = self.round(&record, Urge { restart, is_awaited, keeper: keeper.as_ref() }).await;
         if let Some(page) = shard.hosted.read(|state| state.lost_page(&record.id)) {
-            status = status.and(NamedStatus::Hopeless(Detail::new(format!("page {page} is lost"))));
+            status = status.and(NamedStatus::Unrecoverable(Detail::new(format!("page {page} is lost"))));
         }
-        let is_hopeless = matches!(status, NamedStatus::Hopeless(_)) && shard.supports(Feature::Keeps);
+        let is_hopeless = matches!(status, NamedStatus::Unrecoverable(_)) && shard.supports(Feature::Keeps);
         let (end, outcome) = match status {
             NamedStatus::Uploaded => {
                 return match attempt.run(start).await {
@@ -79,7 +79,7 @@ impl Markers {
                     outcome => outcome,
                 };
             }
-            NamedStatus::Broken(detail) | NamedStatus::Hopeless(detail) => {
+            NamedStatus::Broken(detail) | NamedStatus::Unrecoverable(detail) => {
                 // The commit of an earlier attempt may have landed before the part was deleted.
                 if record.may_be_in_origin() && attempt.concludes_if_uploaded().await {
                     return Outcome::Done;
@@ -87,7 +87,7 @@ impl Markers {
                 metrics::objects::attempted(attempt.shard, "failed", 1);
                 let after = RETRY_SLOW;
                 let end = if is_hopeless {
-                    UploadEnd::Hopeless { after, detail }
+                    UploadEnd::Unrecoverable { after, detail }
                 } else {
                     UploadEnd::Failed { after, detail }
                 };
@@ -166,7 +166,7 @@ impl Markers {
         Ok(match reply.outcome.ok_or("the reply has no outcome")? {
             Reported::Uploaded(_) => NamedStatus::Uploaded,
             Reported::Waiting(text) => NamedStatus::Waiting(Detail::new(text)),
-            Reported::Broken(text) if reply.hopeless => NamedStatus::Hopeless(Detail::new(text)),
+            Reported::Broken(text) if reply.hopeless => NamedStatus::Unrecoverable(Detail::new(text)),
             Reported::Broken(text) => NamedStatus::Broken(Detail::new(text)),
         })
     }
@@ -197,11 +197,13 @@ pub(crate) async fn persist_named(
     if !stopped.is_empty() {
         shard.objects.request(stopped);
     }
-    let hopeless = matches!(status, NamedStatus::Hopeless(_));
+    let hopeless = matches!(status, NamedStatus::Unrecoverable(_));
     let outcome = match status {
         NamedStatus::Uploaded => Reported::Uploaded(Uploaded {}),
         NamedStatus::Waiting(detail) => Reported::Waiting(detail.as_str().to_owned()),
-        NamedStatus::Broken(detail) | NamedStatus::Hopeless(detail) => Reported::Broken(detail.as_str().to_owned()),
+        NamedStatus::Broken(detail) | NamedStatus::Unrecoverable(detail) => {
+            Reported::Broken(detail.as_str().to_owned())
+        }
     };
     Ok(v1::PersistNamedReply { outcome: Some(outcome), hopeless })
 }

@@ -218,7 +218,7 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
             free_bytes: space.free_bytes,
             granted_bytes: space.granted_bytes,
             committed_bytes: space.committed_bytes,
-            resting_bytes: space.resting_bytes,
+            resting_bytes: space.quarantined_bytes,
             pinned_bytes: space.pinned_bytes,
             ..Default::default()
         })

@@ -33,7 +33,7 @@ pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
         let world = &world;
         let call = client.call_with_retry(shard, |meta, deadline| async move {
             let Meta::Replica(meta) = meta else { unreachable!("this scenario has Raft") };
-            let quarantined = || meta.read_shard(shard, |state| state.space().total.resting_bytes);
+            let quarantined = || meta.read_shard(shard, |state| state.space().total.quarantined_bytes);
             let victims = Vec::from_iter(meta.read_shard(shard, |state| Some(state.place_of(NAMESPACE, key)?.grant)));
             let before = quarantined();
             let done = meta.evict(shard, &victims, wait_max.map_or(deadline, |it| Instant::now() + it)).await;

@@ -17,7 +17,7 @@ use crate::{
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
-    Feature, Shard, StateVersion,
+    Feature, Shard,
     shard::objects::{
         ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
     },

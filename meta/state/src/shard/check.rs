@@ -1,14 +1,17 @@
 //! Invariant checks for shard states and transitions.
 
 use super::{
-    CommitEntry, Committed, Mode, RegionState, Resolved, Shard, ValueRef,
+    CommitEntry, Committed, Mode, Resolved, Shard, ValueRef,
     memory::{occupancy::Occupancy, unused::Unused},
     writes::{
         commits::attestation,
         grants::{Phase, Slab, Slot},
     },
 };
-use crate::invariant::{Invariant, Violation};
+use crate::{
+    directory::RegionState,
+    invariant::{Invariant, Violation},
+};
 use quarry_wire::{
     grant::Purpose,
     ids::{ExtentId, Ordinal, SlotIndex},
