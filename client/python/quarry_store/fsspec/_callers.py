@@ -1,4 +1,4 @@
-"""Tells which library is calling.
+"""Tells the file system which library is calling: the one that its option `caller` names, or else one on the stack.
 
 Torch and torchtitan pass nothing but a URL, and the same call needs different answers. While the origin is away,
 `exists(".metadata")` must say no to a save, and must raise for a script that would otherwise start over.
@@ -7,27 +7,49 @@ Torch and torchtitan pass nothing but a URL, and the same call needs different a
 import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Literal, TypeAlias, get_args
 
 from .._objects.background import log_failed_save
+from ..errors import InvalidArgumentError
 
-TORCH = "torch.distributed.checkpoint."
-TORCHTITAN = "torchtitan.components.checkpoint"
+Caller: TypeAlias = Literal["detect", "torch", "torchtitan", "other"]
+
+_TORCH = "torch.distributed.checkpoint."
+_TORCHTITAN = "torchtitan.components.checkpoint"
 
 
-def is_called_by(package: str) -> bool:
+def check_caller(caller: Caller) -> None:
+    if caller not in get_args(Caller):
+        raise InvalidArgumentError(f"caller must be one of {', '.join(get_args(Caller))}, found {caller!r}")
+
+
+def is_torch(caller: Caller) -> bool:
+    """Whether the current call counts as part of a save or load of torch, which torchtitan uses too."""
+    if caller == "detect":
+        return _is_on_stack(_TORCH)
+    return caller in ("torch", "torchtitan")
+
+
+def is_torchtitan(caller: Caller) -> bool:
+    if caller == "detect":
+        return _is_on_stack(_TORCHTITAN)
+    return caller == "torchtitan"
+
+
+@contextmanager
+def reported_to_trainer(caller: Caller, path: object) -> Iterator[None]:
+    """Logs an error that ends a background save of torch."""
+    try:
+        yield
+    except Exception as error:
+        if is_torch(caller):
+            log_failed_save(str(path), error)
+        raise
+
+
+def _is_on_stack(package: str) -> bool:
     """Whether a module whose name starts with `package` is on this thread's stack."""
     frame = inspect.currentframe()
     while frame and not str(frame.f_globals.get("__name__")).startswith(package):
         frame = frame.f_back
     return frame is not None
-
-
-@contextmanager
-def reported_to_trainer(path: object) -> Iterator[None]:
-    """Logs an error that ends a background save of torch."""
-    try:
-        yield
-    except Exception as error:
-        if is_called_by(TORCH):
-            log_failed_save(str(path), error)
-        raise

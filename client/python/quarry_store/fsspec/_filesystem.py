@@ -25,7 +25,7 @@ from .._objects import handles
 from .._objects.options import UPLOAD_TIMEOUT, PutOptions, with_one_ttl
 from ..errors import ConflictError, InvalidArgumentError
 from . import _checkpoints, _outage, _ranges, _rules, _saves, _writing
-from ._callers import TORCH, TORCHTITAN, is_called_by, reported_to_trainer
+from ._callers import Caller, check_caller, is_torch, is_torchtitan, reported_to_trainer
 from ._checkpoints import Parts
 from ._entry import Details, Entry, folder_details, namespace_names
 from ._names import METADATA, is_commit, is_marker, is_shard, step_of
@@ -51,6 +51,8 @@ class QuarryFileSystem(AsyncFileSystem):
         replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
         prune_timeout: the seconds that `rm` of the origin's last checkpoint waits for the upload of a later one; 3600.
         batch_size: the transfers that one call runs at once; 16.
+        caller: "torch" or "torchtitan" treats every call as part of that library's saves and loads, and "other" none.
+            The default, "detect", looks for their modules on the call stack.
     """
 
     protocol = "quarry"
@@ -65,8 +67,17 @@ class QuarryFileSystem(AsyncFileSystem):
         replace_checkpoints: bool = False,
         prune_timeout: float = UPLOAD_TIMEOUT,
         batch_size: int = 16,
+        caller: Caller = "detect",
+        _opened_by_torchtitan: bool = False,
         **options: Any,
     ) -> None:
+        check_caller(caller)
+        if caller == "torchtitan" or (caller == "detect" and _opened_by_torchtitan):
+            # torchtitan starts over if it sees no checkpoint.
+            cluster_only = False
+            # It prunes in one thread, and repeats a failed delete later.
+            prune_timeout = 0
+        self._caller = caller
         self._cluster = cluster
         self._cluster_only = cluster_only
         self._replace_checkpoints = replace_checkpoints
@@ -96,8 +107,8 @@ class QuarryFileSystem(AsyncFileSystem):
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, Any]:
-        # torchtitan starts over if it sees no checkpoint. It prunes in one thread, and repeats a failed delete later.
-        return {"cluster_only": False, "prune_timeout": 0} if is_called_by(TORCHTITAN) else {}
+        # fsspec caches instances by their arguments, so torchtitan's instance needs an argument of its own.
+        return {"_opened_by_torchtitan": True} if is_torchtitan("detect") else {}
 
     @property
     def _settings(self) -> Settings:
@@ -148,8 +159,8 @@ class QuarryFileSystem(AsyncFileSystem):
 
     def exists(self, path: str, **options: Any) -> bool:
         # Torch asks only in order to warn. The answer need not wait for an origin that is away, since no put does.
-        if is_marker(os.fspath(path)) and is_called_by(TORCH):
-            with reported_to_trainer(path), suppress(FileNotFoundError):
+        if is_marker(os.fspath(path)) and is_torch(self._caller):
+            with reported_to_trainer(self._caller, path), suppress(FileNotFoundError):
                 return bool(complete(_outage.stat_for_write(complete(self._locate(path)))))
         return bool(sync(self.loop, self._exists, path, **options))
 
@@ -251,10 +262,10 @@ class QuarryFileSystem(AsyncFileSystem):
             await self._entry(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        with reported_to_trainer(path):
+        with reported_to_trainer(self._caller, path):
             sync(self.loop, self._makedirs, path, exist_ok)
             # Each rank of a save calls this before it writes.
-            if self._strip_protocol(path) and is_called_by(TORCH):
+            if self._strip_protocol(path) and is_torch(self._caller):
                 complete(_saves.begin(complete(self._locate(path))))
 
     def modified(self, path: str) -> datetime:
@@ -393,22 +404,22 @@ class QuarryFileSystem(AsyncFileSystem):
         entry = complete(self._locate(path))
         if mode == "rb":
             file = ReadFile(self, entry, block_size, options)
-            if entry.name == METADATA and is_called_by(TORCH):
+            if entry.name == METADATA and is_torch(self._caller):
                 _outage.note_marker(entry, exists=True)
                 # Any other program may load an earlier step only to evaluate it.
-                if is_called_by(TORCHTITAN):
+                if is_torchtitan(self._caller):
                     _saves.note_resume(entry)
             return file
         start = b""
         put_options = self._put_options(options, mode == "xb")
         if mode == "ab":
             start, put_options = complete(_writing.read_for_append(entry, put_options))
-        if is_called_by(TORCH):
+        if is_torch(self._caller):
             draft = Draft.begin_for_torch(entry, put_options, self._replace_checkpoints)
         else:
             draft = Draft.begin(entry, put_options, "any")
-        with reported_to_trainer(path):
-            return WriteFile(self, complete(draft), autocommit, start)
+        with reported_to_trainer(self._caller, path):
+            return WriteFile(self, complete(draft), self._caller, autocommit, start)
 
     def open(
         self,
@@ -587,7 +598,7 @@ class QuarryFileSystem(AsyncFileSystem):
         await complete_async(_rules.warn_after_copy(target_watches))
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
-        with reported_to_trainer(path2):
+        with reported_to_trainer(self._caller, path2):
             sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
 
     async def _mv_file(self, path1: str, path2: str) -> None:

@@ -45,7 +45,10 @@ def begin(folder: Entry) -> Steps[None]:
     if not stats or any(is_marker(stat.key) for stat in stats):
         return
     yield from _copies.drop_waiting(folder.child(METADATA))
-    distributed = sys.modules["torch.distributed"]
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None:
+        # The option `caller` can name torch in a process without it, which does not know the job's ranks.
+        return
     rank, size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
     if rank != 0:
         return

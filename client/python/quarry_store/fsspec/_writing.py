@@ -16,7 +16,7 @@ from .._objects import handles
 from .._objects.options import PutOptions
 from .._objects.writer import Put
 from . import _checkpoints, _copies, _outage, _saves
-from ._callers import reported_to_trainer
+from ._callers import Caller, reported_to_trainer
 from ._checkpoints import NO_PARTS, Parts
 from ._entry import Entry
 from ._names import METADATA, STOCK_SHARD, is_marker, is_shard
@@ -154,11 +154,12 @@ class WriteFile(io.BufferedIOBase):
     # "written" is closed but not yet committed. The default applies if `__init__` raises.
     _state: Literal["open", "written", "published", "discarded", "failed"] = "discarded"
 
-    def __init__(self, fs: Any, draft: Draft, autocommit: bool, start: bytes = b"") -> None:
+    def __init__(self, fs: Any, draft: Draft, caller: Caller, autocommit: bool, start: bytes = b"") -> None:
         self.fs = fs
         self.path = draft.entry.path
         self.autocommit = autocommit
         self._draft = draft
+        self._caller = caller
         self._buffer = bytearray(start)
         self._size = len(start)
         self._is_in_block = False
@@ -215,7 +216,7 @@ class WriteFile(io.BufferedIOBase):
         if self._state in ("open", "written"):
             self._send(None)
             self._state = "failed"  # Stays if the publish raises.
-            with reported_to_trainer(self.path):
+            with reported_to_trainer(self._caller, self.path):
                 complete(self._draft.publish())
             self._state = "published"
 
@@ -227,7 +228,7 @@ class WriteFile(io.BufferedIOBase):
 
     def _send(self, view: memoryview | None) -> None:
         try:
-            with reported_to_trainer(self.path):
+            with reported_to_trainer(self._caller, self.path):
                 if self._buffer:
                     complete(self._draft.write(self._buffer))
                 if view is not None:

@@ -3,6 +3,8 @@
 import os
 import pickle
 import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from fsspec import AbstractFileSystem
 from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
-from quarry_store import Client, LocalCluster, Objects, Run
+from quarry_store import Client, InvalidArgumentError, LocalCluster, Objects, Run
 from quarry_store._core.calls import Steps
 from quarry_store.dcp import QuarryReader
 from quarry_store.fsspec import _names
@@ -229,3 +231,101 @@ def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
         with pytest.raises(OSError, match="shards stay"):
             fs.rm(f"{once.name}/step-1", recursive=True)
     assert list(once.list(cluster_only=True)) == ["step-1/__0_0.distcp"]
+
+
+TORCH, TORCHTITAN, SCRIPT = "torch.distributed.checkpoint.filesystem", "torchtitan.components.checkpointer", "script"
+
+
+def call_from(module: str, call: Callable[[], Any]) -> Any:
+    return eval("call()", {"__name__": module, "call": call})
+
+
+@pytest.mark.parametrize(
+    ("options", "module", "is_save"),
+    [
+        ({}, TORCH, True),
+        ({}, SCRIPT, False),
+        ({"caller": "other"}, TORCH, False),
+        ({"caller": "torch"}, SCRIPT, True),
+        ({"caller": "torchtitan"}, SCRIPT, True),
+    ],
+)
+def test_the_option_caller_overrides_the_detection_of_torch(
+    fs: AbstractFileSystem,
+    once: Objects,
+    caplog: pytest.LogCaptureFixture,
+    options: dict[str, str],
+    module: str,
+    is_save: bool,
+) -> None:
+    chosen = pickle.loads(pickle.dumps(fsspec.filesystem("quarry", replace_checkpoints=True, **options)))
+    url = f"quarry://{once.name}/step-1"
+    # Only a save deletes the leftover of a rank that the job does not have.
+    fs.pipe(f"{url}/__1_0.distcp", b"leftover")
+    call_from(module, lambda: chosen.makedirs(url))
+    assert fs.exists(f"{url}/__1_0.distcp") != is_save
+
+    # Only a save may replace a checkpoint.
+    dcp.save(state(1), checkpoint_id=url)
+    with ThreadPoolExecutor(1) as thread:
+        write = thread.submit(call_from, module, lambda: chosen.open(f"{url}/__0_0.distcp", "wb").discard())
+        failure = thread.submit(call_from, module, lambda: chosen.makedirs("no-such-namespace/step-1"))
+    if is_save:
+        write.result()
+    else:
+        assert "the checkpoint is complete" in str(write.exception())
+
+    # Only a save logs its failure in the background.
+    assert isinstance(failure.exception(), FileNotFoundError)
+    assert ("The save of no-such-namespace/step-1 failed" in caplog.text) == is_save
+
+
+@pytest.mark.parametrize(
+    ("caller", "module", "is_torchtitan"),
+    [
+        ("detect", TORCHTITAN, True),
+        ("detect", SCRIPT, False),
+        ("other", TORCHTITAN, False),
+        ("torch", TORCHTITAN, False),
+        ("torchtitan", SCRIPT, True),
+    ],
+)
+def test_the_option_caller_overrides_the_detection_of_torchtitan(
+    fs: AbstractFileSystem,
+    once: Objects,
+    monkeypatch: pytest.MonkeyPatch,
+    caller: str,
+    module: str,
+    is_torchtitan: bool,
+) -> None:
+    first, second = (f"quarry://{once.name}/run/step-{step}" for step in (1, 2))
+    save_in_two_files(1, first, storage={"caller": caller})
+    save_in_two_files(2, second)
+    once.persist("run/step-2/.metadata", 120)
+    with monkeypatch.context() as patch:
+        patch.setitem(
+            fsspec.config.conf, "quarry", {"timeout": 60, "caller": caller, "cluster_only": True, "prune_timeout": 7}
+        )
+        chosen, _ = call_from(module, lambda: fsspec.url_to_fs(first))
+        assert call_from(module, lambda: loaded_seed(first)) == 1
+
+    if is_torchtitan:
+        assert (chosen._cluster_only, chosen._prune_timeout) == (False, 0)
+        save_in_two_files(3, second)
+        assert loaded_seed(second) == 3
+    else:
+        assert (chosen._cluster_only, chosen._prune_timeout) == (True, 7)
+        with pytest.raises(dcp.CheckpointException, match="the checkpoint is complete"):
+            save_in_two_files(3, second)
+
+
+def test_a_process_without_torch_deletes_no_shards_in_its_name(fs: AbstractFileSystem, once: Objects) -> None:
+    fs.pipe(f"{once.name}/step-1/__1_0.distcp", b"another rank's")
+    script = "import fsspec, sys; fsspec.filesystem('quarry', caller='torch').makedirs(sys.argv[1])"
+    run_python(script, f"{once.name}/step-1")
+    assert list(once.list()) == ["step-1/__1_0.distcp"]
+
+
+def test_an_unknown_caller_is_refused() -> None:
+    with pytest.raises(InvalidArgumentError, match="one of detect, torch, torchtitan, other, found 'pytorch'"):
+        fsspec.filesystem("quarry", caller="pytorch")
