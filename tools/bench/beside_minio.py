@@ -22,18 +22,20 @@ import json
 import os
 import secrets
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 
-LOOPBACK = "127.0.0.1"
-TIMEOUT = 600
+from harness.command_line import positive, program
+from harness.network import LOOPBACK, free_ports
+from harness.processes import Host, bare_environment, run_timed
+from harness.quarry import start_from_command
+from harness.waits import TIMEOUT, attempts
+
 BUCKET = "bench"
 MIB = 1 << 20
 RCLONE_OPTIONS = [
@@ -64,15 +66,12 @@ class Bench:
     """Both servers, and the environment that points their clients at them."""
 
     def __init__(self, cleanup: ExitStack, args: argparse.Namespace) -> None:
-        self.args, self.cleanup = args, cleanup
+        self.args = args
         self.folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="beside-minio-", dir=args.dir)))
-        with socket.create_server((LOOPBACK, 0)) as one, socket.create_server((LOOPBACK, 0)) as other:
-            port, console = one.getsockname()[1], other.getsockname()[1]
+        port, console = free_ports(2)
         user, password, endpoint = "bench", secrets.token_hex(16), f"http://{LOOPBACK}:{port}"
-        # Nothing else is inherited, so that no profile or proxy leads to another store.
         self.environment = {
-            **{name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ},
-            "HOME": str(self.folder),
+            **bare_environment(self.folder),
             "MINIO_ROOT_USER": user,
             "MINIO_ROOT_PASSWORD": password,
             "MINIO_UPDATE": "off",
@@ -81,7 +80,6 @@ class Bench:
             "AWS_ACCESS_KEY_ID": user,
             "AWS_SECRET_ACCESS_KEY": password,
             "AWS_ENDPOINT_URL_S3": endpoint,
-            "AWS_EC2_METADATA_DISABLED": "true",
             "RCLONE_CONFIG_MINIO_TYPE": "s3",
             "RCLONE_CONFIG_MINIO_PROVIDER": "Minio",
             "RCLONE_CONFIG_MINIO_ENDPOINT": endpoint,
@@ -89,35 +87,16 @@ class Bench:
             "RCLONE_CONFIG_MINIO_SECRET_ACCESS_KEY": password,
         }
         addresses = ["--address", f"{LOOPBACK}:{port}", "--console-address", f"{LOOPBACK}:{console}"]
-        self.start("minio", [args.minio, "server", *addresses, self.folder / "minio"], lambda: listens(port))
+        host = Host(cleanup, log_folder=self.folder, environment=self.environment)
+        minio = host.start("minio", args.minio, "server", *addresses, self.folder / "minio", stop="terminate")
+        minio.wait_for_port(LOOPBACK, port)
         self.run(args.rclone, "mkdir", f"minio:{BUCKET}")
-        ready = self.folder / "ready"
-        up = [args.quarry, "up", "--dir", self.folder / "quarry", "--ready-file", ready, "--stop-on-eof"]
-        self.start("quarry", up, lambda: ready.exists() and bool(ready.read_text()))
-        self.environment["QUARRY_CLUSTER"] = ready.read_text().strip()
+        self.environment["QUARRY_CLUSTER"] = start_from_command(host, args.quarry, self.folder / "quarry")["cluster"]
         for name, origin in (("large", "none"), ("small", f"s3://{BUCKET}/quarry")):
             self.run(args.quarry, "namespace", "create", name, "--origin", origin, "--copies", str(args.copies))
 
-    def start(self, name: str, command: list[str | Path], is_ready: Callable[[], bool]) -> None:
-        log = self.folder / f"{name}.log"
-        with log.open("w") as output:
-            server = subprocess.Popen(
-                command, env=self.environment, stdin=subprocess.PIPE, stdout=output, stderr=output
-            )
-        self.cleanup.callback(stop, server)
-        deadline = time.monotonic() + TIMEOUT
-        while not is_ready():
-            if server.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{name} did not start:\n{log.read_text()}")
-            time.sleep(0.1)
-
     def run(self, *command: str | Path) -> float:
-        """Returns the seconds that the command took."""
-        began = time.monotonic()
-        done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT)
-        if done.returncode:
-            raise SystemExit(f"{' '.join(map(str, command))} failed:\n{done.stdout[-1000:]}{done.stderr[-1000:]}")
-        return time.monotonic() - began
+        return run_timed(self.environment, *command)
 
     def download(self, source: Path, *command: str | Path) -> float:
         """Times `command` with a new file as its last argument, and compares that with `source`."""
@@ -178,7 +157,7 @@ class Bench:
         """Polls a listing of the cluster. A persist would send a HEAD for each object that is uploaded already."""
         began = time.monotonic()
         command = [self.args.quarry, "-o", "json", "ls", "-l", "-n", "small", "--cluster-only", prefix]
-        while time.monotonic() < began + TIMEOUT:
+        for _ in attempts(TIMEOUT, pause=0.5):
             seconds = time.monotonic() - began
             listed = subprocess.run(command, env=self.environment, capture_output=True, check=True, timeout=TIMEOUT)
             if (
@@ -186,35 +165,7 @@ class Bench:
                 == self.args.files
             ):
                 return seconds
-            time.sleep(0.5)
         raise SystemExit("the uploads did not finish")
-
-
-def listens(port: int) -> bool:
-    with suppress(ConnectionRefusedError), socket.create_connection((LOOPBACK, port), TIMEOUT):
-        return True
-    return False
-
-
-def stop(server: subprocess.Popen[bytes]) -> None:
-    server.terminate()
-    try:
-        server.communicate(timeout=60)
-    except subprocess.TimeoutExpired:
-        server.kill()
-        server.wait()
-
-
-def program(name: str) -> str:
-    if not (path := shutil.which(name)):
-        raise argparse.ArgumentTypeError(f"{name} is not a program")
-    return os.path.abspath(path)
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("expected at least 1")
-    return int(text)
 
 
 def main() -> None:

@@ -28,7 +28,8 @@ from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, RAFT_ADMIN, Cluster
 from fleet.figures import leading
 from fleet.network import FIRST_NODE, METAS, Network
 from fleet.options import MIB, Options
-from fleet.sandbox import sh, wait_until
+from fleet.sandbox import sh
+from harness.waits import wait_until
 
 BLOCK_BYTES, CALL_BLOCKS = 2 * MIB, 16
 READ_BYTES, READERS = 4 * MIB, 4

@@ -26,37 +26,32 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from beside_minio import LOOPBACK, MIB, TIMEOUT, positive, program, stop
+from harness.command_line import positive, program
+from harness.network import LOOPBACK, free_ports
+from harness.processes import Host, bare_environment, run_timed
+from harness.quarry import start_from_command
+from harness.waits import TIMEOUT
 
+MIB = 1 << 20
 BUCKET = "bench"
 EMULATORS = Path(__file__).parents[1].absolute() / "emulators"
 
 
 class Bench:
     def __init__(self, cleanup: ExitStack, args: argparse.Namespace) -> None:
-        self.args, self.cleanup = args, cleanup
+        self.args = args
         self.folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="gateway-", dir=args.dir)))
         self.times: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-        # Nothing else is inherited, so that no profile or proxy leads to another store.
-        self.environment = {
-            **{name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ},
-            "HOME": str(self.folder),
-            "AWS_EC2_METADATA_DISABLED": "true",
-            "AWS_REGION": "us-east-1",
-        }
-        up = [args.quarry, "-o", "json", "up", "--gateway", "--stop-on-eof", "--dir", self.folder / "quarry"]
-        output = self.start("quarry", up, subprocess.PIPE).stdout
-        if not (line := output and output.readline()):
-            raise SystemExit(f"Quarry did not start:\n{(self.folder / 'quarry.log').read_text()}")
-        report = json.loads(line)
+        self.environment = {**bare_environment(self.folder), "AWS_REGION": "us-east-1"}
+        self.host = Host(cleanup, log_folder=self.folder, environment=self.environment)
+        report = start_from_command(self.host, args.quarry, self.folder / "quarry", "--gateway")
         gateway = report["gateway"]
         self.socket, self.environment["QUARRY_CLUSTER"] = gateway["socket"], report["cluster"]
         self.environment["AWS_ACCESS_KEY_ID"] = self.environment["STORE_KEY_ID"] = gateway["access_key"]
         self.environment["AWS_SECRET_ACCESS_KEY"] = self.environment["STORE_SECRET"] = gateway["secret_key"]
         self.run(args.quarry, "namespace", "create", BUCKET, "--origin", "none", "--copies", "1")
         self.endpoints = {"quarry": gateway["endpoint"]}
-        with ExitStack() as held:
-            ports = [str(held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1]) for _ in range(9)]
+        ports = [str(port) for port in free_ports(9)]
         self.start_rival("minio", ports[0], [])
         self.start_rival("seaweedfs", ports[1], ports[2:])
         shell = [
@@ -70,32 +65,19 @@ class Bench:
         if "fsync" not in done.stdout:
             raise SystemExit(f"SeaweedFS does not sync:\n{done.stdout}{done.stderr}")
 
-    def start(self, name: str, command: list[str | Path], stdout: int | None = None) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("w") as log:
-            server = subprocess.Popen(
-                command, env=self.environment, stdin=subprocess.PIPE, stdout=stdout or log, stderr=log
-            )
-        self.cleanup.callback(stop, server)
-        return server
-
     def start_rival(self, name: str, port: str, more_ports: list[str]) -> None:
         (self.folder / name).mkdir()
-        server = self.start(name, [EMULATORS, name, port, self.folder / name, *more_ports])
+        server = self.host.start(name, EMULATORS, name, port, self.folder / name, *more_ports, stop="terminate")
         self.endpoints[name] = f"http://{LOOPBACK}:{port}"
         make = [self.args.s5cmd, "--endpoint-url", self.endpoints[name], "-r", "0", "mb", f"s3://{BUCKET}"]
-        deadline = time.monotonic() + TIMEOUT
-        while subprocess.run(make, env=self.environment, capture_output=True, timeout=TIMEOUT).returncode:
-            if server.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{name} did not start:\n{(self.folder / f'{name}.log').read_text()[-2000:]}")
-            time.sleep(0.5)
+
+        def try_to_make_bucket() -> bool:
+            return subprocess.run(make, env=self.environment, capture_output=True, timeout=TIMEOUT).returncode == 0
+
+        server.wait_until_ready(try_to_make_bucket)
 
     def run(self, *command: str | Path) -> float:
-        """Returns the seconds that the command took."""
-        began = time.monotonic()
-        done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT)
-        if done.returncode:
-            raise SystemExit(f"{' '.join(map(str, command))} failed:\n{done.stderr[-1000:]}")
-        return time.monotonic() - began
+        return run_timed(self.environment, *command)
 
     def folder_of(self, name: str, files: int, size: int) -> Path:
         (self.folder / name).mkdir()

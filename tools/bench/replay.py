@@ -48,6 +48,7 @@ from fleet.model import SETTLE_SECONDS
 from fleet.network import FIRST_NODE, METAS, Network, counters
 from fleet.options import MIB, Options
 from fleet.trace import Request
+from harness.waits import TIMEOUT
 
 CALL_BYTES = 32 * MIB
 LOOKUP_KEYS = 400
@@ -93,9 +94,9 @@ class Replay:
         time.sleep(SETTLE_SECONDS)
         return [caches.Quarry(target, args.parts, args.budget) for _ in range(args.engines)]
 
-    def spend_savings(self) -> None:
+    def reach_write_limit(self) -> None:
         """Stores unrelated blocks until the disk has used up the allowance with which its node starts."""
-        deadline, stored = time.monotonic() + sandbox.TIMEOUT, 0
+        deadline, stored = time.monotonic() + TIMEOUT, 0
         while not self.cluster.metric(self.nodes, "quarry_datanode_disk_write_limited"):
             if time.monotonic() > deadline:
                 raise TimeoutError("the disk does not reach its write limit")
@@ -110,7 +111,7 @@ class Replay:
 
     def run(self, requests: list[Request]) -> dict[str, float]:
         if self.args.steady:
-            self.spend_savings()
+            self.reach_write_limit()
         written_before = self.written_mib()
         began = due = time.monotonic()
         previous = requests[0].seconds
@@ -135,15 +136,15 @@ class Replay:
     def lose_a_node(self, requests: list[Request]) -> dict[str, float]:
         prompts = [keys for keys in {it.conversation: it.keys[1:] for it in requests}.values() if keys]
 
-        def survey() -> tuple[int, int]:
+        def count_blocks_and_hits() -> tuple[int, int]:
             return self.held(requests), sum(self.load_prefix(self.engines[0], keys) for keys in prompts)
 
-        # A survey leases every block, so eviction frees more memory for as long as it expects further stores.
-        survey()
+        # Counting leases every block, so eviction frees more memory for as long as it expects further stores.
+        count_blocks_and_hits()
         time.sleep(EVICTION_SECONDS)
-        blocks, hits = survey()
+        blocks, hits = count_blocks_and_hits()
         self.cluster.kill(FIRST_NODE)
-        blocks_left, hits_left = survey()
+        blocks_left, hits_left = count_blocks_and_hits()
         return {"blocks": round(blocks_left / (blocks or 1), 3), "prefix_hits": round(hits_left / (hits or 1), 3)}
 
     def content(self, key: str) -> Any:

@@ -29,6 +29,7 @@ from fleet import sandbox
 from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, Cluster
 from fleet.network import FIRST_NODE, METAS, Network
 from fleet.options import MIB, Options
+from harness.waits import TIMEOUT, wait_until
 
 GIB = 1024 * MIB
 REGION_MIB = 16 << 10
@@ -67,7 +68,7 @@ class Fleet:
             self.network.plug(node)
         self.cluster.add_nodes(added, mib, regions)
         self.lent += nodes * regions * mib * MIB
-        sandbox.wait_until(lambda: self.total("meta_space_bytes") >= self.lent, "the shard to get the new memory")
+        wait_until(lambda: self.total("meta_space_bytes") >= self.lent, "the shard to get the new memory")
 
     def total(self, series: str) -> float:
         return sum(self.metric(meta, series) for meta in self.metas)
@@ -125,9 +126,9 @@ def memory(args: argparse.Namespace) -> int:
     empty = min(join(slabs=0) for _ in range(4))
     large = grants()
     many = spaces(25, copies=1)
-    for turn in range(args.slabs // (len(many) * len(SIZES))):
+    for batch in range(args.slabs // (len(many) * len(SIZES))):
         for space in many:
-            space.put_many({f"{turn}-{size}": bytes(size) for size in SIZES})
+            space.put_many({f"{batch}-{size}": bytes(size) for size in SIZES})
         time.sleep(SLAB_IDLE_SECONDS)
     time.sleep(2 * SLAB_IDLE_SECONDS)
     full = min(join(args.slabs) for _ in range(2))
@@ -199,7 +200,7 @@ def crowd(args: argparse.Namespace) -> int:
     sizes = [min(CLIENTS_PER_PROCESS, args.clients - first) for first in range(0, args.clients, CLIENTS_PER_PROCESS)]
     hosts, began = [ProcessPoolExecutor(1, get_context("spawn")) for _ in sizes], time.monotonic()
     for connected in [host.submit(Host.connect, size) for host, size in zip(hosts, sizes, strict=True)]:
-        connected.result(sandbox.TIMEOUT)
+        connected.result(TIMEOUT)
     report("the clients start", clients=args.clients, seconds=round(time.monotonic() - began, 1))
     faults = 0
 
@@ -209,7 +210,7 @@ def crowd(args: argparse.Namespace) -> int:
 
         def work() -> None:
             for done in [host.submit(Host.work, args.period) for host in hosts]:
-                rounds.extend(done.result(sandbox.TIMEOUT))
+                rounds.extend(done.result(TIMEOUT))
 
         cpu = fleet.meta_seconds(work)
         tally = sum((tally for tally, _ in rounds), Counter[str]())

@@ -19,8 +19,9 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import quarry_store
-from processes import output_file
+import harness_path  # noqa: F401
+from harness.command_line import output_file
+from harness.quarry import start_from_package
 
 sys.path += [str(Path(__file__).absolute().parents[1] / folder) for folder in ("tests", "tests/checkpoints")]
 
@@ -103,7 +104,7 @@ def measure(cleanup: ExitStack, disk: Path, total_bytes: int, rounds: int) -> li
     for name in ("minio", "local"):
         (disk / name).mkdir()
     minio = Store(cleanup, "minio", disk / "minio")
-    cluster = cleanup.enter_context(quarry_store.up(disk / "quarry"))
+    cluster = start_from_package(cleanup, disk / "quarry")
     client = cleanup.enter_context(cluster.connect(timeout=60))
     places: dict[str, Any] = {LOCAL: disk / "local", S3: minio.endpoint}
     places |= {name: client.create_objects(f"copies-{n}", origin=None, copies=n) for name, n in QUARRY.items()}

@@ -6,16 +6,20 @@ The contenders take turns. Each cell is the median of the rounds. Needs numpy, a
 import argparse
 import json
 import subprocess
-import time
+import sys
 from contextlib import ExitStack
-from importlib.util import find_spec
 from pathlib import Path
-from shutil import which
 from statistics import median
 
-import quarry_store
-from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, output_file, start_mooncake, start_redis
+import harness_path  # noqa: F401
+from harness.command_line import output_file, print_row
+from harness.mooncake import has_mooncake, start_mooncake
+from harness.processes import Host, Process
+from harness.quarry import start_touched_cache
+from harness.redis import has_redis, start_redis
 
+HERE = Path(__file__).absolute().parent
+CONTENDERS = [sys.executable, str(HERE / "contenders.py")]
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.
 CASES = [
@@ -27,19 +31,6 @@ CASES = [
     (1 << 20, 100, 100),
 ]
 WARM_UP_ROUNDS = 2
-
-
-def start_quarry(cleanup: ExitStack, memory_gib: int) -> Path:
-    """Starts a cluster, and returns its file."""
-    cluster = cleanup.enter_context(quarry_store.up(data_nodes=1, memory=memory_gib << 30))
-    with cluster.connect() as client:
-        space = client.create_namespace("bench", copies=1)
-        # The first touch of memory is slow in virtual machines, so fill most of it once.
-        keys = [str(number) for number in range(memory_gib * 850)]
-        space.put_many(dict.fromkeys(keys, bytes(1 << 20)), timeout=TIMEOUT)
-        space.delete_many(keys)
-        time.sleep(QUARANTINE)
-    return cluster.file
 
 
 def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, object]]:
@@ -63,10 +54,6 @@ def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, objec
     return rows
 
 
-def print_row(*cells: str) -> None:
-    print("|", " | ".join(cells), "|", flush=True)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=11)
@@ -79,14 +66,15 @@ def main() -> None:
     if not arguments.no_rust:
         subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
     with ExitStack() as cleanup:
-        file = start_quarry(cleanup, arguments.memory_gib)
-        contenders = {"Python": Process(cleanup, *CONTENDERS, "quarry", file)}
+        file = start_touched_cache(cleanup, arguments.memory_gib)
+        host = Host(cleanup, working_folder=HERE)
+        contenders = {"Python": host.start("Python", *CONTENDERS, "quarry", file)}
         if not arguments.no_rust:
-            contenders["Rust"] = Process(cleanup, "cargo", "run", "--quiet", *example, file)
-        if find_spec("mooncake"):
-            contenders["Mooncake"] = Process(cleanup, *CONTENDERS, "mooncake", start_mooncake(cleanup))
-        if find_spec("redis") and which("redis-server"):
-            contenders["Redis"] = Process(cleanup, *CONTENDERS, "redis", str(start_redis(cleanup)))
+            contenders["Rust"] = host.start("Rust", "cargo", "run", "--quiet", *example, file)
+        if has_mooncake():
+            contenders["Mooncake"] = host.start("Mooncake", *CONTENDERS, "mooncake", start_mooncake(cleanup))
+        if has_redis():
+            contenders["Redis"] = host.start("Redis", *CONTENDERS, "redis", str(start_redis(cleanup)))
         rows = compare(contenders, arguments.rounds)
     if arguments.out:
         arguments.out.write_text(json.dumps({"rows": rows}, indent=1))

@@ -5,7 +5,6 @@ registered memory and deletes both. It prints the seconds per set as `[put, get,
 verified outside the timed calls.
 """
 
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from time import perf_counter
@@ -13,7 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from processes import LOOPBACK, TIMEOUT
+import harness_path  # noqa: F401
+from harness.mooncake import join_mooncake
+from harness.network import LOOPBACK
+from harness.processes import open_replies
+from harness.quarry import NAMESPACE
+from harness.waits import TIMEOUT
 
 POOL_BYTES = 100 << 20
 REDIS_VIEW_BYTES_MIN = 64 << 10
@@ -27,7 +31,7 @@ class Quarry:
 
         self.client = quarry_store.connect(file)
         self.client.register(target)
-        self.space = self.client.namespace("bench")
+        self.space = self.client.namespace(NAMESPACE)
         self.batch_error = quarry_store.BatchError
 
     def buffers(self, rows: Any) -> list[Any]:
@@ -165,14 +169,6 @@ class Redis:
         self.server.delete(*keys)
 
 
-def join_mooncake(master: str, lent_bytes: int, buffer_bytes: int) -> Any:
-    from mooncake.store import MooncakeDistributedStore
-
-    store = MooncakeDistributedStore()
-    assert store.setup("127.0.0.1", "P2PHANDSHAKE", lent_bytes, buffer_bytes, "tcp", "", master) == 0
-    return store
-
-
 def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target: Any, batch: int) -> list[float]:
     count, size = source.shape
     first, second = ([f"{prefix}/{name}/{at}" for at in range(count)] for name in "ab")
@@ -199,15 +195,8 @@ def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target
     return [put, get, get_into]
 
 
-def main(role: str, address: str, lent_bytes: str = "0") -> None:
-    # Libraries write to the standard output too.
-    results = os.fdopen(os.dup(1), "w", buffering=1)
-    os.dup2(2, 1)
-    if role == "mooncake-node":
-        _node = join_mooncake(address, int(lent_bytes), buffer_bytes=0)
-        for _ in sys.stdin:
-            print([], file=results)
-        return
+def main(role: str, address: str) -> None:
+    results = open_replies()
     pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
     store: Quarry | Mooncake | Redis
     if role == "redis":

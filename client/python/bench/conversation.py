@@ -6,25 +6,24 @@ engines, and `cpu` is what the index's processes spend on one of those. Mooncake
 
 import argparse
 import json
-import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 
-import quarry_store
-from compare import print_row
+import harness_path  # noqa: F401
 from contenders import Mooncake
+from harness.command_line import output_file, print_row
+from harness.mooncake import has_mooncake, start_mooncake
+from harness.processes import Host, open_replies
+from harness.quarry import start_sharded_cache
 from prefix import PAUSE_SECONDS, Quarry, Rival, Shape, timed
-from processes import TIMEOUT, Process, output_file, start_mooncake
 
 TURNS, TURN_BLOCKS = 10, 5
 SHAPE = Shape(TURNS * TURN_BLOCKS, 2, 64 << 10, "model")
@@ -69,9 +68,7 @@ def converse(store: Quarry | Rival, number: int, pools: tuple[Any, Any]) -> dict
 
 def engine(name: str, address: str) -> None:
     """For each input line `CONVERSATIONS SECONDS`, looks those up in turn for that long, and prints the hits."""
-    # Libraries write to the standard output too.
-    results = os.fdopen(os.dup(1), "w", buffering=1)
-    os.dup2(2, 1)
+    results = open_replies()
     pools = new_pools()
     with ExitStack() as cleanup:
         store = connect(cleanup, name, address, pools)
@@ -103,29 +100,16 @@ def index_cpu_us(name: str, address: str) -> float:
 def crowd(name: str, address: str, conversations: int, seconds: int) -> dict[str, float]:
     with ExitStack() as cleanup, ThreadPoolExecutor(ENGINES) as threads:
         command = [sys.executable, str(Path(__file__).absolute()), "--engine", name, address]
-        engines = [Process(cleanup, *command) for _ in range(ENGINES)]
+        engines = [Host(cleanup).start("engine", *command) for _ in range(ENGINES)]
         list(threads.map(lambda it: it.request(conversations, 1), engines))
         before = index_cpu_us(name, address)
         hits = sum(threads.map(lambda it: it.request(conversations, seconds)[0], engines))
         return {"rate": hits / seconds, "cpu": (index_cpu_us(name, address) - before) / hits}
 
 
-def start_quarry(cleanup: ExitStack, shards: int) -> str:
-    """Starts a cluster, and returns its file."""
-    folder = cleanup.enter_context(TemporaryDirectory(prefix="quarry-"))
-    layout = [f"--dir={folder}", f"--shards={shards}", f"--data-nodes={COPIES}", f"--region={NODE_BYTES}"]
-    process = Process(cleanup, "quarry", "up", "--output=json", "--stop-on-eof", *layout)
-    cleanup.callback(process.child.communicate, timeout=TIMEOUT)
-    process.read_line()
-    file = f"{folder}/cluster.toml"
-    with quarry_store.connect(file) as client:
-        client.create_namespace("bench", copies=COPIES)
-    return file
-
-
 def compare(cleanup: ExitStack, rounds: int, seconds: int) -> dict[str, dict[str, float]]:
-    addresses = {f"quarry{shards}": start_quarry(cleanup, shards) for shards in (1, 8)}
-    if find_spec("mooncake"):
+    addresses = {f"quarry{shards}": start_sharded_cache(cleanup, shards, COPIES, NODE_BYTES) for shards in (1, 8)}
+    if has_mooncake():
         addresses["mooncake"] = start_mooncake(cleanup, NODE_BYTES, nodes=COPIES)
     pools = new_pools()
     stores = {name: connect(cleanup, name, address, pools) for name, address in addresses.items()}

@@ -19,11 +19,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from compare import print_row, start_quarry
+import harness_path  # noqa: F401
 from contenders import POOL_BYTES, Mooncake
 from engines_server import Reply, Server
+from harness.command_line import output_file, print_row
+from harness.mooncake import start_mooncake
+from harness.network import LOOPBACK
+from harness.quarry import NAMESPACE, start_touched_cache
 from prefix import touch_memory
-from processes import LOOPBACK, output_file, start_mooncake
 from support import code_blocks
 
 TURNS = 4
@@ -41,7 +44,7 @@ CACHE_FLAGS = "--enable-hierarchical-cache --hicache-ratio 2 --page-size 64 --hi
 
 def quarry(cleanup: ExitStack, memory_gib: int) -> list[str]:
     config = json.loads(shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0])[-1])
-    config["quarry"].update(cluster=str(start_quarry(cleanup, memory_gib)), namespace="bench")
+    config["quarry"].update(cluster=str(start_touched_cache(cleanup, memory_gib)), namespace=NAMESPACE)
     return backend_flags("dynamic", config)
 
 

@@ -2,20 +2,22 @@
 
 import json
 import os
-import signal
-import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from processes import HERE, LOOPBACK, free_ports
+import harness_path  # noqa: F401
+from harness.network import LOOPBACK, free_ports
+from harness.processes import Host
 from server import ENVIRONMENT, FLAGS, TIMEOUT
 from weights import download
+
+LAUNCHER = Path(__file__).absolute().with_name("engines_launcher.py")
 
 
 class Reply(NamedTuple):
@@ -32,22 +34,16 @@ class Server:
 
     def __init__(self, cleanup: ExitStack, flags: list[str], calls: Path) -> None:
         [self.port] = free_ports(1)
-        command = [sys.executable, str(HERE / "engines_launcher.py"), *FLAGS.split(), *flags]
+        command = [sys.executable, str(LAUNCHER), *FLAGS.split(), *flags]
         command += ["--model-path", str(download(offline=True)), "--port", str(self.port)]
         environment = {**os.environ, **ENVIRONMENT, "STORE_CALLS": str(calls)}
         environment["PYTHONPATH"] = os.pathsep.join([ENVIRONMENT["PYTHONPATH"], os.environ["PYTHONPATH"]])
-        log = cleanup.enter_context(NamedTemporaryFile())  # noqa: SIM115
-        self.log = Path(log.name)
-        self.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
-        cleanup.enter_context(self.process)
-        cleanup.callback(self._kill)
+        folder = Path(cleanup.enter_context(TemporaryDirectory()))
+        host = Host(cleanup, log_folder=folder, environment=environment)
+        self.process = host.start("SGLang", *command, stop="kill group")
 
     def wait_until_ready(self) -> None:
-        deadline = time.monotonic() + TIMEOUT
-        while "fired up" not in self.log.read_text():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"SGLang did not start:\n{self.log.read_text()}")
-            time.sleep(0.2)
+        self.process.wait_until_ready(lambda: "fired up" in self.process.read_log(), TIMEOUT)
 
     def ask(self, prompt: list[int], reply_tokens: int) -> Reply:
         sampling = {"temperature": 0, "max_new_tokens": reply_tokens, "ignore_eos": True}
@@ -58,12 +54,8 @@ class Server:
             response = connection.getresponse()
             events = [(time.perf_counter(), line) for line in response if line.startswith(b"data: {")]
         if response.status != HTTPStatus.OK or not events:
-            raise SystemExit(f"SGLang did not answer:\n{self.log.read_text()}")
+            self.process.fail("did not answer")
         last = json.loads(events[-1][1].removeprefix(b"data: "))
         assert len(last["output_ids"]) == reply_tokens, last
         loaded = (last["meta_info"].get("cached_tokens_details") or {}).get("storage", 0)
         return Reply(last["output_ids"], events[0][0] - began, loaded, len(prompt) - last["meta_info"]["cached_tokens"])
-
-    def _kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)

@@ -16,8 +16,12 @@ from typing import Any, Protocol
 
 import numpy as np
 
+import harness_path  # noqa: F401
 from contenders import Mooncake, Quarry, Redis
-from processes import QUARANTINE, output_file, start_mooncake, start_redis
+from harness.command_line import output_file
+from harness.mooncake import start_mooncake
+from harness.quarry import QUARANTINE, start_cache
+from harness.redis import start_redis
 
 MIB = 1 << 20
 BATCH = 32
@@ -94,16 +98,12 @@ class Load:
 def start(cleanup: ExitStack, store: str, memory_bytes: int, source: Any, target: Any) -> Cache:
     """Imports only this store's package, because each store has its own environment."""
     if store == "redis":
-        return Redis(start_redis(cleanup, "--maxmemory", str(memory_bytes), "--maxmemory-policy", "allkeys-lru"))
+        return Redis(start_redis(cleanup, memory_bytes))
     if store == "mooncake":
         mooncake = Mooncake(start_mooncake(cleanup, memory_bytes), source, target)
         cleanup.callback(mooncake.store.close)
         return mooncake
-    import quarry_store
-
-    cluster = cleanup.enter_context(quarry_store.up(data_nodes=1, memory=memory_bytes))
-    with cluster.connect() as client:
-        client.create_namespace("bench", copies=1)
+    cluster = start_cache(cleanup, memory_bytes)
     quarry = Quarry(str(cluster.file), source, target)
     cleanup.callback(quarry.client.close)
     return quarry

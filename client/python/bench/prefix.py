@@ -9,17 +9,18 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from importlib.util import find_spec
 from pathlib import Path
-from shutil import which
 from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from compare import print_row, start_quarry
+import harness_path  # noqa: F401
 from contenders import POOL_BYTES, Mooncake, Redis
-from processes import output_file, start_mooncake, start_redis
+from harness.command_line import output_file, print_row
+from harness.mooncake import has_mooncake, start_mooncake
+from harness.quarry import NAMESPACE, start_touched_cache
+from harness.redis import has_redis, start_redis
 from quarry_store.blocks import BlockClient
 
 
@@ -48,7 +49,7 @@ Calls = tuple[Callable[[], int], Callable[[], int], Callable[[], int]]
 
 class Quarry:
     def __init__(self, cleanup: ExitStack, file: Path, source: Any, target: Any) -> None:
-        clients = (BlockClient(file, "bench", budget=10, lease_hits=True) for _ in range(2))
+        clients = (BlockClient(file, NAMESPACE, budget=10, lease_hits=True) for _ in range(2))
         self.writer, self.reader = map(cleanup.enter_context, clients)
         self.writer.register(source)
         self.reader.register(target)
@@ -133,12 +134,14 @@ def main() -> None:
     memory_gib = 1 + (round_bytes * (WARM_UP_ROUNDS + arguments.rounds) * 5 // 4 >> 30)
     pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
     with ExitStack() as cleanup:
-        stores: dict[str, Quarry | Rival] = {"quarry": Quarry(cleanup, start_quarry(cleanup, memory_gib), *pools)}
-        if find_spec("mooncake"):
+        stores: dict[str, Quarry | Rival] = {
+            "quarry": Quarry(cleanup, start_touched_cache(cleanup, memory_gib), *pools)
+        }
+        if has_mooncake():
             mooncake = Mooncake(start_mooncake(cleanup, memory_gib << 30), *pools)
             cleanup.callback(mooncake.store.close)
             stores["mooncake"] = Rival(mooncake)
-        if find_spec("redis") and which("redis-server"):
+        if has_redis():
             stores["redis"] = Rival(Redis(start_redis(cleanup)))
         for store in stores.values():
             if isinstance(store, Rival):
@@ -149,7 +152,7 @@ def main() -> None:
 
 
 def touch_memory(store: Mooncake | Redis, source: Any, memory_gib: int) -> None:
-    """Fills most of a rival's memory once, as `start_quarry` does."""
+    """Fills most of a rival's memory once, as `start_touched_cache` does."""
     buffers = store.buffers(source.reshape(-1, 1 << 20))
     batches = [[f"{batch}/{at}" for at in range(len(buffers))] for batch in range(memory_gib * 8)]
     for keys in batches:

@@ -1,18 +1,21 @@
 """The stores of `replay.py`, behind the calls that an inference engine makes."""
 
 import os
-import subprocess
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
 
-from .clients import mooncake_master
+from harness.mooncake import join_mooncake, start_master
+from harness.network import LOOPBACK
+from harness.processes import Host
+from harness.redis import start_server
+from harness.waits import TIMEOUT
+
 from .cluster import CLUSTER_FILE, CREDENTIALS
 from .network import PORT
-from .sandbox import TIMEOUT, retry
 
-LOOPBACK = "127.0.0.1"
 # With a long budget, a busy machine causes no misses.
 BUDGET_SECONDS = 30
 
@@ -53,12 +56,8 @@ class Mooncake:
     def __init__(self, memory_bytes: int, lease_ms: int, *pools: Any, disk_bytes: int = 0) -> None:
         os.environ["MC_TCP_BIND_ADDRESS"] = LOOPBACK
         offload = self._offload(disk_bytes) if disk_bytes else {}
-        _serve([*mooncake_master(LOOPBACK, lease_ms), f"--enable_offload={bool(offload)}".lower()])
-        from mooncake.store import MooncakeDistributedStore
-
-        self.client = MooncakeDistributedStore()
-        master = f"{LOOPBACK}:{PORT}"
-        assert self.client.setup(LOOPBACK, "P2PHANDSHAKE", memory_bytes, 1 << 20, "tcp", "", master, **offload) == 0
+        master = start_master(_own_host(), PORT, f"--enable_offload={bool(offload)}".lower(), lease_ms=lease_ms)
+        self.client = join_mooncake(master, memory_bytes, buffer_bytes=1 << 20, **offload)
         assert all(self.client.register_buffer(pool.ctypes.data, pool.nbytes) == 0 for pool in pools)
 
     def lookup(self, keys: list[str]) -> list[bool]:
@@ -97,8 +96,7 @@ class Redis:
     def __init__(self, memory_bytes: int) -> None:
         import redis
 
-        eviction = ["--maxmemory", str(memory_bytes), "--maxmemory-policy", "allkeys-lru"]
-        _serve(["redis-server", "--bind", LOOPBACK, "--port", str(PORT), "--save", "", *eviction])
+        start_server(_own_host(), PORT, memory_bytes=memory_bytes)
         self.pipeline = redis.Redis(LOOPBACK, PORT, socket_timeout=TIMEOUT).pipeline(transaction=False)
 
     def lookup(self, keys: list[str]) -> list[bool]:
@@ -122,7 +120,6 @@ class Redis:
         return [it is True for it in self.pipeline.execute(raise_on_error=False)]
 
 
-def _serve(command: list[str]) -> None:
-    with open("server.log", "a") as log:
-        subprocess.Popen(command, stdout=log, stderr=log)
-    retry(f"ss -ltn | grep -q :{PORT}")
+def _own_host() -> Host:
+    """The rivals' servers run beside the replay, on the sandbox's loopback."""
+    return Host(cleanup=None, log_folder=Path.cwd())

@@ -10,9 +10,9 @@ import time
 from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from importlib.util import find_spec
-from pathlib import Path
 from typing import ClassVar
+
+from harness.mooncake import join_mooncake
 
 from .cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, OBJECTS
 from .figures import Call
@@ -97,28 +97,18 @@ class Mooncake(Client):
     """Uses Mooncake's batched zero-copy calls on registered memory."""
 
     def connect(self, placement: Placement) -> None:
-        from mooncake.store import MooncakeDistributedStore, ReplicateConfig
-
-        ip = os.environ["MC_TCP_BIND_ADDRESS"] = ipv4(placement.host)
-        self.store, self.config = MooncakeDistributedStore(), ReplicateConfig()
-        self.config.replica_num = self.options.copies
         master = f"{ipv4(METAS[0])}:{PORT}"
-        assert self.store.setup(ip, "P2PHANDSHAKE", placement.lent_mib * MIB, MIB, "tcp", "", master) == 0
+        self.store = join_mooncake(master, placement.lent_mib * MIB, buffer_bytes=MIB, ip=ipv4(placement.host))
+        from mooncake.store import ReplicateConfig
+
+        self.config = ReplicateConfig()
+        self.config.replica_num = self.options.copies
         assert self.store.register_buffer(self.base, len(self.pool)) == 0
 
     def call(self, verb: Verb, keys: list[str], size: int) -> Outcome:
         batch = keys, [self.base + at * size for at in range(len(keys))], [size] * len(keys)
         codes = self.store.batch_put_from(*batch, self.config) if verb == "put" else self.store.batch_get_into(*batch)
         return [code >= 0 for code in codes], min(*codes, 0)
-
-
-def mooncake_master(ip: str, lease_ms: int) -> list[str]:
-    """The command of Mooncake's master."""
-    package = find_spec("mooncake")
-    if not package or not package.origin:
-        raise SystemExit("Mooncake is missing: pip install mooncake-transfer-engine-non-cuda")
-    options = [f"--rpc_address={ip}", f"--rpc_port={PORT}", f"--default_kv_lease_ttl={lease_ms}"]
-    return [str(Path(package.origin).with_name("mooncake_master")), *options, "--metrics_host=127.0.0.1"]
 
 
 class Sockets(Client):

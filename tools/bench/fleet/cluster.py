@@ -6,9 +6,11 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
+from harness.waits import TIMEOUT, wait_until
+
 from .network import ADMIN_PORT, METAS, Network
 from .options import MIB, OBJECT_COPIES
-from .sandbox import TIMEOUT, retry, sh, wait_until
+from .sandbox import retry, sh
 
 CLUSTER_FILE, CREDENTIALS = "cluster.toml", "client.pem"
 BLOCKS, OBJECTS = "kv", "objects"
@@ -21,7 +23,7 @@ class Cluster:
     def __init__(self, network: Network, metas: tuple[int, ...] = METAS) -> None:
         """Starts the meta nodes, whose links are unlimited."""
         self.network, self.options = network, network.options
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.processes: dict[int, subprocess.Popen[str]] = {}
         self.wrapper: list[str] = []
         """A command that runs the nodes which start from now on."""
         ORIGIN.mkdir(parents=True)
@@ -104,9 +106,8 @@ class Cluster:
         self._start(role, host)
 
     def _start(self, role: str, host: int) -> None:
-        self.processes[host] = self.network.spawn(
-            host, *self.wrapper, "quarry", role, "--config", f"{host}/config.toml"
-        )
+        command = [*self.wrapper, "quarry", role, "--config", f"{host}/config.toml"]
+        self.processes[host] = self.network.host(host).start(str(host), *command).child
 
     def _wait_ready(self, node: int) -> None:
         self._get(node, "readyz")

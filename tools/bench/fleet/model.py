@@ -8,12 +8,14 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, wait
 from pathlib import Path
 
-from .clients import Placement, mooncake_master, start, touch, work
+from harness.mooncake import start_master
+from harness.waits import TIMEOUT
+
+from .clients import Placement, start, touch, work
 from .cluster import Cluster
 from .figures import Call, Phase
-from .network import FIRST_CLIENT, FIRST_NODE, METAS, PORT, Network, counters, ipv4
+from .network import FIRST_CLIENT, FIRST_NODE, METAS, PORT, Network, counters
 from .options import Options, Verb
-from .sandbox import TIMEOUT, retry
 
 SAMPLE_SECONDS = 0.2
 # Time for the shards to borrow the memory of new data nodes.
@@ -48,8 +50,7 @@ class Fleet:
         if options.store == "mooncake":
             master = METAS[0]
             self.network.plug(master)
-            self.network.spawn(master, *mooncake_master(ipv4(master), MOONCAKE_LEASE_MS))
-            retry(f"ss -N h{master} -ltn | grep -q :{PORT}")
+            start_master(self.network.host(master), PORT, lease_ms=MOONCAKE_LEASE_MS)
         self.add_nodes(options.nodes, options.region)
         if self._cluster:
             self._cluster.create_namespaces()

@@ -1,9 +1,10 @@
 """The hosts, their shaped links and the switch's faults. Host N is the namespace hN, behind the switch's port hN."""
 
 import re
-import subprocess
 from pathlib import Path
 from typing import NamedTuple
+
+from harness.processes import Host
 
 from .options import Options
 from .sandbox import sh
@@ -80,11 +81,9 @@ class Network:
         sh(f"nft 'table bridge grey {{ chain drops {{ type filter hook forward priority 0; {rules} }}; }}'")
         self._shape(FIRST_NODE, self.options.mbit // (10 if fault == "slow" else 1))
 
-    def spawn(self, host: int, *command: str | Path) -> subprocess.Popen[bytes]:
-        # Linux shares the CPU by session, and hosts should not wait for each other.
-        with open(f"{host}.log", "a") as log:
-            on_host = ["ip", "netns", "exec", f"h{host}", *map(str, command)]
-            return subprocess.Popen(on_host, stdout=log, stderr=log, start_new_session=True)
+    def host(self, host: int) -> Host:
+        """Returns the place in which the processes of a plugged host start."""
+        return Host(cleanup=None, log_folder=Path.cwd(), ip=self.ip(host), network_namespace=f"h{host}")
 
     def _subnet(self, host: int) -> str:
         return self.ip(host) + ("/64 nodad" if self.options.ipv6 else "/24")

@@ -4,16 +4,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-TIMEOUT = 600
-RETRY_TIMEOUT = 120
-# Mooncake's fastest ordinary settings for TCP, and no logs.
-MOONCAKE = {"MC_TCP_ENABLE_CONNECTION_POOL": "1", "MC_LOG_LEVEL": "ERROR", "GLOG_minloglevel": "3"}
+from harness import mooncake
+from harness.waits import STATE_TIMEOUT, TIMEOUT, attempts
 
 
 class CommandError(Exception):
@@ -30,22 +27,12 @@ def sh(command: str) -> str:
 
 def retry(command: str) -> str:
     """Repeats a shell command until it succeeds."""
-    deadline = time.monotonic() + RETRY_TIMEOUT
-    while True:
+    for _ in attempts(STATE_TIMEOUT, pause=0.25):
         try:
             return sh(command)
-        except CommandError:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.25)
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + RETRY_TIMEOUT
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out waiting for {what}")
-        time.sleep(1)
+        except CommandError as error:
+            last_error = error
+    raise last_error
 
 
 def run(benchmark: Callable[[], int]) -> NoReturn:
@@ -76,6 +63,7 @@ def _enter() -> NoReturn:
     # The caller's cluster and location do not apply in the model.
     for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
         os.environ.pop(name, None)
-    os.environ.update(MOONCAKE, AWS_EC2_METADATA_DISABLED="true", OPENBLAS_NUM_THREADS="1")
+    os.environ.update(mooncake.ENVIRONMENT, GLOG_minloglevel="3")
+    os.environ.update(AWS_EC2_METADATA_DISABLED="true", OPENBLAS_NUM_THREADS="1")
     unshare = ["unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
     os.execvp("unshare", [*unshare, sys.executable, str(Path(sys.argv[0]).resolve()), *sys.argv[1:]])

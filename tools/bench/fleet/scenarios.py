@@ -4,11 +4,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from harness.waits import TIMEOUT
+
 from .cluster import ORIGIN, RAFT_ADMIN
 from .model import Fleet
 from .network import FIRST_CLIENT, FIRST_NODE
 from .options import MIB, Options, Verb
-from .sandbox import TIMEOUT, retry, sh
+from .sandbox import retry, sh
 
 # A new leader declares no data node dead for this long.
 LEADER_GRACE_SECONDS = 20

@@ -1,0 +1,29 @@
+"""The types with which the benchmarks check their arguments, and the rows of the tables that they print."""
+
+import argparse
+import os
+import shutil
+from pathlib import Path
+
+
+def output_file(text: str) -> Path:
+    """Checks the path of a result before the benchmark runs."""
+    if not Path(text).parent.is_dir():
+        raise argparse.ArgumentTypeError(f"there is no folder {Path(text).parent}")
+    return Path(text)
+
+
+def program(name: str) -> str:
+    if not (path := shutil.which(name)):
+        raise argparse.ArgumentTypeError(f"{name} is not a program")
+    return os.path.abspath(path)
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("expected at least 1")
+    return int(text)
+
+
+def print_row(*cells: str) -> None:
+    print("|", " | ".join(cells), "|", flush=True)
