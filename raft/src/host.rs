@@ -1,4 +1,6 @@
 //! The host of all groups on one node. They share one log, one committer thread and one link per peer.
+//!
+//! A meta node opens one [`Host`] on its folder, mounts its gRPC service, and starts each Raft group on it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,7 +52,7 @@ struct Inner {
     links: Arc<Links>,
     registry: Arc<GroupRegistry>,
     service: PeerService,
-    snapshot_slots: Arc<Semaphore>,
+    snapshot_permits: Arc<Semaphore>,
     /// Serializes group starts and the shutdown.
     starting: tokio::sync::Mutex<()>,
     closed: AtomicBool,
@@ -107,7 +109,7 @@ impl Host {
             links,
             registry,
             service,
-            snapshot_slots: Arc::new(Semaphore::new(snapshots::TRANSFERS_MAX)),
+            snapshot_permits: Arc::new(Semaphore::new(snapshots::TRANSFERS_MAX)),
             starting: tokio::sync::Mutex::new(()),
             closed: AtomicBool::new(false),
         };
@@ -217,7 +219,7 @@ impl Host {
             group: id,
             links: Arc::clone(&inner.links),
             timing: inner.config.timing,
-            snapshot_slots: Arc::clone(&inner.snapshot_slots),
+            snapshot_permits: Arc::clone(&inner.snapshot_permits),
         };
         let replica = Replica::new(Arc::clone(cell), Arc::clone(&snapshots));
         let raft = Raft::new(inner.config.node.0, Arc::new(self.settings(id)?), network, log, replica)

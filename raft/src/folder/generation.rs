@@ -49,7 +49,9 @@ impl Generation {
     /// before replying. That blocks for one small file write, once per node.
     pub(crate) fn accepts(&self, found: u32, is_blank: impl FnOnce() -> bool) -> bool {
         let mut current = self.current.lock();
-        if found <= *current || !is_blank() {
+        // A node is blank if none of its groups was ever formed.
+        let adopts = found > *current && is_blank();
+        if !adopts {
             return found == *current;
         }
         if let Some((dir, node)) = &self.folder

@@ -57,7 +57,7 @@ struct Folder {
     refused: bool,
 }
 
-/// The mark of one host. It admits every peer until [`Mark::require`] is called.
+/// The mark of one host. Until [`Mark::require`] is called, it holds `None` and admits every peer.
 #[derive(Default)]
 pub(crate) struct Mark(Mutex<Option<Folder>>);
 
@@ -84,6 +84,7 @@ impl Mark {
 
     pub(crate) fn status(&self) -> MarkStatus {
         match self.0.lock().as_ref().filter(|folder| folder.record.roster.is_empty()) {
+            // The folder has a roster, or the host requires no mark.
             None => MarkStatus::Marked,
             Some(folder) if folder.refused => MarkStatus::Lost(folder.record.folder),
             Some(folder) => MarkStatus::Unmarked(folder.record.folder),

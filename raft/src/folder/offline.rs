@@ -134,13 +134,14 @@ impl Offline {
         })?;
         let keys = if record.key_list.is_some() { keys.cloned() } else { None };
         let config = HostConfig { keys, ..HostConfig::new(record.node, dir) };
-        let intact = Store::open(&config).and_then(|store| {
+        let opened = Store::open(&config).and_then(|store| {
             let offline = Self { store: Arc::new(store), node: record.node, damage: Vec::new() };
             offline.check_snapshots(dir).context(|| "check the snapshots".to_owned())?;
             Ok(offline)
         });
-        let Err(RaftError::Storage { source, .. }) = &intact else { return intact };
-        let Some(finding) = unfinished::finding(source) else { return intact };
+        // Only damage leads to a salvage, and `finding` describes it. Success and all other errors go to the caller.
+        let Err(RaftError::Storage { source, .. }) = &opened else { return opened };
+        let Some(finding) = unfinished::finding(source) else { return opened };
         let (store, mut damage) = Store::salvage(&config)?;
         damage.insert(0, finding.to_owned());
         Ok(Self { store: Arc::new(store), node: record.node, damage })

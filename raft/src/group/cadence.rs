@@ -25,7 +25,7 @@ impl Cadence {
         self.snapshot_bytes = bytes;
     }
 
-    /// The next snapshot is not deferred.
+    /// Makes the next snapshot due whatever the sizes, because a caller has asked for one.
     pub(crate) fn request(&mut self) {
         self.is_requested = true;
     }
@@ -36,6 +36,7 @@ impl Cadence {
 
     /// Notes that a snapshot covers all entries so far.
     pub(crate) fn restart(&mut self) {
-        (self.log_bytes, self.is_requested) = (0, false);
+        self.log_bytes = 0;
+        self.is_requested = false;
     }
 }

@@ -7,7 +7,8 @@ use crate::types::{LogId, term_of};
 
 /// The first of a leader's entries that cannot be in one log with `committed`.
 ///
-/// `term` is this node's, read with `committed`. A leader of an earlier term may lack that entry, and is refused anyway.
+/// `committed` is this node's last committed entry, and `term` is its term at the same moment. A leader of an earlier
+/// term is not checked: it may rightly lack that entry, and openraft refuses it anyway.
 pub(crate) fn contradiction(
     (term, committed): (u64, LogId),
     leader_term: u64,

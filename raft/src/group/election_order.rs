@@ -22,6 +22,7 @@ pub(crate) fn election_rank(
 ) -> Option<u32> {
     let mut candidates: Vec<u64> = voters.into_iter().filter(|voter| *voter != leader).collect();
     candidates.sort_unstable();
+    // A learner or the leader is not among the candidates, and has no rank.
     let place = candidates.iter().position(|candidate| *candidate == node)?;
     let first = group.0 as usize % candidates.len();
     u32::try_from((place + candidates.len() - first) % candidates.len()).ok()

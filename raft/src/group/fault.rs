@@ -42,7 +42,8 @@ impl Fault {
         Self { cause, why: why.into() }
     }
 
-    /// Selects a group's fault. The committer reports `disk`, the replica `recorded`.
+    /// Selects a group's fault from three sources, in this order: the committer's `disk` error, the fault `recorded` in
+    /// [`Faults`], and the reason why openraft is no longer `running`. Returns `None` if none has one.
     pub(crate) fn of(disk: Option<&str>, recorded: Option<Self>, running: &Result<(), Fatal<Types>>) -> Option<Self> {
         let disk = disk.map(|why| Self::new(FaultCause::Disk, why));
         disk.or(recorded).or_else(|| Self::from_fatal(running.as_ref().err()?))

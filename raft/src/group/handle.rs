@@ -1,5 +1,7 @@
 //! Creates a [`Group`] for the host, and reports the group's status and faults. It also has the conversions of
 //! openraft's errors that proposals, reads and membership changes share.
+//!
+//! The `Cell` holds the group's state machine and its first fault. The *core* is openraft's task for the group.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -115,6 +117,7 @@ impl<M: Machine> Group<M> {
         self.inner.raft.external_request(|_| panic!("injected by a test")).await.unwrap();
     }
 
+    /// The leader that has replaced this node, if openraft has not noticed that yet.
     pub(super) fn successor(&self) -> Option<successor::Successor> {
         self.inner.cell.newest_leader.successor(&self.inner.raft.metrics().borrow_watched())
     }
@@ -129,6 +132,7 @@ impl<M: Machine> Group<M> {
         timeout(self.inner.propose_deadline, work).await.map_err(passed)
     }
 
+    /// Converts the reason why openraft stopped. A stop without any fault is a shutdown.
     pub(super) fn fatal(&self, fatal: &Fatal<Types>) -> RaftError {
         let disk = self.inner.store.committer().failed();
         let recorded = self.inner.cell.faults().first();
@@ -139,6 +143,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
+/// The leader to which openraft redirects a caller, if it knows both its ID and its address.
 pub(super) fn hint(forward: ForwardToLeader<Types>) -> LeaderHint {
     // A leader that lost its quorum names itself, which is useless as a hint.
     if forward.reason == ForwardReason::LeaseExpired {

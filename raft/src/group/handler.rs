@@ -27,27 +27,27 @@ use crate::types::{LogId, Metrics, Snapshot, Types, Vote, term_of};
 /// Tracks when a leader last contacted this node.
 #[derive(Clone)]
 pub(crate) struct LeaderContact {
-    /// When the group was started, and the last append.
-    times: Arc<Mutex<(Instant, Option<Instant>)>>,
+    group_started: Instant,
+    last_append: Arc<Mutex<Option<Instant>>>,
 }
 
 impl LeaderContact {
     pub(crate) fn new() -> Self {
-        Self { times: Arc::new(Mutex::new((Instant::now(), None))) }
+        Self { group_started: Instant::now(), last_append: Arc::default() }
     }
 
     fn record(&self) {
-        self.times.lock().1 = Some(Instant::now());
+        *self.last_append.lock() = Some(Instant::now());
     }
 
     pub(crate) fn silence(&self) -> Duration {
-        let (start, last) = *self.times.lock();
-        last.unwrap_or(start).elapsed()
+        let last_append = *self.last_append.lock();
+        last_append.unwrap_or(self.group_started).elapsed()
     }
 
     /// The time since the last contact; `None` if there was none since the group started.
     pub(crate) fn last(&self) -> Option<Duration> {
-        self.times.lock().1.map(|last| last.elapsed())
+        self.last_append.lock().map(|last| last.elapsed())
     }
 }
 
@@ -66,7 +66,8 @@ pub(crate) struct GroupHandler {
 }
 
 impl GroupHandler {
-    /// Starts an election if the leader has been silent for this node's campaign delay.
+    /// Starts an election if the leader has been silent for this node's campaign delay. The followers have a fixed
+    /// order, and each waits one heartbeat longer than the one before it, so that they do not split the vote.
     fn campaign_if_due(&self, metrics: &Metrics, silence: Duration) {
         if silence <= self.timing.election_max || !self.may_campaign.load(Ordering::SeqCst) {
             return;
@@ -91,7 +92,7 @@ impl GroupHandler {
 ///
 /// A peer with openraft 0.10.0-alpha.37 that was deposed and re-elected can send its old vote with its new position. The
 /// follower would then commit all its entries of the old term, including those that the later term has replaced.
-fn without_foreign_commit(mut request: AppendEntriesRequest<Types>) -> AppendEntriesRequest<Types> {
+fn without_later_term_commit(mut request: AppendEntriesRequest<Types>) -> AppendEntriesRequest<Types> {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
     request
 }
@@ -131,10 +132,10 @@ impl PeerHandler for GroupHandler {
             match kind {
                 pb::Kind::Append => {
                     let request: AppendEntriesRequest<Types> = decode(&body).map_err(malformed)?;
-                    let request = without_foreign_commit(request);
+                    let request = without_later_term_commit(request);
                     let entries = request.entries.iter().map(|entry| entry.log_id);
-                    let known = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
-                    check_history(&raft, &cell, &request.vote, known)?;
+                    let leader_positions = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
+                    check_history(&raft, &cell, &request.vote, leader_positions)?;
                     cell.newest_leader.record(request.vote);
                     answer(raft.append_entries(request).await.map(AppendReply::from))
                 }

@@ -20,6 +20,7 @@ impl<M: Machine> Group<M> {
         }
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
+        // A newer leader may have called while openraft, waiting for the disk, still shows this node as the leader.
         let is_replaced = self.inner.cell.newest_leader.successor(&metrics).is_some();
         let leads = metrics.state == openraft::ServerState::Leader && metrics.running_state.is_ok() && !is_replaced;
         if !leads {

@@ -74,6 +74,7 @@ impl<M: Machine> Group<M> {
             request.await.map_err(|fatal| indeterminate(&fatal))?;
             answer.await.map_err(|_| ProposeError::Indeterminate { why: "the group ended".to_owned() })
         });
+        // From the outside in, the results are those of the timeout, of reaching openraft, and of the write.
         match written.await {
             Ok(Ok(Ok(response))) => Ok(applied(&response.log_id, response.data)),
             Ok(Ok(Err(error))) => Err(propose_error(error)),
@@ -116,6 +117,8 @@ impl<M: Machine> Group<M> {
         results
     }
 
+    /// Refuses a command before it reaches the log: if it is too large, the group has stopped, or a newer leader has
+    /// called this node and openraft has not noticed that yet.
     fn admit(&self, command: Bytes) -> Result<Command, ProposeError> {
         if command.len() > MAX_COMMAND_BYTES {
             return Err(ProposeError::TooLarge { bytes: command.len(), limit: MAX_COMMAND_BYTES });

@@ -69,18 +69,20 @@ impl<M: Machine> Group<M> {
         let read = async {
             match self.inner.raft.get_local_read_linearizer(lease).await {
                 Ok(linearizer) => self.wait_until_applied(linearizer.read_log_id().log_id().index()).await,
+                // Without a valid lease, ask a quorum.
                 Err(_) => self.read_index(deadline).await,
             }
         };
         timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
     }
 
+    /// Redirects the caller if a newer leader has called this node, even if openraft has not noticed that yet.
     fn refuse_if_replaced(&self) -> Result<(), ReadError> {
         self.successor().map_or(Ok(()), |successor| Err(ReadError::NotLeader { leader: successor.hint }))
     }
 
     async fn wait_until_applied(&self, index: u64) -> Result<LogIndex, ReadError> {
-        // The sender lives in the cell that this handle holds.
+        // The channel stays open, because this handle keeps its sender alive.
         let mut applied = self.inner.cell.watch_applied();
         applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::ShuttingDown)?;
         Ok(LogIndex(index))

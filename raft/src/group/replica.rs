@@ -1,5 +1,8 @@
 //! Adapts a [`Machine`] to openraft: applies committed entries, and builds and restores snapshots.
 //!
+//! To *freeze* a state is to take a copy that can be written out while further entries are applied. Snapshots and
+//! backups do so. `Cadence` defers the snapshot of a large state until the log has grown enough.
+//!
 //! Invariant *State and index together*: one lock guards both the machine and its applied index.
 
 use std::any::Any;

@@ -77,6 +77,8 @@ impl GroupStatus {
         let voters: Vec<u64> = members.voter_ids().collect();
         let addr = |id: u64| members.get_node(&id).map(|node| node.addr.clone());
         let index = |id: &Option<LogId>| id.as_ref().map(|id| LogIndex(id.index()));
+        // A newer leader may have called while openraft, waiting for the disk, still shows this node as the leader. The
+        // status then shows this node as its follower.
         let successor = cell.newest_leader.successor(metrics);
         let role = match metrics.state {
             _ if successor.is_some() => Role::Follower,

@@ -50,26 +50,30 @@ pub(super) fn watch_status(
                 // openraft's metrics do not report a core panic.
                 watched.faults().record(fault);
             }
-            let (found, new_progress) = {
+            let (new_role_state, new_progress) = {
                 let metrics = metrics.borrow_watched();
                 (RoleState::of(&metrics, &watched), Progress::of(&metrics))
             };
             let healthy = fault.borrow().is_none() && !watched.faults().any();
             let was_replaced = role_state.is_replaced;
-            let same = std::mem::replace(&mut role_state, found) == role_state && healthy;
-            let idle = progress.as_ref() == Some(&new_progress);
+            // A fault counts as a change, because it stops the group.
+            let is_role_unchanged = new_role_state == role_state && healthy;
+            role_state = new_role_state;
+            let is_log_unchanged = progress.as_ref() == Some(&new_progress);
             progress = Some(new_progress);
-            if same && idle {
+            if is_role_unchanged && is_log_unchanged {
                 continue;
             }
-            if same {
+            if is_role_unchanged {
                 // One entry causes several updates. Coalesce them, so that the proposer's reply goes first.
                 sleep(STATUS_DEBOUNCE).await;
             }
             let now = GroupStatus::new(id, &metrics.borrow_watched(), &watched, fault.borrow().as_deref());
             publish.send_if_modified(|before| {
                 let changed = *before != now;
-                // A replaced leader shows its successor first and the term afterwards. That is one change.
+                // The same leader in a new term counts as a leader change. The exception is a node that was just
+                // replaced: its status named the new leader before it had the new term, so that change is already
+                // counted.
                 let is_reelected = now.term != before.term && now.leader == before.leader && !was_replaced;
                 if now.leader.is_some() && (now.leader != before.leader || is_reelected) {
                     counting.leader_changes.increment(1);
@@ -112,6 +116,7 @@ struct RoleState {
     leader: Option<u64>,
     members: Option<crate::types::LogId>,
     running: bool,
+    /// Whether a newer leader has called, although openraft still shows this node as the leader.
     is_replaced: bool,
 }
 

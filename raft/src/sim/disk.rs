@@ -192,6 +192,7 @@ async fn run(
 ) {
     let mut unsynced = false;
     loop {
+        // `None` means that no job came within `LAZY_ROUND`. The lazy writes, which have no waiter, are then due.
         let first = if unsynced {
             match timeout(LAZY_ROUND, queue.recv()).await {
                 Ok(Some(job)) => Some(job),

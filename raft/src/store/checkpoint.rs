@@ -1,4 +1,6 @@
-//! The checkpoint: an outline of the votes and logs that the database held at its last flush.
+//! The CHECKPOINT file of a Raft folder, by which a starting node detects that its log database has lost data. It holds
+//! an *outline* of the database at its last flush: each group's vote, and the indexes and terms of its entries. A
+//! *frame* here is one numbered record of the Raft journal.
 //!
 //! sled takes damage for the end of its data, and opens with older contents or with writes missing in between. Startup
 //! therefore compares the database with the checkpoint, extended by the journal frames that follow it.
@@ -72,12 +74,12 @@ struct GroupOutline {
     /// The index of the last purged entry.
     purged: Option<u64>,
     /// The entries after `purged`, in order.
-    runs: Vec<Run>,
+    runs: Vec<TermRun>,
 }
 
 /// Consecutive entries of one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Run {
+struct TermRun {
     term: u64,
     first: u64,
     last: u64,
@@ -116,30 +118,36 @@ impl Outline {
         while let Some(item) = items.next() {
             let (key, value) = item?;
             let (group, index) = keys::group_and_index(&key)?;
-            let found = outline.0.entry(group.0).or_default();
-            if Some(index) <= found.purged {
+            let group_outline = outline.0.entry(group.0).or_default();
+            // Purged entries stay in the database until the committer removes them.
+            if Some(index) <= group_outline.purged {
                 continue;
             }
             if let Some(flaw) = flaws.get_mut(&group) {
+                // More keys follow the flaw, so it is not just an incomplete last entry.
                 flaw.is_torn = false;
                 continue;
             }
-            let before = found.runs.last();
-            let follows = before.map(|run| run.last).or(found.purged).is_none_or(|last| last + 1 == index);
+            // A valid entry has the next index, no lower term than the entry before it, and all its parts. The database
+            // stores each part of 4 KiB under a key of its own.
+            let before = group_outline.runs.last();
+            let follows = before.map(|run| run.last).or(group_outline.purged).is_none_or(|last| last + 1 == index);
             let head = keys::entry_head(&key, &value)
                 .filter(|head| follows && before.is_none_or(|before| before.term <= head.term));
             let mut take_part = |part| {
                 items.next_if(|item| item.as_ref().is_ok_and(|(key, _)| *key == keys::log_key(group, index, part)))
             };
             match head {
-                Some(head) if (1..head.parts).all(|part| take_part(part).is_some()) => found.append(index, head.term),
+                Some(head) if (1..head.parts).all(|part| take_part(part).is_some()) => {
+                    group_outline.append(index, head.term);
+                }
                 _ => drop(flaws.insert(group, Flaw { group, index, is_torn: head.is_some() })),
             }
         }
         Ok((outline, flaws.into_values().collect()))
     }
 
-    /// Follows one write of the journal.
+    /// Updates the outline for one write of the journal.
     pub(super) fn record(&mut self, kind: Kind, key: &[u8], value: &[u8]) {
         let Ok(group) = keys::group_of(key) else { return };
         let outline = self.0.entry(group.0).or_default();
@@ -163,7 +171,8 @@ impl Outline {
                     outline.purge(LogId::from(purged).index());
                 }
             }
-            // A lower commit index is safe.
+            // The remaining record is the commit index. The outline omits it, because a node may safely start with a
+            // lower one.
             Kind::Meta => {}
         }
     }
@@ -205,7 +214,7 @@ impl GroupOutline {
         self.cut(index);
         match self.runs.last_mut() {
             Some(run) if run.term == term && run.last + 1 == index => run.last = index,
-            _ => self.runs.push(Run { term, first: index, last: index }),
+            _ => self.runs.push(TermRun { term, first: index, last: index }),
         }
     }
 
@@ -225,7 +234,7 @@ impl GroupOutline {
     }
 
     /// The first entry of `run` that this log has neither kept nor purged.
-    fn lacks(&self, run: &Run) -> Option<u64> {
+    fn lacks(&self, run: &TermRun) -> Option<u64> {
         let first = self.purged.map_or(run.first, |purged| run.first.max(purged + 1));
         let own = self.runs.get(self.runs.partition_point(|own| own.last < first));
         let next = own.filter(|own| own.term == run.term && own.first <= first).map_or(first, |own| own.last + 1);

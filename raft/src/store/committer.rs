@@ -166,6 +166,8 @@ impl Committer {
     }
 }
 
+/// The committer's thread. Each round syncs the queued writes, notifies their waiters, and then *purges* one batch of
+/// old entries that a snapshot has replaced.
 fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<String>>, busy_since: &BusySince) {
     let fsyncs = metrics::fsyncs();
     // The writes of the next round, in arrival order.
@@ -192,7 +194,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
         }
         let now = Instant::now();
         if waiting.is_empty() && !stop && purges.is_empty() && now < lazy_deadline {
-            // A job that arrived after the queue was drained has left the token that ends this wait.
+            // No wakeup is lost: if `send` has called `unpark` since the queue was drained, this returns at once.
             std::thread::park_timeout(lazy_deadline - now);
             continue;
         }
@@ -220,6 +222,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
             (bodies, purges) = (Vec::new(), Vec::new());
         } else if let Some(&(group, upto)) = purges.first() {
             match busy_since.during(|| disk.purge(group, upto)) {
+                // More entries remain, and the next round removes another batch.
                 Ok(true) => {}
                 Ok(false) => drop(purges.remove(0)),
                 // The purge resumes when the group is next opened.

@@ -11,7 +11,8 @@ use sled::IVec;
 
 use super::journal::Journal;
 
-/// Ordered writes. A batch with removals is atomic; of an insert-only batch, a crash may leave a prefix.
+/// Ordered writes, each a key with its new value, or with `None` for a removal. A batch with removals is atomic; of an
+/// insert-only batch, a crash may leave a prefix.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Batch(Vec<(IVec, Option<IVec>)>);
 

@@ -59,6 +59,7 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
     let found = match std::fs::read_to_string(&path) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            // The FORMAT file is written before the log, so a folder with a log must have had one.
             return if dir.join("log").exists() { Err(lost("is absent")) } else { Ok(None) };
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(lost("is damaged")),
@@ -66,15 +67,17 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
     };
     let mut lines = found.lines().peekable();
     let first = lines.next().unwrap_or_default();
-    let known = [FORMAT, FORMAT_ENCRYPTED, FORMAT_WITHOUT_JOURNAL].into_iter().find(|known| *known == first);
+    let supported =
+        [FORMAT, FORMAT_ENCRYPTED, FORMAT_WITHOUT_JOURNAL].into_iter().find(|supported| *supported == first);
     let node = lines.next().and_then(|line| line.strip_prefix("node ")).and_then(|id| id.parse().ok());
     let generation = match lines.next_if(|line| !line.starts_with("keys ")) {
         None => Some(generation::FIRST),
         Some(line) => line.strip_prefix("generation ").and_then(|number| number.parse().ok()),
     };
     let key_list = lines.next().and_then(KeyList::parse);
-    match (known, node, generation) {
-        (Some(format), Some(node), Some(generation)) if key_list.is_some() == (format == FORMAT_ENCRYPTED) => {
+    let is_key_list_valid = if first == FORMAT_ENCRYPTED { key_list.is_some() } else { key_list.is_none() };
+    match (supported, node, generation) {
+        (Some(format), Some(node), Some(generation)) if is_key_list_valid => {
             Ok(Some(FormatRecord { format, node: RaftNodeId(node), generation, key_list }))
         }
         (Some(_), ..) => Err(lost("is cut short or damaged")),

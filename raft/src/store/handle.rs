@@ -37,7 +37,8 @@ pub(crate) struct Open {
 /// Shared with the committer thread.
 pub(super) struct Files {
     open: RwLock<Option<Open>>,
-    /// Written while entries move to another data key. Taken before `open`; a sync of the journal does not take it.
+    /// Locked exclusively while entries are encrypted under another data key. Take it before `open`. A sync of the
+    /// journal does not take it.
     trees: RwLock<()>,
 }
 
@@ -58,6 +59,7 @@ impl Store {
         disk::create_dir_all(&dir).context(|| format!("make {}", dir.display()))?;
         let lock = lock(&dir)?;
         let FormatRecord { format, generation, key_list, .. } = check_format(config)?;
+        // A plain folder whose node now has keys gets a new key list, which says that the log is still plain.
         let list = key_list.or_else(|| config.keys.as_deref().map(|store| KeyList::new(store, true)));
         let data_keys = data_keys(config, list.as_ref())?;
         let open = |has_journal| {

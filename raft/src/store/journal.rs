@@ -1,6 +1,9 @@
 //! The write-ahead journal of the log database. It makes a round of writes durable with one write and one sync. The
 //! database holds the same writes in memory and flushes them in the background.
 //!
+//! A *frame* here is one numbered, atomic record of this journal. The *checkpoint* is a file that names the last frame
+//! that the database has flushed. Its `Outline` lists the votes and entries that the database then held.
+//!
 //! ```text
 //! <dir>/journal-0, <dir>/journal-1     SPAN bytes each, zero-filled at creation so that syncs write no metadata
 //!   0    magic "QRYRAFTJ" | version u32 = 1 | zeros to 16
@@ -239,7 +242,8 @@ impl Contents {
         if start(&zero) <= start(&one) { (0, [zero, one]) } else { (1, [one, zero]) }
     }
 
-    /// The index of the older file, and the consecutive frames to replay.
+    /// The index of the older file, and the consecutive frames to replay. Fails if a synced frame is missing: after the
+    /// last frame, between the two files, or between the checkpoint and the first frame.
     fn complete_frames(&self) -> io::Result<(usize, Vec<Frame<'_>>)> {
         for (number, file) in self.files.iter().enumerate() {
             check_header(&path(&self.dir, number), file)?;
@@ -252,13 +256,15 @@ impl Contents {
         let flushed = self.checkpoint.as_ref().map(|checkpoint| checkpoint.frame);
         let watermarks = self.files.each_ref().map(|file| watermark(file));
         let last = newest.last().map_or(0, |last| last.number);
-        // A file whose first frame is damaged counts as the older one.
+        // The frames must reach both watermarks and the checkpoint. The older file's watermark counts too, because the
+        // newer file looks empty, and thus older, if its first frame is damaged.
         for (file, synced) in [(older, watermarks[older]), (newer, watermarks[newer].max(flushed.unwrap_or(0)))] {
             if last < synced {
                 return Err(lacks(file, last + 1));
             }
         }
         let Some(first) = newest.first().map(|first| first.number) else { return Ok((older, newest)) };
+        // A gap between the two files is harmless only if the database has flushed all frames before the newer file.
         if let Some(end) = frames.last().map(|end| end.number).filter(|end| end + 1 != first) {
             if flushed.is_none_or(|flushed| flushed + 1 < first) {
                 return Err(lacks(older, end + 1));
@@ -267,7 +273,8 @@ impl Contents {
             frames.clear();
         }
         frames.extend(newest);
-        // Without a watermark, the newer file comes from a build that does not update the checkpoint either.
+        // A gap after the checkpoint is damage, unless the newer file has no watermark for its frames. An older build
+        // then wrote that file, and such builds do not update the checkpoint either.
         if let Some(flushed) = flushed.filter(|flushed| flushed + 1 < frames[0].number && watermarks[newer] >= first) {
             return Err(lacks(older, flushed + 1));
         }
@@ -280,6 +287,7 @@ impl Contents {
         frames: &[Frame<'_>],
         mut each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<Outline> {
+        // A checkpoint that ends before a gap is outdated. The outline then starts empty.
         let is_current = |it: &&Checkpoint| frames.first().is_none_or(|first| first.number <= it.frame + 1);
         let checkpoint = self.checkpoint.as_ref().filter(is_current);
         let (flushed, mut outline) = checkpoint.map(|it| (it.frame, it.outline.clone())).unwrap_or_default();

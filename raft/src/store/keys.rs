@@ -13,7 +13,8 @@
 //!                     kind 3 purged     PositionRecord
 //! ```
 //!
-//! The associated data of an envelope are the entry's first key and its term.
+//! An *envelope* is an encrypted payload with the ID of its data key. It also authenticates the entry's first database
+//! key and its term, so it does not decrypt anywhere else in the log.
 //!
 //! Keys are big-endian because the database sorts bytes. The records are ours and not openraft's, so that a new
 //! openraft does not change what is on disk.

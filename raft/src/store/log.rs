@@ -1,6 +1,9 @@
 //! One group's log and vote, implementing openraft's storage traits. This module orders the writes; the committer makes
 //! them durable.
 //!
+//! Each write goes to the database sled, which serves reads, and as a `Body` to the committer, which syncs it to the
+//! Raft journal. To *purge* is to drop the oldest entries, which a snapshot has replaced.
+//!
 //! Invariants:
 //! - *One order*: votes and entries reach the database, then the committer, in openraft's order. The database recovers
 //!   a prefix of that order.
@@ -111,8 +114,8 @@ impl GroupLog {
         Ok(body)
     }
 
-    /// Entries of `from..=to` that the log contains; stops early once `limit` bytes were read.
-    pub(crate) fn read(&self, from: u64, to: u64, limit: usize) -> io::Result<Vec<Entry>> {
+    /// Entries of `from..=to` that the log contains; stops early once `bytes_max` bytes were read.
+    pub(crate) fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         // Hold the lock throughout for a consistent view.
         let state = self.state.read();
         let first = state.purged.as_ref().map_or(state.first_index, |purged| purged.index() + 1);
@@ -121,16 +124,17 @@ impl GroupLog {
         if from > to || state.last.is_none() {
             return Ok(Vec::new());
         }
+        // The entries before `tail_from` come from the database, and the rest from the cached tail.
         let tail_from = state.tail.keys().next().copied().unwrap_or(u64::MAX);
         let mut entries = Vec::new();
         let mut next = from;
         let mut bytes = 0;
-        while next < tail_from && next <= to && bytes < limit {
+        while next < tail_from && next <= to && bytes < bytes_max {
             // Read in chunks to bound memory use.
             let upto = to.min(tail_from - 1).min(next.saturating_add(255));
             let data_keys = self.store.data_keys.as_deref();
             for entry in self.store.with(|open| read_database(open, data_keys, self.group, next, upto))? {
-                if bytes < limit {
+                if bytes < bytes_max {
                     bytes += bytes_of(&entry);
                     entries.push(entry);
                 }
@@ -139,17 +143,19 @@ impl GroupLog {
         }
         if from.max(tail_from) <= to {
             for entry in state.tail.range(from.max(tail_from)..=to).map(|(_, entry)| entry) {
-                if bytes >= limit {
+                if bytes >= bytes_max {
                     break;
                 }
                 bytes += bytes_of(entry);
                 entries.push(entry.clone());
             }
         }
-        if let Some(gap) = entries.iter().zip(from..).find(|(entry, index)| entry.log_id.index() != *index) {
-            return Err(missing(self.group, gap.1));
+        if let Some((_, absent_index)) =
+            entries.iter().zip(from..).find(|(entry, index)| entry.log_id.index() != *index)
+        {
+            return Err(missing(self.group, absent_index));
         }
-        if bytes < limit && entries.last().map(|entry| entry.log_id.index()) != Some(to) {
+        if bytes < bytes_max && entries.last().map(|entry| entry.log_id.index()) != Some(to) {
             return Err(missing(self.group, to));
         }
         Ok(entries)

@@ -1,4 +1,5 @@
-//! Snapshot files.
+//! Writes, verifies and replaces the snapshot files of one Raft group. The group's replica builds and restores them,
+//! and the transport sends them to followers.
 //!
 //! ```text
 //! <dir>/snapshots/group-<g>/<index>-<term>.snap
@@ -12,7 +13,8 @@
 //!  +8     32   SHA-256 of all before
 //! ```
 //!
-//! Followers receive these bytes, also from a node that stores them encrypted (`file.rs`). Each group keeps its two newest snapshots.
+//! Followers receive these bytes, also from a node that stores them encrypted (`file.rs`). Each group keeps its two
+//! newest snapshots.
 //!
 //! Invariant *Whole or absent*: a file gets its final name only when complete and synced, and its digest is verified
 //! before a machine reads it.
@@ -214,18 +216,19 @@ impl Snapshots {
     /// [`io::ErrorKind::InvalidData`], naming the damaged file or its folder.
     pub(crate) fn check_covers(&self, purged: Option<&LogId>, last: Option<&LogId>) -> io::Result<()> {
         let current = self.current.lock().clone();
+        // `open` chose the newest valid file, so any newer one is damaged. File names compare like log positions.
         if let Some(damaged) = list_files(&self.dir, "snap")?.pop().filter(|newest| Some(newest) != current.as_ref())
             && last.is_none_or(|last| damaged > self.dir.join(file_name(Some(last))))
         {
             return Err(lost(&damaged, "is damaged"));
         }
         let Some(purged) = purged else { return Ok(()) };
-        let least = file_name(Some(purged));
-        let name = |path: &PathBuf| path.file_name().is_some_and(|name| *name >= *least);
-        if current.as_ref().is_some_and(name) {
+        let oldest_sufficient = file_name(Some(purged));
+        let covers_purged = |path: &PathBuf| path.file_name().is_some_and(|name| *name >= *oldest_sufficient);
+        if current.as_ref().is_some_and(covers_purged) {
             return Ok(());
         }
-        match list_files(&self.dir, "snap")?.into_iter().rfind(name) {
+        match list_files(&self.dir, "snap")?.into_iter().rfind(covers_purged) {
             Some(damaged) => Err(lost(&damaged, "is damaged")),
             None => Err(lost(
                 &self.dir,

@@ -1,5 +1,8 @@
 //! Opens the log database when the store starts: opens sled, replays the Raft journal into it, and verifies the result
 //! against the checkpoint. A node that has lost a vote or an entry thus stops before it can vote again.
+//!
+//! The *checkpoint* is a file with an `Outline` of the database: each group's vote, and the indexes and terms of its
+//! entries. `unfinished::lost` builds the error for damage, which tells the operator to replace the node.
 
 use std::fs::File;
 use std::io;
@@ -91,7 +94,8 @@ fn verify(path: &Path, log: &Tree, meta: &Tree, expected: &Outline, keys: Option
     {
         return damaged(format!("entry {} of group {} does not decrypt", flaw.index, flaw.group));
     }
-    // Remove incomplete entries before the flush: a replay could otherwise mix their parts with a successor's.
+    // Only incomplete last entries remain, which a crash can leave. Remove them before the flush: a replay could
+    // otherwise mix their parts with those of a later entry at the same index.
     flaws.iter().try_for_each(|torn| cut(log, torn.group, torn.index))?;
     Ok(found)
 }

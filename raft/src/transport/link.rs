@@ -298,6 +298,7 @@ impl Dialer {
                 Some(pb::FromPeer { welcome: Some(welcome), draining, .. })
                     if PROTOCOL.common(Span::only(welcome.protocol)).is_some() && welcome.node == peer.0 =>
                 {
+                    // A peer that states no versions has at least accepted the one that this node proposes.
                     let reads = welcome.state.map_or_else(|| Span::only(state.proposes), Span::from);
                     Ok(OpenLink { out, answers, draining, reads })
                 }

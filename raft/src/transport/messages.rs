@@ -73,8 +73,9 @@ impl From<&VoteRequest<Types>> for VoteCall {
 impl VoteCall {
     /// The request for a voter whose vote is `own`.
     ///
-    /// openraft needs the vote of the leader that ordered a transfer. A successor campaigns in the term after that
-    /// leader's, and a term has one leader, so a voter can tell whether it is its own.
+    /// openraft needs the vote of the leader that ordered a transfer, but the call has only a flag. The chosen
+    /// successor campaigns in the term after that leader's, and a term has one leader. So if this voter follows an
+    /// elected leader of the term just before the candidate's, `own` is the vote that openraft needs.
     pub(crate) fn into_request(self, own: Vote) -> VoteRequest<Types> {
         let precedes = own.is_committed() && own.leader_id.term.checked_add(1) == Some(self.vote.leader_id.term);
         let leadership_transfer_from = if self.is_transfer && precedes { Some(own) } else { None };

@@ -1,4 +1,5 @@
-//! openraft's network on top of links.
+//! Implements openraft's network traits for one Raft group. Appends, votes and leadership transfers become calls on the
+//! peer link, which all groups share. A snapshot gets a connection of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub(crate) struct Network {
     pub(crate) links: Arc<Links>,
     pub(crate) timing: Timing,
     /// Limits concurrent outgoing snapshots across all groups.
-    pub(crate) snapshot_slots: Arc<Semaphore>,
+    pub(crate) snapshot_permits: Arc<Semaphore>,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -46,7 +47,7 @@ impl RaftNetworkFactory<Types> for Network {
             link: self.links.to(peer, &node.addr),
             links: Arc::clone(&self.links),
             timing: self.timing,
-            snapshot_slots: Arc::clone(&self.snapshot_slots),
+            snapshot_permits: Arc::clone(&self.snapshot_permits),
         }
     }
 }
@@ -59,7 +60,7 @@ pub(crate) struct PeerNetwork {
     link: Link,
     pub(super) links: Arc<Links>,
     timing: Timing,
-    pub(super) snapshot_slots: Arc<Semaphore>,
+    pub(super) snapshot_permits: Arc<Semaphore>,
 }
 
 impl PeerNetwork {

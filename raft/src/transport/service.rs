@@ -27,8 +27,8 @@ use crate::versions::{SharedVersions, Span, StateVersions};
 
 /// The timeout for a caller's first message.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// How long an incoming snapshot waits for a free transfer slot.
-const SLOT_DEADLINE: Duration = Duration::from_secs(5);
+/// How long an incoming snapshot waits for one of the permits that limit concurrent transfers.
+const PERMIT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The peer handlers of this node's groups, and the state needed to admit callers.
 pub(crate) struct GroupRegistry {
@@ -203,6 +203,7 @@ impl PeerService {
         start: &pb::SnapshotStart,
         proved: Option<ProvedPeer>,
     ) -> Result<Arc<dyn PeerHandler>, pb::Refusal> {
+        // A snapshot carries no roster, so it is accepted only if this node's folder is already marked.
         self.registry.admit(start.into(), proved, &Roster::new())?;
         self.registry.get(GroupId(start.group)).ok_or_else(|| pb::Refusal::new(pb::Reason::NoSuchGroup))
     }
@@ -257,8 +258,8 @@ impl Peer for PeerService {
             Ok(handler) => handler,
             Err(refusal) => return Ok(refused(refusal)),
         };
-        // A transfer with a broken connection may still hold a slot.
-        let Ok(Ok(_slot)) = timeout(SLOT_DEADLINE, self.receiving.acquire()).await else {
+        // A transfer with a broken connection may still hold a permit.
+        let Ok(Ok(_permit)) = timeout(PERMIT_DEADLINE, self.receiving.acquire()).await else {
             return Ok(refused(pb::Refusal::new(pb::Reason::Busy)));
         };
         Ok(match snapshots::receive(&*handler, start, parts).await {
@@ -268,6 +269,7 @@ impl Peer for PeerService {
     }
 }
 
+/// Serves one peer link: answers the caller's hello, then passes its calls to their groups until the link ends.
 async fn serve(
     registry: Arc<GroupRegistry>,
     proved: Option<ProvedPeer>,

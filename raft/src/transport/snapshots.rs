@@ -1,5 +1,5 @@
 //! Snapshot transfer. The sender queries the receiver's offset, then streams a header, checksummed chunks and an end
-//! marker. An interrupted transfer resumes (`store/incoming.rs`). The receiver installs a file only if its digest
+//! message. An interrupted transfer resumes (`store/incoming.rs`). The receiver installs a file only if its digest
 //! matches.
 
 use std::io::{self, Read};
@@ -47,7 +47,7 @@ pub(super) async fn send(
     limit: Duration,
 ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
     let deadline = Instant::now() + limit;
-    let _slot = timeout_at(deadline, to.snapshot_slots.acquire())
+    let _permit = timeout_at(deadline, to.snapshot_permits.acquire())
         .await
         .map_err(|_| unreachable(&format!("{TRANSFERS_MAX} other snapshots took {limit:?}")))?
         .map_err(|error| unreachable(&error))?;

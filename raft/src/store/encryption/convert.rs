@@ -1,6 +1,8 @@
 //! Replaces a plain log database by an encrypted copy, at startup. sled erases nothing, so rewriting the entries in
 //! place would leave the plain ones in its file.
 //!
+//! `step_done` does nothing in production. It marks the points at which tests simulate a crash.
+//!
 //! 1. The FORMAT file says `plain-log`. From here on, older builds refuse the folder.
 //! 2. The journal is emptied, so that no replay brings a plain entry back.
 //! 3. `log.next/` receives the copy.
@@ -43,7 +45,8 @@ pub(in crate::store) fn settle(dir: &Path) -> io::Result<()> {
 /// Performs steps 2 to 4. `database` was just opened.
 pub(in crate::store) fn replace_log(config: &HostConfig, mut database: Database, keys: &DataKeys) -> io::Result<()> {
     step_done();
-    // Opening zeroes the older journal file. This write makes the other one the older.
+    // The journal alternates between two files, and each opening zeroes the older one. The caller's opening has zeroed
+    // one. This write makes that file the newer, so the next opening zeroes the other.
     database.journal.write(&[empty_write()])?;
     drop(database);
     step_done();

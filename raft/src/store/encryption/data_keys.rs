@@ -44,7 +44,7 @@ pub(crate) struct DataKeys {
     pub(super) store: Arc<KeyStore>,
     /// The newest listed key. It follows the store's current key once the FORMAT file names that.
     pub(super) current: RwLock<Arc<DataKey>>,
-    /// As in the FORMAT file. Held throughout a rewrite.
+    /// The keys that the FORMAT file lists. `retire.rs` holds this lock while it moves the folder to a new key.
     pub(super) listed: Mutex<Vec<DataKeyId>>,
 }
 

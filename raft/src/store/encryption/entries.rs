@@ -1,5 +1,8 @@
 //! Reads the entries of all groups in steps of bounded size, and writes them back encrypted. `convert.rs` and
 //! `retire.rs` rewrite the log in this way, and the store checks at startup that every entry decrypts.
+//!
+//! The tree `log` stores each entry in parts, under keys of group, index and part number. The tree `meta` says up to
+//! which index a group has *purged* its log. Purged entries may still await their removal, and are skipped.
 
 use std::io;
 
@@ -13,7 +16,8 @@ use crate::store::journal::{Body, Kind};
 use crate::store::keys::{self, EntryReader, MetaKind, PositionRecord};
 use crate::types::{Entry, LogId};
 
-/// A journal write that changes nothing.
+/// A journal write that changes nothing, because it truncates a log at the highest possible index. Callers use it to
+/// advance the Raft journal.
 pub(super) fn empty_write() -> Body {
     Body::of(Kind::Cut, &keys::log_key(GroupId(0), u64::MAX, 0), &[])
 }
@@ -34,7 +38,9 @@ pub(super) struct Step {
 pub(super) fn read_step(log: &Tree, meta: &Tree, from: [u8; 13]) -> io::Result<Step> {
     let mut entries = Vec::new();
     let mut bytes = 0;
+    // The entry whose parts are being collected.
     let mut reading: Option<(GroupId, EntryReader)> = None;
+    // Caches the current group's last purged index, which is `None` if the group has purged nothing.
     let mut purged: Option<(GroupId, Option<u64>)> = None;
     for item in log.range(from..=[u8::MAX; 13]) {
         let (key, value) = item?;
@@ -43,12 +49,12 @@ pub(super) fn read_step(log: &Tree, meta: &Tree, from: [u8; 13]) -> io::Result<S
             if bytes >= STEP_BYTES {
                 return Ok(Step { entries, next: Some(keys::log_key(group, index, 0)) });
             }
-            let upto = match purged {
-                Some((known, upto)) if known == group => upto,
+            let last_purged = match purged {
+                Some((cached_group, last_purged)) if cached_group == group => last_purged,
                 _ => purged_index(meta, group)?,
             };
-            purged = Some((group, upto));
-            reading = if Some(index) > upto { Some((group, EntryReader::start(index, &value)?)) } else { None };
+            purged = Some((group, last_purged));
+            reading = if Some(index) > last_purged { Some((group, EntryReader::start(index, &value)?)) } else { None };
         } else if let Some((_, reader)) = reading.as_mut().filter(|(of, it)| (*of, it.index()) == (group, index)) {
             reader.push(index, &value)?;
         }

@@ -25,7 +25,7 @@ use crate::store::keys::log_key;
 use crate::store::snapshot::Snapshots;
 use crate::store::{Open, Store, snapshot_dirs};
 
-/// Finds the snapshots of a running group.
+/// Finds the snapshots of a running group. Returns `None` for a group that has not been started.
 type Running<'a> = &'a dyn Fn(GroupId) -> io::Result<Option<Arc<Snapshots>>>;
 
 impl Store {
@@ -42,12 +42,13 @@ impl Store {
             step_done();
         }
         let snapshots = || self.rewrite_snapshots(running).context(|| "rewrite the snapshots".to_owned());
-        // Rewrite them first: a sender holds the key of its file, and soon opens the file again.
+        // Rewrite the snapshots before looking for unused keys. A transfer to a follower holds the key of its file, and
+        // each new attempt would take the older key again.
         snapshots()?;
         let mut retiring = keys.store.unheld_older_keys();
         retiring.retain(|id| listed.contains(id));
         if !retiring.is_empty() {
-            // The last holder of a key may have added a file.
+            // A writer that held an older key until just now may have finished another snapshot under it.
             snapshots()?;
             self.rewrite_log(keys, &retiring, &current).context(|| "rewrite the log".to_owned())?;
             self.list_keys(&mut listed, |ids| ids.retain(|id| !retiring.contains(id)))?;
