@@ -1,5 +1,8 @@
 //! Verification of signed statements (*Nothing unsigned*).
 //!
+//! A *statement* is a grant, a batch of attestations, a region record, a certificate or a revocation list. The root
+//! numbers its revocation lists in rising order.
+//!
 //! The keyring holds the cluster id, the root public key, the highest generation seen, and the certificates and
 //! revocations signed by the root. It accepts a statement if the certificate is known, is not revoked, has the required
 //! role and belongs to the node that the statement describes. The signature must be valid for this cluster and the
@@ -252,6 +255,7 @@ impl Keyring {
     pub fn verify_all<S: Statement>(&self, statements: &[&Signed<S>]) -> Vec<Result<(), TrustError>> {
         let signers: Vec<_> = statements.iter().map(|signed| self.signer(signed)).collect();
         let checks = statements.iter().zip(&signers);
+        // A statement whose signer is refused needs no signature check. Its verdict is that refusal.
         let checks = checks.filter_map(|(signed, signer)| Some(signed.signature_check(self.cluster, signer.ok()?)));
         let checks: Vec<SignatureCheck<'_>> = checks.collect();
         let all_valid = checks.is_empty() || batch_verify::all_valid(&checks);

@@ -20,11 +20,11 @@ pub const REGION_BYTES_MIN: u64 = 1 << 20;
 pub const COPIES_MAX: usize = 3;
 /// Maximum slots per slab.
 pub const SLOTS_PER_SLAB_MAX: u32 = 4096;
-/// Maximum entries per commit batch. Each holder signs a batch once.
+/// Maximum entries per commit batch, of which each commits one slot. Each holder signs a batch once.
 pub const COMMIT_ENTRIES_MAX: usize = 4096;
 /// Maximum publishes batched into one call.
 pub const PUBLISHES_TOGETHER_MAX: usize = 64;
-/// Maximum batches re-signed per call. They must fit in one command.
+/// Maximum batches of attestations that one call signs anew with a node's new key. They must fit in one command.
 pub const RESIGNED_PER_CALL_MAX: usize = 200;
 /// Size budget of one page report, which must fit in one command. A page costs [`PAGE_BYTES`] plus its key.
 pub const REPORT_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
@@ -58,8 +58,9 @@ pub const GROUP_MARKER_PREFIX: &str = "kv1/cleared/";
 pub const RAILS_MAX: usize = 32;
 /// How long freed memory stays unused after its last possible lease has expired.
 pub const QUARANTINE: Duration = Duration::from_secs(2);
-/// How long outcomes are retained, in log time, after their grant closes. Clients rely on this value to conclude that a
-/// stale request was never executed, so a longer retention needs a new protocol version.
+/// How long outcomes are retained, in log time, after their grant closes. A request is refused as *stale* if its ID is
+/// so old that its outcome may be forgotten. Clients rely on this value to conclude that such a request was never
+/// executed, so a longer retention needs a new protocol version.
 pub const OUTCOME_KEPT: Duration = Duration::from_secs(120);
 /// The shard leader keeps the lease horizon about this far ahead of log time.
 pub const HORIZON_AHEAD: Duration = Duration::from_secs(10);

@@ -22,7 +22,8 @@ const MAGIC: &[u8] = b"KVM";
 /// The start of the IDs of one group of blocks.
 pub type GroupTag = [u8; 6];
 
-/// CRC-32C is linear, so a number of parts changes the CRC by the same bits, whatever the ID.
+/// Finds the number of parts from a manifest's CRC. The key is that CRC, XORed with the CRC of the same manifest with
+/// zero parts. CRC-32C is linear, so the ID cancels out, and one table serves all manifests.
 static PARTS_BY_CRC_CHANGE: LazyLock<BTreeMap<u32, u32>> = LazyLock::new(|| {
     let crc = |parts| Manifest { id: [0; 16], parts }.crc();
     (1..=PARTS_MAX).map(|parts| (crc(parts) ^ crc(0), parts)).collect()

@@ -83,7 +83,7 @@ pub struct Proven {
     levels: Vec<usize>,
     nodes: Vec<Hash>,
     /// Which entries of `nodes` are verified. The others are placeholders.
-    known: Vec<bool>,
+    is_verified: Vec<bool>,
     /// Index and hash of the nodes of the current proof. They are cached only if it succeeds.
     pending: Vec<(usize, Hash)>,
 }
@@ -105,44 +105,47 @@ impl Proven {
             levels.push(end);
         }
         let mut nodes = vec![[0; 32]; end];
-        let mut known = vec![false; end];
+        let mut is_verified = vec![false; end];
         nodes[end - 1] = root;
-        known[end - 1] = true;
-        Self { levels, nodes, known, pending: Vec::new() }
+        is_verified[end - 1] = true;
+        Self { levels, nodes, is_verified, pending: Vec::new() }
     }
 
     /// Verifies that `leaf` is at `index` by following `path` (lowest first) up to the first verified node.
     #[must_use]
     pub fn shows<'h>(&mut self, leaf: &Hash, mut index: usize, path: impl IntoIterator<Item = &'h Hash>) -> bool {
-        let Self { levels, nodes, known, pending } = self;
-        if index >= levels[1] {
+        let Self { levels, nodes, is_verified, pending } = self;
+        let leaf_count = levels[1];
+        if index >= leaf_count {
             return false;
         }
         pending.clear();
-        let mut at = *leaf;
+        let mut computed = *leaf;
         let mut path = path.into_iter();
         for level in levels.windows(2) {
-            let number = level[0] + index;
-            let sibling = level[0] + (index ^ 1);
-            if known[number] {
+            let level_start = level[0];
+            let level_end = level[1];
+            let number = level_start + index;
+            let sibling = level_start + (index ^ 1);
+            if is_verified[number] {
                 let at_root = number + 1 == nodes.len();
-                if nodes[number] != at || at_root && path.next().is_some() {
+                if nodes[number] != computed || at_root && path.next().is_some() {
                     return false;
                 }
                 break;
             }
-            pending.push((number, at));
+            pending.push((number, computed));
             // An odd last node passes up unchanged.
-            if sibling < level[1] {
+            if sibling < level_end {
                 let Some(hash) = path.next() else { return false };
                 pending.push((sibling, *hash));
-                at = if index.is_multiple_of(2) { node(&at, hash) } else { node(hash, &at) };
+                computed = if index.is_multiple_of(2) { node(&computed, hash) } else { node(hash, &computed) };
             }
             index /= 2;
         }
         for (number, hash) in pending.drain(..) {
             nodes[number] = hash;
-            known[number] = true;
+            is_verified[number] = true;
         }
         true
     }
@@ -219,7 +222,7 @@ mod tests {
             let mut bad = good.clone();
             bad[bit / 256][bit % 256 / 8] ^= 1 << (bit % 8);
             assert!(!proven.shows(&leaves[5], 5, &bad));
-            assert_eq!(proven.known.iter().filter(|known| **known).count(), 1);
+            assert_eq!(proven.is_verified.iter().filter(|is_verified| **is_verified).count(), 1);
             assert!(proven.shows(&leaves[5], 5, &good));
         }
         let mut proven = Proven::of(root(&leaves), 13);

@@ -36,6 +36,8 @@ impl HybridClock {
     /// the direct successor of `current`.
     #[must_use]
     pub fn too_far_ahead(self, wall_ms: u64, current: Option<Self>) -> bool {
+        // `current` is the clock of the key's stored version. Its successor always passes, so that a key can still be
+        // overwritten if that version is itself too far ahead.
         let one_above = current.is_some_and(|current| self.0 == current.0.saturating_add(1));
         self.wall_ms() > wall_ms.saturating_add(millis(VERSION_AHEAD_MAX)) && !one_above
     }

@@ -1,4 +1,5 @@
-//! gRPC channels by address.
+//! Keeps one gRPC channel for each address that a client, node or tool calls. A [`Link`] sends small calls over one
+//! long-lived *multiplexed stream* on that channel, and the others as ordinary unary calls.
 
 use crate::multiplex::Peer;
 use parking_lot::Mutex;

@@ -1,4 +1,5 @@
-//! The ways in which one attempt can fail.
+//! Classifies why one attempt to call a meta node failed. The search for a group's leader decides from this whether to
+//! try again, and whether the call may have taken effect.
 
 use quarry_proto::refusal::Refusal;
 

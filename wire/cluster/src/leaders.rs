@@ -1,4 +1,8 @@
-//! The cached leader of each group, and the loop that drives a [`LeaderSearch`].
+//! Sends a call to the leader of a Raft group, and caches each group's leader. A [`LeaderSearch`] decides which meta
+//! node to try next and how long to pause, and the loop here carries that out.
+//!
+//! During a failover, many calls wait for the same group. The first becomes the group's *poller*, whose pauses are
+//! capped. The others back off, and the poller wakes them when it succeeds. To *evict* here is to drop a cached leader.
 //!
 //! The loop repeats attempts whose outcome is unknown, so requests must be idempotent.
 
@@ -120,6 +124,7 @@ impl Leaders {
             let step = search.failed(began.elapsed(), &address, failure, &policy.candidates());
             let pause = match step {
                 Step::Stop => return Err(CallFailed { last, is_final: true }),
+                // A throttled call must wait its full pause, so it leaves the polling to another call.
                 Step::Throttle(pause) => {
                     poller = None;
                     pause

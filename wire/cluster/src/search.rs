@@ -1,5 +1,8 @@
 //! Failover decisions for one call: which meta node to try next, for how long, and after which pause.
 //!
+//! A *hint* is the leader's address in a `NotLeader` refusal. `Leaders::call` makes the attempts, and reports each
+//! failure here.
+//!
 //! The search runs in rounds. A round tries every candidate, the unresponsive ones last. A leader hint takes priority
 //! unless its target hangs or has denied leading in this round. The search backs off at the end of a round,
 //! after a timeout or a stale hint, and when a node cannot serve the request yet.
@@ -73,6 +76,7 @@ impl LeaderSearch {
     pub fn next_node(&mut self, cached: Option<String>, candidates: impl FnOnce() -> Vec<String>) -> String {
         let leader = self.hint.take().or_else(|| cached.filter(|leader| !self.ruled_out.contains(leader)));
         leader.unwrap_or_else(|| {
+            // `false` sorts first, so untried nodes come first, and among them the responsive ones.
             let rank = |address: &String| (self.tried.contains(address), self.unresponsive.contains(address));
             candidates().into_iter().min_by_key(rank).expect("callers know at least one meta node")
         })
@@ -111,7 +115,10 @@ impl LeaderSearch {
                 *after = pause.max(*after);
             }
         }
-        self.pauses += u32::from(step != Step::Retry(Duration::ZERO));
+        // An immediate retry does not lengthen the next pause.
+        if step != Step::Retry(Duration::ZERO) {
+            self.pauses += 1;
+        }
         step
     }
 
@@ -165,7 +172,8 @@ impl LeaderSearch {
             Refusal::NotLeader(_) | Refusal::Indeterminate(_) => Step::Retry(pause),
             Refusal::NotReady(it) => Step::Retry(Duration::from_millis(it.retry_after_ms).clamp(pause, BACKOFF.max)),
             Refusal::TooManyRequests(it) => Step::Throttle(Duration::from_millis(it.retry_after_ms).max(pause)),
-            // A refusal with a name is final: that namespace was deleted or never existed.
+            // A shard may not have heard of a new namespace yet, and then refuses it by ID alone. A refusal with a name
+            // is final: that namespace was deleted or never existed.
             Refusal::UnknownNamespace(it) if it.name.is_empty() && elapsed < NAMESPACE_PROPAGATION => {
                 Step::Retry(pause)
             }

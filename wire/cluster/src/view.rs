@@ -75,6 +75,8 @@ impl ClusterView {
     pub fn apply(&mut self, changes: &v1::Changes) -> bool {
         self.update_keyring(changes);
         let at = changes.at.map(FeedNumber::from);
+        // A retirement is final within a generation, so it counts even in changes that are older than the view. One
+        // from an earlier generation does not, because a restore may have undone it.
         if at.is_none_or(|at| at.0.generation >= self.keyring.generation()) {
             for node in changes.retired.iter().copied().map(NodeId) {
                 self.retired.insert(node);

@@ -1,5 +1,8 @@
 //! Every call of the services, with the fields of its messages that concern namespaces.
 //!
+//! A server uses this to confine a client to the namespaces in its certificate. It checks the IDs in a request, and
+//! removes other namespaces from the `Changes` of the directory's feed in a reply.
+//!
 //! The table is generated from the descriptors, so it includes a new call or field without an edit. The functions here
 //! read and rewrite such fields in an encoded message, without decoding the rest.
 
@@ -102,7 +105,8 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Result<Encoded<'a>, DecodeError> {
     Ok(Encoded { number, wire_type, whole: &start[..start.len() - message.len()], value })
 }
 
-/// Skips a field of another wire type, because the service's decoder refuses the whole request for it.
+/// Adds the namespace IDs that `message` has at the path of field `numbers`. Skips a field of another wire type,
+/// because the service's decoder refuses the whole request for it.
 fn collect_ids(mut message: &[u8], numbers: &[u32], ids: &mut Vec<NamespaceId>) -> Result<(), DecodeError> {
     while !message.is_empty() {
         let mut field = next_field(&mut message)?;
@@ -120,6 +124,7 @@ fn collect_ids(mut message: &[u8], numbers: &[u32], ids: &mut Vec<NamespaceId>) 
     Ok(())
 }
 
+/// Copies `message`, and applies `edit` to each `Changes` at the path of field `numbers`.
 fn rewrite(mut message: &[u8], numbers: &[u32], edit: &impl Fn(&mut v1::Changes)) -> Result<Vec<u8>, DecodeError> {
     let Some((outer, inner)) = numbers.split_first() else {
         let mut changes = v1::Changes::decode(message)?;

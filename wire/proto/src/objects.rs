@@ -71,7 +71,7 @@ pub fn digests(named: &BTreeMap<String, Bytes>) -> Result<Digests, Refusal> {
     })
 }
 
-/// The field of a message for `digests`.
+/// Converts `digests` to their form in messages: a map by the name of the algorithm.
 #[must_use]
 pub fn named_digests(digests: &Digests) -> BTreeMap<String, Bytes> {
     digests.iter().map(|(kind, digest)| (kind.name().to_owned(), Bytes::copy_from_slice(digest))).collect()

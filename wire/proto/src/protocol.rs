@@ -32,6 +32,7 @@ pub struct Check;
 
 impl Interceptor for Check {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        // An absent or malformed header counts as version 0, which no build supports.
         let (min, max) = request.metadata().get(HEADER).and_then(parse_versions).unwrap_or_default();
         if min <= PROTOCOL_MAX && max >= PROTOCOL_MIN {
             return Ok(request);

@@ -1,10 +1,13 @@
 //! The checksum of a whole object: the CRC-32C of its bytes, computed from the CRCs of its pages.
+//!
+//! A CRC is a polynomial. The CRC of A followed by B is that of A times x^(8 * the length of B), XORed with that of B.
+//! This file calls that multiplication a *shift*.
 
 use super::layout::PAGE_PAYLOAD_BYTES;
 
 /// The polynomial of CRC-32C. Here as in a CRC, the highest bit is the coefficient of x^0.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// The factors that append 2^i zero bytes. The library derives them anew in every call, which takes too long for the
+/// The factors that append 2^i zero bytes. `crc32c` derives them anew in every call, which takes too long for the
 /// 262,401 pages of the largest object, or for 10,000 parts.
 const SHIFTS: [u32; 64] = {
     let mut shifts = [1 << (31 - 8); 64];
@@ -30,6 +33,7 @@ impl Checksum {
     }
 }
 
+/// Shifts `crc` by `bytes` bytes, with one multiplication for each set bit of `bytes`.
 const fn shift(mut crc: u32, mut bytes: u64) -> u32 {
     while bytes != 0 {
         crc = multiply(crc, SHIFTS[bytes.trailing_zeros() as usize]);

@@ -8,7 +8,8 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 pub const ORIGIN_TOKEN_BYTES_MAX: usize = 2048;
 /// Maximum objects per call.
 pub const OBJECTS_PER_CALL_MAX: usize = 48;
-/// Longest object that one request uploads. If that request gets no reply, a delete must wait for its lease.
+/// Longest object that one request uploads. If that request gets no reply, it may still take effect, so a delete must
+/// wait until its request lease has ended.
 pub const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// Highest limit of parts that one node uploads at once for a namespace.
 pub const UPLOAD_PARTS_MAX: u32 = 1024;

@@ -160,6 +160,7 @@ impl PageMap {
     pub fn number(&self, index: u32) -> u32 {
         match self.table() {
             None => index,
+            // The numbers in a table begin at `PART_PAGES_START`, so no page has the number 0.
             Some(table) if index >= table.pages => 0,
             Some(table) => {
                 let row = table.row_of(index);

@@ -76,6 +76,7 @@ impl Encryption for EncryptionService {
         let replaces = DataKeyId::new(request.get_ref().replaces);
         self.status_after(&self.rotating, move |folder| {
             let keys = keys_of(folder)?;
+            // The request names the key that it replaces, so a repeated request does not rotate twice.
             if keys.ids().last().copied() == replaces {
                 let data_key = keys.rotate().map_err(|error| unchanged(Cause::DataKey, &error))?;
                 tracing::info!(%data_key, "a new data key is current");

@@ -154,6 +154,7 @@ fn socket(extensions: &Extensions) -> Option<TcpConnectInfo> {
 impl<S> Guarded<S> {
     fn admit<In>(&self, request: &http::Request<In>) -> Result<Caller, Status> {
         let connection = request.extensions().get::<Connection<TcpConnectInfo>>();
+        // A connection over the listener's limit stays open briefly, only so that its calls get this refusal.
         if let Some(refusal) = connection.and_then(|it| it.state.as_ref()?.refusal.clone()) {
             return Err(refusal.into());
         }

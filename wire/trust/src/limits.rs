@@ -105,7 +105,8 @@ struct GivenLimits {
 impl From<GivenLimits> for Limits {
     /// The defaults carry 1,024 processes with one certificate, each with four connections and 16 calls.
     fn from(given: GivenLimits) -> Self {
-        // A small total is not halved: one client may be all there is.
+        // One client gets half of the total, but no less than `least`. It gets all of a total below `least`, because it
+        // may be the only client.
         let share = |total: usize, least: usize| (total / 2).max(least.min(total));
         let connections_max = given.connections_max.unwrap_or(8192);
         let calls_max = given.calls_max.unwrap_or(32_768);

@@ -1,5 +1,7 @@
 //! The table of which roles may make which calls. Unlisted calls are denied.
 //!
+//! A node's server checks every call against it. The table also decides which limit on calls in flight applies.
+//!
 //! For calls that concern a specific node or writer, the service also checks the identity (see [`crate::Caller`]).
 
 use quarry_wire::certificate::Role::{self, Admin, DataNode, Meta, Reader, Writer};

@@ -52,6 +52,7 @@ impl Peer {
 
     /// Sends `call` once. With `sets_timer`, a call on the stream enforces its own deadline, as a unary call does.
     pub(crate) async fn call(&self, call: &Encoded, deadline: Instant, sets_timer: bool) -> Result<Bytes, Status> {
+        // Only the methods that have a `Route` may travel on a stream.
         if Route::at(call.path()).is_none() {
             return call.send(self.channel.clone(), Some(deadline)).await;
         }
@@ -62,6 +63,7 @@ impl Peer {
         {
             return reply.map_err(|status| call.explain(status));
         }
+        // No stream is open, the request is too large for it, or the stream has returned the call without running it.
         let reply = call.send(self.channel.clone(), Some(deadline)).await?;
         self.open();
         Ok(reply)

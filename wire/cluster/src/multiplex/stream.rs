@@ -1,5 +1,8 @@
 //! One multiplexed stream at the caller: the calls that wait to be sent, and those that wait for a reply.
 //!
+//! A *multiplexed stream* is one long-lived gRPC call that carries many small calls, each with an ID. The *outbox*
+//! holds the encoded requests that HTTP/2 has not taken yet.
+//!
 //! A call is repeated as a unary call only if it cannot have run: it never left the outbox, the node declined it, or
 //! the node ended the stream with OK.
 
@@ -40,8 +43,8 @@ type Outcome = Option<Result<Bytes, Status>>;
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// Further calls wait here, as they do at the limit of HTTP/2 streams.
-    slots: Arc<Semaphore>,
+    /// Limits the calls without a reply. Further calls wait here, as unary calls do at the limit of HTTP/2 streams.
+    permits: Arc<Semaphore>,
     state: Mutex<State>,
 }
 
@@ -65,12 +68,12 @@ struct Call {
     caller: oneshot::Sender<Outcome>,
     /// The parts of a large reply so far, up to the first that exceeds the size limit.
     parts: Vec<u8>,
-    _slot: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Stream {
     pub(super) fn new() -> Self {
-        Self { slots: Arc::new(Semaphore::new(CALLS_MAX)), state: Mutex::default() }
+        Self { permits: Arc::new(Semaphore::new(CALLS_MAX)), state: Mutex::default() }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -113,7 +116,8 @@ impl Stream {
     }
 
     async fn exchange(&self, mut call: v1::MultiplexRequest, deadline: Option<Instant>) -> Outcome {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.ok()?;
+        // This fails once the stream is closed. The call has then not run.
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         // Rounded up, so that the node's timeout never precedes the caller's.
         call.timeout_us = remaining.map(|it| u64::try_from(it.as_micros() + 1).unwrap_or(u64::MAX));
@@ -125,7 +129,7 @@ impl Stream {
             }
             state.last_id += 1;
             call.id = state.last_id;
-            state.calls.insert(call.id, Call { caller, parts: Vec::new(), _slot: slot });
+            state.calls.insert(call.id, Call { caller, parts: Vec::new(), _permit: permit });
             multiplex::append(&call, &mut state.outbox);
             state.waker.take()
         };
@@ -222,7 +226,7 @@ impl Stream {
         let last_sent_id = state.last_sent_id;
         let waker = state.waker.take();
         drop(state);
-        self.slots.close();
+        self.permits.close();
         wake(waker);
         for (id, call) in calls {
             let reply = match failure {

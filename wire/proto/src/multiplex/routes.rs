@@ -1,4 +1,5 @@
-//! The calls that travel on a multiplexed stream, and their way to the services.
+//! Lists the methods that may travel on a *multiplexed stream*, one long-lived gRPC call that carries many small calls.
+//! The client checks the list before it uses a stream, and the server passes each call to its service through it.
 
 use super::decode;
 use crate::v1;

@@ -1,5 +1,7 @@
 //! Admission control: limits the number, duration and buffered bytes of in-flight calls.
 //!
+//! A *budget* here is a counter with a limit, and a *frame* is a piece of an HTTP/2 body.
+//!
 //! Budgets depend on the [`CallKind`]. Client calls count against a shared and a per-client budget. Nodes and
 //! administrators have separate budgets and Raft is unlimited, so client load cannot starve replication.
 //!
@@ -138,7 +140,8 @@ const TOTAL_BYTES: &str = "bytes in flight";
 pub(crate) struct CallPermit {
     _shared: BudgetPermit,
     _per_client: Option<BudgetPermit>,
-    /// Permits of the per-client and the shared byte budget, in that order.
+    /// Permits of the per-client and the shared byte budget, in that order. They start empty, and grow with the request
+    /// and the reply. `None` unless this is a client call, because only those have byte limits.
     bytes: Option<Mutex<[BudgetPermit; 2]>>,
     /// The connection and reply id, set once the reply is being sent.
     reply: Mutex<Option<(Arc<ConnectionState>, u64)>>,
@@ -150,8 +153,9 @@ impl CallPermit {
         let Some(bytes) = &self.bytes else { return Ok(()) };
         let mut bytes = bytes.lock();
         let over = |resource| move |over: OverLimit| too_many(resource, over, BYTES_RETRY_AFTER);
-        bytes[0].grow(length).map_err(over(CLIENT_BYTES))?;
-        bytes[1].grow(length).map_err(over(TOTAL_BYTES))
+        let [per_client, shared] = &mut *bytes;
+        per_client.grow(length).map_err(over(CLIENT_BYTES))?;
+        shared.grow(length).map_err(over(TOTAL_BYTES))
     }
 
     /// Reserves the length of a reply. Small replies always succeed: discarding one would free little memory and leave
@@ -171,8 +175,9 @@ impl CallPermit {
                 Refusal::Indeterminate(v1::Indeterminate { why })
             }
         };
-        bytes[0].grow(length).map_err(discarded(CLIENT_BYTES))?;
-        bytes[1].grow(length).map_err(discarded(TOTAL_BYTES))
+        let [per_client, shared] = &mut *bytes;
+        per_client.grow(length).map_err(discarded(CLIENT_BYTES))?;
+        shared.grow(length).map_err(discarded(TOTAL_BYTES))
     }
 
     /// Starts to time how long the reply stays unread.

@@ -1,4 +1,5 @@
-//! A shared counter with a limit, whose permits are released on drop.
+//! A counter with a limit, whose permits are released on drop. A node's gRPC listener keeps one such *budget* for each
+//! resource that it limits: connections, calls in flight and buffered bytes.
 
 use metrics::Gauge;
 use std::sync::{

@@ -167,6 +167,7 @@ impl ConnectionLimiter {
             Ok(held) => Some(ConnectionPermit { state: ConnectionState::new(account, None), _permits: held }),
             Err((resource, over)) => {
                 counter!(CONNECTIONS_REFUSED, "listener" => "grpc", "resource" => resource).increment(1);
+                // If too many connections already wait for their refusal, this one is closed without any.
                 let permit = self.refused.take(1).ok()?;
                 let state = ConnectionState::new(account, Some(too_many(resource, over, CONNECTION_RETRY_AFTER)));
                 Some(ConnectionPermit { state, _permits: [Some(permit), None] })
@@ -174,6 +175,8 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Charges a connection to the budget of its role, and a client's also to its own account. The error names the
+    /// exhausted resource.
     fn acquire(
         &self,
         peer: Option<&Identity>,

@@ -97,6 +97,7 @@ impl Peer {
         permit.reserve_request(request.get_ref().len())?;
         request.extensions_mut().insert(self.caller.clone());
         let services = &*self.server.services;
+        // A client whose certificate lists namespaces has its request checked and its reply filtered.
         let limited = self.server.scope.as_ref().and_then(|scope| scope.limited(&self.caller));
         let reply = match limited {
             Some(client) => client.dispatch(services, path, request).await?,

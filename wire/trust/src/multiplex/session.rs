@@ -1,5 +1,9 @@
 //! One multiplexed stream at the server, as the body of its response.
 //!
+//! A *multiplexed stream* is one long-lived gRPC call that carries many small calls, each with a rising ID. The server
+//! may *decline* a call without running it, and the caller then repeats it as a unary call. A call runs *inline* if the
+//! stream's own poll runs it, without a task.
+//!
 //! HTTP/2 polls the body only while the caller takes replies, and the body reads requests only when it is polled. That
 //! bounds the memory for a caller that stops reading. A call that has to wait therefore runs in its own task: it may
 //! hold a lock, and must not depend on the caller's reading.
@@ -95,6 +99,7 @@ impl Session {
         self.is_closing && self.open_calls() == 0
     }
 
+    /// Begins to close the stream if the server stops, or if no call is open and none has arrived for a whole period.
     fn check_closing(&mut self, cx: &mut Context<'_>) {
         self.is_closing = self.is_closing || self.stop.as_mut().poll(cx).is_ready();
         while !self.is_closing && self.idle_check.as_mut().poll(cx).is_ready() {
@@ -131,6 +136,7 @@ impl Session {
         Ok(())
     }
 
+    /// Handles one message: cancels, declines or starts a call. An error ends the whole stream.
     fn accept(&mut self, call: v1::MultiplexRequest, may_inline: bool) -> Result<(), Refusal> {
         let id = call.id;
         if call.cancel {

@@ -1,4 +1,7 @@
 //! The table of calls that a limited client may make. Unlisted calls are denied to it, whatever its roles.
+//!
+//! A client is *limited* if its certificate lists the namespaces that it may use. `limited.rs` looks each of its calls
+//! up here, to choose the checks.
 
 /// Why a call cannot reach into another namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

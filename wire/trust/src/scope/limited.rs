@@ -36,6 +36,8 @@ impl Limited {
         if call.reply.is_empty() { Ok(reply) } else { self.filter_message(call, access, &reply).map(Bytes::from) }
     }
 
+    /// Checks a call outside a multiplexed stream. Only an `Access::Named` request has namespace IDs, so only its body
+    /// is read, and then put back for the service.
     pub(super) async fn admit(
         &self,
         request: http::Request<Body>,
@@ -79,6 +81,8 @@ impl Limited {
         forbidden(path, &self.identity, vec![expected]).into()
     }
 
+    /// Removes other namespaces from a reply. `call.reply` lists the reply's fields that concern namespaces, so a reply
+    /// without such fields passes unread.
     pub(super) async fn filter(
         &self,
         call: &Call,

@@ -1,4 +1,5 @@
-//! The body of a request or reply that has at most one message.
+//! Buffers the body of a gRPC request or reply that has at most one message. `limited.rs` checks or edits the
+//! namespaces in that message, and then passes the buffer on as the body.
 
 use bytes::Bytes;
 use http::HeaderMap;
