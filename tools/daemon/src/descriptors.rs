@@ -1,4 +1,5 @@
-//! Raises a daemon's file descriptor limit and caps client connections to fit it.
+//! Fits a daemon's limit on client connections to its limit on open files, after raising the latter as far as it may.
+//! Each daemon does so at its start. A *descriptor* here is a file descriptor.
 
 use quarry_fabric::Provider;
 use quarry_trust::Limits;

@@ -17,7 +17,7 @@ use std::{
 pub struct Problem {
     /// Names the setting and the remedy.
     pub text: String,
-    /// Otherwise the node runs, with less than was configured.
+    /// Whether the node cannot start. If false, it runs with less than was configured.
     pub prevents_start: bool,
 }
 
@@ -25,8 +25,8 @@ pub struct Problem {
 #[must_use]
 pub fn of_meta(file: &MetaFile) -> Vec<Problem> {
     let mut problems = Vec::new();
-    problems.extend(foreign_address("node.listen", file.node.listen.ip()));
-    problems.extend(foreign_address("admin.listen", file.admin.listen.ip()));
+    problems.extend(missing_address("node.listen", file.node.listen.ip()));
+    problems.extend(missing_address("admin.listen", file.admin.listen.ip()));
     problems
 }
 
@@ -34,9 +34,9 @@ pub fn of_meta(file: &MetaFile) -> Vec<Problem> {
 #[must_use]
 pub fn of_data_node(file: &DataNodeFile) -> Vec<Problem> {
     let mut problems = Vec::new();
-    problems.extend(foreign_address("node.listen", file.node.listen.ip()));
-    problems.extend(foreign_address("admin.listen", file.admin.listen.ip()));
-    if let Some(problem) = foreign_address("fabric.bind", file.fabric.bind) {
+    problems.extend(missing_address("node.listen", file.node.listen.ip()));
+    problems.extend(missing_address("admin.listen", file.admin.listen.ip()));
+    if let Some(problem) = missing_address("fabric.bind", file.fabric.bind) {
         problems.push(Problem { prevents_start: file.fabric.rails.is_empty(), ..problem });
     }
 
@@ -53,21 +53,21 @@ pub fn of_data_node(file: &DataNodeFile) -> Vec<Problem> {
     }
 
     // The default size of the journal is only a limit, so it may exceed the disk.
-    let mut claims = Vec::new();
+    let mut needs = Vec::new();
     if let Some(bytes) = file.journal.size {
-        claims.push(Claim { setting: "journal.size", folder: &file.node.data_dir, bytes });
+        needs.push(SpaceNeed { setting: "journal.size", folder: &file.node.data_dir, bytes });
     }
     let tier = file.cache.clone().config(&file.node.data_dir);
     if let Some(tier) = &tier {
         if tier.creates_folder || tier.folder.is_dir() {
-            claims.push(Claim { setting: "cache.size", folder: &tier.folder, bytes: tier.size_bytes });
+            needs.push(SpaceNeed { setting: "cache.size", folder: &tier.folder, bytes: tier.size_bytes });
         } else {
             let text =
                 format!("cache.folder {} is no existing folder: mount its drive and create it", tier.folder.display());
             problems.push(Problem { text, prevents_start: false });
         }
     }
-    problems.extend(by_file_system(claims).values().filter_map(|claims| missing_space(claims)));
+    problems.extend(by_file_system(needs).values().filter_map(|needs| missing_space(needs)));
     problems
 }
 
@@ -77,7 +77,7 @@ pub fn is_foreign(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-fn foreign_address(setting: &str, ip: IpAddr) -> Option<Problem> {
+fn missing_address(setting: &str, ip: IpAddr) -> Option<Problem> {
     if !is_foreign(ip) {
         return None;
     }
@@ -86,40 +86,40 @@ fn foreign_address(setting: &str, ip: IpAddr) -> Option<Problem> {
 }
 
 /// The disk space that one setting asks for.
-struct Claim<'a> {
+struct SpaceNeed<'a> {
     setting: &'static str,
     folder: &'a Path,
     bytes: u64,
 }
 
-/// Groups the claims by the device number of their file system.
-fn by_file_system(claims: Vec<Claim<'_>>) -> BTreeMap<u64, Vec<Claim<'_>>> {
-    let mut groups: BTreeMap<u64, Vec<Claim<'_>>> = BTreeMap::new();
-    for claim in claims {
-        if let Ok(found) = fs::metadata(nearest_existing(claim.folder)) {
-            groups.entry(found.dev()).or_default().push(claim);
+/// Groups the needs by the device number of their file system.
+fn by_file_system(needs: Vec<SpaceNeed<'_>>) -> BTreeMap<u64, Vec<SpaceNeed<'_>>> {
+    let mut groups: BTreeMap<u64, Vec<SpaceNeed<'_>>> = BTreeMap::new();
+    for need in needs {
+        if let Ok(found) = fs::metadata(nearest_existing(need.folder)) {
+            groups.entry(found.dev()).or_default().push(need);
         }
     }
     groups
 }
 
-/// Checks the claims on one file system.
-fn missing_space(claims: &[Claim<'_>]) -> Option<Problem> {
-    let folder = claims.first()?.folder;
+/// Reports a problem if `needs`, which share one file system, exceed its space. An unreadable file system gives none.
+fn missing_space(needs: &[SpaceNeed<'_>]) -> Option<Problem> {
+    let folder = needs.first()?.folder;
     let disk = rustix::fs::statvfs(nearest_existing(folder)).ok()?;
     // Once the node has files, the used space may be its own.
-    let is_new = claims.iter().all(|claim| !has_files(claim.folder));
+    let is_new = needs.iter().all(|need| !has_files(need.folder));
     let (blocks, kind) = if is_new { (disk.f_bavail, "free") } else { (disk.f_blocks, "in all") };
     let room = blocks.saturating_mul(disk.f_frsize);
-    let claimed: u64 = claims.iter().map(|claim| claim.bytes).sum();
-    if claimed <= room {
+    let needed: u64 = needs.iter().map(|need| need.bytes).sum();
+    if needed <= room {
         return None;
     }
-    let settings: Vec<&str> = claims.iter().map(|claim| claim.setting).collect();
+    let settings: Vec<&str> = needs.iter().map(|need| need.setting).collect();
     let text = format!(
         "{} is {}, but the disk of {} has {} {kind}: lower it, or mount a larger disk there",
         settings.join(" plus "),
-        size(claimed),
+        size(needed),
         folder.display(),
         size(room)
     );

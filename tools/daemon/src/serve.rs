@@ -124,7 +124,7 @@ fn fault_message(fault: &Fault, data_dir: &Path) -> String {
     format!("the meta node failed and must not go on: {fault} (folder {}); {remedy}", data_dir.display())
 }
 
-/// Runs a data node until a shutdown signal, or until the cluster forgets it.
+/// Runs a data node until a shutdown signal, or until the cluster *forgets* it, which retires its number.
 pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;

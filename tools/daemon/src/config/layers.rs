@@ -1,4 +1,9 @@
-//! Merges the file, the environment and the flags, and reports errors by key and origin.
+//! Loads the configuration of a meta node or data node from three layers, which the library figment merges. Flags
+//! override the environment (`QUARRY_SECTION__KEY`), which overrides the TOML file. A daemon calls [`load`] at its
+//! start.
+//!
+//! Here a *key* is the name of a setting, such as `cache.size`, and its *origin* is the layer that set it. An error
+//! names both. An operator may paste a master key into a setting by mistake, so parse errors redact master keys.
 
 use super::{InvalidSetting, encryption::EncryptionSection, schema::CONFIG_VERSION_MAX, validate::ConfigFile};
 use figment::{
@@ -7,7 +12,7 @@ use figment::{
     providers::{Env, Format as _, Serialized, Toml},
     value::{Dict, Map, Value},
 };
-use quarry_keys::master_key::without_keys;
+use quarry_keys::master_key::without_keys as redact_master_keys;
 use serde::de::DeserializeOwned;
 use std::{
     fs, io,
@@ -96,7 +101,9 @@ pub struct Overrides(Vec<Override>);
 struct Override {
     /// `section.key`.
     key: String,
+    /// The value as it was written.
     text: String,
+    /// The value with its guessed type.
     value: Value,
 }
 
@@ -105,6 +112,7 @@ impl Override {
     fn read(key: &str, text: &str) -> Self {
         let text = text.trim();
         let value = match text.parse().unwrap_or_else(|never: std::convert::Infallible| match never {}) {
+            // figment reads `'a'` as a character, but no setting has that type.
             Value::Char(..) => Value::from(text),
             value => value,
         };
@@ -115,13 +123,8 @@ impl Override {
         Self { key: key.to_owned(), value: Value::from(text.as_str()), text }
     }
 
-    /// Reinterprets the value as a string. Returns whether that changed it.
-    fn retype_as_string(&mut self) -> bool {
-        let was_text = self.value.as_str().is_some();
-        if !was_text {
-            self.value = Value::from(self.text.as_str());
-        }
-        !was_text
+    fn retype_as_string(&mut self) {
+        self.value = Value::from(self.text.as_str());
     }
 }
 
@@ -146,7 +149,7 @@ impl Overrides {
     /// # Errors
     /// [`ConfigError::Flag`] if `assignment` has another form.
     pub fn set(&mut self, assignment: &str) -> Result<(), ConfigError> {
-        let error = || ConfigError::Flag { found: without_keys(assignment) };
+        let error = || ConfigError::Flag { found: redact_master_keys(assignment) };
         let (key, value) = assignment.split_once('=').ok_or_else(error)?;
         if key.is_empty() || key.split('.').any(str::is_empty) {
             return Err(error());
@@ -174,6 +177,8 @@ impl Overrides {
 pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
     let file = read(path)?;
     let mut config: T = extract(&file, path, flags)?;
+    // The defaults depend on the format version, which is known only now. Version 1 has another default number of
+    // shards, so extract again with its defaults. `join` adds only the keys that the file lacks.
     if config.version() == 1 {
         config = extract(&file.join(Toml::string(T::VERSION_1_DEFAULTS)), path, flags)?;
     }
@@ -221,6 +226,7 @@ pub fn is_encrypted(path: &Path) -> Result<bool, ConfigError> {
     Ok(extract::<AnyNode>(&read(path)?, path, &Overrides::default())?.encryption.source().is_some())
 }
 
+/// The variables `QUARRY_SECTION__KEY`. Those without `__`, such as `QUARRY_LOG`, are not settings.
 fn environment() -> Vec<Override> {
     let variables = Env::prefixed("QUARRY_").filter(|key| key.as_str().contains("__")).split("__");
     variables.iter().map(|(key, value)| Override::read(key.as_str(), &value)).collect()
@@ -243,12 +249,15 @@ fn read(path: &Path) -> Result<Figment, ConfigError> {
     Ok(Figment::new().merge(Toml::string(&text)))
 }
 
-/// Merges the overrides into the file. A rejected override is retried as a string, because
-/// only the setting's type distinguishes the number 12 from the string "12".
+/// Merges the overrides into the file, and deserializes the result.
+///
+/// The type of an override is a guess: `labels.zone=12` looks like a number, but the setting needs a string. So when a
+/// setting rejects an override, the loop turns that override into a string and tries again. It ends because each
+/// override changes at most once.
 fn extract<T: DeserializeOwned>(file: &Figment, path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
     let mut environment = environment();
     let mut flags = flags.0.clone();
-    let mut first: Option<figment::Error> = None;
+    let mut error_before_retry: Option<figment::Error> = None;
     loop {
         let of_environment = environment.iter().map(|setting| Layer { origin: ENVIRONMENT, setting });
         let layers = of_environment.chain(flags.iter().map(|setting| Layer { origin: FLAGS, setting }));
@@ -258,20 +267,25 @@ fn extract<T: DeserializeOwned>(file: &Figment, path: &Path, flags: &Overrides) 
             Err(error) => error,
         };
         let key = error.path.join(".");
-        let mut setting = environment.iter_mut().chain(&mut flags).filter(|setting| setting.key == key);
-        if setting.any(Override::retype_as_string) {
-            first = Some(error);
+        let mut overrides = environment.iter_mut().chain(&mut flags);
+        if let Some(rejected) = overrides.find(|setting| setting.key == key && setting.value.as_str().is_none()) {
+            rejected.retype_as_string();
+            error_before_retry = Some(error);
             continue;
         }
-        // If the setting rejects a string too, the first error describes the value better.
-        let is_no_text = matches!(error.kind, Kind::InvalidType(..));
-        let error = first.filter(|first| is_no_text && first.path == error.path).unwrap_or(error);
+        // If the setting takes no string either, the error for the guessed type says better what is wrong.
+        let is_wrong_type = matches!(error.kind, Kind::InvalidType(..));
+        let error = match error_before_retry {
+            Some(earlier) if is_wrong_type && earlier.path == error.path => earlier,
+            _ => error,
+        };
         return Err(explain(path, &settings, error));
     }
 }
 
 /// Converts a figment error into one that names the key and its origin.
 fn explain(path: &Path, settings: &Figment, error: figment::Error) -> ConfigError {
+    // A figment error is a list of errors. Only the first is reported.
     let Some(first) = error.into_iter().next() else {
         return ConfigError::Layout { path: path.to_owned(), why: "it is empty".to_owned() };
     };
@@ -279,33 +293,35 @@ fn explain(path: &Path, settings: &Figment, error: figment::Error) -> ConfigErro
         Some(metadata) if [ENVIRONMENT, FLAGS].contains(&&*metadata.name) => metadata.name.clone().into_owned(),
         Some(_) | None => format!("in {}", path.display()),
     };
-    let section = first.path.join(".");
-    let below = |name: &str| {
-        let inside = first.path.last().is_some_and(|last| last == name);
-        if section.is_empty() || inside { name.to_owned() } else { format!("{section}.{name}") }
+    // Where figment failed: at a key such as `cache.size`, in a section such as `cache`, or, if empty, at the top
+    // level.
+    let failed_at = first.path.join(".");
+    let key_of_field = |name: &str| {
+        let ends_with_name = first.path.last().is_some_and(|last| last == name);
+        if failed_at.is_empty() || ends_with_name { name.to_owned() } else { format!("{failed_at}.{name}") }
     };
     match &first.kind {
         Kind::UnknownField(name, known) => ConfigError::UnknownKey {
             // Depending on the source, the path ends with the unknown key or with its section.
-            key: if first.path.last() == Some(name) { section.clone() } else { below(name) },
+            key: if first.path.last() == Some(name) { failed_at.clone() } else { key_of_field(name) },
             origin,
             known: known.iter().map(|&name| name.to_owned()).collect(),
         },
-        Kind::MissingField(name) => ConfigError::Missing { key: below(name), origin },
+        Kind::MissingField(name) => ConfigError::Missing { key: key_of_field(name), origin },
         Kind::InvalidType(found, expected) | Kind::InvalidValue(found, expected) => {
-            let found = without_keys(&found.to_string());
-            ConfigError::Value { key: section, expected: expected.clone(), found, origin }
+            let found = redact_master_keys(&found.to_string());
+            ConfigError::Value { key: failed_at, expected: expected.clone(), found, origin }
         }
-        kind if section.is_empty() => {
-            ConfigError::Layout { path: path.to_owned(), why: without_keys(&kind.to_string()) }
+        kind if failed_at.is_empty() => {
+            ConfigError::Layout { path: path.to_owned(), why: redact_master_keys(&kind.to_string()) }
         }
         kind => {
-            let found = match settings.find_value(&section) {
+            let found = match settings.find_value(&failed_at) {
                 Ok(Value::String(_, text)) => format!("{text:?}"),
                 Ok(other) => format!("{:?}", other.to_actual()),
                 Err(_) => "nothing".to_owned(),
             };
-            ConfigError::Unfit { key: section, why: kind.to_string(), found: without_keys(&found), origin }
+            ConfigError::Unfit { key: failed_at, why: kind.to_string(), found: redact_master_keys(&found), origin }
         }
     }
 }

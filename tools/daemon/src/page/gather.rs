@@ -47,13 +47,15 @@ impl ClusterCache {
     }
 }
 
+/// Builds the document. This node's status and metrics come from `probe`, its handle within the process. Each other
+/// meta node gives its status by gRPC, and then its metrics on its admin port.
 async fn gather(
     probe: &MetaProbe,
     trust: &Trust,
     metrics: impl FnOnce() -> String + Send + 'static,
 ) -> serde_json::Value {
     let local = probe.clone();
-    // Each of the three calls walks all slots.
+    // Each of the three calls walks all slots of the shards, so they must not block a runtime worker.
     let task = spawn_blocking(move || (local.status(), local.maps(CELLS), metrics()));
     let (own, maps, metrics) = task.await.expect("collecting metrics does not panic");
     let metas = probe.metas();
@@ -71,6 +73,7 @@ async fn gather(
             Some(Ok(status)) if status.node == node.0 => Ok(status),
             Some(Ok(status)) => Err(format!("node {} answers there", status.node)),
             Some(Err(error)) => Err(error.to_string()),
+            // This node did not call itself.
             None => Ok(own.clone()),
         };
         let task = match &status {

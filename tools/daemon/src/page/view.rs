@@ -156,7 +156,8 @@ fn of_namespace(counts: &v1::NamespaceUse) -> Value {
     })
 }
 
-/// The membership change in progress.
+/// The change of the meta nodes that is in progress. `comes` and `leaves` are node numbers, which are 0 in the message
+/// if no node joins or leaves.
 fn of_change(change: &v1::MemberChange) -> Value {
     let wait = change.groups.iter().find(|group| !group.done);
     json!({
@@ -203,6 +204,7 @@ fn of_shard(shard: &Shard<'_>) -> Value {
     })
 }
 
+/// Sums the bytes in each state. `resting` is the name of quarantined memory in messages and JSON.
 fn of_space<'a>(rows: impl Iterator<Item = &'a v1::SpaceStatus> + Clone) -> Value {
     let sum = |of: fn(&v1::SpaceStatus) -> u64| rows.clone().map(of).sum::<u64>();
     json!({
